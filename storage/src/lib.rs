@@ -59,7 +59,8 @@ pub use engine::{
 pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use model::{SpanBound, TableSpan};
 pub use options::{
-    CompactionOptions, Compression, Durability, EarlierGrace, Options, PurgeDelay, TableOptions,
+    BlockLayout, CompactionOptions, Compression, Durability, EarlierGrace, Options, PurgeDelay,
+    TableOptions,
 };
 pub use read::{
     BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadExplanation, ReadStatus,

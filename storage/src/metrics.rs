@@ -51,6 +51,10 @@ metrics! {
     skipped_by_position,
     /// SSTables skipped because a partition tombstone or a newer row shadows their data.
     skipped_by_timestamp,
+    /// Column blocks that scans read by columns.
+    column_blocks_scanned,
+    /// Column blocks whose bounds showed a scan that none of their rows can match.
+    column_blocks_skipped,
     /// Reads that searched an index.
     index_searches,
     /// SSTables that an index search scanned, because their index was not built yet.

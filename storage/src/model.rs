@@ -2,6 +2,7 @@
 
 pub mod cell;
 mod column_set;
+mod column_vector;
 pub mod counter;
 mod deletion;
 mod dropped_columns;
@@ -23,6 +24,7 @@ pub(crate) mod tree;
 
 pub use cell::{Cell, CellKind, Liveness};
 pub use column_set::ColumnSet;
+pub use column_vector::{ColumnVector, ValueBounds, ValueOrder};
 pub use deletion::Deletion;
 pub use dropped_columns::{ColumnDrop, DroppedColumns};
 pub use ids::{ColumnId, KeyspaceId, LogPosition, SsTableId, TableId, Token};

@@ -58,6 +58,8 @@ pub struct Options {
     pub open_files_max: usize,
     /// Target uncompressed size of an SSTable data block.
     pub block_bytes: usize,
+    /// The layout of new data blocks, once the formats of feature level 3 are enabled.
+    pub block_layout: BlockLayout,
     /// Memory that an index build fills before it writes a segment.
     pub index_segment_bytes: usize,
     /// Default target size of compaction output files.
@@ -114,6 +116,7 @@ impl Options {
             page_cache_bytes: u64::MAX,
             open_files_max: if is_rationed() { client_connections_max(0) / 2 } else { 256 },
             block_bytes: 16 << 10,
+            block_layout: BlockLayout::Adaptive,
             index_segment_bytes: 48 << 20,
             sstable_bytes_target: 1 << 30,
             sstable_bytes_min: 100 << 20,
@@ -131,6 +134,18 @@ impl Options {
             injected_fault: None,
         }
     }
+}
+
+/// How data blocks arrange their rows. Reads return the same rows and digests for every layout.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BlockLayout {
+    /// One row after another, which release 0.9.0 can read.
+    Rows,
+    /// By columns where that is smaller. Flushes, and tables without compression, write rows.
+    #[default]
+    Adaptive,
+    /// By columns wherever the format allows it, so that tests reach them with little data.
+    Columns,
 }
 
 /// The time that is allowed for a write to reach its replicas.
@@ -171,6 +186,8 @@ pub enum InjectedFault {
     PurgeTooEarly,
     /// The commit log publishes positions as durable without fdatasync.
     SkipLogSync,
+    /// A scan skips a block by its bounds, although its rows overwrite those of another source.
+    SkipShadowingBlock,
 }
 
 /// Per-table options. Can be changed with `alter_table`.

@@ -118,6 +118,10 @@ impl ShardedWriter {
 
     pub(super) fn finish_file(&mut self) -> Result<()> {
         if let Some((_, writer)) = self.writer.take() {
+            // The shards of one compaction have like data, so one training serves them all.
+            if let Some(dictionary) = writer.dictionary() {
+                self.options.dictionary = Some(dictionary.clone());
+            }
             let file = writer.finish(&self.cache)?;
             self.finished_bytes += file.file_bytes();
             self.finished_files.push(file);

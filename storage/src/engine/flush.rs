@@ -18,6 +18,7 @@ use crate::compaction::{FlushWindows, PurgePolicy, Rewriter, ShardedWriter, Time
 use crate::error::Result;
 use crate::manifest::Edit;
 use crate::model::{LogPosition, TableId};
+use crate::options::BlockLayout;
 use crate::options::StrategyOptions;
 use crate::read::Budget;
 use crate::sstable::{BlockingAccess, SsTable};
@@ -214,6 +215,10 @@ fn commit_turn(table: &Table, target: &FlushTarget) -> CommitTurn {
 fn start_rewrite(inner: &EngineInner, table: &Table, target: &FlushTarget) -> Rewriter {
     let mut options = inner.writer_options(table);
     options.log_intervals.clone_from(&target.log_intervals);
+    if options.layout == BlockLayout::Adaptive {
+        // Writes may be waiting for this flush, and its file will soon be compacted.
+        options.layout = BlockLayout::Rows;
+    }
     let manifest = inner.manifest.clone();
     let cache = inner.cache.clone();
     let output = ShardedWriter::new(manifest, cache, options, 1);

@@ -94,7 +94,7 @@ use crate::log::CommitLog;
 use crate::manifest::{Edit, Manifest};
 use crate::metrics::Metrics;
 use crate::model::{KeyspaceId, LogPosition, ReadTime, TableId, Token};
-use crate::options::{Options, TableOptions};
+use crate::options::{BlockLayout, Compression, Options, TableOptions};
 use crate::read::{
     BlockList, Budget, Cursor, ReadCommand, ReadContext, ReadExplanation, ReadStatus, Sink,
 };
@@ -221,12 +221,19 @@ impl EngineInner {
         let options = table.options.load();
         // A file must not appear to predate a repair, even if the clock has gone back.
         let written_at = self.purge_clock.now().seconds.max(table.repairs.latest_start());
+        let is_level_3 = self.writes_level_3_formats.load(Ordering::Relaxed);
+        let layout = match self.options.block_layout {
+            _ if !is_level_3 => BlockLayout::Rows,
+            BlockLayout::Adaptive if options.compression == Compression::None => BlockLayout::Rows,
+            layout => layout,
+        };
         WriterOptions {
+            layout,
             compression: options.compression,
             compression_level: options.compression_level,
             compress_ratio_min: options.compress_ratio_min,
             bloom_fp_chance: options.bloom_fp_chance,
-            has_filter_pages: self.writes_level_3_formats.load(Ordering::Relaxed),
+            has_filter_pages: is_level_3,
             block_bytes: options.block_bytes.unwrap_or(self.options.block_bytes),
             origin: self.options.host_id,
             written_at: u32::try_from(written_at).unwrap_or(0),
@@ -476,7 +483,13 @@ impl Engine {
     fn read_context(&self, table: &Table, command: &ReadCommand) -> ReadContext<'_> {
         let counted_from = command.now.saturating_sub(table.options.load().gc_grace_seconds);
         let time = ReadTime { now: command.now, counted_from };
-        ReadContext { cache: &self.inner.cache, metrics: &self.inner.metrics, time }
+        ReadContext {
+            cache: &self.inner.cache,
+            metrics: &self.inner.metrics,
+            time,
+            #[cfg(any(test, feature = "fault-injection"))]
+            injected_fault: self.inner.options.injected_fault,
+        }
     }
 
     fn record_read_outcome(

@@ -37,6 +37,12 @@ impl DroppedColumns {
         DroppedColumns::new(drops.iter().map(|drop| ColumnDrop { is_readded: true, ..*drop }))
     }
 
+    /// Returns whether the column has ever been dropped.
+    pub(crate) fn contains(&self, column: ColumnId) -> bool {
+        let drops = self.0.as_deref().unwrap_or_default();
+        drops.binary_search_by_key(&column, |drop| drop.column).is_ok()
+    }
+
     #[inline(always)]
     pub(crate) fn hides(&self, entry: &Entry<'_>) -> bool {
         let Some(drops) = &self.0 else { return false };

@@ -43,7 +43,7 @@
 
 use std::cmp::Ordering;
 
-use helenus_platform::codec::{CodecError, Reader};
+use helenus_platform::codec::{CodecError, Put, Reader};
 
 use crate::error::{Error, Result};
 use crate::model::cell::{Cell, CellKind, Liveness};
@@ -60,19 +60,19 @@ pub use builder::RowBuilder;
 pub(crate) use encode::RowWriter;
 pub(crate) use projection::RowProjector;
 
-const LIVENESS: u8 = 0x01;
-const LIVENESS_EXPIRING: u8 = 0x02;
+pub(crate) const LIVENESS: u8 = 0x01;
+pub(crate) const LIVENESS_EXPIRING: u8 = 0x02;
 const ROW_DELETION: u8 = 0x04;
 const ORIGINAL_KEY: u8 = 0x08;
 const ROW_FLAGS: u8 = LIVENESS | LIVENESS_EXPIRING | ROW_DELETION | ORIGINAL_KEY;
 
-const SAME_TIMESTAMP: u8 = 0x01;
-const TOMBSTONE: u8 = 0x02;
-const EXPIRING: u8 = 0x04;
-const PATH: u8 = 0x08;
+pub(crate) const SAME_TIMESTAMP: u8 = 0x01;
+pub(crate) const TOMBSTONE: u8 = 0x02;
+pub(crate) const EXPIRING: u8 = 0x04;
+pub(crate) const PATH: u8 = 0x08;
 const COUNTER: u8 = 0x10;
-const COLUMN_DELETION: u8 = 0x20;
-const ORIGINAL_PATH: u8 = 0x40;
+pub(crate) const COLUMN_DELETION: u8 = 0x20;
+pub(crate) const ORIGINAL_PATH: u8 = 0x40;
 
 const EXPIRED: u8 = TOMBSTONE | EXPIRING;
 const COUNTER_TOMBSTONE: u8 = TOMBSTONE | COUNTER;
@@ -465,6 +465,26 @@ impl<'a> Iterator for Entries<'a> {
         *self = rest;
         Some(entry)
     }
+}
+
+/// Appends the length of the row that `write` appends, as a varint, and then that row.
+#[inline(always)]
+pub(crate) fn put_with_length<E>(
+    out: &mut Vec<u8>,
+    write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
+) -> Result<(), E> {
+    let start = out.len();
+    out.push(0);
+    write(out)?;
+    let len = out.len() - start - 1;
+    if let Some(first) = out.get_mut(start) {
+        *first = if len < 0x80 { len as u8 } else { len as u8 | 0x80 };
+    }
+    if len >= 0x80 {
+        out.put_varint(len as u64 >> 7);
+        out.get_mut(start + 1..).unwrap_or_default().rotate_left(len);
+    }
+    Ok(())
 }
 
 #[cold]

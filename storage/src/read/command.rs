@@ -2,6 +2,7 @@
 
 pub use helenus_platform::budget::Budget;
 
+use super::batch::{BatchOptions, RowBatch};
 use super::blocks::BlockList;
 use super::filter::RowSelection;
 use super::recent_writes::RecentWrites;
@@ -77,6 +78,12 @@ impl ReadCommand {
             selection: self.selection.clone(),
             ..*self
         }
+    }
+
+    /// Returns whether rows may be passed on in batches, which keep no count per partition.
+    #[inline]
+    pub(crate) fn allows_batches(&self) -> bool {
+        !self.reversed && !self.distinct && self.rows_per_partition_max == u32::MAX
     }
 
     /// Validates the command.
@@ -194,6 +201,17 @@ pub trait Sink {
 
     /// Ends the current partition. Not called after `Flow::Stop`.
     fn end_partition(&mut self) -> Flow;
+
+    /// Returns `Some` if the sink also takes rows through [`Sink::batch`]. The result must not change
+    /// during a read.
+    fn batch_options(&self) -> Option<&BatchOptions> {
+        None
+    }
+
+    /// Receives consecutive live rows. The read counts all of them as consumed, whatever this returns.
+    fn batch(&mut self, _batch: &RowBatch<'_>) -> Flow {
+        unreachable!("a sink with batch options implements `batch`")
+    }
 
     /// Returns the record in which the read collects recent data, live or not, if there is one.
     fn recent_writes(&mut self) -> Option<&mut RecentWrites> {

@@ -2,6 +2,7 @@
 
 use arc_swap::ArcSwap;
 
+use super::batch::BlockCounts;
 use super::command::{Budget, PartitionProgress, Partitions, ReadCommand, ReadStatus, Sink};
 use super::live::{LiveRowState, LiveRows};
 use super::unfiltered::{ReadContext, UnfilteredIterator};
@@ -22,6 +23,7 @@ const PAUSE_WORK_UNITS: u64 = 64;
 pub struct Cursor {
     pub(crate) iterator: UnfilteredIterator,
     live_rows: LiveRowState,
+    rows_scanned: u64,
     pub(crate) tracker: ReadTracker,
 }
 
@@ -62,6 +64,17 @@ impl Cursor {
     /// until the engine's acknowledged position reaches it.
     pub fn newest_log_position(&self) -> LogPosition {
         self.iterator.newest_log_position()
+    }
+
+    /// Returns the number of live rows so far, including those that the filter kept from the sink.
+    pub fn rows_scanned(&self) -> u64 {
+        self.rows_scanned
+    }
+
+    /// Returns the column blocks that the read has visited.
+    #[inline]
+    pub fn block_counts(&self) -> BlockCounts {
+        self.iterator.block_counts()
     }
 
     /// Returns the number of tombstones scanned so far.
@@ -156,6 +169,7 @@ impl Cursor {
         let time = context.time;
         let mut consumer = LiveRows { state, command, time, columns, dropped_columns, sink };
         let outcome = iterator.run(&view, command, &mut consumer, budget, context);
+        self.rows_scanned += state.rows_emitted;
         context.metrics.read_rows.add(std::mem::take(&mut state.rows_emitted));
         outcome
     }

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use super::batch::ColumnValues;
 use crate::error::Result;
 use crate::index::{IndexId, IndexedRow};
 use crate::model::{PartitionBound, PartitionKey, RowRef, Slice, Token};
@@ -37,6 +38,25 @@ pub trait RowFilter: Debug + Send + Sync {
     ///
     /// Fails if a key or value is malformed.
     fn matches_row(&self, row: IndexedRow<'_>) -> Result<bool>;
+
+    /// Returns whether the bounds of `columns` show that none of their rows matches.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the block is malformed.
+    fn excludes(&self, _columns: &dyn ColumnValues) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Removes rows of `columns` that do not match from the ascending list `rows`. Returns whether
+    /// the others are certain to satisfy [`RowFilter::matches_row`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the block is malformed.
+    fn select(&self, _columns: &dyn ColumnValues, _rows: &mut Vec<u32>) -> Result<bool> {
+        Ok(false)
+    }
 
     /// Returns whether [`RowFilter::matches_row`] tests anything.
     fn has_row_predicates(&self) -> bool;

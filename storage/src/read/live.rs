@@ -2,6 +2,7 @@
 
 use smallvec::SmallVec;
 
+use super::batch::{ColumnScan, RowBatch};
 use super::command::{Flow, PartitionProgress, ReadCommand, Sink};
 use super::filter::RowSelection;
 use super::tombstones::{Marker, TombstoneCount, uses_index};
@@ -73,6 +74,44 @@ fn filter_static_row<'a>(
 #[inline]
 fn next_partition_if(is_complete: bool, flow: Flow) -> Flow {
     if flow == Flow::Continue && is_complete { Flow::NextPartition } else { flow }
+}
+
+impl LiveRows<'_> {
+    fn count_batch_tombstones(
+        &mut self,
+        header: Option<&PartitionHeader>,
+        tombstones: u32,
+    ) -> Result<()> {
+        if tombstones == 0 {
+            return Ok(());
+        }
+        let LiveRows { state, command, time, dropped_columns, .. } = self;
+        let scope = FilterScope { command, time: *time, dropped_columns };
+        let is_included = match header {
+            Some(header) => scope.includes_partition(header, &mut state.partition_matches)?,
+            None => true,
+        };
+        if is_included {
+            state.tombstones.add(tombstones);
+        }
+        Ok(())
+    }
+
+    /// Passes the selected rows of a batch to a sink that takes only rows.
+    fn emit_selected(&mut self, header: &PartitionHeader, batch: &RowBatch<'_>) -> Result<Flow> {
+        let mut scratch = Vec::new();
+        for (rejected, selected) in batch.gaps() {
+            self.state.rows_emitted += rejected.len() as u64;
+            self.count_batch_tombstones(Some(header), batch.tombstones_in(rejected))?;
+            if let Some(row) = selected {
+                let flow = self.row(header, batch.unfiltered_row(row, &mut scratch)?)?;
+                if flow != Flow::Continue {
+                    return Ok(flow);
+                }
+            }
+        }
+        Ok(Flow::Continue)
+    }
 }
 
 impl Consumer for LiveRows<'_> {
@@ -148,6 +187,36 @@ impl Consumer for LiveRows<'_> {
             state.last_position.copy_from_slice(row.position);
         }
         Ok(next_partition_if(state.partition_rows >= command.rows_per_partition_max, flow))
+    }
+
+    fn column_scan(&mut self) -> Option<ColumnScan> {
+        if self.sink.recent_writes().is_some() {
+            return None;
+        }
+        ColumnScan::new(self.command, self.time, self.dropped_columns, self.sink.batch_options())
+    }
+
+    fn batch(&mut self, header: Option<&PartitionHeader>, batch: &RowBatch<'_>) -> Result<Flow> {
+        if let Some(header) = header {
+            if self.sink.batch_options().is_none() {
+                return self.emit_selected(header, batch);
+            }
+            let LiveRows { state, time, columns, dropped_columns, sink, .. } = self;
+            if !state.is_partition_started {
+                let (_, static_row) =
+                    live_static_row(header, *time, columns, dropped_columns, &mut state.scratch)?;
+                state.is_partition_started = true;
+                let flow = sink.partition(&header.key, static_row);
+                if flow != Flow::Continue {
+                    return Ok(flow);
+                }
+            }
+            state.last_position = batch.position(batch.last_row())?.into();
+            state.partition_rows = state.partition_rows.saturating_add(batch.row_count() as u32);
+        }
+        self.state.rows_emitted += batch.row_count() as u64;
+        self.count_batch_tombstones(header, batch.tombstones)?;
+        Ok(self.sink.batch(batch))
     }
 
     fn marker(&mut self, header: &PartitionHeader, marker: Marker<'_>) -> Result<Flow> {

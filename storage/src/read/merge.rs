@@ -18,7 +18,10 @@ use std::cmp::Ordering;
 use helenus_platform::runtime::block_in_place;
 use smallvec::SmallVec;
 
-use super::source::{MergeSource, PartitionRows, SeekStatus, SourceAccess, SourceItem};
+use super::batch::{BatchLimit, RowBatch};
+use super::source::{
+    MergeSource, PartitionRows, SeekStatus, SourceAccess, SourceCursor, SourceItem,
+};
 use crate::error::Result;
 use crate::model::{
     Deletion, LARGE_ROW_BYTES, PositionRange, RowRef, Slice, UnfilteredRef, memory, merge_rows,
@@ -141,6 +144,35 @@ impl RowMerger {
             SeekStatus::Absent => SourceItem::End,
             SeekStatus::NeedsBlocks => SourceItem::NeedsBlocks,
         })
+    }
+
+    /// See [`PartitionRows::next_batch`]. The current item must have been consumed.
+    pub(super) fn next_batch<'a>(
+        &mut self,
+        sources: &'a mut [MergeSource],
+        access: &mut SourceAccess<'_>,
+        limit: BatchLimit,
+    ) -> Result<Option<RowBatch<'a>>> {
+        debug_assert!(self.covering().is_none());
+        // The largest file is the most likely to have the next rows.
+        let has_columns =
+            |index: &usize| matches!(sources[*index].cursor, SourceCursor::Columns(_));
+        let row_count = |index: &usize| sources[*index].sstable().map(|table| table.stats().rows);
+        let source = self.unfilled.iter().copied().filter(has_columns).max_by_key(row_count);
+        let Some(source) = source else { return Ok(None) };
+        self.unfilled.retain(|other| *other != source);
+        let are_others_filled = self.fill(sources, access);
+        self.unfilled.push(source);
+        if !are_others_filled? {
+            return Ok(None);
+        }
+        let Some(&next) = self.sorted_sources.last() else {
+            return sources[source].cursor.batch_before(None, access, limit);
+        };
+        let Ok([source, next]) = sources.get_disjoint_mut([source, next]) else {
+            unreachable!("a source either has a head or is unfilled");
+        };
+        source.cursor.batch_before(next.head().map(|head| head.position()), access, limit)
     }
 
     /// Advances to the next row or marker.

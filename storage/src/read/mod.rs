@@ -11,10 +11,15 @@
 //!      Consumer            LiveRows, which feeds a Sink, or a replica page
 //! ```
 //!
+//! A scan reads column blocks through a `column_cursor`, and passes each run of rows that nothing
+//! else can change to its consumer as a `batch`.
+//!
 //! Reads never block. They suspend when the work budget is exhausted or a block is not cached.
 
+mod batch;
 mod blocks;
 mod candidates;
+mod column_cursor;
 mod command;
 mod cursor;
 mod filter;
@@ -29,6 +34,7 @@ mod source;
 mod tombstones;
 mod unfiltered;
 
+pub use batch::{BatchOptions, BlockCounts, ColumnValues, RowBatch};
 pub use blocks::BlockList;
 pub use command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, ReadStatus, Sink};
 pub use cursor::Cursor;
@@ -38,6 +44,7 @@ pub use filter::{
 pub use recent_writes::RecentWrites;
 pub use selection::{ReadExplanation, SourceDecision};
 
+pub(crate) use batch::{BatchSource, ColumnScan, select_rows};
 pub(crate) use live::{LiveRowState, LiveRows};
 pub(crate) use merge::RowMerger;
 pub(crate) use partitions::PartitionScanner;

@@ -4,17 +4,18 @@ use std::sync::Arc;
 
 use helenus_platform::runtime::block_in_place;
 
+use super::batch::{BatchLimit, ColumnScan, RowBatch};
 use super::command::ReadCommand;
 use super::overwrite::{Overwrite, overwritable_slice};
 use super::selection::{SourceDecision, select_sstables};
-use super::source::{MergeSource, SeekStatus, SourceAccess, is_fully_shadowed};
+use super::source::{MergeSource, SeekStatus, SourceAccess, SourceCursor, is_fully_shadowed};
 use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::{Error, Result};
 use crate::memtable::Memtable;
 use crate::metrics::Metrics;
 use crate::model::{
     Deletion, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionHeader, PartitionKey,
-    PositionRange, RowRef, Slice, merge_rows,
+    PartitionKeyRef, PositionRange, RowRef, Slice, merge_rows,
 };
 use crate::sstable::SsTable;
 
@@ -39,6 +40,8 @@ pub(crate) struct PartitionScanner {
     to_seek: Vec<usize>,
     /// Whether any SSTable of a range has a large row.
     has_large_rows: bool,
+    /// Set if a range reads its column blocks by columns.
+    pub(super) column_scan: Option<Arc<ColumnScan>>,
     /// Newest log position of any memtable partition visited.
     pub(crate) newest_log_position: LogPosition,
 }
@@ -227,7 +230,13 @@ impl PartitionScanner {
             });
             if is_due && let Some(table) = self.pending_sstables.pop() {
                 self.to_seek.push(self.sources.len());
-                self.sources.push(MergeSource::from_sstable(&table));
+                self.sources.push(match &self.column_scan {
+                    // Only a read by rows limits the memory of large blocks.
+                    Some(scan) if table.is_columnar() && !has_large_row(&table) => {
+                        MergeSource::from_columns(&table, scan)
+                    }
+                    _ => MergeSource::from_sstable(&table),
+                });
                 continue;
             }
             // The scan must not pass the start of an unreadable SSTable.
@@ -304,6 +313,32 @@ impl PartitionScanner {
         if self.participants.len() > 1 {
             self.participants.sort_unstable();
         }
+    }
+
+    /// Consumes the current partition and those that follow it in its column block as one batch, as
+    /// far as they precede `end` and the partitions of all other sources.
+    pub(super) fn next_partitions(
+        &mut self,
+        end: &PartitionBound,
+        limit: BatchLimit,
+    ) -> Result<Option<RowBatch<'_>>> {
+        let (&[index], []) = (self.participants.as_slice(), self.unreadable.as_slice()) else {
+            return Ok(None);
+        };
+        let (source, next_key) = match self.sorted_sources.last() {
+            None => (&mut self.sources[index], None),
+            Some(&next) => match self.sources.get_disjoint_mut([index, next]) {
+                Ok([source, next]) => (source, next.key()),
+                Err(_) => unreachable!("a participant is not among the later sources"),
+            },
+        };
+        let SourceCursor::Columns(cursor) = &mut source.cursor else { return Ok(None) };
+        let unopened_key = self.pending_sstables.last().and_then(|table| first_key(table));
+        let other_key = next_key.into_iter().chain(unopened_key).min();
+        let is_included = |key: PartitionKeyRef<'_>| {
+            end.cmp_key(key).is_gt() && other_key.is_none_or(|other| key < other.as_ref())
+        };
+        cursor.next_partitions(is_included, limit)
     }
 
     /// Moves past the current partition of a range.

@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
+use super::batch::{BatchLimit, ColumnScan, RowBatch};
 use super::blocks::BlockList;
+use super::column_cursor::ColumnCursor;
 use super::overwrite::Overwrite;
 use crate::error::Result;
 use crate::memtable::{MemIter, MemPartition, Memtable};
@@ -58,6 +60,8 @@ pub(crate) struct MergeSource {
 pub(super) enum SourceCursor {
     Memtable(MemtableSource),
     SsTable(Box<SsTableCursor>),
+    /// An SSTable in a scan by columns.
+    Columns(Box<ColumnCursor>),
 }
 
 pub(super) struct MemtableSource {
@@ -145,6 +149,10 @@ impl MergeSource {
         MergeSource::new(SourceCursor::SsTable(Box::new(sstable.cursor())))
     }
 
+    pub(super) fn from_columns(sstable: &Arc<SsTable>, scan: &Arc<ColumnScan>) -> MergeSource {
+        MergeSource::new(SourceCursor::Columns(Box::new(ColumnCursor::new(sstable, scan))))
+    }
+
     /// Creates an SSTable source for a [`MergeSource::seek`] to the key that was probed.
     #[inline]
     pub(super) fn from_probed_sstable(
@@ -176,6 +184,7 @@ impl MergeSource {
         match &self.cursor {
             SourceCursor::Memtable(_) => None,
             SourceCursor::SsTable(cursor) => Some(cursor.table()),
+            SourceCursor::Columns(cursor) => Some(cursor.table()),
         }
     }
 
@@ -198,6 +207,7 @@ impl MergeSource {
                 .as_ref()
                 .is_some_and(|partition| partition.is_shadowed_by(deletion)),
             SourceCursor::SsTable(cursor) => is_fully_shadowed(cursor.table(), deletion),
+            SourceCursor::Columns(cursor) => is_fully_shadowed(cursor.table(), deletion),
         }
     }
 
@@ -210,7 +220,7 @@ impl MergeSource {
                 .partition
                 .as_ref()
                 .map_or(LogPosition::START, MemPartition::newest_log_position),
-            SourceCursor::SsTable(..) => LogPosition::START,
+            SourceCursor::SsTable(_) | SourceCursor::Columns(_) => LogPosition::START,
         }
     }
 
@@ -227,9 +237,10 @@ impl MergeSource {
                 return Ok(self.set_partition(header));
             }
             SourceCursor::SsTable(cursor) => cursor,
+            SourceCursor::Columns(_) => unreachable!("only range scans read by columns"),
         };
         let result = cursor.seek_probed(access.blocks, key);
-        Ok(match access.unwrap_or_record_miss(cursor, result)? {
+        Ok(match access.unwrap_or_record_miss(cursor.table(), result)? {
             Some(header) => self.set_partition(header),
             None => SeekStatus::NeedsBlocks,
         })
@@ -256,8 +267,10 @@ impl MergeSource {
     /// Releases the blocks of an exhausted source. A scan may pass through hundreds of SSTables.
     #[cold]
     pub(super) fn release_blocks(&mut self) {
-        if let SourceCursor::SsTable(cursor) = &mut self.cursor {
-            **cursor = cursor.table().cursor();
+        match &mut self.cursor {
+            SourceCursor::Memtable(_) => {}
+            SourceCursor::SsTable(cursor) => **cursor = cursor.table().cursor(),
+            SourceCursor::Columns(cursor) => cursor.release_blocks(),
         }
     }
 
@@ -271,6 +284,13 @@ impl MergeSource {
             SourceCursor::Memtable(source) => {
                 source.partition = source.next(start);
                 source.header(access)?
+            }
+            SourceCursor::Columns(cursor) => {
+                let result = cursor.next_partition(access.blocks, start);
+                match access.unwrap_or_record_miss(cursor.table(), result)? {
+                    Some(header) => header,
+                    None => return Ok(SeekStatus::NeedsBlocks),
+                }
             }
             SourceCursor::SsTable(cursor) => {
                 let result = match &mut self.partition {
@@ -287,7 +307,7 @@ impl MergeSource {
                     },
                     None => cursor.next_partition(access.blocks, start),
                 };
-                match access.unwrap_or_record_miss(cursor, result)? {
+                match access.unwrap_or_record_miss(cursor.table(), result)? {
                     Some(header) => header,
                     None => return Ok(SeekStatus::NeedsBlocks),
                 }
@@ -317,9 +337,15 @@ impl MergeSource {
                 let next = source.rows.as_mut().and_then(|rows| rows.next_owned(reserve));
                 source.head = next.transpose()?;
             }
+            SourceCursor::Columns(cursor) => {
+                let result = cursor.advance(access.blocks);
+                if access.unwrap_or_record_miss(cursor.table(), result)?.is_none() {
+                    return Ok(SeekStatus::NeedsBlocks);
+                }
+            }
             SourceCursor::SsTable(cursor) => {
                 let result = cursor.advance(access.blocks);
-                if access.unwrap_or_record_miss(cursor, result)?.is_none() {
+                if access.unwrap_or_record_miss(cursor.table(), result)?.is_none() {
                     return Ok(SeekStatus::NeedsBlocks);
                 }
             }
@@ -333,6 +359,7 @@ impl MergeSource {
         match &self.cursor {
             SourceCursor::Memtable(source) => source.head.as_ref().map(Unfiltered::as_ref),
             SourceCursor::SsTable(cursor) => cursor.current().map(|(item, _)| item),
+            SourceCursor::Columns(cursor) => cursor.current(),
         }
     }
 
@@ -357,9 +384,35 @@ pub(super) trait PartitionRows {
 
     fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>>;
 
+    /// Consumes the next rows as a batch, if they lie in one column block and no other source has
+    /// anything among them. No deletion may be open. If it needs blocks, it records them and
+    /// returns `None`.
+    fn next_batch(
+        &mut self,
+        access: &mut SourceAccess<'_>,
+        limit: BatchLimit,
+    ) -> Result<Option<RowBatch<'_>>>;
+
     /// Seeks past rows that the open deletion is known to shadow entirely, if there are any.
     /// `slice` must end, in read order, where the current one does.
     fn skip_shadowed(&mut self, slice: &PositionRange);
+}
+
+impl SourceCursor {
+    /// Like [`PartitionRows::next_batch`], for the rows before the position `end`.
+    pub(super) fn batch_before(
+        &mut self,
+        end: Option<&[u8]>,
+        access: &mut SourceAccess<'_>,
+        limit: BatchLimit,
+    ) -> Result<Option<RowBatch<'_>>> {
+        let SourceCursor::Columns(cursor) = self else { return Ok(None) };
+        let result = cursor.load(access.blocks);
+        if access.unwrap_or_record_miss(cursor.table(), result)?.is_none() {
+            return Ok(None);
+        }
+        cursor.next_batch(end, limit)
+    }
 }
 
 impl PartitionRows for SourceCursor {
@@ -370,6 +423,7 @@ impl PartitionRows for SourceCursor {
                 source.rows = source.partition.as_ref().map(|p| p.iter(range, reversed));
             }
             SourceCursor::SsTable(cursor) => cursor.slice(range, reversed),
+            SourceCursor::Columns(cursor) => cursor.slice(range),
         }
     }
 
@@ -384,10 +438,17 @@ impl PartitionRows for SourceCursor {
             },
             SourceCursor::SsTable(cursor) => {
                 let result = cursor.advance(access.blocks);
-                if access.unwrap_or_record_miss(cursor, result)?.is_none() {
+                if access.unwrap_or_record_miss(cursor.table(), result)?.is_none() {
                     return Ok(SourceItem::NeedsBlocks);
                 }
                 cursor.current()
+            }
+            SourceCursor::Columns(cursor) => {
+                let result = cursor.advance(access.blocks);
+                if access.unwrap_or_record_miss(cursor.table(), result)?.is_none() {
+                    return Ok(SourceItem::NeedsBlocks);
+                }
+                cursor.current().map(|item| (item, false))
             }
         };
         Ok(match next {
@@ -395,6 +456,14 @@ impl PartitionRows for SourceCursor {
             Some((item, true)) => SourceItem::Last(item),
             None => SourceItem::End,
         })
+    }
+
+    fn next_batch(
+        &mut self,
+        access: &mut SourceAccess<'_>,
+        limit: BatchLimit,
+    ) -> Result<Option<RowBatch<'_>>> {
+        self.batch_before(None, access, limit)
     }
 
     fn skip_shadowed(&mut self, slice: &PositionRange) {
@@ -413,14 +482,14 @@ impl SourceAccess<'_> {
     #[inline(always)]
     fn unwrap_or_record_miss<T>(
         &mut self,
-        cursor: &SsTableCursor,
+        table: &Arc<SsTable>,
         result: std::result::Result<T, ReadStop>,
     ) -> Result<Option<T>> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(ReadStop::Error(error)) => Err(error),
             Err(ReadStop::Missing(block)) => {
-                self.missing.push(cursor.table(), block);
+                self.missing.push(table, block);
                 Ok(None)
             }
         }

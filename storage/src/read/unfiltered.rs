@@ -14,6 +14,7 @@ use arc_swap::{ArcSwap, Guard};
 use helenus_platform::runtime::block_in_place;
 use smallvec::SmallVec;
 
+use super::batch::{BatchLimit, BlockCounts, ColumnScan, RowBatch, SCAN_BYTES_PER_UNIT};
 use super::blocks::{BlockList, PinnedAccess, PinnedBlocks};
 use super::candidates::Candidates;
 use super::command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, ReadStatus};
@@ -50,6 +51,13 @@ pub(crate) trait Consumer {
     /// Receives a row with all its versions merged.
     fn row(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<Flow>;
 
+    /// Returns how a range should read column blocks, or `None` if it should convert them to rows.
+    fn column_scan(&mut self) -> Option<ColumnScan>;
+
+    /// Receives rows of the current partition that have one version and no covering deletion.
+    /// `header` is `None` if they are [whole partitions](RowBatch::has_whole_partitions) instead.
+    fn batch(&mut self, header: Option<&PartitionHeader>, batch: &RowBatch<'_>) -> Result<Flow>;
+
     /// Receives a marker. It may be shadowed by the partition deletion, or change nothing.
     fn marker(&mut self, header: &PartitionHeader, marker: Marker<'_>) -> Result<Flow>;
 
@@ -81,6 +89,8 @@ pub(crate) struct ReadContext<'a> {
     pub(crate) cache: &'a BlockCache,
     pub(crate) metrics: &'a Metrics,
     pub(crate) time: ReadTime,
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub(crate) injected_fault: Option<crate::options::InjectedFault>,
 }
 
 /// A resumable, budgeted iterator over the data that a [`ReadCommand`] selects.
@@ -113,6 +123,10 @@ struct ScanProgress {
     work_remaining: u64,
     /// Whether the read has ended at `consumed` because no work remained.
     is_paused: bool,
+    /// Set if the range is read by columns.
+    column_scan: Option<Arc<ColumnScan>>,
+    #[cfg(any(test, feature = "fault-injection"))]
+    injected_fault: Option<crate::options::InjectedFault>,
 }
 
 impl Default for ScanProgress {
@@ -124,6 +138,9 @@ impl Default for ScanProgress {
             sstable_count: 0,
             work_remaining: u64::MAX,
             is_paused: false,
+            column_scan: None,
+            #[cfg(any(test, feature = "fault-injection"))]
+            injected_fault: None,
         }
     }
 }
@@ -232,6 +249,12 @@ impl UnfilteredIterator {
         self.state.progress.sstable_count
     }
 
+    /// Returns the column blocks that the most recent scan has visited.
+    #[inline]
+    pub(crate) fn block_counts(&self) -> BlockCounts {
+        self.state.progress.column_scan.as_ref().map(|scan| scan.block_counts()).unwrap_or_default()
+    }
+
     /// Reads and pins the blocks that the iterator is waiting for. Blocks on disk I/O.
     pub(crate) fn fetch(&mut self, list: BlockList, cache: &BlockCache) -> Result<()> {
         self.pinned.fetch(list, cache)
@@ -261,6 +284,10 @@ impl UnfilteredIterator {
         let usual = self.state.scan.as_ref().map_or(Admission::Lookup, |scan| scan.admission);
         let admission = if command.bypass_cache { Admission::Bypass } else { usual };
         let blocks = PinnedAccess::new(&self.pinned, context.cache, admission);
+        #[cfg(any(test, feature = "fault-injection"))]
+        {
+            self.state.progress.injected_fault = context.injected_fault;
+        }
         let mut missing = BlockList::default();
         let mut has_advanced = false;
         let tombstones = consumer.tombstones().total;
@@ -332,6 +359,11 @@ impl ScanState {
             self.progress.observe_log_position(scan.partitions.newest_log_position);
             self.progress.sstable_count = scan.partitions.sstable_count();
             if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
+                if let Some(column_scan) = &scan.partitions.column_scan {
+                    let BlockCounts { scanned, skipped } = column_scan.block_counts();
+                    metrics.column_blocks_scanned.add(scanned);
+                    metrics.column_blocks_skipped.add(skipped);
+                }
                 (self.scan, self.candidates) = (None, None);
             }
         }
@@ -452,6 +484,8 @@ impl<C: Consumer> ScanDriver<'_, C> {
                 let scan = scan_slot.insert(Scan::new(view, ScanStage::Seeking));
                 scan.start = self.progress.first_bound(start);
                 scan.partitions.begin_range(view, &scan.start, end, command, self.metrics);
+                self.progress.column_scan = self.consumer.column_scan().map(Arc::new);
+                scan.partitions.column_scan.clone_from(&self.progress.column_scan);
                 scan
             }
         };
@@ -612,9 +646,16 @@ impl<C: Consumer> ScanDriver<'_, C> {
                     }
                 },
                 ScanStage::Reading(slices) => {
-                    let status = match scan.partitions.only_participant() {
-                        Some(source) => self.read_source(source, slices)?,
-                        None => self.read_merged(&mut scan.partitions, &mut scan.merger, slices)?,
+                    let mut flow = None;
+                    if self.progress.column_scan.is_some() && !slices.is_header_consumed {
+                        flow = self.read_whole_partitions(&mut scan.partitions)?;
+                    }
+                    let status = match (flow, scan.partitions.only_participant()) {
+                        (Some(flow), _) => (flow == Flow::Stop).then_some(ReadStatus::Stopped),
+                        (None, Some(source)) => self.read_source(source, slices)?,
+                        (None, None) => {
+                            self.read_merged(&mut scan.partitions, &mut scan.merger, slices)?
+                        }
                     };
                     if let Some(status) = status {
                         return Ok(status);
@@ -708,6 +749,18 @@ impl<C: Consumer> ScanDriver<'_, C> {
                     Err(reason) => return self.suspend(reason).map(Some),
                 }
             }
+            if self.progress.column_scan.is_some() {
+                if let Some(batch_flow) = self.read_batch(header, rows, slices)? {
+                    flow = batch_flow;
+                    if flow == Flow::Continue && self.budget.is_exhausted() {
+                        return Ok(Some(ReadStatus::Yield));
+                    }
+                    continue;
+                }
+                if !self.access.missing.is_empty() {
+                    return Ok(Some(self.needs_blocks()));
+                }
+            }
             let (item, is_last) = match rows.next(&mut self.access)? {
                 SourceItem::Item(item) => (item, false),
                 SourceItem::Last(item) => {
@@ -765,6 +818,62 @@ impl<C: Consumer> ScanDriver<'_, C> {
         })
     }
 
+    /// Returns the largest batch after which the read need neither pause nor fail. The row at which
+    /// it does is thus read alone, and is the same in every layout.
+    fn batch_limit(&mut self) -> BatchLimit {
+        let units = self.progress.column_scan.as_ref().map_or(0, |scan| scan.take_block_work());
+        self.budget.spend(units.saturating_mul(SCAN_BYTES_PER_UNIT / 64));
+        self.progress.spend_work(units);
+        // A row and its partition take one unit each.
+        let work_rows = self.progress.work_remaining.saturating_sub(1) / 2;
+        BatchLimit {
+            rows: BatchLimit::rows_for(*self.budget).min(work_rows) as usize,
+            tombstones: self.command.tombstones_max.saturating_sub(self.consumer.tombstones().max),
+            #[cfg(any(test, feature = "fault-injection"))]
+            injected_fault: self.progress.injected_fault,
+        }
+    }
+
+    /// Passes the next rows of a slice to the consumer, if they form a batch.
+    #[inline(never)]
+    fn read_batch(
+        &mut self,
+        header: &PartitionHeader,
+        rows: &mut impl PartitionRows,
+        slices: &SliceCursor,
+    ) -> Result<Option<Flow>> {
+        let limit = self.batch_limit();
+        if !header.deletion.is_none() || !slices.open_deletion.is_none() {
+            return Ok(None);
+        }
+        let Some(batch) = rows.next_batch(&mut self.access, limit)? else { return Ok(None) };
+        self.charge_batch(&batch);
+        self.consumer.batch(Some(header), &batch).map(Some)
+    }
+
+    /// Passes the current partition and the next ones to the consumer, if they form a batch.
+    #[inline(never)]
+    fn read_whole_partitions(&mut self, partitions: &mut PartitionScanner) -> Result<Option<Flow>> {
+        let is_allowed = self.progress.consumed.is_none()
+            && self.progress.column_scan.as_ref().is_some_and(|scan| scan.takes_whole_partitions);
+        let (Partitions::Range { end, .. }, true) = (&self.command.partitions, is_allowed) else {
+            return Ok(None);
+        };
+        let Some(batch) = partitions.next_partitions(end, self.batch_limit())? else {
+            return Ok(None);
+        };
+        self.charge_batch(&batch);
+        self.progress.key = Some(batch.key(batch.last_row())?.to_key());
+        self.progress.consumed = Some(PartitionProgress::Complete);
+        self.consumer.batch(None, &batch).map(Some)
+    }
+
+    fn charge_batch(&mut self, batch: &RowBatch<'_>) {
+        self.has_advanced = true;
+        self.budget.spend(batch.cost());
+        self.progress.spend_work((batch.row_count() + batch.whole_partitions) as u64);
+    }
+
     /// Passes a row or marker to the consumer, and charges for it.
     #[inline(always)]
     fn consume(
@@ -777,7 +886,11 @@ impl<C: Consumer> ScanDriver<'_, C> {
         match item {
             UnfilteredRef::Row { position, row } => {
                 self.budget.spend_row(row.len());
-                self.progress.spend_work(1 + row.len() as u64 / 64);
+                let size_units = match self.progress.column_scan {
+                    None => row.len() as u64 / 64,
+                    Some(_) => row.len() as u64 / SCAN_BYTES_PER_UNIT,
+                };
+                self.progress.spend_work(1 + size_units);
                 let covering = match slices.open_deletion {
                     Deletion::NONE => header.deletion,
                     open_deletion => header.deletion.newer(open_deletion),
@@ -914,6 +1027,14 @@ impl PartitionRows for MergedRows<'_> {
     #[inline(always)]
     fn next(&mut self, access: &mut SourceAccess<'_>) -> Result<SourceItem<'_>> {
         self.merger.next(&mut self.partitions.sources, access)
+    }
+
+    fn next_batch(
+        &mut self,
+        access: &mut SourceAccess<'_>,
+        limit: BatchLimit,
+    ) -> Result<Option<RowBatch<'_>>> {
+        self.merger.next_batch(&mut self.partitions.sources, access, limit)
     }
 
     fn skip_shadowed(&mut self, slice: &PositionRange) {

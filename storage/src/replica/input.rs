@@ -230,6 +230,16 @@ impl ReplicaStream {
         Ok(self.next_partition.take().map(|(_, header)| (header, rows)))
     }
 
+    /// Consumes the next rows of the current partition, unless one has been peeked at.
+    pub(super) fn take_leading_rows(&mut self) -> Result<Option<PlainRows<'_>>> {
+        match (&mut self.pages, &self.partition_state, &self.head, &self.partition_page) {
+            (PageState::Reading(page), PartitionState::Inside, None, None) => {
+                page.take_leading_rows()
+            }
+            _ => Ok(None),
+        }
+    }
+
     /// Enters the next partition if it has this key, and returns its header.
     pub(super) fn enter_partition(&mut self, key: &PartitionKey) -> Option<PartitionHeader> {
         debug_assert_eq!(self.partition_state, PartitionState::Outside);

@@ -11,6 +11,7 @@ mod command;
 mod command_codec;
 mod input;
 mod page;
+mod page_batch;
 mod plain_page;
 mod protection;
 mod read_repair;

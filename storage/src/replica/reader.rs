@@ -10,6 +10,7 @@ use super::page::{
     COMPLETE, PAGE_BYTES_MAX, PAGE_VERSION, PARTITION, PARTITION_BEFORE_ROWS, PARTITION_DELETION,
     PARTITION_END, PARTITION_STOPPED, RANGE, RANGE_END, REVERSED, ROW, STATIC_ROW, STOPPED,
 };
+use super::page_batch::{BATCH_ROWS_MIN, emit_batches, takes_batches};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::mutation::read_deletion;
 use crate::model::{
@@ -82,7 +83,8 @@ struct OpenPartition {
     open_deletion: Deletion,
 }
 
-/// The encoded rows of a partition that is complete and has no range tombstones.
+/// Consecutive encoded rows of a partition, outside any range tombstone.
+#[derive(Clone)]
 pub(super) struct PlainRows<'a>(Reader<'a>);
 
 impl<'a> PlainRows<'a> {
@@ -91,7 +93,7 @@ impl<'a> PlainRows<'a> {
     pub(super) fn split(items: &'a [u8]) -> Result<(PlainRows<'a>, &'a [u8])> {
         let mut rows = PlainRows(Reader::new(items));
         while rows.next()?.is_some() {}
-        let (_, rest) = items.split_at(rows.0.position() - 1);
+        let (_, rest) = items.split_at(rows.0.position());
         Ok((PlainRows(Reader::new(items)), rest))
     }
 
@@ -103,6 +105,9 @@ impl<'a> PlainRows<'a> {
         consumer: &mut LiveRows<'_>,
     ) -> Result<Flow> {
         let mut flow = consumer.partition(header, false)?;
+        if flow == Flow::Continue && takes_batches(consumer, header) && self.has_many()? {
+            flow = emit_batches(&mut self, header, consumer)?;
+        }
         while flow == Flow::Continue
             && let Some((position, row)) = self.next()?
         {
@@ -116,12 +121,22 @@ impl<'a> PlainRows<'a> {
         Ok(consumer.end_partition(header))
     }
 
+    /// Returns whether there are enough rows to repay the setup of a batch.
+    fn has_many(&self) -> Result<bool> {
+        let mut rows = self.clone();
+        for _ in 1..BATCH_ROWS_MIN {
+            rows.next()?;
+        }
+        Ok(rows.next()?.is_some())
+    }
+
     /// Returns the next position and row, without validating either.
     #[inline]
-    fn next(&mut self) -> Result<Option<(&'a [u8], &'a [u8])>> {
-        if self.0.u8()? != ROW {
+    pub(super) fn next(&mut self) -> Result<Option<(&'a [u8], &'a [u8])>> {
+        if self.0.clone().u8()? != ROW {
             return Ok(None);
         }
+        self.0.skip(1)?;
         let position = self.0.bytes_varint(usize::MAX)?;
         let row = self.0.bytes_varint(usize::MAX)?;
         Ok(Some((position, row)))
@@ -230,6 +245,22 @@ impl PageReader {
         self.offset = self.page.len() - rest.len();
         self.open_partition = None;
         self.progress = PartitionProgress::Complete;
+        Ok(Some(rows))
+    }
+
+    /// Consumes the next items of the open partition as far as they are rows, if there are any.
+    pub(super) fn take_leading_rows(&mut self) -> Result<Option<PlainRows<'_>>> {
+        let rows = PlainRows(Reader::new(self.page.get(self.offset..).unwrap_or_default()));
+        let mut end = rows.clone();
+        let mut last = None;
+        while let Some((position, _)) = end.next()? {
+            last = Some(position);
+        }
+        let (Some(last), Some(partition)) = (last, &mut self.open_partition) else {
+            return Ok(None);
+        };
+        partition.last_item = Some((self.page.slice_ref(last), true));
+        self.offset += end.0.position();
         Ok(Some(rows))
     }
 

@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 
 use super::command::{PagingPosition, ReplicaCommand};
 use super::input::{NeededPage, Peek, ReplicaStream, StreamItem};
+use super::page_batch::{emit_batches, takes_batches};
 use super::read_repair::{MutationBatcher, PurgeHorizon, ReadRepair};
 use crate::error::{Error, Result};
 use crate::model::{
@@ -307,6 +308,25 @@ impl Reconciliation {
         Ok(Flow::Continue)
     }
 
+    /// Like [`Self::emit_agreed_partitions`], for the next rows of any other partition, if the sink
+    /// takes batches.
+    fn emit_agreed_rows(
+        &mut self,
+        current: &CurrentPartition,
+        sink: &mut dyn Sink,
+    ) -> Result<Option<Flow>> {
+        let ([stream], 2..) = (self.streams.as_mut_slice(), self.replica_count) else {
+            return Ok(None);
+        };
+        let mut consumer =
+            live_rows(&mut self.live_row_state, &self.command, &self.output_columns, sink);
+        if !current.open_deletion.is_none() || !takes_batches(&consumer, &current.header) {
+            return Ok(None);
+        }
+        let Some(mut rows) = stream.take_leading_rows()? else { return Ok(None) };
+        emit_batches(&mut rows, &current.header, &mut consumer).map(Some)
+    }
+
     fn enter_partition(
         &mut self,
         key: PartitionKey,
@@ -368,6 +388,9 @@ impl Reconciliation {
         mut current: CurrentPartition,
         sink: &mut dyn Sink,
     ) -> Result<Option<ReconcileStatus>> {
+        if let Some(flow) = self.emit_agreed_rows(&current, sink)? {
+            return self.apply_flow(flow, current, None, sink);
+        }
         match self.peek()? {
             NextItem::End => self.apply_flow(Flow::NextPartition, current, None, sink),
             NextItem::NeedsPage(replicas) => {

@@ -12,9 +12,9 @@ use crate::model::{
     Deletion, DroppedColumns, LogPosition, PartitionHeader, ReadTime, RowRef, Slice, live_row_ref,
 };
 use crate::read::{
-    Budget, Consumer, Flow, Marker, PartitionProgress, Partitions, ReadCommand, ReadContext,
-    ReadStatus, RowFilter, RowSelection, TombstoneCount, UnfilteredIterator, UnfilteredRow,
-    uses_index,
+    BlockCounts, Budget, ColumnScan, Consumer, Flow, Marker, PartitionProgress, Partitions,
+    ReadCommand, ReadContext, ReadStatus, RowBatch, RowFilter, RowSelection, TombstoneCount,
+    UnfilteredIterator, UnfilteredRow, uses_index,
 };
 
 /// A replica read in progress and, once it finishes, its page.
@@ -110,6 +110,11 @@ impl ReplicaRead {
     pub fn scanned(&self) -> ScanCounts {
         let PageProgress { live_rows, filtered_rows, tombstones, .. } = self.progress;
         ScanCounts { rows: live_rows + filtered_rows, tombstones: tombstones.total }
+    }
+
+    /// Returns the column blocks that the read has visited.
+    pub fn block_counts(&self) -> BlockCounts {
+        self.iterator.block_counts()
     }
 
     /// Returns the position at which a limit ended the page, or `None` if the read is in progress
@@ -209,6 +214,26 @@ impl PageConsumer<'_> {
         Flow::NextPartition
     }
 
+    /// Like [`Consumer::row`], for a row of a batch that matches and is in its canonical form.
+    #[inline]
+    fn plain_row(&mut self, batch: &RowBatch<'_>, row: usize) -> Result<Flow> {
+        let position = batch.position(row)?;
+        self.writer.write_canonical_row(position, |out| batch.source.write_row(row, out))?;
+        self.count_live_row();
+        if self.writer.is_full(self.command) {
+            return Ok(self.end_partition_at(PartitionProgress::after_row(position, false)));
+        }
+        Ok(Flow::Continue)
+    }
+
+    #[inline]
+    fn count_live_row(&mut self) {
+        self.progress.partition_rows = self.progress.partition_rows.saturating_add(1);
+        self.progress.is_static_only = false;
+        self.progress.live_rows += 1;
+        self.writer.live_rows += 1;
+    }
+
     /// Tests the live part of a row, or of the static row if `position` is empty. Counts the
     /// tombstones of a clustered row that does not match.
     fn matches(
@@ -286,16 +311,37 @@ impl Consumer for PageConsumer<'_> {
             progress.tombstones.add(stats.tombstones);
         }
         if stats.exists {
-            progress.partition_rows = progress.partition_rows.saturating_add(1);
-            progress.is_static_only = false;
-            self.writer.live_rows += 1;
-            progress.live_rows += 1;
+            self.count_live_row();
         }
         let is_limit_reached = stats.exists
-            && (read.distinct || progress.partition_rows >= read.rows_per_partition_max);
+            && (read.distinct || self.progress.partition_rows >= read.rows_per_partition_max);
         if is_limit_reached || stats.is_non_empty && self.writer.is_full(self.command) {
             let partition_progress = PartitionProgress::after_row(row.position, read.reversed);
             return Ok(self.end_partition_at(partition_progress));
+        }
+        Ok(Flow::Continue)
+    }
+
+    fn column_scan(&mut self) -> Option<ColumnScan> {
+        ColumnScan::new(&self.command.read, self.time, self.dropped_columns, None)
+    }
+
+    fn batch(&mut self, header: Option<&PartitionHeader>, batch: &RowBatch<'_>) -> Result<Flow> {
+        let Some(header) = header else { unreachable!("a page takes no whole partitions") };
+        let mut scratch = Vec::new();
+        for (rejected, selected) in batch.gaps() {
+            self.progress.filtered_rows += rejected.len() as u64;
+            self.progress.tombstones.add(batch.tombstones_in(rejected));
+            let Some(row) = selected else { break };
+            let is_final = batch.is_filtered() && batch.is_plain(row);
+            let flow = if is_final && self.writer.is_partition_started() {
+                self.plain_row(batch, row)?
+            } else {
+                self.row(header, batch.unfiltered_row(row, &mut scratch)?)?
+            };
+            if flow != Flow::Continue {
+                return Ok(flow);
+            }
         }
         Ok(Flow::Continue)
     }

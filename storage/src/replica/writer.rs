@@ -9,6 +9,7 @@ use super::page::{
 };
 use crate::error::Result;
 use crate::model::mutation::put_deletion;
+use crate::model::row::put_with_length;
 use crate::model::{
     CanonicalRowStats, ColumnSet, Deletion, DroppedColumns, PartitionHeader, PartitionKey,
     ReadTime, RowRef, canonical_row,
@@ -150,6 +151,20 @@ impl PageWriter {
         self.out.put_varint(row_len as u64);
         self.out[start..].rotate_left(row_len);
         Ok(stats)
+    }
+
+    /// Writes the row that `write` appends, which must be canonical, to a partition that is started.
+    #[inline]
+    pub(super) fn write_canonical_row(
+        &mut self,
+        position: &[u8],
+        write: impl FnOnce(&mut Vec<u8>) -> Result<()>,
+    ) -> Result<()> {
+        debug_assert!(self.is_partition_started);
+        self.item_count += 1;
+        self.out.put_u8(ROW);
+        self.out.put_bytes_varint(position);
+        put_with_length(&mut self.out, write)
     }
 
     /// Sets the open range deletion from `position` onwards, in read order. If that requires a

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 
 use helenus_platform::codec::CodecError;
 
+use super::format::column_block::{ColumnBlock, ColumnSizes, Dictionary};
 use super::format::data_block::DataBlock;
 use super::format::filter::Filter;
 use super::format::frame::{BlockKind, Frame};
@@ -14,7 +15,7 @@ use super::format::largest::LargestPartitions;
 use super::format::sizes::PartitionSizes;
 use super::format::summary::Summary;
 use super::format::top_index::TopIndex;
-use super::table::{BLOCKS, FILTER, INDEX, LARGEST, SIZES, SUMMARY};
+use super::table::{BLOCKS, COLUMN_SIZES, DICTIONARY, FILTER, INDEX, LARGEST, SIZES, SUMMARY};
 use crate::model::Slice;
 
 /// Identifies a block of an open SSTable.
@@ -37,7 +38,14 @@ impl BlockRef {
     /// Returns whether both refer to one block, however they were reached.
     #[inline]
     pub(crate) fn is_same_block(self, other: BlockRef) -> bool {
-        self.offset == other.offset && self.table == other.table
+        self.cache_key() == other.cache_key()
+    }
+
+    /// A column block may be cached both as rows and as columns. The latter takes the offset of the
+    /// block's second byte, at which nothing else starts.
+    #[inline]
+    pub(super) fn cache_key(self) -> (u64, u64) {
+        (self.table, self.offset.wrapping_add(u64::from(self.role == BlockRole::Columns)))
     }
 
     /// Marks the block as part of a pass over the whole file.
@@ -54,21 +62,33 @@ impl BlockRef {
 /// Whether a [`BlockRef`] locates a framed block, or a section that is loaded and cached like one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum BlockRole {
-    /// A data block, index block or filter page. Its frame tells which.
+    /// A data block, index block or filter page. Its frame tells which. A column block is
+    /// converted to rows.
     Framed,
+    /// A data block that keeps its stored layout, for a scan by columns.
+    Columns,
     Summary,
     /// The section `index`, which is decoded as a summary without filter pages.
     TopIndex,
     WholeFilter,
     Sizes,
     Largest,
+    ColumnSizes,
+    Dictionary,
 }
 
 impl BlockRole {
+    #[inline]
+    pub(super) fn is_section(self) -> bool {
+        !matches!(self, BlockRole::Framed | BlockRole::Columns)
+    }
+
     /// Returns the name of the section that holds the block.
     pub(super) fn section(self) -> &'static str {
         match self {
-            BlockRole::Framed => BLOCKS,
+            BlockRole::Framed | BlockRole::Columns => BLOCKS,
+            BlockRole::ColumnSizes => COLUMN_SIZES,
+            BlockRole::Dictionary => DICTIONARY,
             BlockRole::Summary => SUMMARY,
             BlockRole::TopIndex => INDEX,
             BlockRole::WholeFilter => FILTER,
@@ -82,7 +102,7 @@ impl BlockRole {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BlockClass {
     Filter,
-    /// Index blocks and summaries.
+    /// Index blocks, summaries and dictionaries.
     Index,
     /// Data blocks and size statistics.
     Data,
@@ -102,12 +122,16 @@ pub struct Block {
 #[derive(Debug)]
 enum Content {
     Data(DataBlock),
+    /// An encoded column block.
+    Columns(Slice),
     Index(IndexBlock),
     /// A filter page, or a whole filter.
     Filter(Filter),
     Summary(Summary),
     Sizes(PartitionSizes),
     Largest(LargestPartitions),
+    ColumnSizes(ColumnSizes),
+    Dictionary(Arc<Dictionary>),
     /// The values of a [`Bundle`](super::Bundle), which exists only in the cache.
     Bundle(Box<[Option<Slice>]>),
 }
@@ -117,10 +141,19 @@ const BLOCK_OVERHEAD_BYTES: usize = size_of::<Block>() + 96;
 
 impl Block {
     /// Decompresses and parses a stored block.
-    pub(crate) fn decode(frame: &Frame<'_>) -> Result<Arc<Block>, CodecError> {
+    pub(super) fn decode(
+        frame: &Frame<'_>,
+        role: BlockRole,
+        dictionary: Option<Arc<Dictionary>>,
+    ) -> Result<Arc<Block>, CodecError> {
         let content = Slice::from(frame.decompress()?);
         let content = match frame.kind {
             BlockKind::Data => Content::Data(DataBlock::parse(content)?),
+            BlockKind::Columns if role == BlockRole::Columns => Content::Columns(content),
+            BlockKind::Columns => {
+                let rows = ColumnBlock::parse(&content, dictionary)?.to_row_block()?;
+                Content::Data(DataBlock::parse(rows.into())?)
+            }
             BlockKind::Index => Content::Index(IndexBlock::parse(content)?),
             BlockKind::FilterPage => Content::Filter(Filter::decode(&content)?),
         };
@@ -130,12 +163,16 @@ impl Block {
     /// Parses a verified section.
     pub(super) fn decode_section(role: BlockRole, bytes: &[u8]) -> Result<Arc<Block>, CodecError> {
         let content = match role {
-            BlockRole::Framed => return Err(CodecError { offset: 0, expected: "section" }),
+            BlockRole::Framed | BlockRole::Columns => {
+                return Err(CodecError { offset: 0, expected: "section" });
+            }
             BlockRole::Summary => Content::Summary(Summary::decode(bytes)?),
             BlockRole::TopIndex => {
                 Content::Summary(Summary { pages: Vec::new(), index: TopIndex::decode(bytes)? })
             }
             BlockRole::WholeFilter => Content::Filter(Filter::decode(bytes)?),
+            BlockRole::ColumnSizes => Content::ColumnSizes(ColumnSizes::decode(bytes)?),
+            BlockRole::Dictionary => Content::Dictionary(Arc::new(Dictionary::decode(bytes)?)),
             BlockRole::Sizes => Content::Sizes(PartitionSizes::decode(bytes)?),
             BlockRole::Largest => Content::Largest(LargestPartitions::decode(bytes)?),
         };
@@ -202,13 +239,32 @@ impl Block {
         Some(largest)
     }
 
+    pub(super) fn column_sizes(&self) -> Option<&ColumnSizes> {
+        let Content::ColumnSizes(sizes) = &self.content else { return None };
+        Some(sizes)
+    }
+
+    pub(super) fn dictionary(&self) -> Option<&Arc<Dictionary>> {
+        let Content::Dictionary(dictionary) = &self.content else { return None };
+        Some(dictionary)
+    }
+
+    /// Returns the encoded column block, if this is one that was not converted to rows.
+    pub(super) fn columns(&self) -> Option<&Slice> {
+        let Content::Columns(content) = &self.content else { return None };
+        Some(content)
+    }
+
     pub(super) fn class(&self) -> BlockClass {
         match &self.content {
             Content::Filter(_) => BlockClass::Filter,
-            Content::Index(_) | Content::Summary(_) => BlockClass::Index,
-            Content::Data(_) | Content::Sizes(_) | Content::Largest(_) | Content::Bundle(_) => {
-                BlockClass::Data
-            }
+            Content::Index(_) | Content::Summary(_) | Content::Dictionary(_) => BlockClass::Index,
+            Content::Data(_)
+            | Content::Columns(_)
+            | Content::ColumnSizes(_)
+            | Content::Sizes(_)
+            | Content::Largest(_)
+            | Content::Bundle(_) => BlockClass::Data,
         }
     }
 
@@ -216,6 +272,9 @@ impl Block {
     pub fn heap_bytes(&self) -> usize {
         let content = match &self.content {
             Content::Data(block) => block.heap_bytes(),
+            Content::Columns(content) => content.len(),
+            Content::ColumnSizes(sizes) => sizes.heap_bytes(),
+            Content::Dictionary(dictionary) => dictionary.heap_bytes(),
             Content::Index(block) => block.heap_bytes(),
             Content::Filter(filter) => filter.heap_bytes(),
             Content::Summary(summary) => summary.heap_bytes(),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use helenus_platform::codec::CodecError;
 
 use super::access::{BlockAccess, ReadStop};
-use super::block::{Block, BlockRef};
+use super::block::{Block, BlockRef, BlockRole};
 use super::format::index_block::IndexEntry;
 use super::format::top_index::TopIndex;
 use super::metadata::PinnedMetadata;
@@ -40,11 +40,20 @@ pub(super) struct BlockCursor {
     leaf: Option<PinnedIndexBlock>,
     pub current: Option<CurrentBlock>,
     separator: Vec<u8>,
+    /// The form in which data blocks are loaded.
+    pub role: BlockRole,
 }
 
 impl BlockCursor {
     pub(super) fn new(table: Arc<SsTable>, metadata: PinnedMetadata) -> BlockCursor {
-        BlockCursor { table, metadata, leaf: None, current: None, separator: Vec::new() }
+        BlockCursor {
+            table,
+            metadata,
+            leaf: None,
+            current: None,
+            separator: Vec::new(),
+            role: BlockRole::Framed,
+        }
     }
 
     /// Returns the top-level index, which the first seek has loaded.
@@ -117,6 +126,7 @@ impl BlockCursor {
     ) -> Result<(), ReadStop> {
         let mut block_ref = self.table.block_ref(location.offset, location.stored_len);
         block_ref.steps = steps;
+        block_ref.role = self.role;
         if let Some(CurrentBlock { block_ref: current, .. }) = self.current {
             if current.is_same_block(block_ref) {
                 return Ok(());
@@ -127,7 +137,9 @@ impl BlockCursor {
             }
         }
         let data = access.block(&self.table, block_ref)?;
-        data.data().map_err(|e| self.corruption_error(block_ref, e))?;
+        if data.columns().is_none() {
+            data.data().map_err(|e| self.corruption_error(block_ref, e))?;
+        }
         let previous_leaf = self.current.take().map(|position| position.leaf);
         let leaf =
             previous_leaf.filter(|leaf| leaf.leaf_index == leaf_index).or_else(|| self.leaf.take());

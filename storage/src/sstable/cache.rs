@@ -16,7 +16,7 @@ use quick_cache::sync::Cache;
 use quick_cache::{Lifecycle, OptionsBuilder, Weighter};
 use smallvec::SmallVec;
 
-use super::block::{Block, BlockClass, BlockRef, BlockRole};
+use super::block::{Block, BlockClass, BlockRef};
 use super::file_cache::FileCache;
 use super::large_rows::LargeRowMemory;
 use super::page_cache::PageCache;
@@ -54,7 +54,7 @@ pub(crate) enum Admission {
     /// Loaded blocks may evict others, and hits protect a block from eviction.
     #[default]
     Lookup,
-    /// Blocks other than summaries only fill free space, and hits are not recorded.
+    /// Blocks other than summaries and dictionaries only fill free space, and hits are not recorded.
     Scan,
     /// No block is added, and hits are not recorded.
     Bypass,
@@ -128,6 +128,11 @@ impl BlockCache {
     /// Creates a cache with a capacity of about `bytes`.
     pub fn new(bytes: u64) -> Arc<BlockCache> {
         BlockCache::with_limits(bytes, 0, u64::MAX)
+    }
+
+    /// Creates a cache for reading each block of a file once. Only its dictionary is read again.
+    pub(super) fn for_one_pass() -> Arc<BlockCache> {
+        BlockCache::new(1 << 20)
     }
 
     pub(crate) fn for_engine(options: &Options) -> Arc<BlockCache> {
@@ -207,17 +212,17 @@ impl BlockCache {
     /// Returns a cached block and records the access.
     #[inline]
     pub fn get(&self, block: BlockRef) -> Option<Arc<Block>> {
-        self.blocks.get(&(block.table, block.offset))
+        self.blocks.get(&block.cache_key())
     }
 
     /// Returns a cached block without affecting eviction order.
     pub fn peek(&self, block: BlockRef) -> Option<Arc<Block>> {
-        self.blocks.peek(&(block.table, block.offset))
+        self.blocks.peek(&block.cache_key())
     }
 
     /// Inserts a block, unless it exceeds the cache's capacity.
     pub fn insert(&self, block_ref: BlockRef, block: Arc<Block>) {
-        let key = (block_ref.table, block_ref.offset);
+        let key = block_ref.cache_key();
         if block.class() != BlockClass::Data {
             self.grow();
             // The second insertion counts as a use, which moves the entry on from the queue of new
@@ -280,9 +285,11 @@ impl BlockCache {
         let is_exclusive = self.page_cache.is_exclusive();
         let is_admitted = match admission {
             // A section is large, and needed by every read of its file.
-            Admission::Lookup if !is_exclusive || block_ref.role != BlockRole::Framed => true,
+            Admission::Lookup if !is_exclusive || block_ref.role.is_section() => true,
             Admission::Lookup => self.has_space_for(block) || self.page_cache.draw_promotion(),
-            Admission::Scan => block.summary().is_ok() || self.has_free_space(),
+            Admission::Scan => {
+                block.summary().is_ok() || block.dictionary().is_some() || self.has_free_space()
+            }
             Admission::Bypass => false,
         };
         if !is_admitted {
@@ -313,7 +320,7 @@ impl BlockCache {
     /// Replaces the data blocks `parts` with an entry that holds their contents.
     pub(super) fn combine(&self, parts: &[BlockRef], block_ref: BlockRef, block: Arc<Block>) {
         for part in parts {
-            self.blocks.remove(&(part.table, part.offset));
+            self.blocks.remove(&part.cache_key());
         }
         self.insert(block_ref, block);
     }

@@ -107,17 +107,18 @@ fn data_content(has_derived_tokens: bool) -> Vec<u8> {
     let open = Deletion::new(7, 8);
     for number in 0..40u8 {
         builder.add_row(
+            &[0x30],
             &[0x30, number, 0x80],
             b"row",
             if number < 20 { open } else { Deletion::NONE },
         );
         if number == 19 {
-            builder.add_marker(&[0x30, number, 0xff], open, Deletion::NONE);
+            builder.add_marker(&[0x30, number, 0x80], &[0x30, number, 0xff], open, Deletion::NONE);
         }
     }
     builder.start_partition(token(b"b"), murmur3_token(b"b"), b"b", open, Some(b"static"));
     builder.start_partition(token(b"c"), murmur3_token(b"c"), b"c", Deletion::NONE, None);
-    builder.add_row(&[0x80], b"another row", Deletion::NONE);
+    builder.add_row(&[], &[0x80], b"another row", Deletion::NONE);
     let mut content = Vec::new();
     builder.finish(true, &mut content);
     content
@@ -253,4 +254,14 @@ fn fuzz_headers() {
         Header::length(&with_crc)?;
         Header::decode(&with_crc)
     });
+}
+
+#[test]
+fn mutated_column_blocks_are_harmless() {
+    let random = SeededRandom::new(1);
+    let samples = super::sample_column_blocks();
+    assert!(samples.len() > 50);
+    for sample in samples.iter().cycle().take(5 * ITERATIONS as usize) {
+        super::decode_column_block(&mutate(&random, sample));
+    }
 }

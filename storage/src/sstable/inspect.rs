@@ -48,7 +48,7 @@ pub fn inspect(
     }
     reader.footer()?;
     header?;
-    let table = SsTable::open(disk, path, &BlockCache::new(0))?;
+    let table = SsTable::open(disk, path, &BlockCache::for_one_pass())?;
     emit_line("sections");
     for section in table.sections() {
         let section_name = &section.name;
@@ -63,12 +63,13 @@ pub fn inspect(
     }
     describe_stats(table.stats(), emit_line);
     let sizes_result = table.sizes().map(|sizes| describe_sizes(&sizes, emit_line));
+    let columns_result = describe_columns(&table, emit_line);
     let filter_result = describe_filter(&table, options.blocks, emit_line);
     let index_result = describe_index(&table, options.blocks, emit_line);
     if options.rows {
         describe_rows(&table, emit_line)?;
     }
-    sizes_result.and(filter_result).and(index_result)
+    sizes_result.and(columns_result).and(filter_result).and(index_result)
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -166,6 +167,22 @@ fn describe_sizes(sizes: &PartitionSizes, emit_line: &mut dyn FnMut(&str)) {
     }
 }
 
+fn describe_columns(table: &SsTable, emit_line: &mut dyn FnMut(&str)) -> Result<()> {
+    if !table.is_columnar() {
+        return Ok(());
+    }
+    let sizes = table.column_sizes()?;
+    emit_line("column blocks");
+    emit_line(&format!("  partition keys: {} bytes", sizes.key_bytes));
+    emit_line(&format!("  clustering keys: {} bytes", sizes.clustering_bytes));
+    emit_line(&format!("  timestamps and TTLs: {} bytes", sizes.timestamp_bytes));
+    for (column, bytes) in sizes.columns {
+        emit_line(&format!("  column {}: {bytes} bytes", column.0));
+    }
+    emit_line(&format!("  other: {} bytes", sizes.other_bytes));
+    Ok(())
+}
+
 fn describe_filter(table: &SsTable, blocks: bool, emit_line: &mut dyn FnMut(&str)) -> Result<()> {
     emit_line("filter");
     let describe_block = |block_ref, indent, emit_line: &mut dyn FnMut(&str)| {
@@ -235,6 +252,10 @@ fn describe_leaf(
         let content = data.content().len();
         let suffix = if data.continues() { ", last partition continues" } else { "" };
         emit_line(&format!("      {content} bytes uncompressed, {partitions} partitions{suffix}"));
+        if table.read_block(BlockRef { role: BlockRole::Columns, ..data_ref })?.columns().is_some()
+        {
+            emit_line("      stored by columns");
+        }
     }
     Ok(())
 }

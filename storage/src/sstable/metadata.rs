@@ -13,6 +13,7 @@ use helenus_platform::codec::CodecError;
 use super::access::{BlockAccess, CacheAccess, ReadStop};
 use super::block::{Block, BlockRef, BlockRole};
 use super::cache::{Admission, BlockCache};
+use super::format::column_block::{ColumnSizes, Dictionary};
 use super::format::footer::Section;
 use super::format::sizes::PartitionSizes;
 use super::format::summary::Summary;
@@ -31,6 +32,8 @@ pub(super) struct CachedMetadata {
     file_bytes: u64,
     summary: BlockRef,
     whole_filter: Option<BlockRef>,
+    pub(super) dictionary: Option<BlockRef>,
+    is_columnar: bool,
     /// Lookups that did without the whole filter since it was last requested.
     unfiltered_lookups: AtomicU32,
 }
@@ -56,6 +59,8 @@ impl CachedMetadata {
             file_bytes,
             summary,
             whole_filter,
+            dictionary: find(BlockRole::Dictionary),
+            is_columnar: find(BlockRole::ColumnSizes).is_some(),
             unfiltered_lookups: AtomicU32::new(0),
         })
     }
@@ -238,6 +243,36 @@ impl SsTable {
     /// [`WriterOptions::has_filter_pages`](super::WriterOptions::has_filter_pages).
     pub fn has_filter_pages(&self) -> bool {
         self.metadata.summary.role == BlockRole::Summary
+    }
+
+    /// Returns whether the file was written with a [layout](crate::BlockLayout) other than rows. Any
+    /// of its blocks may still be row blocks.
+    pub fn is_columnar(&self) -> bool {
+        self.metadata.is_columnar
+    }
+
+    /// Returns the space of each column in the file's column blocks. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the section cannot be read or is corrupt.
+    pub fn column_sizes(&self) -> Result<ColumnSizes> {
+        let block = self.load_statistics(BlockRole::ColumnSizes)?;
+        Ok(block.and_then(|block| block.column_sizes().cloned()).unwrap_or_default())
+    }
+
+    /// Returns the dictionary from the cache, or caches the one that `read` returns.
+    pub(super) fn load_dictionary(
+        &self,
+        read: impl FnOnce(BlockRef) -> Result<Option<Arc<Block>>>,
+    ) -> Result<Option<Arc<Dictionary>>> {
+        let Some(section) = self.metadata.dictionary else { return Ok(None) };
+        if let Some(block) = self.metadata.cache.get(section) {
+            return Ok(block.dictionary().cloned());
+        }
+        let Some(block) = read(section)? else { return Ok(None) };
+        self.metadata.cache.insert(section, block.clone());
+        Ok(block.dictionary().cloned())
     }
 
     /// Returns the partition size histograms, which are empty if the file has no `sizes` section.

@@ -8,12 +8,15 @@
 //! Suggested reading order: `format` (encoding; see docs/format/sstable.md), `writer`, `table`,
 //! `block_cursor` (blocks), `cursor` (partitions), `slice_read` and `run` (rows). `access` provides
 //! blocking and non-blocking block access, and `metadata` loads filters and summaries through it.
+//! `column_writer` and `column_reader` handle the blocks that are stored by columns.
 
 mod access;
 mod block;
 mod block_cursor;
 mod cache;
 mod collector;
+mod column_reader;
+mod column_writer;
 mod cursor;
 mod estimate;
 mod file_cache;
@@ -39,9 +42,14 @@ pub use access::{BlockAccess, BlockingAccess, CacheAccess, ReadStop};
 pub use block::{Block, BlockRef};
 pub(crate) use cache::Admission;
 pub use cache::{BlockCache, CacheUsage};
+pub(crate) use column_reader::ColumnBlockReader;
 pub use cursor::SsTableCursor;
 pub use estimate::SizeEstimate;
 pub(crate) use file_cache::{Descriptor, FileCache};
+pub use format::column_block::ColumnSizes;
+#[cfg(any(test, feature = "fault-injection"))]
+pub use format::column_block::fuzzing::{decode_column_block, sample_column_blocks};
+pub(crate) use format::column_block::{ColumnBlock, EntryClass};
 pub(crate) use format::columns::ColumnMask;
 pub use format::header::Header;
 pub(crate) use format::header::SHARDS_MAX;

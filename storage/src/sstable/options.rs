@@ -1,8 +1,10 @@
 //! SSTable writer options.
 
+use std::sync::Arc;
+
 use super::writer::ROW_BYTES_MAX;
 use crate::model::{LogPosition, TableId};
-use crate::options::{Compression, ZSTD_LEVEL_DEFAULT};
+use crate::options::{BlockLayout, Compression, ZSTD_LEVEL_DEFAULT};
 
 /// Default target size of an uncompressed data block: 16 KiB.
 pub const BLOCK_BYTES: usize = 16 << 10;
@@ -16,6 +18,11 @@ const SYNC_BYTES: u64 = 1 << 20;
 pub struct WriterOptions {
     /// Table that the data belongs to.
     pub table: TableId,
+    /// The layout of the data blocks.
+    pub layout: BlockLayout,
+    /// A Zstandard dictionary for column blocks, from a file with the same options. Without one,
+    /// the writer trains its own.
+    pub dictionary: Option<Arc<[u8]>>,
     /// Block compression codec.
     pub compression: Compression,
     /// Zstandard compression level, up to 22. Ignored by other codecs.
@@ -55,6 +62,8 @@ impl WriterOptions {
     pub fn new(table: TableId) -> WriterOptions {
         WriterOptions {
             table,
+            layout: BlockLayout::Rows,
+            dictionary: None,
             compression: Compression::Lz4,
             compression_level: ZSTD_LEVEL_DEFAULT,
             compress_ratio_min: 0.0,

@@ -2,8 +2,8 @@
 //!
 //! A corrupt data block loses its own content, and a corrupt index block loses the data blocks that
 //! it locates. Range tombstones are clipped at such a gap, so the output is a valid partition
-//! stream that deletes nothing that the original did not. A corrupt summary loses every block. The
-//! filter is not read.
+//! stream that deletes nothing that the original did not. A corrupt summary loses every block, and
+//! a corrupt dictionary those that use it. The filter is not read.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -23,6 +23,7 @@ use crate::error::{Error, Result};
 use crate::model::{
     Deletion, PartitionHeader, PartitionKey, RowRef, Slice, SsTableId, Token, Unfiltered,
 };
+use crate::options::BlockLayout;
 
 /// The result of [`salvage`].
 #[derive(Debug)]
@@ -39,13 +40,14 @@ pub struct SalvagedCopy {
 ///
 /// Fails if the file cannot be opened or the copy cannot be written. A partial copy may remain.
 pub fn salvage(disk: &Arc<dyn Disk>, path: &Path, dir: &Path) -> Result<SalvagedCopy> {
-    let cache = BlockCache::new(0);
+    let cache = BlockCache::for_one_pass();
     let original = SsTable::open(disk.as_ref(), path, &cache)?;
     // Nothing can be found without the summary.
     original.read_summary()?;
     // The copy must not pass for the original.
     let id = SsTableId(original.id().0.map(|byte| !byte));
     let options = WriterOptions {
+        layout: if original.is_columnar() { BlockLayout::Adaptive } else { BlockLayout::Rows },
         has_filter_pages: original.has_filter_pages(),
         ..WriterOptions::new(original.header().table)
     };

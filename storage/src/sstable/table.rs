@@ -17,6 +17,7 @@ use super::block::{Block, BlockRef, BlockRole};
 use super::cache::BlockCache;
 use super::cursor::SsTableCursor;
 use super::file_cache::CachedFile;
+use super::format::column_block::Dictionary;
 use super::format::columns::ColumnMask;
 use super::format::footer::{
     DIRECTORY_BYTES_MAX, FOOTER_BYTES, Footer, FooterError, Section, decode_directory,
@@ -40,12 +41,15 @@ pub(super) const INDEX: &str = "index";
 /// Replaces `filter` and `index` in a file with filter pages.
 pub(super) const SUMMARY: &str = "summary";
 pub(super) const STATS: &str = "stats";
+/// Marks a file that may have column blocks.
+pub(super) const COLUMN_SIZES: &str = "column_sizes";
+pub(super) const DICTIONARY: &str = "dictionary";
 /// The optional sections.
 pub(super) const SIZES: &str = "sizes";
 pub(super) const LARGEST: &str = "largest";
 pub(super) const COLUMNS: &str = "columns";
-pub(super) const KNOWN_SECTIONS: [&str; 8] =
-    [BLOCKS, FILTER, INDEX, SUMMARY, STATS, SIZES, LARGEST, COLUMNS];
+pub(super) const KNOWN_SECTIONS: [&str; 10] =
+    [BLOCKS, FILTER, INDEX, SUMMARY, STATS, SIZES, LARGEST, COLUMNS, COLUMN_SIZES, DICTIONARY];
 
 /// An open SSTable, shared by all its readers. Only its index file can change.
 pub struct SsTable {
@@ -383,7 +387,7 @@ impl SsTable {
         reserve: impl Fn(usize) -> Result<()>,
     ) -> Result<Arc<Block>> {
         let length = self.checked_length(block)?;
-        if block.role != BlockRole::Framed {
+        if block.role.is_section() {
             let mut stored = self.reader().read(block.role.section(), block.offset, length)?;
             return self.decode_section(&mut stored, block);
         }
@@ -398,7 +402,11 @@ impl SsTable {
         if frame.content_bytes >= LARGE_ROW_BYTES {
             reserve(frame.content_bytes)?;
         }
-        self.decode_block(&frame, block)
+        let mut dictionary = None;
+        if block.role == BlockRole::Framed && frame.needs_dictionary() {
+            dictionary = self.load_dictionary(|section| self.read_block(section).map(Some))?;
+        }
+        self.decode_block(&frame, block, dictionary)
     }
 
     /// Reads a block, or returns `None` if that would wait for the disk, or if the block is large
@@ -417,17 +425,33 @@ impl SsTable {
         })
     }
 
+    /// Like [`SsTable::try_read_block`], while the read buffer is in use.
+    fn try_read_section(&self, section: BlockRef) -> Result<Option<Arc<Block>>> {
+        let length = self.checked_length(section)?;
+        if length >= LARGE_ROW_BYTES {
+            return Ok(None);
+        }
+        self.try_read_into(section, &mut vec![0; length])
+    }
+
     fn try_read_into(&self, block: BlockRef, stored: &mut [u8]) -> Result<Option<Arc<Block>>> {
         match self.file.try_read_at(block.offset, stored) {
             Ok(Some(bytes_read)) if bytes_read == stored.len() => {
-                if block.role != BlockRole::Framed {
+                if block.role.is_section() {
                     return self.decode_section(stored, block).map(Some);
                 }
                 let frame = self.parse_frame(stored, block)?;
                 if frame.content_bytes >= LARGE_ROW_BYTES {
                     return Ok(None);
                 }
-                self.decode_block(&frame, block).map(Some)
+                let mut dictionary = None;
+                if block.role == BlockRole::Framed && frame.needs_dictionary() {
+                    dictionary = self.load_dictionary(|section| self.try_read_section(section))?;
+                    if dictionary.is_none() {
+                        return Ok(None);
+                    }
+                }
+                self.decode_block(&frame, block, dictionary).map(Some)
             }
             // A short read means that the block is only partly in the page cache.
             Ok(_) => Ok(None),
@@ -448,8 +472,14 @@ impl SsTable {
             .map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
     }
 
-    fn decode_block(&self, frame: &Frame<'_>, block: BlockRef) -> Result<Arc<Block>> {
-        Block::decode(frame).map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
+    fn decode_block(
+        &self,
+        frame: &Frame<'_>,
+        block: BlockRef,
+        dictionary: Option<Arc<Dictionary>>,
+    ) -> Result<Arc<Block>> {
+        Block::decode(frame, block.role, dictionary)
+            .map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
     }
 
     /// Verifies and decodes a section that is loaded as one block.
@@ -469,7 +499,7 @@ impl SsTable {
     pub(super) fn checked_length(&self, block: BlockRef) -> Result<usize> {
         let length = block.stored_len as usize;
         // The location of a section was validated with the directory.
-        if block.role != BlockRole::Framed && block.table == self.handle() {
+        if block.role.is_section() && block.table == self.handle() {
             return Ok(length);
         }
         let end = block.offset.checked_add(u64::from(block.stored_len));
@@ -491,7 +521,7 @@ impl SsTable {
     }
 
     /// Converts an error from decoding a block's content into a corruption error.
-    pub(super) fn block_error(&self, block: BlockRef, error: CodecError) -> Error {
+    pub(crate) fn block_error(&self, block: BlockRef, error: CodecError) -> Error {
         let CodecError { offset, expected } = error;
         let message = format!(
             "SSTable, section {BLOCKS}, at byte {offset} of the decompressed block: {expected}"

@@ -28,8 +28,7 @@ const BLOCK_READ_BYTES: usize = 256 << 10;
 
 /// Opens an SSTable and verifies every byte. Any single bit flip is detected and located.
 pub fn verify(disk: &dyn Disk, path: &Path) -> Result<()> {
-    // Each block is read once, so caching is pointless.
-    SsTable::open(disk, path, &BlockCache::new(0))?.verify()
+    SsTable::open(disk, path, &BlockCache::for_one_pass())?.verify()
 }
 
 /// Returns the error for a file that was deleted while it was in use.
@@ -177,7 +176,13 @@ impl SsTable {
                 self.verify_section(&section)?;
             }
         }
-        for role in [BlockRole::WholeFilter, BlockRole::Sizes, BlockRole::Largest] {
+        for role in [
+            BlockRole::WholeFilter,
+            BlockRole::Sizes,
+            BlockRole::Largest,
+            BlockRole::ColumnSizes,
+            BlockRole::Dictionary,
+        ] {
             if let Some(section) = self.section_ref(role) {
                 self.read_block(section)?;
             }

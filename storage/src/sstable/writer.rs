@@ -15,6 +15,7 @@ use helenus_platform::encryption::FileCipher;
 
 use super::cache::BlockCache;
 use super::collector::StatsCollector;
+use super::column_writer::ColumnWriter;
 use super::format::composite::{put_partition, separator};
 use super::format::data_builder::{DataBuilder, row_entry_bytes};
 use super::format::filter::FilterBuilder;
@@ -27,7 +28,8 @@ use super::format::summary::{PageEntry, Summary};
 use super::options::WriterOptions;
 use super::output::FileWriter;
 use super::table::{
-    BLOCKS, COLUMNS, FILTER, INDEX, LARGEST, SIZES, STATS, SUMMARY, SsTable, file_name,
+    BLOCKS, COLUMN_SIZES, COLUMNS, DICTIONARY, FILTER, INDEX, LARGEST, SIZES, STATS, SUMMARY,
+    SsTable, file_name,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::memory;
@@ -74,9 +76,12 @@ pub struct SsTableWriter {
     rows_before: u64,
     /// Whether compression shrank the previous data block.
     is_compressible: bool,
+    columns: Option<Box<ColumnWriter>>,
 
     // Blocks under construction.
     block: DataBuilder,
+    /// The target size of `block`.
+    block_bytes: usize,
     /// Separator of `block`.
     block_separator: Vec<u8>,
     leaf: IndexBuilder,
@@ -149,6 +154,7 @@ impl SsTableWriter {
             encryption: output.cipher.as_ref().map(FileCipher::header),
         };
         output.append(&header.encode())?;
+        let columns = ColumnWriter::new(&options)?;
         Ok(SsTableWriter {
             location,
             id,
@@ -159,6 +165,10 @@ impl SsTableWriter {
             collector: StatsCollector::default(),
             rows_before: 0,
             is_compressible: true,
+            block_bytes: columns
+                .as_ref()
+                .map_or(options.block_bytes, |columns| columns.block_bytes()),
+            columns,
             block: DataBuilder::default(),
             block_separator: Vec::new(),
             leaf: IndexBuilder::default(),
@@ -176,6 +186,11 @@ impl SsTableWriter {
     /// Returns the bytes written so far, excluding the unfinished block.
     pub fn bytes_written(&self) -> u64 {
         self.output.offset()
+    }
+
+    /// Returns the dictionary that the blocks so far have used, if any.
+    pub(crate) fn dictionary(&self) -> Option<&Arc<[u8]>> {
+        self.columns.as_ref()?.dictionary()
     }
 
     /// Returns the size of the unfinished block.
@@ -216,7 +231,7 @@ impl SsTableWriter {
         check_row_length(position.len())?;
         self.check_row_size(row.len())?;
         self.write_partition_header(key, Deletion::NONE, None, row_entry_bytes(position, row))?;
-        self.block.add_row(position, row, Deletion::NONE);
+        self.block.add_row(&[], position, row, Deletion::NONE);
         self.collector.record_row(position, row)?;
         self.collector.end_partition();
         self.composite.extend_from_slice(position);
@@ -272,7 +287,7 @@ impl SsTableWriter {
     /// Returns the size from which a block ends at the next partition boundary. A point read loads a
     /// whole block, so small partitions get smaller blocks, unless compression matters more.
     fn partition_break_bytes(&self) -> usize {
-        let block_bytes = self.options.block_bytes;
+        let block_bytes = self.block_bytes;
         let divisor = if !self.is_compressible {
             4
         } else if self.output.cipher.is_some() {
@@ -292,7 +307,7 @@ impl SsTableWriter {
 
     /// Returns whether `added_bytes` would grow a non-empty block beyond twice the target size.
     fn would_overflow(&self, added_bytes: usize) -> bool {
-        !self.block.is_empty() && self.block.len() + added_bytes > self.options.block_bytes * 2
+        !self.block.is_empty() && self.block.len() + added_bytes > self.block_bytes * 2
     }
 
     /// Appends the partition's next row or range tombstone marker.
@@ -339,11 +354,11 @@ impl SsTableWriter {
         };
         match item {
             UnfilteredRef::Row { position, row } => {
-                self.block.add_row(position, row, current.open_deletion);
+                self.block.add_row(&self.last_position, position, row, current.open_deletion);
                 self.collector.record_row(position, row)?;
             }
             UnfilteredRef::Marker { position, before, after } => {
-                self.block.add_marker(position, before, after);
+                self.block.add_marker(&self.last_position, position, before, after);
                 self.collector.record_marker(position, after);
                 current.open_deletion = after;
             }
@@ -360,7 +375,7 @@ impl SsTableWriter {
             return Ok(());
         };
         // Enlarge blocks for long keys, so that the repeated key does not dominate.
-        let size_limit = self.options.block_bytes.max(4 * current.key.key.len());
+        let size_limit = self.block_bytes.max(4 * current.key.key.len());
         // Avoid ending a block right after a partition header, which costs readers an extra block.
         let is_full = self.block.partition_has_entries() && self.block.len() >= size_limit;
         if !is_full && !self.would_overflow(added_bytes) {
@@ -408,8 +423,7 @@ impl SsTableWriter {
         let rows = self.block.rows();
         self.block.finish(continues, &mut self.content);
         self.collector.record_block_size(self.content.len());
-        let (offset, stored_len) = self.output.append_block(BlockKind::Data, &self.content)?;
-        self.is_compressible = (stored_len as usize) < self.content.len();
+        let (offset, stored_len) = self.append_data_block()?;
         memory::recycle(&mut self.content);
         if self.leaf.count() == 0 {
             self.leaf_start = (self.block_separator.clone(), self.rows_before);
@@ -422,6 +436,23 @@ impl SsTableWriter {
             self.finish_leaf()?;
         }
         Ok((offset, stored_len))
+    }
+
+    fn append_data_block(&mut self) -> Result<(u64, u32)> {
+        let rows = &self.content;
+        let encoded = self.columns.as_mut().map(|columns| columns.encode(rows)).transpose()?;
+        let (location, compressed_bytes_max) = match encoded.flatten() {
+            // Columns save the framing of cells, even if their values do not compress.
+            Some(columns) => {
+                (self.output.append_block(BlockKind::Columns, columns)?, rows.len() / 5 * 4)
+            }
+            None => (self.output.append_block(BlockKind::Data, rows)?, rows.len()),
+        };
+        self.is_compressible = (location.1 as usize) < compressed_bytes_max;
+        if let Some(columns) = &self.columns {
+            self.block_bytes = columns.block_bytes();
+        }
+        Ok(location)
     }
 
     fn finish_leaf(&mut self) -> Result<()> {
@@ -525,6 +556,14 @@ impl SsTableWriter {
                 (_, None) => continue,
             }
             sections.push(self.append_section(name, bytes)?);
+        }
+        if let Some(columns) = self.columns.take() {
+            let mut bytes = Vec::new();
+            columns.sizes.encode(&mut bytes);
+            sections.push(self.append_section(COLUMN_SIZES, bytes)?);
+            if let Some(dictionary) = columns.dictionary() {
+                sections.push(self.append_section(DICTIONARY, dictionary.to_vec())?);
+            }
         }
         let directory = encode_directory(&sections);
         let directory_offset = self.output.append(&directory)?;

@@ -16,6 +16,7 @@ use miniz_oxide::deflate::core::{
 };
 use miniz_oxide::inflate::decompress_slice_iter_to_slice;
 use zstd::bulk;
+use zstd::zstd_safe::{CParameter, DCtx, DDict};
 
 use crate::error::{Error, Result};
 use crate::options::Compression;
@@ -98,9 +99,19 @@ impl Compressor {
         Ok(Compressor { compression, ratio_min, state })
     }
 
+    /// Makes a Zstandard compressor use `dictionary` from now on.
+    pub(super) fn set_dictionary(&mut self, level: i32, dictionary: &[u8]) -> Result<()> {
+        let State::Zstd(encoder) = &mut self.state else {
+            return Err(Error::invalid("only Zstandard takes a dictionary"));
+        };
+        let error = |cause| Error::invalid("loading a Zstandard dictionary").caused_by(cause);
+        encoder.set_dictionary(level, dictionary).map_err(error)?;
+        encoder.set_parameter(CParameter::DictIdFlag(false)).map_err(error)
+    }
+
     /// Appends the compressed content and returns the codec used. Appends nothing and returns
     /// `Compression::None` if the savings are too small.
-    pub(super) fn append_compressed(&mut self, out: &mut Vec<u8>, content: &[u8]) -> Compression {
+    pub(crate) fn append_compressed(&mut self, out: &mut Vec<u8>, content: &[u8]) -> Compression {
         if self.compression == Compression::None || content.is_empty() {
             return Compression::None;
         }
@@ -148,7 +159,27 @@ impl Compressor {
 
 thread_local! {
     /// Reused, because its tables (about 100 KB) are too large to allocate per block.
-    static ZSTD: RefCell<Option<bulk::Decompressor<'static>>> = const { RefCell::new(None) };
+    static ZSTD: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
+}
+
+fn with_zstd(run: impl FnOnce(&mut DCtx<'static>) -> Option<usize>) -> Option<usize> {
+    ZSTD.with_borrow_mut(|decoder| {
+        if decoder.is_none() {
+            *decoder = DCtx::try_create();
+        }
+        run(decoder.as_mut()?)
+    })
+}
+
+/// Like [`decompress`], for Zstandard with a dictionary.
+pub(super) fn decompress_with_dictionary(
+    dictionary: &DDict<'_>,
+    stored: &[u8],
+    content: &mut [u8],
+) -> bool {
+    let length =
+        with_zstd(|decoder| decoder.decompress_using_ddict(content, stored, dictionary).ok());
+    length == Some(content.len())
 }
 
 /// Decompresses `stored` into `content`. Returns `false` if the input is invalid or does not fill
@@ -169,12 +200,7 @@ pub(super) fn decompress(compression: Compression, stored: &[u8], content: &mut 
             let pieces = std::iter::once(stored);
             decompress_slice_iter_to_slice(content, pieces, false, true).ok()
         }
-        Compression::Zstd => ZSTD.with_borrow_mut(|decoder| {
-            if decoder.is_none() {
-                *decoder = bulk::Decompressor::new().ok();
-            }
-            decoder.as_mut()?.decompress_to_buffer(stored, content).ok()
-        }),
+        Compression::Zstd => with_zstd(|decoder| decoder.decompress(content, stored).ok()),
     };
     length == Some(expected)
 }

@@ -203,6 +203,11 @@ impl DataBlock {
         self.flags & CONTINUES != 0
     }
 
+    /// Returns whether some token is not the Murmur3 token of its key.
+    pub(super) fn stores_tokens(&self) -> bool {
+        self.flags & DERIVED == 0
+    }
+
     /// Returns the token of a partition.
     #[inline(always)]
     pub(crate) fn token(&self, partition: usize) -> Result<Token, CodecError> {

@@ -34,8 +34,9 @@
 
 use helenus_platform::codec::{Put, varint_len};
 
-use super::composite::{put_token, shared_prefix_len};
+use super::composite::{TOKEN_BYTES, put_token, shared_prefix_len};
 use super::murmur3::murmur3_token;
+use crate::model::row::put_with_length;
 use crate::model::{Deletion, LARGE_ROW_BYTES, Token};
 
 /// Entries per run. All but the first have prefix-compressed positions.
@@ -72,7 +73,6 @@ pub(crate) struct DataBuilder {
     runs: Vec<u32>,
     /// Entries in the current run; 0 before the first entry of a partition.
     entries_in_run: usize,
-    last_position: Vec<u8>,
     /// Whether any token in the block differs from the Murmur3 token of its key.
     has_custom_tokens: bool,
     /// Size of the CONTINUED partition entry, which does not count toward the block size.
@@ -81,6 +81,16 @@ pub(crate) struct DataBuilder {
 }
 
 impl DataBuilder {
+    /// Creates a builder that need not grow for a block of `bytes` with this many partitions.
+    pub(super) fn with_capacity(bytes: usize, partitions: usize) -> DataBuilder {
+        DataBuilder {
+            entries: Vec::with_capacity(bytes),
+            tokens: Vec::with_capacity(partitions * TOKEN_BYTES),
+            starts: Vec::with_capacity(partitions),
+            ..DataBuilder::default()
+        }
+    }
+
     /// Returns whether nothing has been added since the last `finish`.
     pub(crate) fn is_empty(&self) -> bool {
         self.starts.is_empty()
@@ -143,6 +153,7 @@ impl DataBuilder {
         self.repeated_key_bytes = self.entries.len();
     }
 
+    #[inline]
     fn put_partition_entry(&mut self, flags: u8, token: Token, key: &[u8]) {
         put_token(&mut self.tokens, token);
         self.starts.push(self.entries.len() as u32);
@@ -152,23 +163,49 @@ impl DataBuilder {
     }
 
     /// Appends a row to the current partition. `open_deletion` is the range tombstone that covers
-    /// it.
-    pub(crate) fn add_row(&mut self, position: &[u8], row: &[u8], open_deletion: Deletion) {
-        self.put_position(0, position, open_deletion);
+    /// it, and `previous` is the position of the partition's previous entry, if there is one.
+    pub(crate) fn add_row(
+        &mut self,
+        previous: &[u8],
+        position: &[u8],
+        row: &[u8],
+        open_deletion: Deletion,
+    ) {
+        self.put_position(0, previous, position, open_deletion);
         self.put_row(row);
         self.rows += 1;
     }
 
+    /// Like [`DataBuilder::add_row`], for the row that `write` appends to its argument.
+    #[inline(always)]
+    pub(super) fn add_row_with<E>(
+        &mut self,
+        previous: &[u8],
+        position: &[u8],
+        open_deletion: Deletion,
+        write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.put_position(0, previous, position, open_deletion);
+        self.rows += 1;
+        put_with_length(&mut self.entries, write)
+    }
+
     /// Appends a marker to the current partition. `before` and `after` are the range tombstones
     /// open on either side.
-    pub(crate) fn add_marker(&mut self, position: &[u8], before: Deletion, after: Deletion) {
+    pub(crate) fn add_marker(
+        &mut self,
+        previous: &[u8],
+        position: &[u8],
+        before: Deletion,
+        after: Deletion,
+    ) {
         let mut flags = ENTRY_MARKER;
         for (deletion, flag) in [(before, ENTRY_BEFORE), (after, ENTRY_AFTER)] {
             if !deletion.is_none() {
                 flags |= flag;
             }
         }
-        self.put_position(flags, position, before);
+        self.put_position(flags, previous, position, before);
         for deletion in [before, after] {
             if !deletion.is_none() {
                 put_deletion(&mut self.entries, deletion);
@@ -176,7 +213,14 @@ impl DataBuilder {
         }
     }
 
-    fn put_position(&mut self, flags: u8, position: &[u8], open_deletion: Deletion) {
+    #[inline(always)]
+    fn put_position(
+        &mut self,
+        flags: u8,
+        previous: &[u8],
+        position: &[u8],
+        open_deletion: Deletion,
+    ) {
         debug_assert!(!self.is_empty());
         let starts_run = self.entries_in_run == 0 || self.entries_in_run == RUN_ENTRIES;
         if starts_run {
@@ -191,15 +235,12 @@ impl DataBuilder {
             self.entries.put_bytes_varint(position);
             self.entries_in_run = 1;
         } else {
-            debug_assert!(self.last_position.as_slice() <= position);
-            let shared_len = shared_prefix_len(&self.last_position, position);
+            let shared_len = shared_prefix_len(previous, position);
             self.entries.put_u8(flags);
             self.entries.put_varint(shared_len as u64);
             self.entries.put_bytes_varint(position.get(shared_len..).unwrap_or_default());
             self.entries_in_run += 1;
         }
-        self.last_position.clear();
-        self.last_position.extend_from_slice(position);
     }
 
     /// Replaces the contents of `out` with the encoded block and resets the builder.

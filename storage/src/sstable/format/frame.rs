@@ -1,7 +1,8 @@
 //! On-disk block framing: kind, compression, length and checksum.
 //!
 //! ```text
-//! 0      1  kind << 4 | codec     kind 1 = data, 2 = index, 3 = filter page; codec: see `codec.rs`
+//! 0      1  kind << 4 | codec     kind 1 = data, 2 = index, 3 = filter page, 4 = columns;
+//!                                 codec: see `codec.rs`
 //! 1      4  content length, little-endian: bytes after decompression
 //! 5      n  the content, compressed unless the codec is 0
 //! 5 + n  4  salted CRC-32 of all preceding bytes, little-endian
@@ -24,6 +25,7 @@ use helenus_platform::encryption::{FileCipher, TAG_BYTES};
 use super::codec::{
     Compressor, compression_from_tag, compression_tag, decompress, max_decompressed_len,
 };
+use super::column_block::needs_dictionary;
 use crate::model::SsTableId;
 use crate::options::Compression;
 
@@ -45,6 +47,8 @@ pub(crate) enum BlockKind {
     Index = 2,
     /// One segment of the Bloom filter.
     FilterPage = 3,
+    /// A data block that is stored by columns. It compresses them itself.
+    Columns = 4,
 }
 
 /// Returns the checksum salt for data at `offset` in SSTable `id`.
@@ -71,7 +75,10 @@ pub(crate) fn encode(
     let start = out.len();
     out.put_u8(0);
     out.put_u32_le(content.len() as u32);
-    let compression = compressor.append_compressed(out, content);
+    let compression = match kind {
+        BlockKind::Columns => Compression::None,
+        _ => compressor.append_compressed(out, content),
+    };
     if compression == Compression::None {
         out.put_bytes(content);
     }
@@ -116,6 +123,7 @@ impl<'a> Frame<'a> {
             1 => BlockKind::Data,
             2 => BlockKind::Index,
             3 => BlockKind::FilterPage,
+            4 if tag & 0x0f == 0 => BlockKind::Columns,
             _ => return Err(error("unknown block kind")),
         };
         let compression =
@@ -133,6 +141,11 @@ impl<'a> Frame<'a> {
             return Err(error("block content length: exceeds the codec's maximum expansion"));
         }
         Ok(Frame { kind, content_bytes, compression, payload })
+    }
+
+    /// Returns whether the block's rows can only be decoded with its file's dictionary.
+    pub(crate) fn needs_dictionary(&self) -> bool {
+        self.kind == BlockKind::Columns && needs_dictionary(self.payload)
     }
 
     /// Returns the block's content.

@@ -6,6 +6,7 @@
 //! validates lengths before allocating, rejects unknown flag bits and checks reserved bytes.
 
 pub(crate) mod codec;
+pub(crate) mod column_block;
 pub(crate) mod columns;
 pub(crate) mod composite;
 pub(crate) mod data_block;

@@ -1,0 +1,188 @@
+//! The values of one column in consecutive rows, and bounds on them.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use helenus_platform::codec::Put;
+
+/// The place of a value among the bytes of a vector.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ValueSpan {
+    start: u32,
+    len: u32,
+}
+
+/// Lies outside the bytes of every vector.
+const NULL: ValueSpan = ValueSpan { start: u32::MAX, len: 0 };
+
+/// A sequence of byte strings or nulls, of less than 4 GiB in all. Equal values may share bytes.
+#[derive(Clone, Debug, Default)]
+pub struct ColumnVector {
+    bytes: Vec<u8>,
+    spans: Vec<ValueSpan>,
+}
+
+impl ColumnVector {
+    /// A vector without values, for which [`ColumnVector::get`] returns null in every row.
+    pub(crate) const EMPTY: &ColumnVector = &ColumnVector { bytes: Vec::new(), spans: Vec::new() };
+
+    /// Divides `bytes` into consecutive values.
+    pub(crate) fn from_lengths(bytes: Vec<u8>, lengths: impl Iterator<Item = u32>) -> ColumnVector {
+        let mut end = 0;
+        let next_span = |len| {
+            end += len;
+            ValueSpan { start: end - len, len }
+        };
+        ColumnVector { bytes, spans: lengths.map(next_span).collect() }
+    }
+
+    /// Takes `count` values of `len` bytes, which start `stride` bytes apart.
+    pub(crate) fn from_fixed(
+        bytes: Vec<u8>,
+        count: usize,
+        stride: usize,
+        len: usize,
+    ) -> ColumnVector {
+        let span = |index: u32| ValueSpan { start: index * stride as u32, len: len as u32 };
+        ColumnVector { bytes, spans: (0..count as u32).map(span).collect() }
+    }
+
+    /// Returns the values at `indexes`, or `None` if one of those is out of range.
+    pub(crate) fn gather(self, indexes: &[i64]) -> Option<ColumnVector> {
+        let span = |index: &i64| self.spans.get(*index as usize).copied().unwrap_or(NULL);
+        let spans: Vec<ValueSpan> = indexes.iter().map(span).collect();
+        let is_valid =
+            spans.iter().fold(true, |is_valid, span| is_valid & (span.start != NULL.start));
+        is_valid.then_some(ColumnVector { bytes: self.bytes, spans })
+    }
+
+    /// Moves the values to the rows that are present, and makes the others null.
+    pub(crate) fn insert_nulls(&mut self, is_present: &[bool]) {
+        let mut spans = self.spans.iter().copied();
+        let next =
+            |is_present: &bool| if *is_present { spans.next().unwrap_or(NULL) } else { NULL };
+        self.spans = is_present.iter().map(next).collect();
+    }
+
+    /// Appends a value or a null.
+    #[inline]
+    pub fn push(&mut self, value: Option<&[u8]>) {
+        let Some(value) = value else { return self.spans.push(NULL) };
+        self.spans.push(ValueSpan { start: self.bytes.len() as u32, len: value.len() as u32 });
+        self.bytes.extend_from_slice(value);
+    }
+
+    /// Returns the value of a row, or `None` if it is null or beyond the end.
+    #[inline(always)]
+    pub fn get(&self, row: usize) -> Option<&[u8]> {
+        self.value(*self.spans.get(row)?)
+    }
+
+    /// Returns a number that two rows share only if their values are equal. Repeated values often do.
+    #[inline]
+    pub fn identity(&self, row: usize) -> u64 {
+        let span = self.spans.get(row).unwrap_or(&NULL);
+        u64::from(span.len) << 32 | u64::from(span.start)
+    }
+
+    #[inline(always)]
+    fn value(&self, span: ValueSpan) -> Option<&[u8]> {
+        self.bytes.get(span.start as usize..span.start as usize + span.len as usize)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Option<&[u8]>> {
+        self.spans.iter().map(|span| self.value(*span))
+    }
+
+    pub(crate) fn last(&self) -> Option<&[u8]> {
+        self.value(*self.spans.last()?)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.spans.len()
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.bytes.clear();
+        self.spans.clear();
+    }
+
+    /// Appends nulls up to `row`, and then `value`.
+    #[inline]
+    pub(crate) fn push_at(&mut self, row: usize, value: &[u8]) {
+        self.spans.resize(row, NULL);
+        self.push(Some(value));
+    }
+
+    /// Returns the size of the buffer, in which shared values count once.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns the sum of the lengths of all values.
+    pub(crate) fn total_len(&self) -> usize {
+        self.spans.iter().map(|span| span.len as usize).sum()
+    }
+
+    /// Appends the length of a row's value as a varint, and then the value.
+    #[inline(always)]
+    pub(crate) fn put_with_length(&self, row: usize, out: &mut Vec<u8>) {
+        let span = self.spans.get(row).copied().unwrap_or(NULL);
+        let word = self.value(ValueSpan { len: 8, ..span }).and_then(<[u8]>::first_chunk);
+        // Copying a constant length needs no call.
+        if let (Some(&[a, b, c, d, e, f, g, h]), len @ ..=8) = (word, span.len) {
+            let end = out.len() + 1 + len as usize;
+            out.extend_from_slice(&[len as u8, a, b, c, d, e, f, g, h]);
+            out.truncate(end);
+        } else {
+            out.put_bytes_varint(self.value(span).unwrap_or_default());
+        }
+    }
+}
+
+/// The lowest and the highest non-null value of a column in one block.
+///
+/// Storage knows no types, so it offers the bounds in each order in which they hold, and the reader
+/// asks for that of its type. All of the values have the same length as the bounds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ValueBounds {
+    min: [u8; 8],
+    max: [u8; 8],
+    len: usize,
+    is_float: bool,
+}
+
+/// An order of values of one length.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ValueOrder {
+    /// As big-endian integers in two's complement.
+    Signed,
+    /// Byte by byte.
+    Unsigned,
+    /// As IEEE 754 numbers, with -0 below 0 and every NaN above infinity.
+    Float,
+}
+
+impl ValueBounds {
+    /// Takes the bits of the bounds, sign-extended from `len` bytes. They are in the signed order
+    /// or, if `is_float`, bound finite floating-point values.
+    pub(crate) fn new(min: i64, max: i64, len: usize, is_float: bool) -> ValueBounds {
+        ValueBounds { min: min.to_be_bytes(), max: max.to_be_bytes(), len, is_float }
+    }
+
+    /// Returns the length of every value, in bytes.
+    pub fn value_len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns the lowest and the highest value in `order`, if they are known.
+    pub fn in_order(&self, order: ValueOrder) -> Option<(&[u8], &[u8])> {
+        // If no value has its highest bit set, the three orders are the same.
+        let is_known = i64::from_be_bytes(self.min) >= 0
+            || match order {
+                ValueOrder::Signed => !self.is_float,
+                ValueOrder::Unsigned => !self.is_float && i64::from_be_bytes(self.max) < 0,
+                ValueOrder::Float => self.is_float,
+            };
+        let start = self.min.len().checked_sub(self.len).filter(|_| is_known)?;
+        Some((self.min.get(start..)?, self.max.get(start..)?))
+    }
+}

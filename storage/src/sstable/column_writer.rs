@@ -1,0 +1,141 @@
+//! Decides which data blocks of a new SSTable are stored by columns, and encodes them.
+//!
+//! Some rows compress better as they are, such as those that repeat one value in several columns.
+//! The writer therefore holds a *trial* at intervals: it encodes a few blocks both ways, and uses
+//! the smaller layout until the next one.
+
+use std::sync::Arc;
+
+use super::format::codec::Compressor;
+use super::format::column_block::{self, ColumnSizes, ROW_BLOCK_BYTES_MAX, TextCompressor};
+use super::format::data_block::DataBlock;
+use super::options::{BLOCK_BYTES, WriterOptions};
+use crate::error::Result;
+use crate::model::Slice;
+use crate::options::{BlockLayout, Compression};
+
+/// The number of blocks from one trial to the next.
+const TRIAL_INTERVAL: u64 = 64;
+/// A trial has as many column blocks as make up one row block.
+const TRIAL_BLOCKS: u64 = 2;
+/// The estimated cost of another block: its frame and its index entry.
+const BLOCK_OVERHEAD_BYTES: usize = 32;
+/// The largest target size of the rows in a column block. A block may reach twice its target.
+const TARGET_BYTES_MAX: usize = ROW_BLOCK_BYTES_MAX / 4;
+
+pub(super) struct ColumnWriter {
+    is_forced: bool,
+    row_block_bytes: usize,
+    text: TextCompressor,
+    /// Compresses the rows of trials.
+    row_compressor: Compressor,
+    block_count: u64,
+    /// The rows of the current trial, and their size as column blocks.
+    trial_rows: Vec<u8>,
+    trial_column_bytes: usize,
+    /// The result of the latest trial.
+    prefers_columns: bool,
+    is_dictionary_used: bool,
+    pub(super) sizes: ColumnSizes,
+    encoded: Vec<u8>,
+}
+
+impl ColumnWriter {
+    /// Returns `None` if the file is to have only row blocks.
+    pub(super) fn new(options: &WriterOptions) -> Result<Option<Box<ColumnWriter>>> {
+        let WriterOptions { compression, compression_level, compress_ratio_min, .. } = *options;
+        if options.layout == BlockLayout::Rows {
+            return Ok(None);
+        }
+        // Every schema that is dumped from Cassandra has these values, so they are no choice.
+        let is_default = compression == Compression::Lz4 && options.block_bytes == BLOCK_BYTES;
+        let choice = (!is_default).then_some((compression, compression_level));
+        let mut text = TextCompressor::new(choice, compress_ratio_min)?;
+        if let Some(dictionary) = &options.dictionary {
+            text.set_dictionary(dictionary.clone())?;
+        }
+        Ok(Some(Box::new(ColumnWriter {
+            is_forced: options.layout == BlockLayout::Columns,
+            row_block_bytes: options.block_bytes,
+            text,
+            row_compressor: Compressor::new(compression, compression_level, compress_ratio_min)?,
+            block_count: 0,
+            trial_rows: Vec::new(),
+            trial_column_bytes: 0,
+            prefers_columns: true,
+            is_dictionary_used: false,
+            sizes: ColumnSizes::default(),
+            encoded: Vec::new(),
+        })))
+    }
+
+    fn is_in_trial(&self) -> bool {
+        !self.is_forced && self.block_count % TRIAL_INTERVAL < TRIAL_BLOCKS
+    }
+
+    /// Returns the target size of the next block's rows. A column block holds half as many, because
+    /// assembling a row takes about twice as long as decompressing it.
+    pub(super) fn block_bytes(&self) -> usize {
+        if self.prefers_columns || self.is_in_trial() {
+            self.row_block_bytes.div_ceil(2).min(TARGET_BYTES_MAX)
+        } else {
+            self.row_block_bytes
+        }
+    }
+
+    /// Returns the file's dictionary, if any of its blocks needs one.
+    pub(super) fn dictionary(&self) -> Option<&Arc<[u8]>> {
+        self.text.dictionary().filter(|_| self.is_dictionary_used)
+    }
+
+    /// Returns the column block to store for the row block `content`, or `None` to store that.
+    pub(super) fn encode(&mut self, content: &[u8]) -> Result<Option<&[u8]>> {
+        if content.len() > ROW_BLOCK_BYTES_MAX {
+            return Ok(None);
+        }
+        let is_trial = self.is_in_trial();
+        self.block_count += 1;
+        if !self.prefers_columns && !is_trial {
+            return Ok(None);
+        }
+        self.text.train_if_due()?;
+        let block = DataBlock::parse(Slice::copy(content))?;
+        let sizes = column_block::encode(&block, &mut self.text, &mut self.encoded)?;
+        let column_bytes = if sizes.is_some() { self.encoded.len() } else { content.len() };
+        if is_trial {
+            self.add_to_trial(content, column_bytes);
+        }
+        let is_smaller = self.prefers_columns && column_bytes < content.len();
+        let Some(sizes) = sizes.filter(|_| is_smaller || self.is_forced) else { return Ok(None) };
+        debug_assert_eq!(self.decode().as_deref().ok(), Some(content));
+        self.sizes.merge(&sizes);
+        self.is_dictionary_used |= column_block::needs_dictionary(&self.encoded);
+        Ok(Some(&self.encoded))
+    }
+
+    fn add_to_trial(&mut self, content: &[u8], column_bytes: usize) {
+        self.trial_rows.extend_from_slice(content);
+        self.trial_column_bytes += column_bytes;
+        let mut compressed = Vec::new();
+        let row_bytes =
+            match self.row_compressor.append_compressed(&mut compressed, &self.trial_rows) {
+                Compression::None => self.trial_rows.len(),
+                _ => compressed.len(),
+            };
+        self.prefers_columns = self.trial_column_bytes < row_bytes;
+        self.trial_column_bytes += BLOCK_OVERHEAD_BYTES;
+        if !self.is_in_trial() {
+            self.trial_rows.clear();
+            self.trial_column_bytes = 0;
+        }
+    }
+
+    /// Decodes the latest column block.
+    fn decode(&self) -> Result<Vec<u8>> {
+        let dictionary =
+            self.text.dictionary().map(|bytes| column_block::Dictionary::decode(bytes));
+        let dictionary = dictionary.transpose()?.map(Arc::new);
+        let block = column_block::ColumnBlock::parse(&Slice::copy(&self.encoded), dictionary)?;
+        Ok(block.to_row_block()?)
+    }
+}

@@ -1,0 +1,151 @@
+//! Assembles rows, or a whole row block, from the streams of a column block.
+
+use helenus_platform::codec::{CodecError, Put};
+
+use super::super::data_builder::DataBuilder;
+use super::super::murmur3::murmur3_token;
+use super::decoder::ColumnBlock;
+use super::shape::{
+    CellShape, EXPIRING_ROW, FieldStreams, MULTI_CELL, NO_STREAM, ROW_LIFETIME, Shape, WHOLE_ROW,
+};
+use super::{StreamId, local_time_base};
+use crate::model::Token;
+use crate::model::row::{LIVENESS, SAME_TIMESTAMP};
+
+impl ColumnBlock {
+    /// Appends the row at `entry`, which must not be a marker.
+    #[inline(always)]
+    pub(crate) fn write_row(&self, entry: usize, out: &mut Vec<u8>) -> Result<(), CodecError> {
+        let shape = self.shape(entry)?;
+        let [timestamps, .., whole_rows] = shape.streams;
+        if shape.flags == WHOLE_ROW {
+            out.put_bytes(self.string(whole_rows, entry)?);
+            return Ok(());
+        }
+        let timestamp = self.integer(timestamps, entry)?;
+        // The last byte is the difference between the liveness and the base timestamp.
+        let [a, b, c, d, e, f, g, h] = timestamp.to_le_bytes();
+        out.put_bytes(&[shape.flags, a, b, c, d, e, f, g, h, 0]);
+        if shape.flags & LIVENESS == 0 {
+            out.pop();
+        }
+        if shape.flags == EXPIRING_ROW {
+            self.write_lifetime(shape.streams, entry, timestamp, out)?;
+        }
+        for cell in &shape.cells {
+            let [.., values] = cell.streams;
+            if cell.flags == SAME_TIMESTAMP && cell.column_delta < 0x80 {
+                out.put_bytes(&[cell.column_delta as u8, SAME_TIMESTAMP]);
+            } else if !self.write_cell_prefix(shape, cell, entry, timestamp, out)? {
+                continue;
+            }
+            if cell.is_selected {
+                self.strings(values)?.put_with_length(entry, out);
+            } else {
+                out.put_u8(0);
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends what precedes the length of a cell's value, and returns whether a value follows.
+    fn write_cell_prefix(
+        &self,
+        row: &Shape,
+        cell: &CellShape,
+        entry: usize,
+        timestamp: i64,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, CodecError> {
+        let [timestamps, .., values] = cell.streams;
+        out.put_varint(cell.column_delta.into());
+        if cell.flags & MULTI_CELL != 0 {
+            out.put_bytes(self.string(values, entry)?);
+            return Ok(false);
+        }
+        out.put_u8(cell.flags & !ROW_LIFETIME);
+        if timestamps != NO_STREAM {
+            out.put_zigzag(self.integer(timestamps, entry)?);
+        }
+        let lifetime = if cell.flags & ROW_LIFETIME == 0 { cell.streams } else { row.streams };
+        self.write_lifetime(lifetime, entry, timestamp, out)?;
+        Ok(values != NO_STREAM)
+    }
+
+    /// Appends the TTL and the expiry, or the local deletion time, if there is one.
+    #[inline]
+    fn write_lifetime(
+        &self,
+        [_, ttls, local_times, _]: FieldStreams,
+        entry: usize,
+        timestamp: i64,
+        out: &mut Vec<u8>,
+    ) -> Result<(), CodecError> {
+        let mut ttl = 0;
+        if ttls != NO_STREAM {
+            ttl = self.integer(ttls, entry)?;
+            out.put_varint(ttl as u64);
+        }
+        if local_times != NO_STREAM {
+            let difference = self.integer(local_times, entry)?;
+            out.put_varint(local_time_base(timestamp, ttl).wrapping_add(difference) as u64);
+        }
+        Ok(())
+    }
+
+    /// Returns the content of the row block that this block was made from.
+    pub(crate) fn to_row_block(&self) -> Result<Vec<u8>, CodecError> {
+        let wrong_size = CodecError { offset: 0, expected: "rows differ from their recorded size" };
+        let mut builder = DataBuilder::with_capacity(self.row_block_bytes, self.partition_count());
+        for partition in 0..self.partition_count() {
+            self.start_partition(partition, &mut builder)?;
+            let entries = self.entries(partition);
+            let mut open_deletion = self.open_deletion(partition, entries.start)?;
+            let mut previous: &[u8] = &[];
+            for entry in entries {
+                let position = self.position(entry)?;
+                if let Some((before, after)) = self.marker(entry)? {
+                    builder.add_marker(previous, position, before, after);
+                    open_deletion = after;
+                } else {
+                    builder.add_row_with(
+                        previous,
+                        position,
+                        open_deletion,
+                        #[inline(always)]
+                        |out| self.write_row(entry, out),
+                    )?;
+                }
+                previous = position;
+                if builder.len() > self.row_block_bytes {
+                    return Err(wrong_size);
+                }
+            }
+        }
+        let mut content = Vec::new();
+        builder.finish(self.continues(), &mut content);
+        if content.len() == self.row_block_bytes { Ok(content) } else { Err(wrong_size) }
+    }
+
+    #[inline]
+    fn start_partition(
+        &self,
+        partition: usize,
+        builder: &mut DataBuilder,
+    ) -> Result<(), CodecError> {
+        if partition == 0 && self.is_continuation() {
+            let key = self.key(0)?;
+            builder.continue_partition(key.token, key.key);
+            return Ok(());
+        }
+        let key = self.string(self.key_stream(StreamId::KEYS), partition)?;
+        let (token, key_hash) = match self.key_stream(StreamId::TOKENS) {
+            // The row block will not store the tokens, so they need not be computed.
+            NO_STREAM => (Token(0), Token(0)),
+            tokens => (Token(self.integer(tokens, partition)?), murmur3_token(key)),
+        };
+        let (deletion, static_row) = self.header(partition)?;
+        builder.start_partition(token, key_hash, key, deletion, static_row);
+        Ok(())
+    }
+}

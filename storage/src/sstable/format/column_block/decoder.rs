@@ -1,0 +1,413 @@
+//! Reads a column block. Each stream is decoded when it is first used.
+
+use std::ops::{Range, RangeInclusive};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+
+use helenus_platform::codec::{CodecError, Reader};
+
+use super::super::data_block::{DataBlock, read_deletion};
+use super::super::data_builder::{PARTITION_DELETION, PARTITION_STATIC_ROW};
+use super::super::murmur3::murmur3_token;
+use super::encoder::BlockEntries;
+use super::shape::{EntryClass, MARKER, NO_STREAM, Shape, WHOLE_ROW};
+use super::{
+    BLOCK_FLAGS, CONTINUED, CONTINUES, CellField, Dictionary, HAS_EXPIRY, HAS_TOMBSTONES,
+    OPEN_DELETION, ROW_BLOCK_BYTES_MAX, SLOTS_MAX, STRING_BYTES_MAX, StreamId, USES_DICTIONARY,
+    integers, strings,
+};
+use crate::model::{
+    ColumnId, ColumnSet, ColumnVector, Deletion, DroppedColumns, PartitionKeyRef, ReadTime, Slice,
+    Token, ValueBounds,
+};
+
+pub(super) const MISSING_VALUE: CodecError =
+    CodecError { offset: 0, expected: "column block lacks a value" };
+
+/// Returns whether the column block `content` can only be decoded with its file's dictionary.
+pub(crate) fn needs_dictionary(content: &[u8]) -> bool {
+    content.first().is_some_and(|flags| flags & USES_DICTIONARY != 0)
+}
+
+/// A stream, with a slot for every partition or every entry once it is decoded.
+struct Stream {
+    id: StreamId,
+    range: Range<usize>,
+    integers: OnceLock<Vec<i64>>,
+    strings: OnceLock<ColumnVector>,
+}
+
+impl Stream {
+    fn new(id: StreamId, range: Range<usize>) -> Stream {
+        Stream { id, range, integers: OnceLock::new(), strings: OnceLock::new() }
+    }
+}
+
+/// One reader's view of a data block, by columns. Partitions and entries are addressed by index.
+pub(crate) struct ColumnBlock {
+    content: Slice,
+    dictionary: Option<Arc<Dictionary>>,
+    flags: u8,
+    pub(super) row_block_bytes: usize,
+    last_position: Slice,
+    open_deletion: Deletion,
+    first_expiry: i64,
+    deletion_times: RangeInclusive<i64>,
+    shapes: Vec<Shape>,
+    /// The index in `shapes` of each entry's shape.
+    shape_numbers: Vec<i64>,
+    /// The index after each partition's last entry.
+    partition_ends: Vec<i64>,
+    streams: Vec<Stream>,
+    /// The indexes in `streams` of those with the lowest ids, or [`NO_STREAM`].
+    key_streams: [u32; StreamId::FIRST_OF_ROWS as usize],
+    /// What remains of [`STRING_BYTES_MAX`].
+    string_bytes_left: AtomicUsize,
+}
+
+impl ColumnBlock {
+    fn empty(content: Slice, flags: u8) -> ColumnBlock {
+        ColumnBlock {
+            last_position: content.subslice(0..0),
+            content,
+            dictionary: None,
+            flags,
+            row_block_bytes: 0,
+            open_deletion: Deletion::NONE,
+            first_expiry: i64::MAX,
+            deletion_times: i64::MIN..=i64::MAX,
+            shapes: Vec::new(),
+            shape_numbers: Vec::new(),
+            partition_ends: Vec::new(),
+            streams: Vec::with_capacity(16),
+            key_streams: [NO_STREAM; _],
+            string_bytes_left: AtomicUsize::new(STRING_BYTES_MAX),
+        }
+    }
+
+    /// Decodes the structure of a column block, but none of its keys or values.
+    pub(crate) fn parse(
+        content: &Slice,
+        dictionary: Option<Arc<Dictionary>>,
+    ) -> Result<ColumnBlock, CodecError> {
+        let reader = &mut Reader::new(content);
+        let flags = reader.u8()?;
+        if flags & !BLOCK_FLAGS != 0 || content.len() > ROW_BLOCK_BYTES_MAX {
+            return Err(reader.error("invalid flags or size of a column block"));
+        }
+        let mut block = ColumnBlock { dictionary, ..ColumnBlock::empty(content.clone(), flags) };
+        block.row_block_bytes = read_count(reader, ROW_BLOCK_BYTES_MAX)?;
+        let partition_count = read_count(reader, SLOTS_MAX)?;
+        let entry_count = read_count(reader, SLOTS_MAX)?;
+        block.last_position = content.slice_ref(reader.bytes_varint(usize::MAX)?);
+        if flags & OPEN_DELETION != 0 {
+            block.open_deletion = read_deletion(reader)?;
+        }
+        if flags & HAS_EXPIRY != 0 {
+            block.first_expiry = reader.varint()? as i64;
+        }
+        if flags & HAS_TOMBSTONES != 0 {
+            let min = reader.varint()? as i64;
+            block.deletion_times = min..=min.wrapping_add(reader.varint()? as i64);
+        }
+        let shapes = (0..read_count(reader, entry_count)?).map(|_| reader.bytes_varint(usize::MAX));
+        let shapes = shapes.collect::<Result<Vec<_>, _>>()?;
+
+        let mut next_id = 0_u64;
+        while !reader.is_empty() {
+            let id = next_id.saturating_add(reader.varint()?);
+            next_id = id.saturating_add(1);
+            let len = reader.bytes_varint(usize::MAX)?.len();
+            block.add_stream(Stream::new(StreamId(id), reader.position() - len..reader.position()));
+            if partition_count == 0
+                || block.streams.len() * (entry_count + partition_count) > SLOTS_MAX
+            {
+                return Err(reader.error("invalid number of streams or partitions"));
+            }
+        }
+        let entry_counts = block.read_structure(StreamId::ENTRY_COUNTS, partition_count)?;
+        if entry_count > 0 {
+            block.shape_numbers = block.read_structure(StreamId::SHAPES, entry_count)?;
+        }
+        block.finish(&shapes, entry_counts)
+    }
+
+    /// Presents a row block as a column block whose rows are all stored whole.
+    pub(crate) fn from_row_block(data: &DataBlock) -> Result<ColumnBlock, CodecError> {
+        let entries = BlockEntries::read(data)?;
+        let mut block = ColumnBlock::empty(data.content().clone(), entries.flags);
+        block.open_deletion = entries.open_deletion;
+        block.last_position = Slice::copy(entries.positions.last().unwrap_or_default());
+        let mut markers = entries.markers.iter().flatten();
+        let mut whole_entries = ColumnVector::default();
+        for row in entries.rows {
+            block.shape_numbers.push(i64::from(row.is_none()));
+            whole_entries.push(row.map(|range| data.bytes(range)).or_else(|| markers.next()));
+        }
+        let strings =
+            |id, values: ColumnVector| Stream { strings: values.into(), ..Stream::new(id, 0..0) };
+        block.add_stream(strings(StreamId::KEYS, entries.keys));
+        if !entries.tokens.is_empty() {
+            let stream = Stream::new(StreamId::TOKENS, 0..0);
+            block.add_stream(Stream { integers: entries.tokens.into(), ..stream });
+        }
+        block.add_stream(strings(StreamId::HEADERS, entries.headers));
+        block.add_stream(strings(StreamId::POSITIONS, entries.positions));
+        block.add_stream(strings(StreamId::of_rows(CellField::Value), whole_entries));
+        block.finish(&[&[WHOLE_ROW], &[MARKER]], entries.entry_counts)
+    }
+
+    fn add_stream(&mut self, stream: Stream) {
+        if let Some(index) = self.key_streams.get_mut(stream.id.0 as usize) {
+            *index = self.streams.len() as u32;
+        }
+        self.streams.push(stream);
+    }
+
+    fn read_structure(&self, id: StreamId, count: usize) -> Result<Vec<i64>, CodecError> {
+        let stream = self.streams.get(self.key_stream(id) as usize).ok_or(MISSING_VALUE)?;
+        integers::decode(&mut self.reader(stream), count)
+    }
+
+    fn finish(mut self, shapes: &[&[u8]], mut counts: Vec<i64>) -> Result<ColumnBlock, CodecError> {
+        let shapes = shapes.iter().map(|shape| Shape::decode(shape, |id| self.find_stream(id)));
+        self.shapes = shapes.collect::<Result<_, _>>()?;
+        let mut end = 0_u64;
+        for count in &mut counts {
+            end = end.saturating_add(*count as u64);
+            *count = end as i64;
+        }
+        self.partition_ends = counts;
+        let is_unknown = |number: &i64| *number as u64 >= self.shapes.len() as u64;
+        if end != self.entry_count() as u64 || self.shape_numbers.iter().any(is_unknown) {
+            return Err(CodecError { offset: 0, expected: "invalid entry count or shape number" });
+        }
+        Ok(self)
+    }
+
+    fn find_stream(&self, id: StreamId) -> Option<usize> {
+        self.streams.binary_search_by_key(&id, |stream| stream.id).ok()
+    }
+
+    #[inline]
+    pub(super) fn key_stream(&self, id: StreamId) -> u32 {
+        self.key_streams.get(id.0 as usize).copied().unwrap_or(NO_STREAM)
+    }
+
+    fn reader(&self, stream: &Stream) -> Reader<'_> {
+        Reader::new(self.content.get(stream.range.clone()).unwrap_or_default())
+    }
+
+    /// Returns the number of values in a stream, and which entries have them unless all do.
+    fn presence(&self, stream: &Stream, index: u32) -> (usize, Option<Vec<bool>>) {
+        if stream.id < StreamId::SHAPES {
+            return (self.partition_count(), None);
+        }
+        let is_used = |shape: &Shape| shape.uses(stream.id, index);
+        if stream.id == StreamId::POSITIONS || self.shapes.iter().all(is_used) {
+            return (self.entry_count(), None);
+        }
+        let is_present = self.map_shapes(is_used);
+        (is_present.iter().filter(|is_present| **is_present).count(), Some(is_present))
+    }
+
+    /// Returns for each entry what `map` returns for its shape.
+    fn map_shapes<T: Copy>(&self, map: impl Fn(&Shape) -> T) -> Vec<T> {
+        let by_shape: Vec<T> = self.shapes.iter().map(map).collect();
+        let Some(first) = by_shape.first() else { return Vec::new() };
+        let of_entry = |number: &i64| *by_shape.get(*number as usize).unwrap_or(first);
+        self.shape_numbers.iter().map(of_entry).collect()
+    }
+
+    /// Returns the value of a partition or an entry in the stream at `index`.
+    #[inline(always)]
+    pub(super) fn integer(&self, index: u32, slot: usize) -> Result<i64, CodecError> {
+        let stream = self.streams.get(index as usize).ok_or(MISSING_VALUE)?;
+        let values = match stream.integers.get() {
+            Some(values) => values,
+            None => self.decode_integers(stream, index)?,
+        };
+        values.get(slot).copied().ok_or(MISSING_VALUE)
+    }
+
+    #[cold]
+    fn decode_integers<'a>(&self, stream: &'a Stream, index: u32) -> Result<&'a [i64], CodecError> {
+        let (count, is_present) = self.presence(stream, index);
+        let mut values = integers::decode(&mut self.reader(stream), count)?;
+        if let Some(is_present) = is_present {
+            let mut stored = values.into_iter();
+            let next = |is_present| if is_present { stored.next().unwrap_or(0) } else { 0 };
+            values = is_present.into_iter().map(next).collect();
+        }
+        Ok(stream.integers.get_or_init(|| values))
+    }
+
+    /// Returns the values of the stream at `index`.
+    #[inline(always)]
+    pub(super) fn strings(&self, index: u32) -> Result<&ColumnVector, CodecError> {
+        let stream = self.streams.get(index as usize).ok_or(MISSING_VALUE)?;
+        match stream.strings.get() {
+            Some(values) => Ok(values),
+            None => self.decode_strings(stream, index),
+        }
+    }
+
+    #[inline(never)]
+    fn decode_strings<'a>(
+        &self,
+        stream: &'a Stream,
+        index: u32,
+    ) -> Result<&'a ColumnVector, CodecError> {
+        let (count, is_present) = self.presence(stream, index);
+        let bytes_max = self.string_bytes_left.load(Relaxed);
+        let reader = &mut self.reader(stream);
+        let mut values = strings::decode(reader, count, bytes_max, self.dictionary.as_deref())?;
+        let bytes_left = bytes_max.checked_sub(values.total_len());
+        // A valid dictionary has no unused values, which would escape the limit.
+        let is_bounded = values.stored_bytes() <= values.total_len() + 8 * (count + 1);
+        let bytes_left = bytes_left.filter(|_| is_bounded);
+        let too_large = reader.error("values exceed the size of a column block");
+        self.string_bytes_left.store(bytes_left.ok_or(too_large)?, Relaxed);
+        if let Some(is_present) = is_present {
+            values.insert_nulls(&is_present);
+        }
+        Ok(stream.strings.get_or_init(|| values))
+    }
+
+    #[inline(always)]
+    pub(super) fn string(&self, index: u32, slot: usize) -> Result<&[u8], CodecError> {
+        self.strings(index)?.get(slot).ok_or(MISSING_VALUE)
+    }
+
+    #[inline(always)]
+    pub(super) fn shape(&self, entry: usize) -> Result<&Shape, CodecError> {
+        let number = self.shape_numbers.get(entry).ok_or(MISSING_VALUE)?;
+        self.shapes.get(*number as usize).ok_or(MISSING_VALUE)
+    }
+
+    /// Returns whether the last partition continues in the next block.
+    pub(crate) fn continues(&self) -> bool {
+        self.flags & CONTINUES != 0
+    }
+
+    /// Returns whether the first partition has its header in an earlier block.
+    pub(crate) fn is_continuation(&self) -> bool {
+        self.flags & CONTINUED != 0
+    }
+
+    /// Returns the size of the rows, or 0 if the block was made from a row block.
+    pub(crate) fn row_block_bytes(&self) -> usize {
+        self.row_block_bytes
+    }
+
+    pub(crate) fn partition_count(&self) -> usize {
+        self.partition_ends.len()
+    }
+
+    pub(crate) fn entry_count(&self) -> usize {
+        self.shape_numbers.len()
+    }
+
+    /// Returns the entries of a partition.
+    #[inline]
+    pub(crate) fn entries(&self, partition: usize) -> Range<usize> {
+        let end_of = |index: usize| self.partition_ends.get(index).map_or(0, |end| *end as usize);
+        end_of(partition.wrapping_sub(1))..end_of(partition)
+    }
+
+    /// Returns the partition of an entry.
+    pub(crate) fn partition_of(&self, entry: usize) -> usize {
+        self.partition_ends.partition_point(|end| *end as usize <= entry)
+    }
+
+    pub(crate) fn key(&self, partition: usize) -> Result<PartitionKeyRef<'_>, CodecError> {
+        let key = self.string(self.key_stream(StreamId::KEYS), partition)?;
+        let token = match self.key_stream(StreamId::TOKENS) {
+            NO_STREAM => murmur3_token(key),
+            tokens => Token(self.integer(tokens, partition)?),
+        };
+        Ok(PartitionKeyRef { token, key })
+    }
+
+    /// Returns the deletion and the static row of a partition.
+    #[inline]
+    pub(crate) fn header(&self, partition: usize) -> Result<(Deletion, Option<&[u8]>), CodecError> {
+        let bytes = match self.key_stream(StreamId::HEADERS) {
+            NO_STREAM => &[],
+            headers => self.string(headers, partition)?,
+        };
+        let Some((flags, rest)) = bytes.split_first() else { return Ok((Deletion::NONE, None)) };
+        let mut reader = Reader::new(rest);
+        let has_deletion = flags & PARTITION_DELETION != 0;
+        let deletion = if has_deletion { read_deletion(&mut reader)? } else { Deletion::NONE };
+        Ok((deletion, (flags & PARTITION_STATIC_ROW != 0).then_some(reader.rest())))
+    }
+
+    /// Returns the position of an entry. That of the last one needs no decoding.
+    #[inline]
+    pub(crate) fn position(&self, entry: usize) -> Result<&[u8], CodecError> {
+        if entry + 1 == self.entry_count() {
+            return Ok(&self.last_position);
+        }
+        self.string(self.key_stream(StreamId::POSITIONS), entry)
+    }
+
+    /// Returns the range tombstones before and after an entry, if it is a marker.
+    #[inline]
+    pub(crate) fn marker(&self, entry: usize) -> Result<Option<(Deletion, Deletion)>, CodecError> {
+        let Shape { flags: MARKER, streams: [.., values], .. } = self.shape(entry)? else {
+            return Ok(None);
+        };
+        let mut reader = Reader::new(self.string(*values, entry)?);
+        Ok(Some((read_deletion(&mut reader)?, read_deletion(&mut reader)?)))
+    }
+
+    /// Returns the range tombstone that is open in `partition` just before the entry `next`.
+    #[inline]
+    pub(crate) fn open_deletion(
+        &self,
+        partition: usize,
+        next: usize,
+    ) -> Result<Deletion, CodecError> {
+        for entry in (self.entries(partition).start..next).rev() {
+            if let Some((_, after)) = self.marker(entry)? {
+                return Ok(after);
+            }
+        }
+        Ok(if partition == 0 { self.open_deletion } else { Deletion::NONE })
+    }
+
+    /// Makes [`ColumnBlock::write_row`] leave the values of other single-cell columns empty.
+    pub(crate) fn select(&mut self, columns: &ColumnSet) {
+        for cell in self.shapes.iter_mut().flat_map(|shape| &mut shape.cells) {
+            cell.is_selected = columns.contains(cell.column);
+        }
+    }
+
+    /// Returns the class of each entry in a read of the [selected](ColumnBlock::select) columns.
+    pub(crate) fn classify(&self, time: ReadTime, dropped: &DroppedColumns) -> Vec<EntryClass> {
+        self.map_shapes(|shape| {
+            shape.classify(time, dropped, self.first_expiry, &self.deletion_times)
+        })
+    }
+
+    /// Returns the value of a column in each entry, or `None` if no entry has one. The values of
+    /// [irregular](EntryClass::Irregular) entries are meaningless.
+    pub(crate) fn values(&self, column: ColumnId) -> Result<Option<&ColumnVector>, CodecError> {
+        let index = self.find_stream(StreamId::of_column(column, CellField::Value));
+        index.map(|index| self.strings(index as u32)).transpose()
+    }
+
+    /// Returns bounds of a column's [values](ColumnBlock::values), if they are stored.
+    pub(crate) fn bounds(&self, column: ColumnId) -> Result<Option<ValueBounds>, CodecError> {
+        let index = self.find_stream(StreamId::of_column(column, CellField::Value));
+        let Some(stream) = index.and_then(|index| self.streams.get(index)) else { return Ok(None) };
+        strings::bounds(&mut self.reader(stream))
+    }
+}
+
+fn read_count(reader: &mut Reader<'_>, max: usize) -> Result<usize, CodecError> {
+    let count = usize::try_from(reader.varint()?).ok().filter(|count| *count <= max);
+    count.ok_or(reader.error("count exceeds the limit of a column block"))
+}

@@ -1,0 +1,346 @@
+//! Sequences of byte strings: keys, clustering positions and cell values. Storage knows no types,
+//! so the encoding is chosen from the bytes alone.
+//!
+//! ```text
+//! strings := 00 TEXT        integers: the lengths; the concatenated values, see `text`
+//!          | 01 NUMBER      u8 length, 1 to 8; numbers: the values, signed and big-endian
+//!          | 02 DECIMAL     u8 length, 4 or 8; u8 exponent; numbers: the values * 10^exponent
+//!          | 03 LANES       u8 length, up to 32; varint mask of the bytes that vary; the other
+//!                           bytes; integers for each run of up to 8 bytes that vary
+//!          | 04 DICTIONARY  varint distinct values; strings: those values, not as a DICTIONARY;
+//!                           integers: the index of each value
+//! numbers := zigzag minimum, varint maximum minus minimum, integers: each minus the minimum
+//! ```
+
+use std::ops::Range;
+
+use helenus_platform::codec::{CodecError, Put, Reader};
+use smallvec::SmallVec;
+
+use super::integers;
+use super::text::{self, Dictionary, TextCompressor};
+use crate::model::{ColumnVector, ValueBounds};
+
+const TEXT: u8 = 0;
+const NUMBER: u8 = 1;
+const DECIMAL: u8 = 2;
+const LANES: u8 = 3;
+const DICTIONARY: u8 = 4;
+
+const LANES_LEN_MAX: usize = 32;
+const POWERS_OF_TEN: [f64; 8] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7];
+/// The search for repeated values ends if this many leading values are all distinct.
+const DISTINCT_PREFIX_MAX: usize = 32;
+
+/// What a sequence holds, which determines the encodings that are tried.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StringKind {
+    /// Cell values, which may be numbers.
+    Values,
+    /// Anything else. Its numbers, if any, lie between other bytes.
+    Keys,
+}
+
+/// Appends `values`.
+pub(super) fn encode(
+    values: &[&[u8]],
+    kind: StringKind,
+    compressor: &mut TextCompressor,
+    out: &mut Vec<u8>,
+) {
+    let start = out.len();
+    let is_fixed = fixed_len(values).is_some();
+    if is_fixed {
+        encode_flat(values, kind, compressor, out);
+        if out.len() - start <= values.len() / 2 {
+            return;
+        }
+    }
+    let flat_end = out.len();
+    let Some((distinct, codes)) = find_distinct(values, values.len() / 2) else {
+        if !is_fixed {
+            encode_flat(values, kind, compressor, out);
+        }
+        return;
+    };
+    out.put_u8(DICTIONARY);
+    out.put_varint(distinct.len() as u64);
+    encode_flat(&distinct, kind, compressor, out);
+    integers::encode(&codes, out);
+    if is_fixed && flat_end - start <= out.len() - flat_end {
+        out.truncate(flat_end);
+    } else {
+        out.drain(start..flat_end);
+    }
+}
+
+/// Returns the distinct values and the index of each value among them, unless there are probably
+/// more than `distinct_max`.
+pub(super) fn find_distinct<'a>(
+    values: &[&'a [u8]],
+    distinct_max: usize,
+) -> Option<(Vec<&'a [u8]>, Vec<i64>)> {
+    let mut slots = vec![u32::MAX; (2 * distinct_max + 2).next_power_of_two()];
+    let mut distinct: Vec<&[u8]> = Vec::new();
+    let mut codes = Vec::with_capacity(values.len());
+    for value in values {
+        let mut slot = twox_hash::XxHash3_64::oneshot(value) as usize & (slots.len() - 1);
+        while distinct.get(*slots.get(slot)? as usize).is_some_and(|other| other != value) {
+            slot = (slot + 1) & (slots.len() - 1);
+        }
+        let code = slots.get_mut(slot)?;
+        if *code == u32::MAX {
+            let has_no_repeats =
+                codes.len() == DISTINCT_PREFIX_MAX && distinct.len() == codes.len();
+            if distinct.len() == distinct_max || has_no_repeats && distinct_max < values.len() {
+                return None;
+            }
+            *code = distinct.len() as u32;
+            distinct.push(value);
+        }
+        codes.push(i64::from(*code));
+    }
+    Some((distinct, codes))
+}
+
+fn fixed_len(values: &[&[u8]]) -> Option<usize> {
+    let len = values.first()?.len();
+    (len <= LANES_LEN_MAX && values.iter().all(|value| value.len() == len)).then_some(len)
+}
+
+/// Reads up to 8 bytes as a signed big-endian integer.
+#[inline]
+fn to_number(bytes: &[u8]) -> i64 {
+    if let Ok(bytes) = bytes.try_into() {
+        return i64::from_be_bytes(bytes);
+    }
+    if let Ok(bytes) = bytes.try_into() {
+        return i32::from_be_bytes(bytes).into();
+    }
+    let Some((first, rest)) = bytes.split_first() else { return 0 };
+    rest.iter().fold(i64::from(*first as i8), |sum, byte| sum << 8 | i64::from(*byte))
+}
+
+fn encode_flat(
+    values: &[&[u8]],
+    kind: StringKind,
+    compressor: &mut TextCompressor,
+    out: &mut Vec<u8>,
+) {
+    match fixed_len(values) {
+        None => {
+            out.put_u8(TEXT);
+            let lengths: Vec<i64> = values.iter().map(|value| value.len() as i64).collect();
+            integers::encode(&lengths, out);
+            compressor.append(values, out);
+        }
+        Some(len @ 1..=8) if kind == StringKind::Values => {
+            let numbers: Vec<i64> = values.iter().map(|value| to_number(value)).collect();
+            if let Some((exponent, decimals)) = to_decimals(&numbers, len) {
+                out.extend([DECIMAL, len as u8, exponent]);
+                encode_numbers(decimals, out);
+            } else {
+                out.extend([NUMBER, len as u8]);
+                encode_numbers(numbers, out);
+            }
+        }
+        Some(len) => encode_lanes(values, len, out),
+    }
+}
+
+fn encode_numbers(mut numbers: Vec<i64>, out: &mut Vec<u8>) {
+    let min = numbers.iter().copied().min().unwrap_or(0);
+    let max = numbers.iter().copied().max().unwrap_or(0);
+    out.put_zigzag(min);
+    out.put_varint(max.wrapping_sub(min) as u64);
+    for number in &mut numbers {
+        *number = number.wrapping_sub(min);
+    }
+    integers::encode(&numbers, out);
+}
+
+/// Returns the bits of `decimal / scale` as a floating-point value of `len` bytes. The result
+/// depends only on operations that IEEE 754 defines exactly.
+#[inline]
+fn from_decimal(decimal: i64, scale: f64, len: usize) -> i64 {
+    let value = decimal as f64 / scale;
+    if len == 8 { value.to_bits() as i64 } else { i64::from((value as f32).to_bits() as i32) }
+}
+
+/// Converts floating-point values to integers and a power of ten, as in ALP (Afroozeh et al.,
+/// 2023), if that restores every bit. It never does for NaN, the infinities and -0.
+fn to_decimals(numbers: &[i64], len: usize) -> Option<(u8, Vec<i64>)> {
+    let to_float = |bits: i64| match len {
+        8 => f64::from_bits(bits as u64),
+        _ => f64::from(f32::from_bits(bits as u32)),
+    };
+    // Small integers look like subnormal numbers, which are slow to multiply.
+    let magnitude = to_float(*numbers.iter().find(|bits| **bits != 0)?).abs();
+    let magnitude_max = if len == 8 { 1e15 } else { 1e6 };
+    if !matches!(len, 4 | 8) || !(1e-7..magnitude_max).contains(&magnitude) {
+        return None;
+    }
+    POWERS_OF_TEN.iter().zip(0..).find_map(|(scale, exponent)| {
+        let convert = |bits: &i64| {
+            let value = to_float(*bits);
+            let decimal = (value * scale + 0.5_f64.copysign(value)) as i64;
+            (from_decimal(decimal, *scale, len) == *bits).then_some(decimal)
+        };
+        Some((exponent, numbers.iter().map(convert).collect::<Option<_>>()?))
+    })
+}
+
+/// Divides the bytes whose bits are set in `varying` into runs of up to 8.
+fn lanes(varying: u64, len: usize) -> SmallVec<[Range<usize>; 4]> {
+    let mut lanes = SmallVec::<[Range<usize>; 4]>::new();
+    for index in (0..len).filter(|index| varying >> index & 1 == 1) {
+        match lanes.last_mut() {
+            Some(lane) if lane.end == index && lane.len() < 8 => lane.end += 1,
+            _ => lanes.push(index..index + 1),
+        }
+    }
+    lanes
+}
+
+fn encode_lanes(values: &[&[u8]], len: usize, out: &mut Vec<u8>) {
+    let first = values.first().copied().unwrap_or_default();
+    let mut differences = [0; LANES_LEN_MAX];
+    for value in values {
+        for (difference, (byte, first)) in differences.iter_mut().zip(value.iter().zip(first)) {
+            *difference |= byte ^ first;
+        }
+    }
+    let varying = differences.iter().rev().fold(0, |mask, bits| mask << 1 | u64::from(*bits != 0));
+    out.extend([LANES, len as u8]);
+    out.put_varint(varying);
+    out.extend(first.iter().zip(differences).filter(|(_, bits)| *bits == 0).map(|(byte, _)| byte));
+    for lane in lanes(varying, len) {
+        let number = |value: &&[u8]| to_number(value.get(lane.clone()).unwrap_or_default());
+        integers::encode(&values.iter().map(number).collect::<Vec<_>>(), out);
+    }
+}
+
+/// Reads `count` values, which the caller must have bounded, of up to `bytes_max` bytes in all.
+pub(super) fn decode(
+    reader: &mut Reader<'_>,
+    count: usize,
+    bytes_max: usize,
+    dictionary: Option<&Dictionary>,
+) -> Result<ColumnVector, CodecError> {
+    if reader.rest().first() != Some(&DICTIONARY) {
+        return decode_flat(reader, count, bytes_max, dictionary);
+    }
+    reader.skip(1)?;
+    let distinct_count = reader.varint()?;
+    if distinct_count > count as u64 {
+        return Err(reader.error("too many distinct values"));
+    }
+    let distinct = decode_flat(reader, distinct_count as usize, bytes_max, dictionary)?;
+    let values = distinct.gather(&integers::decode(reader, count)?);
+    values.ok_or(reader.error("dictionary index out of range"))
+}
+
+fn decode_flat(
+    reader: &mut Reader<'_>,
+    count: usize,
+    bytes_max: usize,
+    dictionary: Option<&Dictionary>,
+) -> Result<ColumnVector, CodecError> {
+    let too_large = reader.error("values exceed the size of a column block");
+    let tag = reader.u8()?;
+    if tag == TEXT {
+        let lengths = integers::decode(reader, count)?;
+        let total = lengths.iter().fold(0_u64, |sum, len| sum.saturating_add(*len as u64));
+        if total > bytes_max as u64 {
+            return Err(too_large);
+        }
+        let bytes = text::decode(reader, total as usize, dictionary)?;
+        return Ok(ColumnVector::from_lengths(bytes, lengths.iter().map(|len| *len as u32)));
+    }
+    let len = usize::from(reader.u8()?);
+    if len * count > bytes_max {
+        return Err(too_large);
+    }
+    let scale = match (tag, len) {
+        (LANES, ..=LANES_LEN_MAX) => return decode_lanes(reader, count, len),
+        (NUMBER, 1..=8) => None,
+        (DECIMAL, 4 | 8) => Some(read_scale(reader)?),
+        _ => return Err(reader.error("unknown encoding of values")),
+    };
+    let (min, _) = read_min_max(reader)?;
+    let numbers = integers::decode(reader, count)?.into_iter().map(|n| n.wrapping_add(min));
+    // Each value occupies the start of a word, which is faster to write than a part of one.
+    let to_word = |number: i64| (number << (64 - 8 * len)).to_be_bytes();
+    let words: Vec<[u8; 8]> = match scale {
+        None => numbers.map(to_word).collect(),
+        Some(scale) => numbers.map(|decimal| to_word(from_decimal(decimal, scale, len))).collect(),
+    };
+    Ok(ColumnVector::from_fixed(words.into_flattened(), count, 8, len))
+}
+
+fn read_scale(reader: &mut Reader<'_>) -> Result<f64, CodecError> {
+    let scale = POWERS_OF_TEN.get(usize::from(reader.u8()?));
+    scale.copied().ok_or(reader.error("invalid exponent"))
+}
+
+fn read_min_max(reader: &mut Reader<'_>) -> Result<(i64, i64), CodecError> {
+    let min = reader.zigzag()?;
+    Ok((min, min.wrapping_add(reader.varint()? as i64)))
+}
+
+fn decode_lanes(
+    reader: &mut Reader<'_>,
+    count: usize,
+    len: usize,
+) -> Result<ColumnVector, CodecError> {
+    let varying = reader.varint()?;
+    // The padding lets every lane be written as a whole word.
+    let stride = len + 8;
+    let mut template = vec![0; stride];
+    for (index, byte) in template.iter_mut().enumerate().take(len) {
+        if varying >> index & 1 == 0 {
+            *byte = reader.u8()?;
+        }
+    }
+    if varying == 0 {
+        return Ok(ColumnVector::from_fixed(template, count, 0, len));
+    }
+    let mut bytes = template.repeat(count);
+    for lane in lanes(varying, len) {
+        let shift = 64 - 8 * lane.len();
+        let word_range = lane.start..lane.start + 8;
+        // Later lanes are still zero, as in the template.
+        let following = to_number(template.get(word_range.clone()).unwrap_or_default());
+        for (value, number) in bytes.chunks_exact_mut(stride).zip(integers::decode(reader, count)?)
+        {
+            if let Some(word) = value.get_mut(word_range.clone()).and_then(<[u8]>::first_chunk_mut)
+            {
+                *word = (number << shift | following).to_be_bytes();
+            }
+        }
+    }
+    Ok(ColumnVector::from_fixed(bytes, count, stride, len))
+}
+
+/// Returns the bounds of the encoded values without decoding them, if they are numbers.
+pub(super) fn bounds(reader: &mut Reader<'_>) -> Result<Option<ValueBounds>, CodecError> {
+    let mut tag = reader.u8()?;
+    if tag == DICTIONARY {
+        reader.varint()?;
+        tag = reader.u8()?;
+    }
+    let len = usize::from(reader.u8()?);
+    match (tag, len) {
+        (NUMBER, 1..=8) => {
+            let (min, max) = read_min_max(reader)?;
+            Ok(Some(ValueBounds::new(min, max, len, false)))
+        }
+        (DECIMAL, 4 | 8) => {
+            let scale = read_scale(reader)?;
+            let (min, max) = read_min_max(reader)?;
+            let [min, max] = [min, max].map(|decimal| from_decimal(decimal, scale, len));
+            Ok(Some(ValueBounds::new(min, max, len, true)))
+        }
+        _ => Ok(None),
+    }
+}

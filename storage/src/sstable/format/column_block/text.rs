@@ -1,0 +1,182 @@
+//! The general codec of column blocks, for values that no lighter encoding suits.
+//!
+//! ```text
+//! text := u8 codec, as in `codec.rs`, or 0x0f for Zstandard with the file's dictionary
+//!         varint stored length, bytes
+//! ```
+
+use std::sync::Arc;
+
+use helenus_platform::codec::{CodecError, Put, Reader};
+use zstd::zstd_safe::DDict;
+
+use super::super::codec::{
+    Compressor, compression_from_tag, compression_tag, decompress, decompress_with_dictionary,
+};
+use crate::error::Result;
+use crate::options::Compression;
+
+const ZSTD_WITH_DICTIONARY: u8 = 0x0f;
+/// Shorter text is never compressed.
+const COMPRESSED_BYTES_MIN: usize = 64;
+/// A call of Zstandard costs microseconds however short its input is. Unless the table has chosen
+/// it, text below this size takes LZ4, so that a block of many columns still loads quickly.
+const DEFAULT_ZSTD_BYTES_MIN: usize = 1536;
+const DEFAULT_ZSTD_LEVEL: i32 = 1;
+/// The size of a trained dictionary.
+const DICTIONARY_BYTES: usize = 32 << 10;
+/// The largest dictionary that is read.
+const DICTIONARY_BYTES_MAX: usize = 1 << 20;
+/// A dictionary is trained on this much text.
+const SAMPLE_BYTES: usize = 512 << 10;
+/// Training takes about 100 ms, and the dictionary takes space. Only a file that has had this much
+/// compressible text is likely to repay that.
+const TRAINING_START_BYTES: usize = 1 << 20;
+
+/// A file's Zstandard dictionary, prepared for decompression.
+pub(crate) struct Dictionary(DDict<'static>);
+
+impl std::fmt::Debug for Dictionary {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Dictionary")
+    }
+}
+
+impl Dictionary {
+    /// Reads the section `dictionary`.
+    pub(crate) fn decode(section: &[u8]) -> Result<Dictionary, CodecError> {
+        let error = CodecError { offset: 0, expected: "invalid dictionary" };
+        if section.len() > DICTIONARY_BYTES_MAX {
+            return Err(error);
+        }
+        DDict::try_create(section).map(Dictionary).ok_or(error)
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.0.sizeof()
+    }
+}
+
+/// Compresses the text of one file, and trains its dictionary on the way.
+pub(crate) struct TextCompressor {
+    compressor: Compressor,
+    level: i32,
+    /// Set if the table has chosen no codec.
+    short_text_compressor: Option<Compressor>,
+    dictionary: Option<Arc<[u8]>>,
+    /// `None` once no dictionary will be trained.
+    samples: Option<Samples>,
+    /// Set by each use of the dictionary.
+    pub(super) has_used_dictionary: bool,
+    text: Vec<u8>,
+    compressed: Vec<u8>,
+}
+
+#[derive(Default)]
+struct Samples {
+    bytes: Vec<u8>,
+    lengths: Vec<usize>,
+    seen_bytes: usize,
+}
+
+impl TextCompressor {
+    /// Creates a compressor with the codec and level that a table has chosen, if any.
+    pub(crate) fn new(
+        choice: Option<(Compression, i32)>,
+        ratio_min: f64,
+    ) -> Result<TextCompressor> {
+        let (compression, level) = choice.unwrap_or((Compression::Zstd, DEFAULT_ZSTD_LEVEL));
+        let lz4 = Compressor::new(Compression::Lz4, 0, ratio_min)?;
+        Ok(TextCompressor {
+            compressor: Compressor::new(compression, level, ratio_min)?,
+            level,
+            short_text_compressor: choice.is_none().then_some(lz4),
+            dictionary: None,
+            samples: (compression == Compression::Zstd).then(Samples::default),
+            has_used_dictionary: false,
+            text: Vec::new(),
+            compressed: Vec::new(),
+        })
+    }
+
+    pub(crate) fn dictionary(&self) -> Option<&Arc<[u8]>> {
+        self.dictionary.as_ref()
+    }
+
+    /// Uses `dictionary` for all further text, instead of training one.
+    pub(crate) fn set_dictionary(&mut self, dictionary: Arc<[u8]>) -> Result<()> {
+        debug_assert!(self.dictionary.is_none(), "a file has one dictionary");
+        self.compressor.set_dictionary(self.level, &dictionary)?;
+        self.dictionary = Some(dictionary);
+        self.samples = None;
+        Ok(())
+    }
+
+    /// Trains the dictionary if enough text has been seen.
+    pub(crate) fn train_if_due(&mut self) -> Result<()> {
+        let is_due = |samples: &mut Samples| samples.seen_bytes >= TRAINING_START_BYTES;
+        let Some(samples) = self.samples.take_if(is_due) else { return Ok(()) };
+        match zstd::dict::from_continuous(&samples.bytes, &samples.lengths, DICTIONARY_BYTES) {
+            Ok(dictionary) => self.set_dictionary(dictionary.into()),
+            // The samples are too few, or have nothing in common.
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Appends the concatenation of `values`.
+    pub(super) fn append(&mut self, values: &[&[u8]], out: &mut Vec<u8>) {
+        let TextCompressor { text, compressed, .. } = self;
+        text.clear();
+        for value in values {
+            text.extend_from_slice(value);
+        }
+        compressed.clear();
+        let compression = match &mut self.short_text_compressor {
+            _ if text.len() < COMPRESSED_BYTES_MIN => Compression::None,
+            Some(lz4) if text.len() < DEFAULT_ZSTD_BYTES_MIN => {
+                lz4.append_compressed(compressed, text)
+            }
+            _ => self.compressor.append_compressed(compressed, text),
+        };
+        let mut tag = compression_tag(compression);
+        if compression == Compression::Zstd {
+            if self.dictionary.is_some() {
+                tag = ZSTD_WITH_DICTIONARY;
+                self.has_used_dictionary = true;
+            } else if let Some(samples) = &mut self.samples {
+                samples.add(text);
+            }
+        }
+        out.put_u8(tag);
+        out.put_bytes_varint(if compression == Compression::None { text } else { compressed });
+    }
+}
+
+impl Samples {
+    fn add(&mut self, text: &[u8]) {
+        self.seen_bytes += text.len();
+        if self.bytes.len() < SAMPLE_BYTES {
+            self.bytes.extend_from_slice(text);
+            self.lengths.push(text.len());
+        }
+    }
+}
+
+/// Reads text of `len` bytes. The caller must have bounded `len`.
+pub(super) fn decode(
+    reader: &mut Reader<'_>,
+    len: usize,
+    dictionary: Option<&Dictionary>,
+) -> Result<Vec<u8>, CodecError> {
+    let tag = reader.u8()?;
+    let stored = reader.bytes_varint(usize::MAX)?;
+    let mut text = vec![0; len];
+    let is_valid = match (compression_from_tag(tag), dictionary) {
+        (Some(compression), _) => decompress(compression, stored, &mut text),
+        (None, Some(dictionary)) if tag == ZSTD_WITH_DICTIONARY => {
+            decompress_with_dictionary(&dictionary.0, stored, &mut text)
+        }
+        (None, _) => false,
+    };
+    if is_valid { Ok(text) } else { Err(reader.error("column decompression failed")) }
+}
