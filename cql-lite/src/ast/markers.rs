@@ -102,6 +102,10 @@ impl<'a> MarkerCollector<'a> {
         self.selection(&select.selection);
         self.relations(&select.relations);
         self.selectors(&select.group_by);
+        for relation in select.having.iter().flat_map(|having| having.leaves()) {
+            self.selector(&relation.selector);
+            self.predicate(&relation.predicate);
+        }
         self.terms(select.order_by.iter().filter_map(|ordering| ordering.ann_of.as_ref()));
         self.terms(select.per_partition_limit.iter());
         self.terms(select.limit.iter());
@@ -192,6 +196,11 @@ impl<'a> MarkerCollector<'a> {
         for relation in relations {
             match relation {
                 Relation::CustomIndex { value, .. } => self.term(value),
+                Relation::Disjunction(expression) => {
+                    for leaf in expression.leaves() {
+                        self.relations(std::slice::from_ref(leaf));
+                    }
+                }
                 Relation::Predicate { target, predicate } => {
                     if let RelationTarget::Element { key, .. } = target {
                         self.term(key);
@@ -215,7 +224,7 @@ impl<'a> MarkerCollector<'a> {
                 InValues::Marker(marker) => self.0.push(marker),
                 InValues::List(terms) => self.terms(terms),
             },
-            Predicate::IsNotNull => {}
+            Predicate::IsNotNull | Predicate::IsNull => {}
         }
     }
 

@@ -6,6 +6,7 @@
 
 mod annotation;
 mod auth;
+mod boolean;
 mod describe;
 mod markers;
 mod modify;
@@ -22,6 +23,7 @@ mod type_name;
 
 pub use annotation::*;
 pub use auth::*;
+pub use boolean::*;
 pub use describe::*;
 pub use modify::*;
 pub use name::*;

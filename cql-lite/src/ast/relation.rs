@@ -1,6 +1,6 @@
 //! Relations of WHERE clauses and conditions of IF clauses.
 
-use super::{BindMarker, Identifier, Position, QualifiedName, Term};
+use super::{BindMarker, BooleanExpression, Identifier, Position, QualifiedName, Term};
 
 /// One conjunct of a WHERE clause.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +21,9 @@ pub enum Relation {
         /// The position of `expr`.
         position: Position,
     },
+    /// `a OR b`, only in a SELECT with `ALLOW FILTERING`. The root is a [`BooleanExpression::Or`],
+    /// and no leaf is a disjunction itself.
+    Disjunction(Box<BooleanExpression<Relation>>),
 }
 
 impl Relation {
@@ -29,6 +32,9 @@ impl Relation {
         match self {
             Relation::Predicate { target, .. } => target.position(),
             Relation::CustomIndex { position, .. } => *position,
+            Relation::Disjunction(expression) => {
+                expression.leaves().next().map_or(Position::START, Relation::position)
+            }
         }
     }
 }
@@ -109,6 +115,8 @@ pub enum Predicate {
     Like(Term),
     /// `IS NOT NULL`
     IsNotNull,
+    /// `IS NULL`, only in a SELECT with `ALLOW FILTERING`.
+    IsNull,
 }
 
 /// The right-hand side of IN.

@@ -1,8 +1,8 @@
 //! SELECT statements and selectors.
 
 use super::{
-    Arithmetic, Cast, FunctionCall, Identifier, MapLiteral, Negate, Position, QualifiedName,
-    Relation, Sequence, Term, TypeHint,
+    Arithmetic, BooleanExpression, Cast, FunctionCall, Identifier, MapLiteral, Negate, Position,
+    Predicate, QualifiedName, Relation, Sequence, Term, TypeHint,
 };
 
 /// `SELECT … FROM …`
@@ -20,6 +20,8 @@ pub struct Select {
     pub relations: Vec<Relation>,
     /// GROUP BY; empty if there is none.
     pub group_by: Vec<Selector>,
+    /// HAVING, only with `ALLOW FILTERING`.
+    pub having: Option<Box<BooleanExpression<GroupRelation>>>,
     /// ORDER BY; empty if there is none.
     pub order_by: Vec<Ordering>,
     /// `PER PARTITION LIMIT`: an integer literal or a bind marker.
@@ -38,6 +40,15 @@ pub struct Select {
     pub scan_limit: Option<ScanLimit>,
     /// `USING TIMEOUT`, an extension of ScyllaDB: a literal or a bind marker.
     pub timeout: Option<Term>,
+}
+
+/// One test of a HAVING clause. Not part of Cassandra's CQL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupRelation {
+    /// The left-hand side, which may contain aggregates and aliases.
+    pub selector: Selector,
+    /// The operator and right-hand side.
+    pub predicate: Predicate,
 }
 
 /// Restricts an aggregate query to a random part of its token range. Not part of Cassandra's CQL.

@@ -40,6 +40,8 @@ pub(super) struct Parser<'a> {
     nesting_overflow_position: Option<Position>,
     /// Whether a term may be a reference to a variable of a transaction.
     allows_references: bool,
+    /// Whether the grammar includes `OR`, `IS NULL` and `HAVING`.
+    pub(super) allows_extended_filters: bool,
 }
 
 /// Saved parser state for backtracking.
@@ -68,6 +70,7 @@ impl<'a> Parser<'a> {
             height: 0,
             nesting_overflow_position: None,
             allows_references: false,
+            allows_extended_filters: false,
         }
     }
 
@@ -80,10 +83,11 @@ impl<'a> Parser<'a> {
         self.last_end
     }
 
-    /// Resets the bind marker and token counts for the next statement of a script.
+    /// Resets the bind marker and token counts and the height for the next statement of a script.
     pub(super) fn reset_statement_counters(&mut self) {
         self.marker_count = 0;
         self.token_count = 0;
+        self.height = 0;
     }
 
     pub(super) fn marker_count(&self) -> usize {
@@ -303,6 +307,18 @@ impl<'a> Parser<'a> {
         let result = rule(self);
         self.depth -= 1;
         self.height = sibling_height.max(self.height + 1);
+        result
+    }
+
+    /// Runs `rule` within the nesting levels that the preceding clauses have left unused.
+    pub(super) fn enclosing_earlier_clauses<T>(
+        &mut self,
+        rule: impl FnOnce(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<T> {
+        let depth = self.depth;
+        self.depth = NESTING_MAX.min(depth + self.height);
+        let result = rule(self);
+        self.depth = depth;
         result
     }
 

@@ -16,6 +16,7 @@ mod cursor;
 mod describe;
 mod error;
 mod failure;
+mod filter;
 mod modify;
 mod name;
 mod property;

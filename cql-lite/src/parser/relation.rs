@@ -15,12 +15,20 @@ impl Parser<'_> {
 
     /// Parses relations joined by AND.
     pub(super) fn relations(&mut self) -> ParseResult<Vec<Relation>> {
-        self.and_separated(|parser| {
-            if parser.at_custom_expression() {
-                return parser.custom_expression();
-            }
-            parser.relation()
-        })
+        self.and_separated(Self::relation_or_custom_expression)
+    }
+
+    pub(super) fn relation_or_custom_expression(&mut self) -> ParseResult<Relation> {
+        if self.at_custom_expression() {
+            return self.custom_expression();
+        }
+        self.relation()
+    }
+
+    /// Returns whether the parenthesis that is next opens a tuple of columns.
+    pub(super) fn opens_column_tuple(&mut self) -> bool {
+        Self::is_column(self.peek_at(1).kind)
+            && (self.nth_at(2, Symbol::Comma) || self.nth_at(2, Symbol::CloseParen))
     }
 
     /// Returns whether `expr(` is next. Cassandra lexes it as a single token.
@@ -48,9 +56,7 @@ impl Parser<'_> {
         match next.kind {
             TokenKind::Keyword(Keyword::Token) => self.token_relation(),
             TokenKind::Symbol(Symbol::OpenParen) => {
-                let is_tuple = Self::is_column(self.peek_at(1).kind)
-                    && (self.nth_at(2, Symbol::Comma) || self.nth_at(2, Symbol::CloseParen));
-                if is_tuple {
+                if self.opens_column_tuple() {
                     return self.tuple_relation();
                 }
                 self.advance();
@@ -95,19 +101,27 @@ impl Parser<'_> {
     }
 
     /// Parses the predicate that follows a column.
-    fn column_predicate(&mut self) -> ParseResult<Predicate> {
+    pub(super) fn column_predicate(&mut self) -> ParseResult<Predicate> {
         if let Some(predicate) = self.condition_predicate()? {
             return Ok(predicate);
         }
-        match self.advance().kind {
-            TokenKind::Keyword(Keyword::Like) => Ok(Predicate::Like(self.term()?)),
-            TokenKind::Keyword(Keyword::Between) => self.between(Self::term),
-            TokenKind::Keyword(Keyword::Not) => self.negated_predicate(),
-            _ => {
-                self.expect_all(&[Keyword::Not, Keyword::Null])?;
-                Ok(Predicate::IsNotNull)
-            }
+        if self.eat(Keyword::Like) {
+            return self.term().map(Predicate::Like);
         }
+        if self.eat(Keyword::Between) {
+            return self.between(Self::term);
+        }
+        if self.eat(Keyword::Not) {
+            return self.negated_predicate();
+        }
+        if !self.eat(Keyword::Is) {
+            return self.no_viable_alternative();
+        }
+        if self.allows_extended_filters && self.eat(Keyword::Null) {
+            return Ok(Predicate::IsNull);
+        }
+        self.expect_all(&[Keyword::Not, Keyword::Null])?;
+        Ok(Predicate::IsNotNull)
     }
 
     /// Parses an optional comparison, IN or CONTAINS predicate.

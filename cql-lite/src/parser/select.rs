@@ -18,19 +18,14 @@ impl Parser<'_> {
         let selection = self.selection()?;
         self.expect(Keyword::From)?;
         let table = self.table_name()?;
-        let relations = self.optional_where()?;
-        let group_by = if self.eat_keywords(&[Keyword::Group, Keyword::By])? {
-            self.comma_separated(Self::selector)?
-        } else {
-            Vec::new()
-        };
         let mut select = Select {
             json,
             distinct,
             selection,
             table,
-            relations,
-            group_by,
+            relations: Vec::new(),
+            group_by: Vec::new(),
+            having: None,
             order_by: Vec::new(),
             per_partition_limit: None,
             limit: None,
@@ -41,6 +36,7 @@ impl Parser<'_> {
             scan_limit: None,
             timeout: None,
         };
+        self.filters_and_groups(&mut select)?;
         let checkpoint = self.checkpoint();
         self.ordering_and_limits(&mut select, true)?;
         let is_expression = |ordering: &Ordering| !matches!(ordering.selector, Selector::Column(_));
@@ -371,7 +367,8 @@ impl Parser<'_> {
                 symbol,
                 Symbol::OpenParen | Symbol::OpenBracket | Symbol::OpenBrace | Symbol::Question
             ),
-            _ if self.at_bypass_cache() => false,
+            TokenKind::Keyword(Keyword::Between) if self.allows_extended_filters => false,
+            _ if self.at_bypass_cache() || self.at_extended_filter() => false,
             kind => Self::begins_literal(kind) || Self::is_identifier(kind),
         }
     }

@@ -147,15 +147,8 @@ impl Parser<'_> {
     }
 
     fn simple_condition(&mut self, depth: usize) -> ParseResult<TransactionCondition> {
-        if self.at_parenthesized_condition() {
-            let position = self.advance().position;
-            if depth == CONDITION_NESTING_MAX {
-                let message = format!(
-                    "{position} condition nested too deeply (more than {CONDITION_NESTING_MAX} \
-                     levels)"
-                );
-                return self.semantic_error(position, message);
-            }
+        if self.at_parenthesized_condition(|parser| parser.nth_at_word(0, "then")) {
+            self.open_condition(depth)?;
             let condition = self.nested(|parser| parser.disjunction(depth + 1))?;
             self.expect(Symbol::CloseParen)?;
             return Ok(condition);
@@ -176,9 +169,21 @@ impl Parser<'_> {
         Ok(TransactionCondition::IsNull(*reference))
     }
 
+    /// Consumes the parenthesis before a condition that is already inside `depth` pairs of them.
+    pub(super) fn open_condition(&mut self, depth: usize) -> ParseResult<()> {
+        let position = self.advance().position;
+        if depth == CONDITION_NESTING_MAX {
+            let message = format!(
+                "{position} condition nested too deeply (more than {CONDITION_NESTING_MAX} levels)"
+            );
+            return self.semantic_error(position, message);
+        }
+        Ok(())
+    }
+
     /// Returns whether a parenthesis is next that encloses a condition rather than a term. The
-    /// token after the matching parenthesis decides.
-    fn at_parenthesized_condition(&mut self) -> bool {
+    /// token after the matching parenthesis decides. `at_end` recognizes what follows the clause.
+    pub(super) fn at_parenthesized_condition(&mut self, at_end: fn(&mut Self) -> bool) -> bool {
         if !self.at(Symbol::OpenParen) {
             return false;
         }
@@ -197,7 +202,7 @@ impl Parser<'_> {
             || self.at(Keyword::And)
             || self.at(Keyword::Or)
             || self.at(Symbol::CloseParen)
-            || self.nth_at_word(0, "then");
+            || at_end(self);
         self.restore(checkpoint);
         is_condition
     }

@@ -20,6 +20,9 @@ impl Display for Select {
             f.write_str(" GROUP BY ")?;
             write_separated(f, &self.group_by, ", ")?;
         }
+        if let Some(having) = &self.having {
+            write!(f, " HAVING {having}")?;
+        }
         if !self.order_by.is_empty() {
             f.write_str(" ORDER BY ")?;
             write_separated(f, &self.order_by, ", ")?;

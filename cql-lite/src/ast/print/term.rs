@@ -4,8 +4,9 @@ use std::fmt::{Display, Formatter, Result};
 
 use super::{write_separated, write_separated_by, write_string_literal};
 use crate::ast::{
-    Arithmetic, BindMarker, Cast, Condition, ConditionPart, FunctionCall, IfClause, InValues,
-    Literal, LiteralKind, Predicate, Relation, RelationTarget, Term, TypeHint,
+    Arithmetic, BindMarker, BooleanExpression, Cast, Condition, ConditionPart, FunctionCall,
+    GroupRelation, IfClause, InValues, Literal, LiteralKind, Predicate, Relation, RelationTarget,
+    Term, TypeHint,
 };
 
 impl Display for Term {
@@ -104,7 +105,29 @@ impl Display for Relation {
         match self {
             Relation::Predicate { target, predicate } => write!(f, "{target} {predicate}"),
             Relation::CustomIndex { index, value, .. } => write!(f, "expr({index}, {value})"),
+            Relation::Disjunction(expression) => write!(f, "({expression})"),
         }
+    }
+}
+
+impl<T: Display> Display for BooleanExpression<T> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        match self {
+            Self::Leaf(leaf) => leaf.fmt(f),
+            Self::Or(operands) => write_separated(f, operands, " OR "),
+            Self::And(operands) => {
+                write_separated_by(f, operands, " AND ", |f, operand| match operand {
+                    Self::Or(_) => write!(f, "({operand})"),
+                    _ => operand.fmt(f),
+                })
+            }
+        }
+    }
+}
+
+impl Display for GroupRelation {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        write!(f, "{} {}", self.selector, self.predicate)
     }
 }
 
@@ -132,6 +155,7 @@ impl Display for Predicate {
             Predicate::NotContainsKey(value) => write!(f, "NOT CONTAINS KEY {value}"),
             Predicate::Like(value) => write!(f, "LIKE {value}"),
             Predicate::IsNotNull => f.write_str("IS NOT NULL"),
+            Predicate::IsNull => f.write_str("IS NULL"),
         }
     }
 }
@@ -175,5 +199,9 @@ pub(super) fn write_where_clause(f: &mut Formatter<'_>, relations: &[Relation]) 
         return Ok(());
     }
     f.write_str(" WHERE ")?;
+    // Needless parentheses could exceed the nesting limit.
+    if let [Relation::Disjunction(expression)] = relations {
+        return expression.fmt(f);
+    }
     write_separated(f, relations, " AND ")
 }

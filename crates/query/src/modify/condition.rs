@@ -139,6 +139,7 @@ fn compile_condition(
         | Predicate::NotContains(_)
         | Predicate::NotContainsKey(_)
         | Predicate::Like(_)
+        | Predicate::IsNull
         | Predicate::IsNotNull => {
             return Err(Error::invalid("Unsupported operator in a condition"));
         }

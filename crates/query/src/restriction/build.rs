@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use cql_lite::ast;
+use cql_lite::ast::{self, BooleanExpression};
 
 use crate::term::TermCompiler;
 use helenus_request::error::{Error, Result};
@@ -14,7 +14,7 @@ use helenus_schema::{ColumnKind, IndexOperator, IndexTarget, Table};
 use super::filter::{Filter, FilterPredicate};
 use super::index::{RestrictedColumn, are_served};
 use super::merge::{ColumnRestriction, add_clustering_restriction, single_column_restriction};
-use super::relation::{Relation, TupleTerm, compile};
+use super::relation::{Relation, TupleTerm, compile, compile_filters};
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
 use super::{
     AnnOrdering, ColumnRef, InTerms, IndexUsage, KeyComponentRestriction, PartitionRestriction,
@@ -59,6 +59,9 @@ pub(crate) struct RestrictionsBuilder<'t> {
     /// `CONTAINS` and `LIKE` relations, which never select slices.
     clustering_filters: Vec<ColumnRestriction>,
     non_key_columns: Vec<(ColumnRef, ColumnRestriction)>,
+    /// `IS [NOT] NULL`, which may accompany any other relation on its column.
+    null_tests: Vec<Filter>,
+    disjunctions: Vec<BooleanExpression<Filter>>,
     nearest: Option<AnnOrdering>,
 }
 
@@ -74,6 +77,8 @@ impl<'t> RestrictionsBuilder<'t> {
             clustering: Vec::new(),
             clustering_filters: vec![ColumnRestriction::default(); table.clustering.len()],
             non_key_columns: Vec::new(),
+            null_tests: Vec::new(),
+            disjunctions: Vec::new(),
             nearest: None,
         }
     }
@@ -85,6 +90,15 @@ impl<'t> RestrictionsBuilder<'t> {
         relation: &ast::Relation,
     ) -> Result<()> {
         match relation {
+            ast::Relation::Disjunction(expression) if self.allow_filtering => {
+                return self.add_disjunction(compiler, expression);
+            }
+            ast::Relation::Predicate {
+                predicate: ast::Predicate::IsNull | ast::Predicate::IsNotNull,
+                ..
+            } if self.kind == StatementKind::Select => {
+                return self.add_null_test(compiler, relation);
+            }
             _ if self.kind == StatementKind::Select => {}
             ast::Relation::CustomIndex { .. } => {
                 return Err(Error::invalid(
@@ -95,7 +109,7 @@ impl<'t> RestrictionsBuilder<'t> {
             ast::Relation::Predicate { predicate: ast::Predicate::Like(_), .. } => {
                 return Err(Error::invalid(format!("Cannot use {} with LIKE", self.kind.name())));
             }
-            ast::Relation::Predicate { .. } => {}
+            ast::Relation::Predicate { .. } | ast::Relation::Disjunction(_) => {}
         }
         for relation in compile(compiler, self.table, relation)? {
             match relation {
@@ -111,6 +125,42 @@ impl<'t> RestrictionsBuilder<'t> {
         Ok(())
     }
 
+    fn add_null_test(
+        &mut self,
+        compiler: &mut TermCompiler<'_>,
+        relation: &ast::Relation,
+    ) -> Result<()> {
+        if !self.allow_filtering {
+            return Err(Error::invalid(format!(
+                "Unsupported restriction: {relation}; it is only available with ALLOW FILTERING"
+            )));
+        }
+        compiler.use_extension("IS [NOT] NULL in a query");
+        self.null_tests.extend(compile_filters(compiler, self.table, relation)?);
+        Ok(())
+    }
+
+    fn add_disjunction(
+        &mut self,
+        compiler: &mut TermCompiler<'_>,
+        expression: &BooleanExpression<ast::Relation>,
+    ) -> Result<()> {
+        // Drivers must not route the query by the key of one alternative.
+        let routing_key = std::mem::take(&mut compiler.markers.partition_key);
+        let filters = expression
+            .try_flat_map(&mut |relation| compile_filters(compiler, self.table, relation))?;
+        compiler.markers.partition_key = routing_key;
+        compiler.use_extension("OR in a WHERE clause");
+        self.disjunctions.push(filters);
+        Ok(())
+    }
+
+    /// Returns whether `IS [NOT] NULL` or a disjunction tests a column of this kind.
+    fn has_extended_filter_on(&self, kind: ColumnKind) -> bool {
+        let nested = self.disjunctions.iter().flat_map(BooleanExpression::leaves);
+        self.null_tests.iter().chain(nested).any(|filter| filter.column.kind == kind)
+    }
+
     /// Compiles and adds the `ANN OF` ordering among `orderings`, if there is one.
     pub(crate) fn add_orderings(
         &mut self,
@@ -118,6 +168,12 @@ impl<'t> RestrictionsBuilder<'t> {
         orderings: &[ast::Ordering],
     ) -> Result<()> {
         self.nearest = AnnOrdering::compile(compiler, self.table, orderings)?;
+        if self.nearest.is_some() && !(self.null_tests.is_empty() && self.disjunctions.is_empty()) {
+            return Err(Error::invalid(
+                "ANN ordering by vector cannot be combined with OR or IS [NOT] NULL, which no \
+                 index serves",
+            ));
+        }
         Ok(())
     }
 
@@ -301,10 +357,12 @@ impl<'t> RestrictionsBuilder<'t> {
         implicit_filtering: bool,
     ) -> Result<Restrictions> {
         let restricts_clustering = !self.clustering.is_empty()
+            || self.has_extended_filter_on(ColumnKind::Clustering)
             || self.clustering_filters.iter().any(|restriction| !restriction.is_empty());
         let restricts_regular = (self.non_key_columns.iter().map(|(column, _)| column))
             .chain(self.nearest.iter().map(|ordering| &ordering.column))
-            .any(|column| column.kind == ColumnKind::Regular);
+            .any(|column| column.kind == ColumnKind::Regular)
+            || self.has_extended_filter_on(ColumnKind::Regular);
         let index_usage = self.index_usage()?;
         let mut filters = Vec::new();
         let may_filter =
@@ -333,11 +391,13 @@ impl<'t> RestrictionsBuilder<'t> {
             }
         }
         self.finish_non_key_columns(may_filter, &mut filters)?;
+        filters.append(&mut self.null_tests);
         Ok(Restrictions {
             partition,
             key_token_bounds,
             clustering,
             filters,
+            disjunctions: self.disjunctions,
             nearest: self.nearest,
             index_usage,
             restricts_clustering,

@@ -61,6 +61,10 @@ pub(crate) enum FilterPredicate {
     NotContains(IndexTarget, Term),
     /// `column[key] != value`
     UnequalEntry(Term, Term),
+    /// `IS NULL`
+    IsNull,
+    /// `IS NOT NULL`
+    IsNotNull,
     /// One column of a multi-column `=` or `IN`, with all columns of that restriction.
     Component(Arc<(ClusteringRestriction, Vec<Column>)>),
 }
@@ -73,12 +77,77 @@ impl FilterPredicate {
             FilterPredicate::In(_)
             | FilterPredicate::NotIn(_)
             | FilterPredicate::NotContains(..)
-            | FilterPredicate::UnequalEntry(..) => None,
+            | FilterPredicate::UnequalEntry(..)
+            | FilterPredicate::IsNull
+            | FilterPredicate::IsNotNull => None,
             FilterPredicate::Range(..) => Some(IndexOperator::Range),
             FilterPredicate::Entry(..) => Some(IndexOperator::Equal(IndexTarget::Entries)),
             FilterPredicate::Like(_) => Some(IndexOperator::Like(None)),
             FilterPredicate::Component(restriction) => restriction.0.operator(),
         }
+    }
+
+    /// Formats the predicate as a relation on `name`, with `?` in place of its operands.
+    pub(crate) fn describe(&self, name: &str) -> String {
+        match self {
+            FilterPredicate::Equal(IndexTarget::Keys, _) => format!("{name} CONTAINS KEY ?"),
+            FilterPredicate::Equal(IndexTarget::Values, _) => format!("{name} CONTAINS ?"),
+            FilterPredicate::Equal(..) => format!("{name} = ?"),
+            FilterPredicate::In(_) | FilterPredicate::Component(_) => format!("{name} IN ?"),
+            FilterPredicate::Entry(..) => format!("{name}[?] = ?"),
+            FilterPredicate::Like(_) => format!("{name} LIKE ?"),
+            FilterPredicate::NotIn(InTerms::List(terms)) if terms.len() == 1 => {
+                format!("{name} != ?")
+            }
+            FilterPredicate::NotIn(_) => format!("{name} NOT IN ?"),
+            FilterPredicate::NotContains(IndexTarget::Keys, _) => {
+                format!("{name} NOT CONTAINS KEY ?")
+            }
+            FilterPredicate::NotContains(..) => format!("{name} NOT CONTAINS ?"),
+            FilterPredicate::UnequalEntry(..) => format!("{name}[?] != ?"),
+            FilterPredicate::IsNull => format!("{name} IS NULL"),
+            FilterPredicate::IsNotNull => format!("{name} IS NOT NULL"),
+            FilterPredicate::Range(lower, upper) => {
+                let mut relations = Vec::new();
+                for (bound, operator) in [(lower, ">"), (upper, "<")] {
+                    if let Some((_, is_inclusive)) = bound {
+                        let equal = if *is_inclusive { "=" } else { "" };
+                        relations.push(format!("{name} {operator}{equal} ?"));
+                    }
+                }
+                relations.join(" AND ")
+            }
+        }
+    }
+
+    /// Evaluates the operands of a predicate on the whole value of `name`.
+    pub(crate) fn bind_scalar(
+        &self,
+        name: &str,
+        environment: &Environment<'_>,
+    ) -> Result<Condition> {
+        let evaluate = |term: &Term| evaluate_operand(term, name, environment);
+        let bound = |bound: &Option<(Term, bool)>| match bound {
+            None => Ok(Bound::Unbounded),
+            Some((term, true)) => evaluate(term).map(Bound::Included),
+            Some((term, false)) => evaluate(term).map(Bound::Excluded),
+        };
+        Ok(match self {
+            FilterPredicate::Equal(IndexTarget::Simple, term) => {
+                Condition::In(vec![evaluate(term)?])
+            }
+            FilterPredicate::In(values) => {
+                Condition::In(values.evaluate(environment, name)?.into_iter().flatten().collect())
+            }
+            FilterPredicate::Range(lower, upper) => Condition::Range(bound(lower)?, bound(upper)?),
+            FilterPredicate::NotIn(values) => {
+                let values: Option<_> = values.evaluate(environment, name)?.into_iter().collect();
+                Condition::NotIn(values.ok_or_else(|| null_value_error(name))?)
+            }
+            FilterPredicate::IsNull => Condition::IsNull,
+            FilterPredicate::IsNotNull => Condition::IsNotNull,
+            _ => return Err(Error::server("the predicate does not test a whole value")),
+        })
     }
 }
 
@@ -143,34 +212,7 @@ impl Filter {
 
     /// Formats the filter as a relation, with `?` in place of its operands.
     pub(crate) fn describe(&self) -> String {
-        let name = maybe_quote(&self.definition.name);
-        match &self.predicate {
-            FilterPredicate::Equal(IndexTarget::Keys, _) => format!("{name} CONTAINS KEY ?"),
-            FilterPredicate::Equal(IndexTarget::Values, _) => format!("{name} CONTAINS ?"),
-            FilterPredicate::Equal(..) => format!("{name} = ?"),
-            FilterPredicate::In(_) | FilterPredicate::Component(_) => format!("{name} IN ?"),
-            FilterPredicate::Entry(..) => format!("{name}[?] = ?"),
-            FilterPredicate::Like(_) => format!("{name} LIKE ?"),
-            FilterPredicate::NotIn(InTerms::List(terms)) if terms.len() == 1 => {
-                format!("{name} != ?")
-            }
-            FilterPredicate::NotIn(_) => format!("{name} NOT IN ?"),
-            FilterPredicate::NotContains(IndexTarget::Keys, _) => {
-                format!("{name} NOT CONTAINS KEY ?")
-            }
-            FilterPredicate::NotContains(..) => format!("{name} NOT CONTAINS ?"),
-            FilterPredicate::UnequalEntry(..) => format!("{name}[?] != ?"),
-            FilterPredicate::Range(lower, upper) => {
-                let mut relations = Vec::new();
-                for (bound, operator) in [(lower, ">"), (upper, "<")] {
-                    if let Some((_, is_inclusive)) = bound {
-                        let equal = if *is_inclusive { "=" } else { "" };
-                        relations.push(format!("{name} {operator}{equal} ?"));
-                    }
-                }
-                relations.join(" AND ")
-            }
-        }
+        self.predicate.describe(&maybe_quote(&self.definition.name))
     }
 
     /// Evaluates the filter's terms with the request's bound values. With `allow_filtering`, a `LIKE`
@@ -182,11 +224,6 @@ impl Filter {
     ) -> Result<Vec<Predicate>> {
         let name = &self.definition.name;
         let evaluate = |term: &Term| evaluate_operand(term, name, environment);
-        let bound = |bound: &Option<(Term, bool)>| match bound {
-            None => Ok(Bound::Unbounded),
-            Some((term, true)) => evaluate(term).map(Bound::Included),
-            Some((term, false)) => evaluate(term).map(Bound::Excluded),
-        };
         let cell_path = |key: &Term| -> Result<Vec<u8>> {
             let CqlType::Map(key_type, _) = self.definition.ty.unfrozen() else {
                 return Err(Error::invalid(format!("Column {name} cannot be used as a map")));
@@ -206,25 +243,17 @@ impl Filter {
                 }
                 Condition::In(vec![operand])
             }
-            FilterPredicate::In(values) => {
-                Condition::In(values.evaluate(environment, name)?.into_iter().flatten().collect())
-            }
             FilterPredicate::Component(restriction) => {
                 let (part, columns) = &**restriction;
                 let tuples = matching_tuples(part, columns, environment)?.into_iter();
                 let offset = self.column.index - part.first_column;
                 Condition::In(tuples.filter_map(|tuple| tuple.into_iter().nth(offset)).collect())
             }
-            FilterPredicate::Range(lower, upper) => Condition::Range(bound(lower)?, bound(upper)?),
             FilterPredicate::Entry(key, value) => {
                 Condition::Entry(cell_path(key)?, evaluate(value)?)
             }
             FilterPredicate::UnequalEntry(key, value) => {
                 Condition::UnequalEntry(cell_path(key)?, evaluate(value)?)
-            }
-            FilterPredicate::NotIn(values) => {
-                let values: Option<_> = values.evaluate(environment, name)?.into_iter().collect();
-                Condition::NotIn(values.ok_or_else(|| null_value_error(name))?)
             }
             FilterPredicate::NotContains(_, term) => Condition::NotContains(evaluate(term)?),
             FilterPredicate::Like(term) => {
@@ -238,6 +267,7 @@ impl Filter {
                 }
                 Condition::Like(kind, text.to_vec())
             }
+            scalar => scalar.bind_scalar(name, environment)?,
         };
         let reader = index.map_or(&self.reader, |index| &index.reader);
         let predicates = Predicate::analyze(reader, index.map(|index| index.id), condition);

@@ -17,6 +17,7 @@ mod view;
 
 use std::borrow::Cow;
 
+use cql_lite::ast::BooleanExpression;
 use cql_lite::types::normalize::normalize;
 use cql_lite::types::validate::validate;
 use cql_lite::types::{CqlType, cost};
@@ -26,12 +27,14 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
 pub(crate) use build::{ALLOW_FILTERING, RestrictionsBuilder, StatementKind};
-pub(crate) use filter::{Filter, LEGACY_VALUE_BYTES_MAX};
+pub(crate) use filter::{Filter, FilterPredicate, LEGACY_VALUE_BYTES_MAX};
 pub(crate) use index::without_excluded_indexes;
 pub use keys::decorate_key;
 pub(crate) use keys::{partition_keys, retain_within, token_range};
 pub(crate) use nearest::{AnnOrdering, check_vector, vector_components};
-pub(crate) use relation::{UNINDEXED_LIKE, element_receiver, find_column, in_terms};
+pub(crate) use relation::{
+    UNINDEXED_LIKE, element_receiver, find_column, in_terms, scalar_predicates,
+};
 pub(crate) use slices::{ClusteringRestriction, row_keys, slices};
 pub(crate) use view::view_restrictions;
 
@@ -254,6 +257,8 @@ pub(crate) struct Restrictions {
     pub(crate) clustering: Vec<ClusteringRestriction>,
     /// Additional predicates that each row must satisfy.
     pub(crate) filters: Vec<Filter>,
+    /// The conjuncts with `OR`, which each row must satisfy too.
+    pub(crate) disjunctions: Vec<BooleanExpression<Filter>>,
     /// The `ANN OF` ordering, which also excludes rows without a vector.
     pub(crate) nearest: Option<AnnOrdering>,
     /// Whether, and how completely, indexes serve the restrictions.
@@ -265,6 +270,17 @@ pub(crate) struct Restrictions {
 }
 
 impl Restrictions {
+    /// Returns whether a row can be discarded after it has been read.
+    pub(crate) fn has_filters(&self) -> bool {
+        !self.filters.is_empty() || !self.disjunctions.is_empty()
+    }
+
+    /// Returns the column of each filter, including those in disjunctions.
+    pub(crate) fn filtered_columns(&self) -> impl Iterator<Item = ColumnRef> {
+        let nested = self.disjunctions.iter().flat_map(BooleanExpression::leaves);
+        self.filters.iter().chain(nested).map(|filter| filter.column)
+    }
+
     /// Returns whether an equality, or an `IN` with one term, restricts `column`.
     pub(crate) fn has_equality(&self, column: ColumnRef) -> bool {
         let covers =

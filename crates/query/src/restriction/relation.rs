@@ -1,14 +1,16 @@
 //! Compiles one `WHERE` relation: resolves its columns and compiles its terms.
 
+use std::fmt::Display;
+
 use cql_lite::ast::{self, CompareOperator, Identifier, InValues, Predicate, RelationTarget};
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
 
 use crate::term::{Receiver, Term, TermCompiler};
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Column, IndexOperator, IndexTarget, Table};
+use helenus_schema::{Column, ColumnKind, IndexOperator, IndexTarget, Table};
 
-use super::filter::FilterPredicate;
+use super::filter::{Filter, FilterPredicate};
 use super::index::custom_expression_error;
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind as Kind, TupleBound};
 use super::{ColumnRef, InTerms};
@@ -61,8 +63,9 @@ pub(super) fn compile(
         ast::Relation::CustomIndex { index, .. } => {
             return Err(custom_expression_error(table, index));
         }
+        ast::Relation::Disjunction(_) => return Err(unsupported_relation_error("OR", relation)),
     };
-    if matches!(predicate, Predicate::IsNotNull) {
+    if matches!(predicate, Predicate::IsNull | Predicate::IsNotNull) {
         return Err(Error::invalid(format!("Unsupported restriction: {relation}")));
     }
     if let Some(operator) = negated_operator(predicate) {
@@ -85,7 +88,45 @@ pub(super) fn compile(
     }
 }
 
-fn unsupported_relation_error(operator: &str, relation: &ast::Relation) -> Error {
+/// Compiles a relation that never selects partitions or slices: `IS [NOT] NULL`, or an operand of
+/// `OR`.
+pub(super) fn compile_filters(
+    compiler: &mut TermCompiler<'_>,
+    table: &Table,
+    relation: &ast::Relation,
+) -> Result<Vec<Filter>> {
+    let relations = match relation {
+        ast::Relation::Predicate {
+            target: RelationTarget::Column(name),
+            predicate: predicate @ (Predicate::IsNull | Predicate::IsNotNull),
+        } => {
+            let (column, _) = find_column(table, name.as_str())?;
+            let test = match predicate {
+                Predicate::IsNull => FilterPredicate::IsNull,
+                _ => FilterPredicate::IsNotNull,
+            };
+            vec![Relation::Single(column, test)]
+        }
+        _ => compile(compiler, table, relation)?,
+    };
+    let mut filters = Vec::new();
+    for compiled in relations {
+        let Relation::Single(column, predicate) = compiled else {
+            return Err(Error::invalid(format!(
+                "OR supports only relations on single columns, not on tuples or tokens: {relation}"
+            )));
+        };
+        // The filter copies the column's definition, and the types of the clustering columns before it.
+        let preceding = if column.kind == ColumnKind::Clustering { column.index } else { 0 };
+        for definition in table.clustering.iter().take(preceding).chain(column.definition(table)) {
+            compiler.charge_node(&definition.name, &definition.ty)?;
+        }
+        filters.extend(Filter::new(table, column, predicate));
+    }
+    Ok(filters)
+}
+
+fn unsupported_relation_error(operator: &str, relation: &dyn Display) -> Error {
     Error::invalid(format!("Unsupported \"{operator}\" relation: {relation}"))
 }
 
@@ -115,6 +156,7 @@ fn operator_name(predicate: &Predicate) -> &'static str {
         Predicate::NotContainsKey(_) => "NOT CONTAINS KEY",
         Predicate::Like(_) => "LIKE",
         Predicate::IsNotNull => "IS NOT",
+        Predicate::IsNull => "IS",
     }
 }
 
@@ -218,12 +260,13 @@ fn compile_single_column(
     Ok(predicates.into_iter().map(|test| Relation::Single(column_ref, test)).collect())
 }
 
-/// Compiles a comparison, `BETWEEN` or `[NOT] IN` on a single value. `IN` with one value is `=`.
-fn scalar_predicates(
+/// Compiles a comparison, `BETWEEN`, `[NOT] IN` or `IS [NOT] NULL` on a single value. `IN` with one
+/// value is `=`.
+pub(crate) fn scalar_predicates(
     compiler: &mut TermCompiler<'_>,
     receiver: &Receiver,
     predicate: &Predicate,
-    relation: &ast::Relation,
+    relation: &dyn Display,
 ) -> Result<Vec<FilterPredicate>> {
     Ok(vec![match predicate {
         Predicate::Compare { operator, value } => {
@@ -252,6 +295,8 @@ fn scalar_predicates(
             terms => FilterPredicate::In(terms),
         },
         Predicate::NotIn(values) => FilterPredicate::NotIn(in_terms(compiler, receiver, values)?),
+        Predicate::IsNull => FilterPredicate::IsNull,
+        Predicate::IsNotNull => FilterPredicate::IsNotNull,
         other => return Err(unsupported_relation_error(operator_name(other), relation)),
     }])
 }
@@ -321,7 +366,7 @@ fn tuple_columns<'t>(
     let mut first = 0;
     for name in names {
         let (column_ref, column) = find_column(table, name.as_str())?;
-        if !matches!(column.kind, helenus_schema::ColumnKind::Clustering) {
+        if !matches!(column.kind, ColumnKind::Clustering) {
             return Err(Error::invalid(format!(
                 "Multi-column relations can only be applied to clustering columns but was applied \
                  to: {}",

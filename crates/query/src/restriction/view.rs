@@ -167,6 +167,7 @@ impl Test<'_> {
             Predicate::Like(term) => vec![(Equal, one(term))],
             Predicate::In(InValues::Marker(_))
             | Predicate::NotIn(InValues::Marker(_))
+            | Predicate::IsNull
             | Predicate::IsNotNull => {
                 return Err(Error::server("a view's relation has no value to compare with"));
             }

@@ -12,6 +12,7 @@ use helenus_schema::ColumnKind;
 use helenus_storage::model::ColumnId;
 
 use super::columns::NeededColumns;
+use super::having::Having;
 use super::selector::{Selector, SelectorCompiler};
 
 /// Functions that are monotonic in their first argument and therefore keep the rows of a group
@@ -34,7 +35,7 @@ pub(super) enum Grouping {
     Hash,
 }
 
-/// An aggregate in the selection.
+/// An aggregate in the selection or in `HAVING`.
 #[derive(Debug)]
 pub(super) struct AggregateCall {
     pub(super) function: AggregateFunction,
@@ -50,6 +51,7 @@ pub(super) struct Aggregates {
     pub(super) key: Vec<(Selector, CqlType)>,
     /// In the order of their indexes.
     pub(super) calls: Vec<AggregateCall>,
+    pub(super) having: Option<Having>,
     /// Whether the inputs read the partition key or static columns.
     pub(super) reads_partition: bool,
     pub(super) reads_clustering: bool,
@@ -57,12 +59,12 @@ pub(super) struct Aggregates {
     pub(super) reads_cells: bool,
     /// Whether a filter tests the partition key or static columns.
     pub(super) filters_partitions: bool,
-    /// The columns of a group's first row that the result shows.
+    /// The columns of a group's first row that the result shows or `HAVING` tests.
     pub(super) first_row_columns: BTreeSet<ColumnId>,
 }
 
 impl Aggregates {
-    /// Plans the aggregates in `outputs` and the `GROUP BY` clause, if there are any.
+    /// Plans the aggregates in `outputs` and the `GROUP BY` and `HAVING` clauses, if there are any.
     pub(super) fn compile(
         compiler: &mut SelectorCompiler<'_, '_>,
         statement: &ast::Select,
@@ -82,18 +84,19 @@ impl Aggregates {
         for output in outputs.iter() {
             collect_calls(output, &mut calls);
         }
+        calls.sort_by_key(|(index, _)| *index);
+        let mut calls: Vec<AggregateCall> = calls.into_iter().map(|(_, call)| call).collect();
+        let having = Having::compile(compiler.terms, compiler.table, statement, &mut calls)?;
         if calls.is_empty() && grouping == Grouping::Single {
             return Ok(None);
         }
-        calls.sort_by_key(|(index, _)| *index);
-        let calls: Vec<AggregateCall> = calls.into_iter().map(|(_, call)| call).collect();
         if calls.iter().filter(|call| call.function.is_approximate()).count() > SKETCHES_MAX {
             return Err(Error::invalid(format!(
                 "A query cannot have more than {SKETCHES_MAX} approximate aggregates"
             )));
         }
         let mut shown = NeededColumns::outside_aggregates();
-        for output in outputs.iter() {
+        for output in outputs.iter().chain(having.iter().flat_map(Having::selectors)) {
             shown.add_selector(output);
         }
         for ordering in restrictions.nearest.iter() {
@@ -106,11 +109,12 @@ impl Aggregates {
             needed.add_selector(input);
         }
         let reads = |kind| needed.columns.iter().any(|column| column.kind == kind);
-        let mut filtered = restrictions.filters.iter().map(|filter| filter.column.kind);
+        let mut filtered = restrictions.filtered_columns().map(|column| column.kind);
         Ok(Some(Aggregates {
             grouping,
             key: key.into_iter().map(with_key_type).collect(),
             calls,
+            having,
             first_row_columns: shown.map(|column| column.id).collect(),
             reads_partition: reads(ColumnKind::PartitionKey) || reads(ColumnKind::Static),
             reads_clustering: reads(ColumnKind::Clustering),
@@ -124,6 +128,11 @@ impl Aggregates {
     pub(super) fn inputs(&self) -> impl Iterator<Item = &Selector> {
         let arguments = self.calls.iter().filter_map(|call| call.argument.as_ref());
         self.key.iter().map(|(selector, _)| selector).chain(arguments)
+    }
+
+    /// Returns the expressions that `HAVING` evaluates for each group.
+    pub(super) fn having_selectors(&self) -> impl Iterator<Item = &Selector> {
+        self.having.iter().flat_map(Having::selectors)
     }
 
     /// Returns whether the result can be computed in parts.

@@ -13,9 +13,9 @@ use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
+use helenus_schema::{BoundFilter, StaticMatches};
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{Entry, LARGE_ROW_BYTES, PartitionKey, RowBuilder, RowRef, Slice};
-use helenus_storage::read::RowFilter;
 use helenus_storage::{Flow, Sink};
 
 use crate::masks::ColumnMasks;
@@ -37,7 +37,7 @@ const ACCUMULATION_COST: usize = 10;
 pub(super) struct AggregateQuery {
     pub(super) plan: Arc<SelectPlan>,
     pub(super) aggregates: Arc<Aggregates>,
-    pub(super) filter: Option<Arc<dyn RowFilter>>,
+    pub(super) filter: Option<Arc<BoundFilter>>,
     pub(super) filter_cost: FilterCost,
     /// The terms of [`Aggregates::inputs`].
     pub(super) terms: BoundTerms,
@@ -154,6 +154,7 @@ pub(super) struct Aggregator {
     /// The current partition.
     pub(super) key: Option<PartitionKey>,
     static_row: Vec<u8>,
+    static_matches: StaticMatches,
     current: PooledRow,
     /// Whether the current partition has yet to yield a row that stands for its static row.
     needs_static_row: bool,
@@ -182,6 +183,7 @@ impl Aggregator {
             failure: None,
             key: None,
             static_row: Vec::new(),
+            static_matches: StaticMatches::default(),
             current: PooledRow::take(),
             needs_static_row: false,
             partition_groups,
@@ -242,8 +244,13 @@ impl Aggregator {
         self.needs_static_row = false;
         let AggregateQuery { plan, aggregates, filter, .. } = &*self.query;
         if let Some(filter) = filter.as_ref().filter(|_| aggregates.filters_partitions) {
+            let static_bytes = static_row.map_or(&[][..], |row| row.bytes());
+            self.meter.charge(self.query.filter_cost.of_row(static_bytes))?;
             let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
-            if !filter.matches_partition(partition).map_err(storage_error)? {
+            if !filter
+                .accepts_partition(partition, &mut self.static_matches)
+                .map_err(storage_error)?
+            {
                 return Ok(Flow::NextPartition);
             }
         }
@@ -273,10 +280,8 @@ impl Aggregator {
         let AggregateQuery { plan, aggregates, filter, .. } = &*self.query;
         if let (Some(filter), Some(key)) = (filter, &self.key) {
             self.meter.charge(self.query.filter_cost.of_row(row.bytes()))?;
-            if !filter
-                .matches_row(IndexedRow { key: &key.key, position, row: Some(row) })
-                .map_err(storage_error)?
-            {
+            let candidate = IndexedRow { key: &key.key, position, row: Some(row) };
+            if !filter.accepts_row(candidate, &self.static_matches).map_err(storage_error)? {
                 return Ok(Flow::Continue);
             }
         }

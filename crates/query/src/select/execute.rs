@@ -39,7 +39,7 @@ use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_finished};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{BoundFilter, TableSource};
+use helenus_schema::{BoundFilter, StaticMatches, TableSource};
 use helenus_workload_stats::{PartitionAccess, RowCounts};
 
 use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
@@ -222,7 +222,11 @@ impl SelectExecution {
         context.trace_event(|| describe_read(plan, &command));
         let mut aggregation =
             bind_aggregates(request, plan, &command, &mut progress, &environment)?;
-        let groups_max = progress.limits.rows.min(progress.limits.page_rows);
+        let groups_max = match progress.having {
+            // Any number of groups may be needed to fill the page, so the row sink ends the read.
+            Some(_) => u64::MAX,
+            None => progress.limits.rows.min(progress.limits.page_rows),
+        };
         let scan = aggregation.take_if(|(query, _)| query.is_partial);
         let source = match (plan.table.source, scan) {
             (TableSource::Virtual, _) => open_virtual_table(request, plan, command, &progress)?,
@@ -703,10 +707,13 @@ fn bind_aggregates(
     environment: &Environment<'_>,
 ) -> Result<Option<(Arc<AggregateQuery>, Option<Checkpoint>)>> {
     let Some(aggregates) = &plan.aggregates else { return Ok(None) };
+    if let Some(having) = &aggregates.having {
+        progress.having = Some(Box::new(having.bind(environment)?));
+    }
     let query = AggregateQuery {
         plan: Arc::clone(plan),
         aggregates: Arc::clone(aggregates),
-        filter: progress.filter.take().map(|filter| filter as Arc<dyn RowFilter>),
+        filter: progress.filter.take(),
         filter_cost: progress.filter_cost,
         terms: BoundTerms::new(aggregates.inputs(), environment)?,
         masks: progress.masks.clone(),
@@ -993,7 +1000,7 @@ pub(super) fn new_progress(
     let mut query_vector = Vec::new();
     let filters = &plan.restrictions.filters;
     let ordering = &plan.restrictions.nearest;
-    if !filters.is_empty() || ordering.is_some() {
+    if plan.restrictions.has_filters() || ordering.is_some() {
         let mut predicates = Vec::new();
         for filter in filters {
             predicates.append(&mut filter.bind(environment, plan.allow_filtering)?);
@@ -1009,7 +1016,12 @@ pub(super) fn new_progress(
             let limit = sort_limit as usize;
             nearest = ordering.index.map(|index| NearestNeighbors { index, vector, limit });
         }
-        filter = Some(Arc::new(BoundFilter::new(predicates, nearest)));
+        let mut bound = BoundFilter::new(predicates, nearest);
+        let mut bind = |filter: &Filter| filter.bind(environment, plan.allow_filtering);
+        for disjunction in &plan.restrictions.disjunctions {
+            bound.add_disjunction(disjunction.try_flat_map(&mut bind)?);
+        }
+        filter = Some(Arc::new(bound));
     }
     let terms = match plan.plain_columns {
         Some(_) => BoundTerms::default(),
@@ -1020,6 +1032,9 @@ pub(super) fn new_progress(
         filter_cost: filter.as_deref().map(FilterCost::new).unwrap_or_default(),
         filter,
         partition_matches: true,
+        static_matches: StaticMatches::default(),
+        having: None,
+        has_group: false,
         query_vector,
         masks,
         terms,
@@ -1108,7 +1123,7 @@ pub(super) fn read_command(
     if slices.is_empty() {
         partitions = Partitions::Many(Vec::new());
     }
-    let can_push_down = plan.restrictions.filters.is_empty() && plan.aggregates.is_none();
+    let can_push_down = !plan.restrictions.has_filters() && plan.aggregates.is_none();
     let per_partition = match (can_push_down, &plan.per_partition_limit) {
         (true, Some(term)) => limit_value(Some(term), "PER PARTITION LIMIT", environment)?,
         _ => u64::MAX,

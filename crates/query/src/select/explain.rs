@@ -10,7 +10,7 @@ use helenus_consensus::remove_filter_for_paxos;
 use helenus_coordinator::Partition;
 use helenus_coordinator::read::ReadReplica;
 use helenus_request::error::Result;
-use helenus_schema::TableSource;
+use helenus_schema::{ColumnKind, TableSource};
 use helenus_storage::index::Similarity;
 use helenus_storage::model::{PartitionBound, PositionRange};
 use helenus_storage::{Partitions, RowSelection};
@@ -280,17 +280,26 @@ impl SelectExplainer<'_> {
             out.push("index", format!("{} for {}", maybe_quote(index), filter.describe()));
         }
         out.end_list("index", self.indexed.len());
-        let place = if is_pushed_down {
-            "on the replicas"
-        } else if aggregates_in_parts(self.plan, &self.bound.command) {
+        let post_filter_place = if aggregates_in_parts(self.plan, &self.bound.command) {
             "in each aggregation step"
         } else {
             "on the coordinator"
         };
+        let place = if is_pushed_down { "on the replicas" } else { post_filter_place };
         for filter in self.unindexed.iter().take(LISTED_MAX) {
             out.push("filter", format!("{}, {place}", filter.describe()));
         }
         out.end_list("filter", self.unindexed.len());
+        let disjunctions = &self.plan.restrictions.disjunctions;
+        for disjunction in disjunctions.iter().take(LISTED_MAX) {
+            let reads = |kind| disjunction.leaves().any(|filter| filter.column.kind == kind);
+            // Replicas test the static row apart from the other rows.
+            let reads_both = reads(ColumnKind::Static)
+                && (reads(ColumnKind::Clustering) || reads(ColumnKind::Regular));
+            let place = if reads_both { post_filter_place } else { place };
+            out.push("filter", format!("{}, {place}", disjunction.map(Filter::describe)));
+        }
+        out.end_list("filter", disjunctions.len());
     }
 
     /// Adds the steps between the matching rows and the result.
@@ -308,6 +317,9 @@ impl SelectExplainer<'_> {
                 "computed by the coordinator from the rows"
             };
             out.push("aggregation", format!("{groups}, {place}"));
+        }
+        if let Some(having) = plan.having() {
+            out.push("having", format!("{}, on the coordinator", having.describe()));
         }
         match evaluate_scan_limit(plan, environment)? {
             Some(ScanLimit::Sample(fraction)) => {
@@ -341,7 +353,7 @@ impl SelectExplainer<'_> {
         } else if self.is_whole_table() && self.plan.restrictions.nearest.is_none() {
             out.push("advice", format!("to search only one partition, restrict {key} with ="));
         }
-        if self.unindexed.is_empty() {
+        if self.unindexed.is_empty() && self.plan.restrictions.disjunctions.is_empty() {
             return;
         }
         out.push("advice", "the rows that a filter discards are still read, whatever the LIMIT");

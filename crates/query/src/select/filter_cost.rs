@@ -3,7 +3,7 @@
 use helenus_schema::BoundFilter;
 
 /// The cost of one comparison, in nanoseconds.
-const COMPARISON_COST: usize = 10;
+pub(super) const COMPARISON_COST: usize = 10;
 /// Up to this many comparisons take no longer than reading the row.
 const COMPARISONS_PER_WEIGHT: usize = 16;
 /// A replica cannot yield within a row, so it evaluates no filter with more comparisons than this.

@@ -10,7 +10,6 @@ use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{PartitionKey, RowRef, position};
-use helenus_storage::read::RowFilter;
 use helenus_storage::{Flow, Partitions, ReadCommand, Sink};
 use helenus_workload_stats::RowCounts;
 
@@ -121,7 +120,7 @@ impl TransactionRead {
         let tombstones_max = guardrails.tombstone.fail();
         let mut command = read_command(plan, request.now_seconds(), tombstones_max, environment)?;
         check_in_guardrails(plan, guardrails, &command, writer)?;
-        if plan.restrictions.filters.is_empty() {
+        if !plan.restrictions.has_filters() {
             let limit = u32::try_from(limits.rows).unwrap_or(u32::MAX);
             command.rows_per_partition_max = command.rows_per_partition_max.min(limit);
         }
@@ -180,7 +179,7 @@ impl TransactionRead {
     /// Returns the highest cost of evaluating the query on `row_bytes` of rows, in nanoseconds.
     pub(crate) fn cost_max(&self, row_bytes: usize) -> usize {
         let plan = &*self.plan;
-        let is_plain = plan.json_keys.is_none() && plan.restrictions.filters.is_empty();
+        let is_plain = plan.json_keys.is_none() && !plan.restrictions.has_filters();
         match &plan.plain_columns {
             Some(columns) if is_plain => row_bytes.saturating_mul(ROW_BYTE_COST * columns.len()),
             _ => usize::MAX,
@@ -309,7 +308,10 @@ impl FirstRowSink<'_, '_> {
         if let Some(filter) = &progress.filter {
             self.meter.charge(progress.filter_cost.of_row(static_bytes))?;
             let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
-            if !filter.matches_partition(partition).map_err(storage_error)? {
+            if !filter
+                .accepts_partition(partition, &mut progress.static_matches)
+                .map_err(storage_error)?
+            {
                 return Ok(Flow::Stop);
             }
         }
@@ -322,7 +324,7 @@ impl FirstRowSink<'_, '_> {
         if let (Some(filter), Some(key)) = (&progress.filter, &progress.key) {
             self.meter.charge(progress.filter_cost.of_row(row.bytes()))?;
             let candidate = IndexedRow { key: &key.key, position, row: Some(row) };
-            if !filter.matches_row(candidate).map_err(storage_error)? {
+            if !filter.accepts_row(candidate, &progress.static_matches).map_err(storage_error)? {
                 return Ok(Flow::Continue);
             }
         }

@@ -6,6 +6,7 @@
 //!
 //! `aggregate` plans aggregates and `GROUP BY`, and the `aggregator` collects the rows of a read in
 //! `groups`. Over a token range, a `scan` runs many such reads as `step`s on the replicas.
+//! `having` filters the complete groups.
 
 mod aggregate;
 mod aggregator;
@@ -18,6 +19,7 @@ mod execute;
 mod explain;
 mod filter_cost;
 mod groups;
+mod having;
 mod in_transaction;
 mod literal;
 mod name;
@@ -41,6 +43,7 @@ use super::row::RowProjection;
 use super::term::Term;
 use aggregate::{Aggregates, Grouping};
 use columns::NeededColumns;
+use having::Having;
 use helenus_schema::{ColumnKind, Table};
 use helenus_workload_stats::StatementStats;
 use selector::Selector;
@@ -112,6 +115,10 @@ impl SelectPlan {
         self.aggregates.as_ref().map(|aggregates| aggregates.grouping)
     }
 
+    fn having(&self) -> Option<&Having> {
+        self.aggregates.as_ref()?.having.as_ref()
+    }
+
     /// Returns whether `ORDER BY` refers to result columns.
     fn sorts_groups(&self) -> bool {
         self.sort.iter().flatten().any(|column| matches!(column.key, SortKey::Output(_)))
@@ -127,7 +134,7 @@ impl SelectPlan {
     /// in restrictions, in `ANN OF` and in a function of `GROUP BY`. Hash groups are sorted by their
     /// keys, so those count too.
     pub(crate) fn probed_columns(&self) -> Vec<ColumnRef> {
-        let Restrictions { partition, key_token_bounds, clustering, filters, nearest, .. } =
+        let Restrictions { partition, key_token_bounds, clustering, nearest, .. } =
             &self.restrictions;
         let mut probed = NeededColumns::default();
         if !matches!(partition, PartitionRestriction::None) || key_token_bounds.is_some() {
@@ -139,8 +146,8 @@ impl SelectPlan {
         for index in clustering.iter().flat_map(|part| part.first_column..part.end()) {
             probed.add(ColumnRef { kind: ColumnKind::Clustering, index });
         }
-        for filter in filters.iter() {
-            probed.add(filter.column);
+        for column in self.restrictions.filtered_columns() {
+            probed.add(column);
         }
         for ordering in nearest.iter() {
             probed.add(ordering.column);

@@ -83,8 +83,8 @@ pub(crate) fn prepare(
         compiler.compile_timeout(timeout)?;
     }
     let mut needed_columns = NeededColumns::of(&outputs);
-    for filter in restrictions.filters.iter() {
-        needed_columns.add(filter.column);
+    for column in restrictions.filtered_columns() {
+        needed_columns.add(column);
     }
     for sort in sort.iter().flatten() {
         if let SortKey::Column(column) = sort.key {
@@ -92,7 +92,7 @@ pub(crate) fn prepare(
         }
     }
     let inputs = aggregates.iter().flat_map(Aggregates::inputs);
-    for input in inputs {
+    for input in inputs.chain(aggregates.iter().flat_map(Aggregates::having_selectors)) {
         needed_columns.add_selector(input);
     }
     let plain_columns = outputs

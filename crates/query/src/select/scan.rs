@@ -290,6 +290,14 @@ impl RangeScan {
 
     /// Returns the token up to which a page of primary key groups is expected to extend.
     fn horizon(&self) -> f64 {
+        let plan = &self.template.query.plan;
+        if plan.having().is_some()
+            && !plan.is_single_page()
+            && let Some(first) = self.splits.front()
+        {
+            // The page may end at any group, so the scan reads ahead only as far as it has come.
+            return token(&first.range.start) as f64 + self.tokens_seen;
+        }
         let is_paged = self.template.query.aggregates.grouping == Grouping::PrimaryKey
             && self.template.groups_max <= u64::from(u32::MAX);
         let Some(first) = self.splits.front().filter(|_| is_paged) else { return f64::INFINITY };

@@ -16,6 +16,8 @@ use crate::term::{Receiver, Term, TermCompiler};
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
+use super::aggregate::has_alias;
+
 /// A compiled expression over columns.
 #[derive(Debug, Clone)]
 pub(crate) enum Selector {
@@ -124,6 +126,8 @@ pub(super) struct SelectorCompiler<'c, 's> {
     pub(super) table: &'c Table,
     /// The number of aggregates compiled so far.
     pub(super) aggregate_count: usize,
+    /// The selectors whose aliases are in scope. An alias hides a column of the same name.
+    pub(super) aliased: &'c [ast::AliasedSelector],
     /// Whether the functions that Cassandra lacks are available.
     allows_extensions: bool,
     /// The line and column of each redundant cast, whose operand already has the target type.
@@ -138,7 +142,14 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         allows_extensions: bool,
     ) -> Self {
         let redundant_casts = BTreeSet::new();
-        SelectorCompiler { terms, table, aggregate_count: 0, allows_extensions, redundant_casts }
+        SelectorCompiler {
+            terms,
+            table,
+            aggregate_count: 0,
+            aliased: &[],
+            allows_extensions,
+            redundant_casts,
+        }
     }
 
     /// Compiles an expression. `expected` is the type that its context requires, if known.
@@ -158,10 +169,7 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         expected: Option<&CqlType>,
     ) -> Result<Selector> {
         match selector {
-            ast::Selector::Column(name) => {
-                let (column, definition) = find_column(self.table, name.as_str())?;
-                Ok(Selector::Column { column, ty: definition.ty.clone() })
-            }
+            ast::Selector::Column(name) => self.compile_name(name),
             ast::Selector::Term(term) => self.compile_term(term, expected),
             ast::Selector::CountRows(_) => self.build_aggregate("count", Aggregation::Count, None),
             ast::Selector::CellInfo(info) => self.compile_cell_metadata(info),
@@ -186,6 +194,26 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                 self.compile_call(NEGATE, slice::from_ref(&negate.operand))
             }
         }
+    }
+
+    fn compile_name(&mut self, name: &ast::Identifier) -> Result<Selector> {
+        self.terms.meter.charge(2 * self.aliased.len())?;
+        if let Some(selected) = self.aliased.iter().find(|selected| has_alias(selected, name)) {
+            return self.compile_without_aliases(&selected.selector, None);
+        }
+        let (column, definition) = find_column(self.table, name.as_str())?;
+        Ok(Selector::Column { column, ty: definition.ty.clone() })
+    }
+
+    fn compile_without_aliases(
+        &mut self,
+        selector: &ast::Selector,
+        expected: Option<&CqlType>,
+    ) -> Result<Selector> {
+        let aliased = std::mem::take(&mut self.aliased);
+        let compiled = self.compile(selector, expected);
+        self.aliased = aliased;
+        compiled
     }
 
     fn compile_term(&mut self, term: &ast::Term, expected: Option<&CqlType>) -> Result<Selector> {
@@ -372,7 +400,7 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         // A bind marker or null passed to `count` has no type of its own, so treat it as a blob.
         let is_blob =
             aggregation == Aggregation::Count && matches!(argument, ast::Selector::Term(_));
-        let argument = self.compile(argument, is_blob.then_some(&CqlType::Blob))?;
+        let argument = self.compile_without_aliases(argument, is_blob.then_some(&CqlType::Blob))?;
         if self.aggregate_count != previous_count {
             return Err(Error::invalid(
                 "aggregate functions cannot be used as arguments of aggregate functions",

@@ -9,7 +9,6 @@ use helenus_platform::random::Random;
 use helenus_replica::storage_error;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
-use helenus_storage::read::RowFilter;
 use helenus_storage::{Flow, Sink};
 
 use cql_lite::types::functions::aggregates::Accumulator;
@@ -19,13 +18,14 @@ use crate::masks::ColumnMasks;
 use crate::restriction::{decorate_key, vector_components};
 use crate::row::{CurrentRow, PooledRow};
 use helenus_request::error::Result;
-use helenus_schema::BoundFilter;
+use helenus_schema::{BoundFilter, StaticMatches};
 
 use super::SelectPlan;
 use super::aggregate::Grouping;
 use super::evaluate::{BoundTerms, Evaluator};
 use super::filter_cost::FilterCost;
 use super::groups::{AggregateGroup, FirstRow};
+use super::having::BoundHaving;
 use super::sort::{SortColumn, SortKey, Sorter};
 
 /// The limits of an executing `SELECT`. `u64::MAX` means unlimited.
@@ -60,6 +60,10 @@ pub(super) struct SelectProgress {
     pub(super) filter_cost: FilterCost,
     /// Whether the current partition satisfies the filter.
     pub(super) partition_matches: bool,
+    pub(super) static_matches: StaticMatches,
+    pub(super) having: Option<Box<BoundHaving>>,
+    /// Whether a group has been completed, even one that `HAVING` discarded.
+    pub(super) has_group: bool,
     /// The operand of `ANN OF`; otherwise empty.
     pub(super) query_vector: Vec<f32>,
     /// Applied to the selected values. Filters, groups and ordering use the clear values.
@@ -158,8 +162,9 @@ impl RowSink<'_, '_> {
             let static_bytes = static_row.map_or(&[][..], |row| row.bytes());
             self.meter.charge(progress.filter_cost.of_row(static_bytes))?;
             let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
-            progress.partition_matches =
-                filter.matches_partition(partition).map_err(storage_error)?;
+            progress.partition_matches = filter
+                .accepts_partition(partition, &mut progress.static_matches)
+                .map_err(storage_error)?;
             if !progress.partition_matches {
                 return Ok(Flow::NextPartition);
             }
@@ -176,8 +181,9 @@ impl RowSink<'_, '_> {
         self.progress.rows_read += 1;
         if let (Some(filter), Some(key)) = (&self.progress.filter, &self.progress.key) {
             self.meter.charge(self.progress.filter_cost.of_row(row.bytes()))?;
+            let candidate = IndexedRow { key: &key.key, position, row: Some(row) };
             if !filter
-                .matches_row(IndexedRow { key: &key.key, position, row: Some(row) })
+                .accepts_row(candidate, &self.progress.static_matches)
                 .map_err(storage_error)?
             {
                 return Ok(Flow::Continue);
@@ -319,7 +325,7 @@ impl RowSink<'_, '_> {
         // Without `GROUP BY` there is always exactly one group, even if it is empty.
         if let Some(aggregates) = &self.plan.aggregates
             && aggregates.grouping == Grouping::Single
-            && self.progress.rows_emitted == 0
+            && !self.progress.has_group
         {
             self.emit_group(None, &mut aggregates.new_accumulators(false), fraction)?;
         }
@@ -342,7 +348,8 @@ impl RowSink<'_, '_> {
         Ok(rows)
     }
 
-    /// Emits a group whose first row has been loaded, or a group without rows.
+    /// Emits a group whose first row has been loaded, or a group without rows, unless `HAVING`
+    /// discards it.
     fn emit_group(
         &mut self,
         first_row: Option<&[u8]>,
@@ -352,10 +359,16 @@ impl RowSink<'_, '_> {
         for accumulator in accumulators.iter_mut() {
             accumulator.set_scanned_fraction(fraction);
         }
+        self.progress.has_group = true;
         // An empty group has no values to mask.
         let masks = self.progress.masks.as_deref().filter(|_| first_row.is_some());
         let row = first_row.unwrap_or_default();
         let evaluator = Evaluator { masks, ..self.evaluator(row, accumulators) };
+        if let Some(having) = &self.progress.having
+            && !having.matches(&evaluator)?
+        {
+            return Ok(());
+        }
         let outputs = evaluate_outputs(self.plan, &evaluator)?;
         let keys = sort_keys(self.plan, &self.progress.current, row, &outputs.cells);
         self.write_or_buffer(keys, outputs)?;

@@ -18,8 +18,9 @@ use helenus_platform::pool::ClientId;
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_schema::decode_filter;
+use helenus_schema::{BoundFilter, decode_filter};
 use helenus_storage::model::{KeyspaceId, LogPosition};
+use helenus_storage::read::RowFilter;
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{ReadCommand, ReadStatus, RowSelection};
 use helenus_telemetry::{Counter, Registry};
@@ -251,7 +252,9 @@ impl AggregateStep {
             plan,
             aggregates,
             filter: match &command.selection {
-                RowSelection::Filter(filter) => Some(Arc::clone(filter)),
+                RowSelection::Filter(filter) => {
+                    Some(Arc::new(BoundFilter::from_row_filter(&**filter).map_err(storage_error)?))
+                }
                 RowSelection::All | RowSelection::Listed(_) => None,
             },
             // The coordinator delegates only cheap filters.

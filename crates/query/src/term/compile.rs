@@ -69,7 +69,7 @@ impl Receiver {
 pub(crate) struct Markers {
     specs: Vec<Option<ColumnSpec>>,
     /// The last marker for each partition key column, by the position of the column.
-    partition_key: BTreeMap<usize, usize>,
+    pub(crate) partition_key: BTreeMap<usize, usize>,
 }
 
 impl Markers {

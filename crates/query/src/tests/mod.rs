@@ -6,6 +6,7 @@ mod constraints;
 mod ddl;
 mod deferred;
 mod explain;
+mod filters;
 mod guardrails;
 mod harness;
 mod nesting;

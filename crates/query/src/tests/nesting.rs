@@ -64,6 +64,27 @@ fn nested_calls_and_operators_work_up_to_limit() {
     }
 }
 
+#[test]
+fn conditions_and_aliases_work_up_to_limit() {
+    let node = node();
+    for clause in ["WHERE", "GROUP BY k HAVING"] {
+        let run = |depth: usize| {
+            let (open, close) = ("v = 0 OR v = 1 AND (".repeat(depth), ")".repeat(depth));
+            node.run(&format!("SELECT k FROM t {clause} {open}v = 1{close} ALLOW FILTERING"))
+        };
+        assert_eq!(run(16).unwrap().literals(), [["1"]]);
+        assert!(run(17).unwrap_err().message.contains("nested too deeply"));
+    }
+    // Expanding an alias doubles the depth.
+    let run = |depth: usize| {
+        let (open, close) = ("abs(".repeat(depth), ")".repeat(depth));
+        let select = format!("SELECT {open}v{close} AS n FROM t GROUP BY k");
+        node.run(&format!("{select} HAVING {open}n{close} = 1 ALLOW FILTERING"))
+    };
+    run(NESTING_MAX / 2 - 1).unwrap();
+    assert!(run(NESTING_MAX / 2).unwrap_err().message.contains("nested too deeply"));
+}
+
 /// A type is expanded in full wherever it is used, so a chain of small types can produce a huge
 /// one.
 #[test]

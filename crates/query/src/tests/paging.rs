@@ -8,7 +8,7 @@ use helenus_request::context::RequestContext;
 use super::harness::TestNode;
 
 /// Fetches every page of a query and returns the rows and the page sizes.
-fn fetch_pages(node: &TestNode, cql: &str, size: i32) -> (Vec<String>, Vec<usize>) {
+pub(super) fn fetch_pages(node: &TestNode, cql: &str, size: i32) -> (Vec<String>, Vec<usize>) {
     fetch_pages_after(node, cql, size, None)
 }
 

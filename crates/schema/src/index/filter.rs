@@ -9,12 +9,15 @@
 //!            u8 tag and the operands of the condition, in the order of `Condition`
 //! u8       1 if a vector search follows, else 0:
 //!            u64 LE index id, varint limit, varint dimension, u32 LE bits of each component
+//! varint   number of disjunctions, omitted if there are none. Each is an expression:
+//!            u8 0 and a predicate, or u8 1 (AND) or 2 (OR), varint count, expressions
 //! ```
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::ops::Bound;
 use std::sync::Arc;
 
+use cql_lite::ast::BooleanExpression;
 use cql_lite::types::CqlType;
 use cql_lite::types::order::{compare, equal};
 use helenus_platform::codec::{CodecError, Put, Reader};
@@ -23,6 +26,7 @@ use helenus_storage::index::{IndexId, IndexedRow};
 use helenus_storage::read::{IndexLookup, NearestNeighbors, RowFilter};
 
 use super::analyzer::Analyzer;
+use super::disjunction::{self, Disjunction, Scope, StaticMatches};
 use super::terms::{ColumnLocation, ColumnReader};
 use super::{Index, IndexClass, IndexTarget};
 use crate::Column;
@@ -113,9 +117,29 @@ pub enum Condition {
     UnequalEntry(Vec<u8>, Vec<u8>),
     /// Differs from this value. Unlike the other conditions, it must hold for every element.
     NotContains(Vec<u8>),
+    /// There is no value.
+    IsNull,
+    /// There is a value, even an empty one.
+    IsNotNull,
 }
 
 impl Condition {
+    /// Tests a whole value of type `ty`, which is `None` for null.
+    pub fn matches_value(&self, ty: &CqlType, value: Option<&[u8]>) -> bool {
+        match value {
+            Some(value) => self.matches(ty, &[], value),
+            None => matches!(self, Condition::IsNull),
+        }
+    }
+
+    /// Returns the number of comparisons that testing one value can take; at least one.
+    pub fn comparisons(&self) -> usize {
+        match self {
+            Condition::In(operands) | Condition::NotIn(operands) => operands.len().max(1),
+            _ => 1,
+        }
+    }
+
     fn matches(&self, ty: &CqlType, cell_path: &[u8], value: &[u8]) -> bool {
         match self {
             Condition::In(operands) => operands.iter().any(|operand| equal(ty, value, operand)),
@@ -140,6 +164,8 @@ impl Condition {
                 cell_path == path && !equal(ty, value, operand)
             }
             Condition::NotContains(operand) => !equal(ty, value, operand),
+            Condition::IsNull => false,
+            Condition::IsNotNull => true,
         }
     }
 
@@ -178,6 +204,8 @@ impl Condition {
                 out.put_u8(6);
                 out.put_bytes_varint(value);
             }
+            Condition::IsNull => out.put_u8(7),
+            Condition::IsNotNull => out.put_u8(8),
         }
     }
 
@@ -205,13 +233,16 @@ impl Condition {
             4 => Condition::NotIn(list(reader)?),
             5 => Condition::UnequalEntry(value(reader)?, value(reader)?),
             6 => Condition::NotContains(value(reader)?),
+            7 => Condition::IsNull,
+            8 => Condition::IsNotNull,
             _ => return Err(reader.error("a condition")),
         })
     }
 }
 
 /// Requires that one of a column's values satisfies a condition, or all of them for
-/// [`Condition::NotContains`]. Null never does, nor does a non-frozen collection without elements.
+/// [`Condition::NotContains`]. Null satisfies only [`Condition::IsNull`]. A non-frozen collection
+/// without elements is null.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Predicate {
     reader: Arc<ColumnReader>,
@@ -255,13 +286,18 @@ impl Predicate {
         self.index.is_none() && matches!(self.condition, Condition::Like(..))
     }
 
-    fn matches(&self, row: IndexedRow<'_>) -> Result<bool> {
+    pub(super) fn matches(&self, row: IndexedRow<'_>) -> Result<bool> {
         let reader = &self.reader;
         let ty = self.reader.value_type();
-        if let Condition::NotContains(_) = self.condition {
-            let is_found =
-                reader.any_value(row, |_, value| !self.condition.matches(ty, &[], value))?;
-            return Ok(!is_found && !reader.is_null(row)?);
+        match self.condition {
+            Condition::IsNull => return reader.is_null(row),
+            Condition::IsNotNull => return Ok(!reader.is_null(row)?),
+            Condition::NotContains(_) => {
+                let is_found =
+                    reader.any_value(row, |_, value| !self.condition.matches(ty, &[], value))?;
+                return Ok(!is_found && !reader.is_null(row)?);
+            }
+            _ => {}
         }
         reader.any_value(row, |cell_path, value| {
             reader.analyzer.any_term(value, |term| self.condition.matches(ty, cell_path, term))
@@ -293,7 +329,11 @@ impl Predicate {
             Condition::Like(_, text) => {
                 IndexLookup { infix: text.clone(), ..range(Vec::new(), None) }
             }
-            Condition::NotIn(_) | Condition::UnequalEntry(..) | Condition::NotContains(_) => {
+            Condition::NotIn(_)
+            | Condition::UnequalEntry(..)
+            | Condition::NotContains(_)
+            | Condition::IsNull
+            | Condition::IsNotNull => {
                 return None;
             }
         })
@@ -303,7 +343,7 @@ impl Predicate {
     ///
     /// A replica may still hold an element that another has deleted. But if the reconciled
     /// collection matches, some replica holds one of its elements, and that differs from the operand.
-    fn relax(&self) -> Option<Predicate> {
+    pub(super) fn relax(&self) -> Option<Predicate> {
         match &self.condition {
             Condition::NotContains(operand) if self.reader.ty.is_multi_cell() => Some(Predicate {
                 reader: Arc::clone(&self.reader),
@@ -312,6 +352,22 @@ impl Predicate {
             }),
             _ => None,
         }
+    }
+
+    /// Returns whether the reconciled row can match although no replica has a cell that shows it.
+    ///
+    /// A counter is the sum of shards from several replicas. A cell is null if one replica's
+    /// tombstone shadows another's value, and the first replica may have no live row to return.
+    pub(super) fn needs_reconciled_row(&self) -> bool {
+        self.condition == Condition::IsNull || self.reader.value_type().is_counter()
+    }
+
+    pub(super) fn is_partition_level(&self) -> bool {
+        self.reader.is_partition_level()
+    }
+
+    pub(super) fn is_static(&self) -> bool {
+        matches!(self.reader.location, ColumnLocation::Static(_))
     }
 
     fn is_on_cell(&self) -> bool {
@@ -327,9 +383,39 @@ impl Predicate {
             | Condition::Like(..)
             | Condition::NotIn(_)
             | Condition::UnequalEntry(..)
-            | Condition::NotContains(_) => false,
+            | Condition::NotContains(_)
+            | Condition::IsNull
+            | Condition::IsNotNull => false,
         };
         (self.index.is_some(), is_equality, !self.reader.is_partition_level())
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        self.reader.encode(out);
+        put_index(out, self.index);
+        self.condition.encode(out);
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Predicate, CodecError> {
+        Ok(Predicate {
+            reader: Arc::new(ColumnReader::decode(reader)?),
+            index: read_index(reader)?,
+            condition: Condition::decode(reader)?,
+        })
+    }
+}
+
+fn put_index(out: &mut Vec<u8>, index: Option<IndexId>) {
+    out.put_u8(u8::from(index.is_some()));
+    if let Some(index) = index {
+        out.put_u64_le(index.0);
+    }
+}
+
+fn read_index(reader: &mut Reader<'_>) -> Result<Option<IndexId>, CodecError> {
+    match reader.u8()? {
+        0 => Ok(None),
+        _ => reader.u64_le().map(|id| Some(IndexId(id))),
     }
 }
 
@@ -341,10 +427,14 @@ fn prefix_successor(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(successor)
 }
 
-/// A conjunction of predicates, with an optional vector search among the matching rows.
+/// A conjunction of predicates and disjunctions, with an optional vector search among its rows.
+///
+/// As a [`RowFilter`], it ignores a disjunction that reads both static columns and clustered rows.
+/// [`Self::accepts_partition`] and [`Self::accepts_row`] are exact.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BoundFilter {
     predicates: Vec<Predicate>,
+    disjunctions: Vec<Disjunction>,
     lookups: Vec<IndexLookup>,
     nearest: Option<NearestNeighbors>,
 }
@@ -353,21 +443,79 @@ impl BoundFilter {
     /// Creates a filter with a lookup for each predicate that names an index.
     pub fn new(predicates: Vec<Predicate>, nearest: Option<NearestNeighbors>) -> BoundFilter {
         let lookups = predicates.iter().filter_map(Predicate::lookup).collect();
-        BoundFilter { predicates, lookups, nearest }
+        BoundFilter { predicates, disjunctions: Vec::new(), lookups, nearest }
+    }
+
+    /// Requires that rows also satisfy `expression`, for which no index is searched.
+    pub fn add_disjunction(&mut self, expression: BooleanExpression<Predicate>) {
+        self.disjunctions.push(Disjunction::new(expression));
+    }
+
+    /// Recovers the concrete type of a filter that [`decode_filter`] returned.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `filter` has another encoding.
+    pub fn from_row_filter(filter: &dyn RowFilter) -> Result<BoundFilter> {
+        let mut bytes = Vec::new();
+        filter.encode(&mut bytes);
+        Ok(BoundFilter::decode(&mut Reader::new(&bytes))?)
+    }
+
+    /// Tests a partition, and sets `static_matches` for testing its rows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a key or value is malformed.
+    pub fn accepts_partition(
+        &self,
+        partition: IndexedRow<'_>,
+        static_matches: &mut StaticMatches,
+    ) -> Result<bool> {
+        static_matches.0.clear();
+        for expression in self.disjunctions_in(Scope::RowAndStatic) {
+            for predicate in expression.leaves().filter(|predicate| predicate.is_static()) {
+                static_matches.0.push(predicate.matches(partition)?);
+            }
+        }
+        self.matches_partition(partition)
+    }
+
+    /// Tests a row of the partition for which [`Self::accepts_partition`] set `static_matches`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a key or value is malformed.
+    pub fn accepts_row(&self, row: IndexedRow<'_>, static_matches: &StaticMatches) -> Result<bool> {
+        let mut static_matches = static_matches.0.iter();
+        for expression in self.disjunctions_in(Scope::RowAndStatic) {
+            if !disjunction::matches_with_static(expression, row, &mut static_matches)? {
+                return Ok(false);
+            }
+        }
+        self.matches_row(row)
+    }
+
+    fn disjunctions_in(&self, scope: Scope) -> impl Iterator<Item = &BooleanExpression<Predicate>> {
+        self.disjunctions
+            .iter()
+            .filter(move |part| part.scope == scope)
+            .map(|part| &part.expression)
+    }
+
+    fn all_predicates(&self) -> impl Iterator<Item = &Predicate> {
+        let nested = self.disjunctions.iter().flat_map(|part| part.expression.leaves());
+        self.predicates.iter().chain(nested)
     }
 
     /// Returns the number of comparisons that testing one value of each column can take.
     pub fn comparisons(&self) -> usize {
-        let comparisons = |predicate: &Predicate| match &predicate.condition {
-            Condition::In(operands) | Condition::NotIn(operands) => operands.len(),
-            _ => 1,
-        };
-        self.predicates.iter().map(comparisons).sum()
+        self.all_predicates().map(|predicate| predicate.condition.comparisons()).sum()
     }
 
     /// Returns the number of predicates, each of which may search the whole row.
     pub fn predicate_count(&self) -> usize {
-        self.predicates.len()
+        self.all_predicates().count()
     }
 
     fn matches(&self, row: IndexedRow<'_>, partition_level: bool) -> Result<bool> {
@@ -378,33 +526,35 @@ impl BoundFilter {
                 return Ok(false);
             }
         }
+        let scope = if partition_level { Scope::Partition } else { Scope::Row };
+        for expression in self.disjunctions_in(scope) {
+            if !expression.evaluate(&mut |predicate| predicate.matches(row))? {
+                return Ok(false);
+            }
+        }
         Ok(true)
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<BoundFilter, CodecError> {
-        let index = |reader: &mut Reader<'_>| match reader.u8()? {
-            0 => Ok(None),
-            _ => reader.u64_le().map(|id| Some(IndexId(id))),
-        };
-        let predicates = (0..read_count(reader)?).map(|_| {
-            Ok(Predicate {
-                reader: Arc::new(ColumnReader::decode(reader)?),
-                index: index(reader)?,
-                condition: Condition::decode(reader)?,
-            })
-        });
+        let predicates = (0..read_count(reader)?).map(|_| Predicate::decode(reader));
         let predicates = predicates.collect::<Result<_, CodecError>>()?;
         let mut nearest = None;
-        if let Some(index) = index(reader)? {
+        if let Some(index) = read_index(reader)? {
             let limit = u16::try_from(reader.varint()?).map_err(|_| reader.error("a limit"))?;
             let vector = (0..read_count(reader)?).map(|_| reader.u32_le().map(f32::from_bits));
             let vector = vector.collect::<Result<_, CodecError>>()?;
             nearest = Some(NearestNeighbors { index, vector, limit: limit.into() });
         }
+        let mut filter = BoundFilter::new(predicates, nearest);
+        if !reader.is_empty() {
+            for expression in disjunction::decode_list(reader, 0)? {
+                filter.add_disjunction(expression);
+            }
+        }
         if !reader.is_empty() {
             return Err(reader.error("the end of a row filter"));
         }
-        Ok(BoundFilter::new(predicates, nearest))
+        Ok(filter)
     }
 }
 
@@ -419,6 +569,7 @@ impl RowFilter for BoundFilter {
 
     fn has_row_predicates(&self) -> bool {
         self.predicates.iter().any(|predicate| !predicate.reader.is_partition_level())
+            || self.disjunctions_in(Scope::Row).next().is_some()
     }
 
     fn lookups(&self) -> &[IndexLookup] {
@@ -430,10 +581,10 @@ impl RowFilter for BoundFilter {
     }
 
     fn relax(&self) -> Option<Arc<dyn RowFilter>> {
-        // A reconciled counter merges shards, so no single replica need have its value.
-        let candidates = self.predicates.iter().filter(|predicate| {
-            predicate.is_on_cell() && !predicate.reader.value_type().is_counter()
-        });
+        let candidates = self
+            .predicates
+            .iter()
+            .filter(|predicate| predicate.is_on_cell() && !predicate.needs_reconciled_row());
         let best = candidates.rev().max_by_key(|predicate| predicate.rank());
         let is_kept = |predicate: &&Predicate| match (&predicate.reader.location, best) {
             (ColumnLocation::PartitionKey { .. }, _) => true,
@@ -446,26 +597,29 @@ impl RowFilter for BoundFilter {
         };
         let is_unchanged =
             |predicate: &Predicate| is_kept(&predicate) && predicate.relax().is_none();
-        if self.predicates.iter().all(is_unchanged) {
+        if self.predicates.iter().all(is_unchanged) && self.disjunctions.is_empty() {
             return None;
         }
         let relax = |predicate: &Predicate| predicate.relax().unwrap_or_else(|| predicate.clone());
         let kept = self.predicates.iter().filter(is_kept).map(relax).collect();
-        Some(Arc::new(BoundFilter::new(kept, self.nearest.clone())))
+        let mut relaxed = BoundFilter::new(kept, self.nearest.clone());
+        // A disjunction takes the place of the one cell that replicas may test.
+        let mut expressions = self.disjunctions.iter().map(|part| &part.expression);
+        if best.is_none()
+            && let Some(expression) = expressions.find_map(disjunction::relax)
+        {
+            relaxed.add_disjunction(expression);
+        }
+        if relaxed == *self {
+            return None;
+        }
+        Some(Arc::new(relaxed))
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        let put_index = |out: &mut Vec<u8>, index: Option<IndexId>| {
-            out.put_u8(u8::from(index.is_some()));
-            if let Some(index) = index {
-                out.put_u64_le(index.0);
-            }
-        };
         out.put_varint(self.predicates.len() as u64);
         for predicate in &self.predicates {
-            predicate.reader.encode(out);
-            put_index(out, predicate.index);
-            predicate.condition.encode(out);
+            predicate.encode(out);
         }
         put_index(out, self.nearest.as_ref().map(|nearest| nearest.index));
         if let Some(nearest) = &self.nearest {
@@ -473,6 +627,12 @@ impl RowFilter for BoundFilter {
             out.put_varint(nearest.vector.len() as u64);
             for component in nearest.vector.iter() {
                 out.put_u32_le(component.to_bits());
+            }
+        }
+        if !self.disjunctions.is_empty() {
+            out.put_varint(self.disjunctions.len() as u64);
+            for part in &self.disjunctions {
+                disjunction::encode(&part.expression, out);
             }
         }
     }

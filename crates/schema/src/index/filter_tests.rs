@@ -3,6 +3,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use cql_lite::ast::BooleanExpression::{self, And, Leaf, Or};
 use cql_lite::types::CqlType;
 use cql_lite::types::key::{clustering, path};
 use helenus_storage::index::{IndexId, IndexedRow};
@@ -158,4 +159,117 @@ fn filter_round_trips_and_corruption_does_not_panic() {
             }
         }
     }
+}
+
+fn filter_of(conjuncts: &[BooleanExpression<Predicate>]) -> BoundFilter {
+    let predicates = conjuncts.iter().filter(|conjunct| matches!(conjunct, Leaf(_)));
+    let mut filter =
+        BoundFilter::new(predicates.flat_map(|leaf| leaf.leaves()).cloned().collect(), None);
+    for disjunction in conjuncts.iter().filter(|conjunct| matches!(conjunct, Or(_))) {
+        filter.add_disjunction(disjunction.clone());
+    }
+    filter
+}
+
+/// The live cells of `shared`, `number` and `text` on one replica. Each has the value 1.
+#[derive(Debug)]
+struct LiveCells {
+    static_row: Option<Vec<u8>>,
+    row: Option<Vec<u8>>,
+}
+
+impl LiveCells {
+    /// Takes one bit for each column.
+    fn new(mask: usize) -> LiveCells {
+        let encode = |columns: &[(usize, &str)]| {
+            let mut row = None;
+            for (_, name) in columns.iter().filter(|(bit, _)| mask & bit != 0) {
+                row.get_or_insert_with(RowBuilder::new).cell(Cell::live(
+                    id(name),
+                    1,
+                    &[0, 0, 0, 1],
+                ));
+            }
+            row.map(|row| row.finish().unwrap())
+        };
+        LiveCells {
+            static_row: encode(&[(1, "shared")]),
+            row: encode(&[(2, "text"), (4, "number")]),
+        }
+    }
+
+    fn rows(&self) -> [IndexedRow<'_>; 2] {
+        [&self.static_row, &self.row].map(|row| {
+            let row = row.as_ref().map(|row| RowRef::parse(row).unwrap());
+            IndexedRow { key: &[0; 4], position: &[], row }
+        })
+    }
+
+    fn is_in_result(&self, filter: &BoundFilter) -> bool {
+        let ([partition, row], mut statics) = (self.rows(), StaticMatches::default());
+        self.row.is_some()
+            && filter.accepts_partition(partition, &mut statics).unwrap()
+            && filter.accepts_row(row, &statics).unwrap()
+    }
+
+    /// Returns whether a replica's page names the row, or its whole partition.
+    fn is_in_page(&self, filter: &dyn RowFilter) -> bool {
+        let [partition, row] = self.rows();
+        filter.matches_partition(partition).unwrap()
+            && (!filter.has_row_predicates()
+                || (self.row.is_some() && filter.matches_row(row).unwrap()))
+    }
+}
+
+#[test]
+fn relaxed_filter_matches_on_one_of_two_divergent_replicas() {
+    let mut leaves = Vec::new();
+    for name in ["shared", "text", "number"] {
+        leaves.push(Leaf(equal(name, false, 1)));
+        leaves.push(Leaf(predicate(name, false, Condition::IsNull)));
+        leaves.push(Leaf(predicate(name, false, Condition::IsNotNull)));
+    }
+    let states: Vec<_> = (0..8).map(LiveCells::new).collect();
+    let check = |conjuncts: &[BooleanExpression<Predicate>]| {
+        let filter = filter_of(conjuncts);
+        let relaxed = filter.relax().unwrap_or_else(|| Arc::new(filter.clone()));
+        let missed: Vec<_> = (0..8).filter(|mask| !states[*mask].is_in_page(&*relaxed)).collect();
+        for reconciled in (0..8).filter(|mask| states[*mask].is_in_result(&filter)) {
+            assert!(states[reconciled].is_in_page(&filter));
+            for (a, b) in missed.iter().flat_map(|a| missed.iter().map(move |b| (a, b))) {
+                // A cell that only one replica has may be shadowed by the other's tombstone.
+                let is_possible = reconciled & !(a | b) == 0 && a & b & !reconciled == 0;
+                assert!(!is_possible, "{a:03b} and {b:03b} hide {reconciled:03b}: {filter:?}");
+            }
+        }
+    };
+    let never = Leaf(equal("number", false, 2));
+    for a in &leaves {
+        for b in &leaves {
+            check(&[a.clone(), b.clone()]);
+            for c in leaves.iter().chain([&never]) {
+                let or_c = |other: &BooleanExpression<_>| Or(vec![other.clone(), c.clone()]);
+                check(&[or_c(&And(vec![a.clone(), b.clone()]))]);
+                check(&[a.clone(), or_c(b)]);
+                check(&[or_c(a), or_c(b)]);
+            }
+        }
+    }
+    let simple = Or(vec![Leaf(equal("text", false, 1)), Leaf(equal("number", false, 1))]);
+    assert!(filter_of(&[simple]).relax().is_none());
+}
+
+#[test]
+fn disjunction_round_trips_with_bounded_depth_and_has_no_lookup() {
+    let null_tests = [Condition::IsNull, Condition::IsNotNull]
+        .map(|test| Leaf(predicate("shared", false, test)));
+    let mut expression = Or(vec![Leaf(equal("number", true, 1)), And(null_tests.to_vec())]);
+    let filter = filter_of(&[expression.clone()]);
+    assert!(filter.lookups().is_empty());
+    assert_eq!(filter.comparisons(), 3);
+    assert_eq!(BoundFilter::from_row_filter(&filter).unwrap(), filter);
+    for _ in 0..64 {
+        expression = Or(vec![expression]);
+    }
+    assert!(decode_filter(&encode(&filter_of(&[expression]))).is_err());
 }

@@ -2,6 +2,7 @@
 //! implementation and differ in their metadata and in the queries that they accept.
 
 mod analyzer;
+mod disjunction;
 mod filter;
 #[cfg(test)]
 mod filter_tests;
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 use helenus_storage::model::ColumnId;
 use minicbor::{Decode, Encode};
 
+pub use disjunction::StaticMatches;
 pub use filter::{
     BoundFilter, Condition, IndexOperator, LikeKind, PATTERN_TOKENS_MAX, Predicate, decode_filter,
 };

@@ -184,7 +184,8 @@ impl ColumnReader {
     /// Returns whether the column has no value in `row`. An empty frozen collection is a value.
     pub(super) fn is_null(&self, row: IndexedRow<'_>) -> Result<bool> {
         let (ColumnLocation::Static(id) | ColumnLocation::Regular(id)) = self.location else {
-            return Ok(false);
+            // A row of a compact table can lack its last clustering columns.
+            return Ok(self.target == IndexTarget::Simple && !self.any_value(row, |_, _| true)?);
         };
         let Some(row) = row.row else { return Ok(true) };
         for entry in row.entries() {

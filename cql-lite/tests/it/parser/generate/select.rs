@@ -1,9 +1,10 @@
 //! Generators for SELECT, selectors and DESCRIBE.
 
 use cql_lite::ast::{
-    AliasedSelector, Cast, CellInfo, CellInfoKind, Describe, DescribeTarget, Direction,
-    FunctionCall, MapLiteral, Negate, Ordering, PathStep, Position, ScanLimit, Select, Selection,
-    Selector, SelectorPath, Sequence, Term, TypeHint,
+    AliasedSelector, BooleanExpression, Cast, CellInfo, CellInfoKind, Describe, DescribeTarget,
+    Direction, FunctionCall, GroupRelation, MapLiteral, Negate, Ordering, PathStep, Position,
+    Predicate, Relation, ScanLimit, Select, Selection, Selector, SelectorPath, Sequence, Term,
+    TypeHint,
 };
 
 use super::Generator;
@@ -30,8 +31,16 @@ impl Generator<'_> {
             distinct: self.flag(),
             selection: self.selection(),
             table: self.qualified(),
-            relations: self.repeat(0, Self::relation),
+            relations: self.repeat(0, |generator| {
+                if allow_filtering && generator.flag() {
+                    Relation::Disjunction(Box::new(generator.disjunction(Self::relation)))
+                } else {
+                    generator.relation()
+                }
+            }),
             group_by: self.repeat(0, Self::selector),
+            having: (allow_filtering && self.flag())
+                .then(|| Box::new(self.disjunction(Self::group_relation))),
             order_by: self.repeat(0, |generator| Ordering {
                 selector: if allow_filtering && generator.flag() {
                     Selector::CountRows(Position::START)
@@ -52,6 +61,19 @@ impl Generator<'_> {
             }),
             timeout: self.option(Self::integer_or_marker),
         }
+    }
+
+    fn disjunction<T>(&mut self, leaf: fn(&mut Self) -> T) -> BooleanExpression<T> {
+        let leaf = |generator: &mut Self| BooleanExpression::Leaf(leaf(generator));
+        let first = leaf(self);
+        let nested = BooleanExpression::any(self.repeat(1, leaf));
+        BooleanExpression::any([first, BooleanExpression::all([nested, leaf(self)])])
+    }
+
+    fn group_relation(&mut self) -> GroupRelation {
+        let selector = self.selector();
+        let predicate = if self.flag() { self.compare(Self::term) } else { Predicate::IsNull };
+        GroupRelation { selector, predicate }
     }
 
     pub(super) fn selection(&mut self) -> Selection {

@@ -1,0 +1,126 @@
+//! The parts of a row filter that contain `OR`.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use cql_lite::ast::BooleanExpression::{self, And, Leaf, Or};
+use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_storage::Result;
+use helenus_storage::index::IndexedRow;
+
+use super::filter::Predicate;
+use crate::type_codec::read_count;
+
+/// Maximum depth of a decoded expression. The parser's limit keeps a valid one below 40.
+const DEPTH_MAX: usize = 64;
+
+/// What a disjunction reads, apart from the partition key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// At most the static row.
+    Partition,
+    /// Only the clustered row.
+    Row,
+    /// Both rows. Storage never passes them together, so only the query layer evaluates it.
+    RowAndStatic,
+}
+
+/// What a filter remembers of a partition's static row while it tests the other rows.
+///
+/// It holds the result of each static predicate that shares an `OR` with a predicate on rows.
+#[derive(Debug, Default)]
+pub struct StaticMatches(pub(super) Vec<bool>);
+
+/// One conjunct of a filter that has alternatives. It never yields an index lookup.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Disjunction {
+    pub(super) expression: BooleanExpression<Predicate>,
+    pub(super) scope: Scope,
+}
+
+impl Disjunction {
+    pub(super) fn new(expression: BooleanExpression<Predicate>) -> Disjunction {
+        let scope = if expression.leaves().all(Predicate::is_partition_level) {
+            Scope::Partition
+        } else if expression.leaves().any(Predicate::is_static) {
+            Scope::RowAndStatic
+        } else {
+            Scope::Row
+        };
+        Disjunction { expression, scope }
+    }
+}
+
+/// Tests `row`, and takes the result of each static predicate from `static_matches`. It evaluates
+/// every operand, to stay in step with them.
+pub(super) fn matches_with_static(
+    expression: &BooleanExpression<Predicate>,
+    row: IndexedRow<'_>,
+    static_matches: &mut std::slice::Iter<'_, bool>,
+) -> Result<bool> {
+    let (operands, required) = match expression {
+        Leaf(predicate) if predicate.is_static() => {
+            let is_match = static_matches.next();
+            debug_assert!(is_match.is_some(), "a partition is tested before its rows");
+            return Ok(is_match == Some(&true));
+        }
+        Leaf(predicate) => return predicate.matches(row),
+        And(operands) => (operands, operands.len()),
+        Or(operands) => (operands, 1),
+    };
+    let mut matching = 0;
+    for operand in operands {
+        matching += usize::from(matches_with_static(operand, row, static_matches)?);
+    }
+    Ok(matching >= required)
+}
+
+/// Returns an expression that holds on some replica if `expression` holds for the reconciled row,
+/// or `None` if replicas must not test it at all.
+pub(super) fn relax(
+    expression: &BooleanExpression<Predicate>,
+) -> Option<BooleanExpression<Predicate>> {
+    match expression {
+        // The replica that has the static cell may lack the row.
+        Leaf(predicate) if predicate.is_static() || predicate.needs_reconciled_row() => None,
+        Leaf(predicate) => Some(Leaf(predicate.relax().unwrap_or_else(|| predicate.clone()))),
+        // Each operand may hold on a different replica.
+        And(operands) => operands.iter().find_map(relax),
+        Or(operands) => operands.iter().map(relax).collect::<Option<_>>().map(Or),
+    }
+}
+
+pub(super) fn encode(expression: &BooleanExpression<Predicate>, out: &mut Vec<u8>) {
+    match expression {
+        Leaf(predicate) => {
+            out.put_u8(0);
+            predicate.encode(out);
+        }
+        And(operands) | Or(operands) => {
+            out.put_u8(if matches!(expression, And(_)) { 1 } else { 2 });
+            out.put_varint(operands.len() as u64);
+            for operand in operands {
+                encode(operand, out);
+            }
+        }
+    }
+}
+
+/// Decodes a count and that many expressions, which lie inside `depth` others.
+pub(super) fn decode_list(
+    reader: &mut Reader<'_>,
+    depth: usize,
+) -> Result<Vec<BooleanExpression<Predicate>>, CodecError> {
+    let count = read_count(reader)?;
+    if count == 0 || depth == DEPTH_MAX {
+        return Err(reader.error("at least one expression, within the nesting limit"));
+    }
+    let mut expressions = Vec::new();
+    for _ in 0..count {
+        expressions.push(match reader.u8()? {
+            0 => Leaf(Predicate::decode(reader)?),
+            1 => And(decode_list(reader, depth + 1)?),
+            2 => Or(decode_list(reader, depth + 1)?),
+            _ => return Err(reader.error("an expression")),
+        });
+    }
+    Ok(expressions)
+}
