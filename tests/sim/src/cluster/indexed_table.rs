@@ -82,6 +82,8 @@ pub struct Query {
 /// The expected contents of a table.
 #[derive(Debug)]
 pub struct IndexedTable {
+    /// Whether queries also use `OR` and `IS [NOT] NULL`, which need feature level 3.
+    pub uses_extended_filters: bool,
     keyspace: &'static str,
     name: String,
     /// Without indexes, `LIKE` is invalid. With them, `ORDER BY` and `IN` on the partition key are.
@@ -105,7 +107,14 @@ impl IndexedTable {
     #[must_use]
     pub fn new(keyspace: &'static str, number: u64) -> Self {
         let (name, has_indexes) = (format!("indexed{number}"), number % 3 != 2);
-        IndexedTable { keyspace, name, has_indexes, cells: BTreeMap::new(), timestamp: 0 }
+        IndexedTable {
+            uses_extended_filters: false,
+            keyspace,
+            name,
+            has_indexes,
+            cells: BTreeMap::new(),
+            timestamp: 0,
+        }
     }
 
     /// Returns the statements that create the table and most of its indexes.
@@ -287,10 +296,16 @@ impl IndexedTable {
             columns.extend(["a", "b", "u", "c", "d", "m", "m"]);
             columns.extend(self.has_indexes.then_some("w"));
         }
+        let all_columns = columns.clone();
         let count = pick(random, &[1, 1, 1, 1, 2, 2, 2, 3]).min(columns.len());
         for _ in 0..if random.next_bool(0.01) { 0 } else { count } {
             let column = columns.swap_remove(random.below(columns.len() as u64) as usize);
-            let (relation, matches) = predicate(random, column);
+            let (relation, matches) = if self.uses_extended_filters && random.next_bool(0.3) {
+                let columns = [column, pick(random, &all_columns), pick(random, &all_columns)];
+                extended_predicate(random, columns)
+            } else {
+                predicate(random, column)
+            };
             relations.push(relation);
             partitions.iter_mut().for_each(|(_, rows)| rows.retain(&matches));
         }
@@ -331,6 +346,31 @@ impl IndexedTable {
         );
         Query { cql, page_size: pick(random, &[1, 2, 3, 7, 5_000]), now_in_seconds, expected }
     }
+}
+
+/// Returns a random test for null or disjunction on a prefix of `columns`, and its evaluation.
+fn extended_predicate(random: &dyn Random, columns: [&'static str; 3]) -> (String, Predicate) {
+    let [(a, matches_a), (b, matches_b), (c, matches_c)] = columns.map(|column| {
+        if random.next_bool(0.3) { null_test(random, column) } else { predicate(random, column) }
+    });
+    let used = 1 + random.below(3) as usize;
+    let (relation, matches): (String, Predicate) = match used {
+        1 => null_test(random, columns[0]),
+        2 => (format!("({a} OR {b})"), Box::new(move |row| matches_a(row) || matches_b(row))),
+        _ => (
+            format!("({a} OR {b} AND {c})"),
+            Box::new(move |row| matches_a(row) || (matches_b(row) && matches_c(row))),
+        ),
+    };
+    // A relation on any other column excludes a partition that has only static cells.
+    let is_static = columns[..used].iter().all(|column| matches!(*column, "s" | "t"));
+    (relation, Box::new(move |row| (is_static || row.contains_key(&("c", 0))) && matches(row)))
+}
+
+fn null_test(random: &dyn Random, column: &'static str) -> (String, Predicate) {
+    let (test, has_value) = pick(random, &[("IS NULL", false), ("IS NOT NULL", true)]);
+    let matches = move |row: &Row| row.keys().any(|(name, _)| *name == column) == has_value;
+    (format!("{column} {test}"), Box::new(matches))
 }
 
 /// Returns a random relation on `column`, and its evaluation.

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, ErrorKind, QueryOptions, Rows};
-use helenus_cluster::members::PARTIAL_AGGREGATES_LEVEL;
+use helenus_cluster::members::EXTENDED_CQL_LEVEL;
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::murmur3;
 use helenus_platform::net::Latency;
@@ -36,7 +36,7 @@ fn start(seed: u64, nodes: usize, factor: usize, settings: &[(&str, &str)]) -> S
     cluster.ddl("CREATE TABLE k.t (k int, c int, s int static, g int, v int, PRIMARY KEY (k, c))");
     cluster.run_until("partial aggregates are enabled", || {
         let level = |node| cluster.node(node).metadata().state().feature_level;
-        cluster.nodes().all(|node| level(node) >= PARTIAL_AGGREGATES_LEVEL)
+        cluster.nodes().all(|node| level(node) >= EXTENDED_CQL_LEVEL)
     });
     cluster.await_all_up();
     cluster
@@ -148,7 +148,7 @@ fn retries(cluster: &SimCluster, node: usize) -> u64 {
 
 /// Returns queries with their expected results.
 fn model_cases(rows: &[Row]) -> Vec<(String, Vec<Row>)> {
-    let filters: [(&str, Predicate); 8] = [
+    let filters: [(&str, Predicate); 9] = [
         ("", |_| true),
         ("WHERE g > 0", |row| row[G] > Some(0)),
         ("WHERE s = 1", |row| row[S] == Some(1)),
@@ -157,6 +157,9 @@ fn model_cases(rows: &[Row]) -> Vec<(String, Vec<Row>)> {
         ("WHERE token(k) > 0", |row| token(row) > 0),
         ("WHERE k = 7", |row| row[K] == Some(7)),
         ("WHERE k > 30", |row| row[K] > Some(30)),
+        ("WHERE s = 1 OR g IS NULL", |row| {
+            row[C].is_some() && (row[S] == Some(1) || row[G].is_none())
+        }),
     ];
     let mut cases = Vec::new();
     for (filter, matches) in filters {
@@ -168,6 +171,9 @@ fn model_cases(rows: &[Row]) -> Vec<(String, Vec<Row>)> {
         add("", groups(&[]));
         add("GROUP BY k", groups(&[K]));
         add("GROUP BY k LIMIT 9", first(9, groups(&[K])));
+        let mut large = groups(&[K]);
+        large.retain(|row| row[COUNT] > Some(2));
+        add("GROUP BY k HAVING n > 2 AND min(k + 1) IS NOT NULL LIMIT 9", first(9, large));
         let by_row = groups(&[K, C]);
         let partitions = by_row.chunk_by(|a, b| a[K] == b[K]);
         let limited = partitions.flat_map(|rows| rows.iter().take(4).cloned()).collect();

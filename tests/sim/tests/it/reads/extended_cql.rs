@@ -1,4 +1,4 @@
-//! Negated filters, `USING TIMEOUT` and `BYPASS CACHE` across replicas.
+//! Negated filters, `OR`, `IS NULL`, `USING TIMEOUT` and `BYPASS CACHE` across replicas.
 
 use std::time::Duration;
 
@@ -31,6 +31,22 @@ fn negated_filters_reconcile_divergent_replicas() {
     write(0, "UPDATE k.e SET v = 1 WHERE p = 3");
     write(1, "UPDATE k.e SET v = 2 WHERE p = 3");
     assert_eq!(cluster.count_rows(0, "SELECT p FROM k.e WHERE v != 2 ALLOW FILTERING", All), 0);
+}
+
+#[test]
+fn null_tests_and_disjunctions_find_rows_that_match_on_no_replica() {
+    let cluster = ReadCluster::new(1, 2, 2);
+    cluster.ddl(CREATE);
+    let write = |node, cql| cluster.write_to(&[node], cql, QueryOptions::default());
+    write(0, "INSERT INTO k.e (p, v) VALUES (1, 1) USING TIMESTAMP 1");
+    write(1, "DELETE v FROM k.e WHERE p = 1");
+    let cql = "SELECT p FROM k.e WHERE v IS NULL ALLOW FILTERING";
+    assert_eq!(cluster.count_rows(0, cql, All), 1);
+
+    write(0, "UPDATE k.e SET v = 2 WHERE p = 2");
+    write(1, "UPDATE k.e SET s = s + {2} WHERE p = 2");
+    let cql = "SELECT p FROM k.e WHERE v = 9 OR v = 2 AND s CONTAINS 2 ALLOW FILTERING";
+    assert_eq!(cluster.count_rows(0, cql, All), 1);
 }
 
 #[test]

@@ -70,6 +70,7 @@ fn filtered_queries_reconcile_divergent_replicas() {
         println!("seed {seed}");
         let cluster = ReadCluster::new(seed, 3, 3);
         let (mut table, random) = (IndexedTable::new("k", seed), &cluster.random);
+        table.uses_extended_filters = true;
         table.create(random).iter().for_each(|cql| cluster.ddl(cql));
         for _ in 0..ROUNDS {
             for _ in 0..random.below(16) {
