@@ -672,6 +672,14 @@ impl CompletionContext<'_> {
                 keywords(["COLUMN", "FIELD", "KEYSPACE", "TABLE", "TYPE"])
             }
             ("COMMENT" | "SECURITY", "KEYSPACE") => self.keyspaces(),
+            ("SELECT", "IS") => keywords(["NOT NULL", "NULL"]),
+            ("SELECT", "NOT") if previous == Some("IS") => keywords(["NULL"]),
+            ("SELECT", "OR") => self.column_names(),
+            ("SELECT", "HAVING") if !self.is_column(last) => {
+                let mut candidates = self.column_names();
+                candidates.extend(with_description(FUNCTIONS, "function"));
+                candidates
+            }
             ("SELECT", "NOT") => keywords(["CONTAINS", "CONTAINS KEY", "IN ("]),
             (_, "ORDER" | "GROUP") => keywords(["BY"]),
             ("BEGIN", "BEGIN") => {
@@ -711,7 +719,11 @@ impl CompletionContext<'_> {
                 keywords(["ANN OF", "ASC", "DESC", "LIMIT"])
             }
             _ if self.is_column(last) && previous != Some("BY") && self.has_word("WHERE") => {
-                keywords(OPERATORS)
+                let mut candidates = keywords(OPERATORS);
+                if first == "SELECT" {
+                    candidates.extend(keywords(["IS NOT NULL", "IS NULL"]));
+                }
+                candidates
             }
             _ => self.clause_keywords(first),
         }
@@ -728,6 +740,8 @@ impl CompletionContext<'_> {
                 "AND",
                 "ORDER BY",
                 "GROUP BY",
+                "HAVING",
+                "OR",
                 "LIMIT",
                 "PER PARTITION LIMIT",
                 "ALLOW FILTERING",
@@ -807,6 +821,8 @@ mod tests {
         assert_eq!(candidates_at("DESC TABLE us|"), ["users"]);
         assert_eq!(candidates_at("CREATE TABLE x (a addr|"), ["address"]);
         assert_eq!(candidates_at("SELECT * FROM users WHERE id = 1 ORD|"), ["ORDER BY"]);
+        assert_eq!(candidates_at("SELECT * FROM users GROUP BY id HA|"), ["HAVING"]);
+        assert_eq!(candidates_at("SELECT * FROM users WHERE id = 1 OR name IS NOT |"), ["NULL"]);
     }
 
     #[test]

@@ -9,14 +9,13 @@ const DOUBLE_QUOTES: &str = "Double quotes enclose names. Write a string in sing
 const JOIN: &str = "CQL has no joins. Query each table, or keep the columns that are read together\n\
     in one table and write them to it too.";
 const ALIAS: &str = "CQL has no table aliases. Name the columns without a prefix.";
-const OR: &str = "CQL has no OR. For several values of one column, write column IN (a, b).\n\
-    Otherwise run one statement for each alternative.";
+const OR: &str = "OR needs a SELECT with ALLOW FILTERING, and uses no key or index.\n\
+    For several values of one column, write column IN (a, b).";
 const SUBQUERY: &str = "CQL has no subqueries, UNION or INSERT ... SELECT. Run each SELECT on its \
     own.\nPass its results to IN (...), or move rows between tables with COPY.";
 const OFFSET: &str = "CQL has no OFFSET. Page through the result (HELP PAGING), or continue after \
     the\nlast row with a restriction such as clustering_column > value.";
-const HAVING: &str = "CQL has no HAVING. Filter the groups in the client. For the largest ones, \
-    use\nORDER BY alias DESC LIMIT n ALLOW FILTERING.";
+const HAVING: &str = "HAVING needs ALLOW FILTERING at the end of the query.";
 const KEY_NOT_NULL: &str = "A primary key column is always required; remove NOT NULL.";
 const ALTER_NOT_NULL: &str = "In ALTER TABLE, write CHECK NOT NULL, as in ADD name type CHECK NOT \
     NULL\nor ALTER name CHECK NOT NULL.";
@@ -38,7 +37,7 @@ const TRANSACTION_LAYOUT: &str = "A transaction has its LETs, at most one SELECT
     none.";
 const REFERENCE_IN_WHERE: &str = "WHERE cannot use a value that the transaction reads. Read the \
     key beforehand,\nand test in IF that it has not changed.";
-const IS_NULL: &str = "CQL cannot search for nulls. Select the column and filter in the client.\n\
+const IS_NULL: &str = "IS NULL needs a SELECT with ALLOW FILTERING.\n\
     In an IF condition, write column = null.";
 const NOT_EQUAL: &str = "CQL has no <>. Write column != value.";
 const COUNT_DISTINCT: &str = "CQL has no count(DISTINCT ...). For an estimate, use \
@@ -82,6 +81,8 @@ struct Context {
     has_condition: bool,
     has_values: bool,
     has_group_by: bool,
+    /// Whether the statement is a query with `ALLOW FILTERING`, which follows the token.
+    allows_filtering: bool,
 }
 
 /// Returns the first SQL construct in `statement` and the advice for it. `is_column` tells whether
@@ -101,6 +102,8 @@ pub(super) fn find_sql_habit(
         return Some((*tokens.tokens.get(index)?, advice));
     }
     let mut context = Context { is_in_selection: tokens.is(0, &["select"]), ..Context::default() };
+    context.allows_filtering = tokens.is(0, &["select"])
+        && (0..tokens.tokens.len()).any(|index| tokens.is(index, &["allow"]));
     for (index, token) in tokens.tokens.iter().enumerate().skip(1) {
         if tokens.is_quoted_value(index, &context, is_data_statement)
             && !is_column(&token.text(statement))
@@ -324,6 +327,7 @@ impl<'a> Tokens<'a> {
         let is_in_count =
             self.is(previous, &["("]) && self.is(previous.saturating_sub(1), &["count"]);
         let advice = match self.source(index).to_ascii_lowercase().as_str() {
+            "or" | "having" | "is" if context.allows_filtering => return None,
             "or" if context.has_condition => OR,
             "select" if self.is(previous, &["(", "union", "all"]) => SUBQUERY,
             "select" if self.is(0, &["insert"]) && !context.has_values => SUBQUERY,
@@ -449,6 +453,7 @@ mod tests {
             r#"CREATE INDEX ON t (VALUES("M")) x"#,
             r#"CREATE TABLE t (k frozen<"Type">, auto_increment int, references text"#,
             "SELECT join, offset, having FROM join WHERE offset = 1 GROUP BY having x",
+            "SELECT * FROM t WHERE a = 1 OR b IS NULL LIMT 1 ALLOW FILTERING",
             "SELECT * FROM t WHRE k = 1",
             "SELECT * FROM t SELECT * FROM u",
             "CREATE OR REPLACE FUNCTON f",
