@@ -17,7 +17,7 @@ import sys
 import uuid
 import zipfile
 
-from harness.common import CACHE
+from harness.common import CACHE, WORKLOAD_DIR, virtual_environment
 from harness.pipeline import value
 
 Dataset = collections.namedtuple("Dataset", "title columns primary_key generate")
@@ -33,6 +33,12 @@ ENCODERS = {
     "timestamp": struct.Struct(">q").pack, "double": struct.Struct(">d").pack,
     "text": str.encode, "uuid": bytes,
 }
+
+
+def use_parquet_packages():
+    """Makes pyarrow and duckdb importable."""
+    venv = virtual_environment("footprint-venv", WORKLOAD_DIR / "footprint/requirements.txt")
+    sys.path[:0] = map(str, venv.glob("lib/python*/site-packages"))
 
 
 def create_table(dataset, table):
@@ -155,20 +161,20 @@ def read_flights():
 
 def flights(source):
     """336,776 real flights, repeated for as many years as are requested."""
-    records = read_flights()
+    parsed = []
+    for record in read_flights():
+        known = {name: text for name, text in record.items() if text not in ("NA", "")}
+        time = [int(known[part]) for part in ("month", "day", "hour", "minute")]
+        numbers = (
+            int(float(known[name])) if name in known else None
+            for name in ("dep_delay", "arr_delay", "air_time", "distance")
+        )
+        details = known["origin"], known["dest"], known.get("tailnum"), *numbers
+        parsed.append((known["carrier"], int(known["flight"]), time, details))
     for year in itertools.count(2013):
-        for record in records:
-            known = {name: text for name, text in record.items() if text not in ("NA", "")}
-            time = (int(known[part]) for part in ("month", "day", "hour", "minute"))
+        for carrier, flight, time, details in parsed:
             departs = int(datetime.datetime(year, *time, tzinfo=datetime.UTC).timestamp()) * 1000
-            numbers = (
-                int(float(known[name])) if name in known else None
-                for name in ("dep_delay", "arr_delay", "air_time", "distance")
-            )
-            yield (
-                known["carrier"], int(known["flight"]), departs, known["origin"], known["dest"],
-                known.get("tailnum"), *numbers, write_time(source, departs),
-            )
+            yield carrier, flight, departs, *details, write_time(source, departs)
 
 
 DATASETS = {

@@ -6,11 +6,10 @@ timestamps too, is sorted by key, and uses Zstd with the best encoding for each 
 
 import io
 import shutil
-import sys
 from pathlib import Path
 
 from harness import datasets, indexed, report, systems
-from harness.common import WORKLOAD_DIR, progress, virtual_environment
+from harness.common import progress
 from harness.pipeline import query
 
 COMPRESSIONS = {
@@ -82,8 +81,7 @@ def measure_table(options, node, name, rows):
 
 
 def measure(options, nodes):
-    venv = virtual_environment("footprint-venv", WORKLOAD_DIR / "footprint/requirements.txt")
-    sys.path[:0] = map(str, venv.glob("lib/python*/site-packages"))
+    datasets.use_parquet_packages()
     results = Results(options, f"Bytes per row, with {options.rows:,} rows.")
     for name, dataset in datasets.DATASETS.items():
         progress(dataset.title)

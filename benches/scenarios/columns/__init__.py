@@ -1,0 +1,49 @@
+"""Compares the CPU of two builds on the data sets of `footprint`.
+
+The baseline loads and compacts each data set once, and its directories are cached. The other build
+compacts a copy of them, so each build reads its own format. The two then take turns.
+"""
+
+import argparse
+import gc
+import shutil
+import time
+
+from harness import systems
+from harness.common import (
+    CACHE, ROUNDS, TARGET, add_binary_option, build_helenus, existing_path, progress,
+)
+from scenarios.columns import requests, scans
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(description=__doc__)
+    commands = parser.add_subparsers(required=True)
+    for name, module in {"scans": scans, "requests": requests}.items():
+        summary = module.__doc__.splitlines()[0]
+        command = commands.add_parser(name, help=summary, description=module.__doc__)
+        command.set_defaults(benchmark=f"columns-{name}", module=module)
+        add_binary_option(command)
+        add = command.add_argument
+        add("--baseline", type=existing_path, required=True, metavar="PATH", help="the other build")
+        add("--prepare-only", action="store_true", help=f"only load the data into {CACHE}")
+        add("--rounds", type=int, choices=range(1, 10), default=ROUNDS, metavar="N")
+        module.add_options(add)
+    return parser.parse_args()
+
+
+def main():
+    options = parse_options()
+    options.output = TARGET / "bench" / time.strftime(f"%Y%m%d-%H%M%S-{options.benchmark}")
+    options.output.mkdir(parents=True)
+    CACHE.mkdir(parents=True, exist_ok=True)
+    # The collector would traverse millions of rows again and again.
+    gc.disable()
+    try:
+        options.module.prepare(options)
+        if not options.prepare_only:
+            options.binary = options.binary or build_helenus()
+            print(options.module.measure(options).table(), end="", flush=True)
+    finally:
+        shutil.rmtree(systems.RUNNING, ignore_errors=True)
+        progress(f"results and logs are in {options.output}")
