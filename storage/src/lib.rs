@@ -50,11 +50,11 @@ pub mod sstable;
 mod worklist;
 
 pub use engine::{
-    AbortedCompactions, CorruptSsTable, Digest, Downtime, Engine, ExportMode, ExportedFile,
-    IndexStatus, Ingest, IngestOutcome, Job, JobKind, JobStep, Quarantine, QuarantineReport,
-    RangeExport, ReadTracker, RequestTime, RunningCompaction, SalvageMode, ScanOptions, Snapshot,
-    SnapshotFile, SpaceShortage, SpanDigester, SpanScanner, SpanSink, TableLatencies, TableStats,
-    UnrepairedData, WriteOutcome,
+    AbortedCompactions, CompressionStats, CorruptSsTable, Digest, Downtime, Engine, ExportMode,
+    ExportedFile, IndexStatus, Ingest, IngestOutcome, Job, JobKind, JobStep, Quarantine,
+    QuarantineReport, RangeExport, ReadTracker, RequestTime, RunningCompaction, SalvageMode,
+    ScanOptions, Snapshot, SnapshotFile, SpaceShortage, SpanDigester, SpanScanner, SpanSink,
+    TableLatencies, TableStats, UnrepairedData, WriteOutcome,
 };
 pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use model::{SpanBound, TableSpan};
