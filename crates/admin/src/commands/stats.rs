@@ -1,5 +1,6 @@
 //! Node and table statistics, named as in nodetool.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
@@ -14,6 +15,7 @@ use helenus_platform::histogram::DecayedSnapshot;
 use helenus_request::RELEASE_VERSION;
 use helenus_schema::Table;
 use helenus_storage::model::LogPosition;
+use helenus_storage::sstable::ColumnSizes;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -22,6 +24,9 @@ use crate::cli::layout::{Out, SizeFormat, format_size, write_json};
 use crate::command::{Command, Invoke, Reply, run_blocking};
 use crate::error::Result;
 use crate::selection::resolve_names;
+
+/// The number of columns that `tablestats` reports for a table.
+const LARGEST_COLUMNS: usize = 10;
 
 /// Node information (`nodetool info`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -99,6 +104,18 @@ pub struct TableStatsReport {
     pub keyspace: String,
     pub table: String,
     pub sstable_count: u64,
+    /// The SSTables that `upgradesstables` would rewrite.
+    #[serde(default)]
+    pub old_sstable_count: u64,
+    /// The part of `space_used_live` that those SSTables occupy.
+    #[serde(default)]
+    pub space_used_by_old_sstables: u64,
+    /// The size of the SSTables divided by that of their uncompressed rows, if there are any.
+    #[serde(default)]
+    pub sstable_compression_ratio: Option<f64>,
+    /// The columns that take the most space in column blocks, largest first.
+    #[serde(default)]
+    pub largest_columns: Vec<ColumnSize>,
     pub space_used_live: u64,
     /// The part of `space_used_live` that secondary index files occupy.
     #[serde(default)]
@@ -139,6 +156,32 @@ pub struct TableStatsReport {
     pub compacted_partition_mean_bytes: u64,
     #[serde(default)]
     pub corrupt_sstables: Vec<CorruptSsTable>,
+}
+
+/// The space that a column takes in a table's column blocks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ColumnSize {
+    /// The column's name, or a description in parentheses, such as `(partition key)`.
+    pub name: String,
+    /// The size on disk.
+    pub bytes: u64,
+}
+
+fn largest_columns(table: &Table, sizes: &ColumnSizes) -> Vec<ColumnSize> {
+    let mut by_name = BTreeMap::from([
+        ("(partition key)", sizes.key_bytes),
+        ("(clustering key)", sizes.clustering_bytes),
+        ("(write times and TTLs)", sizes.timestamp_bytes),
+        ("(other)", sizes.other_bytes),
+    ]);
+    for (id, bytes) in &sizes.columns {
+        let name = table.column_by_id(*id).map_or("(dropped columns)", |column| &column.name);
+        *by_name.entry(name).or_default() += bytes;
+    }
+    let mut columns: Vec<_> = by_name.into_iter().filter(|(_, bytes)| *bytes > 0).collect();
+    columns.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    columns.truncate(LARGEST_COLUMNS);
+    columns.into_iter().map(|(name, bytes)| ColumnSize { name: name.to_owned(), bytes }).collect()
 }
 
 /// Returns the mean of recent latencies in milliseconds.
@@ -384,11 +427,17 @@ fn table_stats(store: &LocalStore, tables: &[Arc<Table>]) -> Result<Vec<TableSta
         });
         let latencies = engine.table_latencies(table.id)?;
         let sizes = engine.partition_sizes(table.id)?.bytes;
+        let compression = engine.compression_stats(table.id)?;
         let is_flushed = engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
         Some(TableStatsReport {
             keyspace: table.keyspace.clone(),
             table: table.name.clone(),
             sstable_count: stats.sstables,
+            old_sstable_count: compression.sstables_to_upgrade,
+            space_used_by_old_sstables: compression.bytes_to_upgrade,
+            sstable_compression_ratio: (compression.uncompressed_bytes > 0)
+                .then(|| compression.file_bytes as f64 / compression.uncompressed_bytes as f64),
+            largest_columns: largest_columns(table, &compression.columns),
             space_used_live: stats.disk_bytes(),
             space_used_by_indexes: stats.index_file_bytes,
             space_used_by_snapshots_total: table_snapshots.map(|snapshot| snapshot.true_size).sum(),
@@ -455,6 +504,7 @@ fn parse_sort_key(key: &str) -> Result<SortKey, String> {
         "pending_flushes" => |t| t.pending_flushes as f64,
         "space_used_by_snapshots_total" => |t| t.space_used_by_snapshots_total as f64,
         "space_used_live" => |t| t.space_used_live as f64,
+        "sstable_compression_ratio" => |t| t.sstable_compression_ratio.unwrap_or(0.0),
         "sstable_count" => |t| t.sstable_count as f64,
         _ => return Err(unsupported(&format!("sorting by {key}"))),
     })
@@ -541,9 +591,17 @@ fn write_table(
     let mut line = |name: &str, value: &dyn Display| writeln!(out, "{indent}{name}: {value}");
     line("Table", &name)?;
     line("SSTable count", &stats.sstable_count)?;
+    line("Old SSTable count", &stats.old_sstable_count)?;
     line("Space used (live)", &sizes.number(stats.space_used_live))?;
+    line("Space used by old SSTables", &sizes.number(stats.space_used_by_old_sstables))?;
     line("Space used by indexes", &sizes.number(stats.space_used_by_indexes))?;
     line("Space used by snapshots (total)", &sizes.number(stats.space_used_by_snapshots_total))?;
+    // As in nodetool, a table without SSTables has a ratio of -1.
+    let ratio = format!("{:.5}", stats.sstable_compression_ratio.unwrap_or(-1.0));
+    line("SSTable Compression Ratio", &ratio)?;
+    for column in &stats.largest_columns {
+        line(&format!("Space used by column {}", column.name), &sizes.number(column.bytes))?;
+    }
     line("Number of partitions (estimate)", &stats.number_of_partitions_estimate)?;
     line("Number of rows (estimate)", &stats.number_of_rows_estimate)?;
     line("Number of tombstones (estimate)", &stats.number_of_tombstones_estimate)?;
