@@ -19,6 +19,7 @@ from launcher import DEADLINE_SECONDS, Node, wait_for
 PREVIOUS_BINARY = os.environ.get("PREVIOUS_BINARY")
 # Acknowledged rounds through each running node, before the upgrade takes its next step.
 ROUNDS_PER_STEP = 10
+SERIES_ROWS = 1000
 ENABLE_CDC = "ALTER TABLE k.t WITH cdc = true"
 REPLICATION = "replication = {'class': 'SimpleStrategy', 'replication_factor': 3}"
 COMPOSITE = "'CompositeType(Int32Type, UTF8Type)'"
@@ -141,6 +142,22 @@ def describe(member):
     return json.loads(member.command("describecluster", "--json"))
 
 
+def table_stats(member, table):
+    return json.loads(member.command("tablestats", table, "--json"))[0]
+
+
+def write_series(execute):
+    """Writes rows that are much smaller in column blocks."""
+    for first in range(0, SERIES_ROWS, 50):
+        inserts = (f"INSERT INTO k.series (a, b, n) VALUES (0, {b}, {b})" for b in range(first, first + 50))
+        execute(f"BEGIN UNLOGGED BATCH {'; '.join(inserts)} APPLY BATCH")
+
+
+def check_series(execute):
+    total = execute("SELECT sum(n) FROM k.series WHERE n >= 10 ALLOW FILTERING").one()[0]
+    assert total == sum(range(10, SERIES_ROWS))
+
+
 def current_level(directory, nodes):
     with Node(BINARY, directory / "probe", nodes.addresses[0], ["listen.storage_port=0"]) as probe:
         return describe(probe)["feature_level"]
@@ -197,6 +214,7 @@ def test_rolling_upgrade_and_rollback(tmp_path):
             session.execute(f"CREATE KEYSPACE k WITH {REPLICATION}")
             session.execute("CREATE TABLE k.t (a int PRIMARY KEY, b int)")
             session.execute("CREATE TABLE k.copy (a int PRIMARY KEY)")
+            session.execute("CREATE TABLE k.series (a int, b int, n int, PRIMARY KEY (a, b))")
             session.execute("CREATE TABLE k.other (a int, b int, n int, name text, m map<int, int>, PRIMARY KEY (a, b))")
         load = Load(nodes)
         cleanup.callback(load.close)
@@ -223,9 +241,15 @@ def test_rolling_upgrade_and_rollback(tmp_path):
 
         # The older binary must read the metadata and the SSTables that the new one writes.
         execute("ALTER TABLE k.copy ADD c int")
+        write_series(execute)
         for member in nodes.members:
             member.command("flush")
+            member.command("compact", "k", "series")
+            if old_level < 3:
+                assert not table_stats(member, "k.series")["largest_columns"]
+                assert "helenus finalizeupgrade" in member.try_command("upgradesstables").stderr
         install([third, second, first], is_new=False)
+        check_series(execute)
 
         install(nodes.members, is_new=True)
         second.command("finalizeupgrade")
@@ -235,6 +259,11 @@ def test_rolling_upgrade_and_rollback(tmp_path):
         if old_level < 3 <= new_level:
             # The load has been writing k.copy while its mode was turned on.
             wait_for(lambda: can_transact(execute))
+        for member in nodes.members:
+            member.command("upgradesstables")
+            assert table_stats(member, "k.series")["largest_columns"]
+            # Until the last one is converted, the replicas are in different formats.
+            check_series(execute)
         execute(ENABLE_CDC)
         first_captured = next(load.keys)
         load.await_progress()

@@ -17,6 +17,7 @@ mod client_pool;
 mod cluster;
 mod cluster_failures;
 mod compactions;
+mod compression;
 mod conformance;
 mod console;
 mod copy;

@@ -27,6 +27,16 @@ pub enum AdminError {
     Stopping,
     #[error("stopped before all tables were processed")]
     TablesSkipped,
+    #[error(
+        "the current SSTable format needs feature level 3: upgrade every node, and run \
+         `helenus finalizeupgrade` first"
+    )]
+    UpgradeNotFinalized,
+    #[error(
+        "{0} SSTables were not rewritten: check `helenus tablestats` for corrupt files, and run \
+         the command again"
+    )]
+    SsTablesNotRewritten(usize),
     #[error("task {0} does not exist; `helenus tasks` lists the recent tasks of this node")]
     UnknownTask(TaskId),
     #[error("task {0} cannot be cancelled: {1}")]

@@ -116,6 +116,7 @@ pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
             request::<Compact>(),
             request::<CompactFiles>(),
             command::<GarbageCollect>().nodetool(&[]),
+            command::<UpgradeSsTables>().nodetool(&["-t", "--max-timestamp"]),
             subcommand::<DisableAutoCompactionArgs>("disableautocompaction").nodetool(&[]),
             subcommand::<EnableAutoCompactionArgs>("enableautocompaction").nodetool(&[]),
             request::<SetAutoCompaction>(),

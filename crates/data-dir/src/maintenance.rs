@@ -146,17 +146,19 @@ impl StorageMaintenance {
 
     /// Compacts each SSTable of a table by itself and waits for completion.
     pub async fn compact_separately(&self, table: TableId) -> Result<()> {
-        let engine = self.engine();
-        let exists = |file: &str| engine.table_files(table).iter().any(|(name, _)| name == file);
-        for (file, _) in engine.table_files(table) {
-            let submit = || match engine.compact_files(std::slice::from_ref(&file)) {
-                // Another compaction has replaced the file.
-                Err(_) if !exists(&file) => Ok(Vec::new()),
-                result => Ok(result?),
-            };
-            self.await_compactions(submit).await?;
+        for (file, _) in self.engine().table_files(table) {
+            self.rewrite_sstable(file).await?;
         }
         Ok(())
+    }
+
+    /// Compacts one SSTable by itself and waits for completion. Does nothing if the file is gone,
+    /// as when another compaction has replaced it.
+    pub async fn rewrite_sstable(&self, file: String) -> Result<()> {
+        match self.compact_files(&[file]).await {
+            Err(MaintenanceError::Engine(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
     }
 
     /// Pauses or resumes the automatic compaction of a table until the node restarts.

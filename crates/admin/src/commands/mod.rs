@@ -23,6 +23,7 @@ pub(crate) mod statements;
 pub(crate) mod stats;
 pub(crate) mod tasks;
 pub(crate) mod traffic;
+mod upgrade_sstables;
 pub(crate) mod views;
 
 pub use backups::*;
@@ -47,4 +48,5 @@ pub use statements::*;
 pub use stats::*;
 pub use tasks::*;
 pub use traffic::*;
+pub use upgrade_sstables::*;
 pub use views::*;
