@@ -43,8 +43,26 @@ function repairState({ age, isOverdue }) {
   return age.ranges_never_repaired ? muted('Not yet') : badge('good', `${format.seconds(age.seconds)} ago`);
 }
 
+/** Returns the size of all replicas' SSTables, divided by that of their uncompressed rows. */
+function compressionRatio(table) {
+  const replicas = table.replicas.filter((replica) => replica.sstable_compression_ratio);
+  const stored = (replica) => replica.space_used_live - replica.space_used_by_indexes;
+  const uncompressed = format.sum(replicas, (replica) => stored(replica) / replica.sstable_compression_ratio);
+  return uncompressed ? format.sum(replicas, stored) / uncompressed : null;
+}
+
+function largestColumns(table) {
+  // A node of an older release reports none.
+  const columns = table.replicas.flatMap((replica) => replica.largest_columns ?? []);
+  return [...Map.groupBy(columns, (column) => column.name)].map(([name, parts]) => {
+    const bytes = format.sum(parts, (part) => part.bytes);
+    return { name, bytes, share: bytes / total('space_used_live')(table) };
+  });
+}
+
 const SIZE_COLUMNS = [
   numberColumn('On disk', total('space_used_live'), format.bytes),
+  numberColumn('Ratio', compressionRatio, format.percent, 'Compression ratio: size on disk, relative to the uncompressed rows'),
   numberColumn('Memtables', total('memtable_data_size'), format.bytes),
   numberColumn('SSTables', total('sstable_count'), format.count),
   numberColumn('Reads', total('local_read_count'), format.count, 'Replica reads since the nodes started'),
@@ -88,11 +106,14 @@ function summary(table) {
   const { age, isOverdue } = table;
   const isRepaired = age && !age.ranges_never_repaired;
   const repairNote = isRepaired ? 'oldest range' : age ? `${format.plural(age.ranges_never_repaired, 'range')} to go` : 'one replica';
+  const unconverted = format.sum(table.replicas, (replica) => replica.space_used_by_old_sstables ?? 0);
   const awaiting = total('tombstones_awaiting_repair')(table);
   return [
     corrupt(table).map(({ node, file, reason }) => notice('critical', h('strong', `Corrupt SSTable on ${node}. `), `${file}: ${reason}`)),
     h('div.tiles',
       tile('On disk', format.bytes(total('space_used_live')(table)), 'all replicas'),
+      tile('Compression ratio', format.percent(compressionRatio(table)),
+        unconverted ? `${format.bytes(unconverted)} not converted yet` : 'of the uncompressed size'),
       tile('Partitions on disk', format.count(total('number_of_partitions_estimate')(table)), 'all replicas'),
       tile('Largest partition', format.bytes(format.max(table.replicas, (r) => r.compacted_partition_maximum_bytes || null)), 'on disk'),
       tile('Read latency', format.micros(slowest('local_read_latency_ms')(table)), 'mean, slowest node'),
@@ -107,6 +128,11 @@ function detailPage({ path: [keyspace, name = ''], signal }) {
   const [details, schema] = [h('div.stack'), h('div', loading())];
   const replicas = new Table([{ title: 'Node', value: (row) => row.replicas[0].node }, ...SIZE_COLUMNS],
     { placeholder: () => empty('No statistics') });
+  const columns = new Table([
+    { title: 'Column', value: (column) => column.name },
+    numberColumn('On disk', (column) => column.bytes, format.bytes),
+    numberColumn('Share of the table', (column) => column.share, format.percent),
+  ], { sort: 'On disk', placeholder: () => empty('No column blocks yet', 'Compaction writes them.') });
   const statements = statementTable({ rowsShown: 5, placeholder: () => empty('No statements yet') });
   api.call('describe', target).then(
     ({ rows }) => render(schema, h('pre.code', rows.map((row) => row.at(-1)).join('\n\n'))),
@@ -119,13 +145,15 @@ function detailPage({ path: [keyspace, name = ''], signal }) {
     render(details, partialNotice(missing), summary(table));
     replicas.update(table.replicas.map((replica) =>
       ({ replicas: [replica], running: table.running.filter(({ node }) => node === replica.node) })));
+    columns.update(largestColumns(table));
     statements.update(stats.statements.filter((row) => format.tableName(row) === format.tableName(target)));
   }
   return [
     heading([link(['tables'], 'Tables'), ' / ', format.tableName(target)], '',
       h('a.button', { href: href(['partitions'], { filter: format.tableName(target) }) }, 'Partitions'),
       h('a.button', { href: href(['cql'], target) }, 'Query')),
-    live(signal, 5000, refresh, details, card('Replicas', '', replicas.element), card('Statements', '', statements.element)),
+    live(signal, 5000, refresh, details, card('Replicas', '', replicas.element),
+      card('Largest columns', '', columns.element), card('Statements', '', statements.element)),
     card('Schema', '', schema),
   ];
 }
