@@ -11,7 +11,7 @@ use crate::properties::{Properties, Property};
 const CASSANDRA_6: &str = "Cassandra 6's";
 const SCYLLA: &str = "ScyllaDB's";
 
-/// The origin, name and replacement of each compressor with a dictionary. Helenus trains none.
+/// The origin, name and replacement of each compressor with a dictionary.
 const DICTIONARY_COMPRESSORS: [(&str, &str, &str); 3] = [
     (CASSANDRA_6, "ZstdDictionaryCompressor", "ZstdCompressor"),
     (SCYLLA, "LZ4WithDictsCompressor", "LZ4Compressor"),
