@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use helenus_platform::memory_limit::memory_limit;
+use helenus_storage::BlockLayout;
 use helenus_terminal::{ReadTextError, read_text};
 
 use helenus_config::format::{PATH, REDACTED};
@@ -14,6 +15,8 @@ use crate::ephemeral;
 
 /// Lets upgrade tests run this binary as an older release.
 const SUPPORTED_LEVEL_VARIABLE: &str = "TEST_HELENUS_FEATURE_LEVEL";
+/// If set, even flushes and tiny tables write column blocks, so that tests reach them.
+const COLUMN_BLOCKS_VARIABLE: &str = "TEST_HELENUS_COLUMN_BLOCKS";
 /// The memory of a machine that does not report it.
 const ASSUMED_MEMORY_BYTES: u64 = 2 << 30;
 
@@ -99,6 +102,9 @@ impl ServeOptions {
                 option: SUPPORTED_LEVEL_VARIABLE,
                 reason: "expected a number".to_owned(),
             })?;
+        }
+        if std::env::var_os(COLUMN_BLOCKS_VARIABLE).is_some() {
+            config.block_layout = BlockLayout::Columns;
         }
         if let Some(dir) = &self.data_dir {
             check_path("--data-dir", dir)?;

@@ -322,6 +322,16 @@ pub(crate) const EXTENDED: &[Step] = &[
         ],
     },
     Step {
+        name: "columns",
+        summary: "Comparison with Cassandra on 50,000 statements, with column blocks forced",
+        needs: &["packages"],
+        after: &[],
+        commands: &[
+            "differential=\"tests/conformance/run differential --seed $(date +%s)\"",
+            "COLUMN_BLOCKS=1 $differential --statements 50000",
+        ],
+    },
+    Step {
         name: "upgrade",
         summary: "A rolling upgrade from the latest release, built from its commit",
         needs: &["packages", "build"],

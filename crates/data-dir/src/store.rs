@@ -459,6 +459,7 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
         block_cache_growth_bytes: config.block_cache_growth,
         page_cache_bytes: config.page_cache_bytes(),
         open_files_max: config.open_files_max.unwrap_or(defaults.open_files_max),
+        block_layout: config.block_layout,
         index_segment_bytes: config.index_segment_bytes(&*platform.runtime),
         // A merge holds several copies of a row, so the limit follows the node's memory.
         merged_row_bytes_max: (config.cache.file_cache_size.bytes / 2).clamp(64 << 20, 256 << 20),

@@ -30,6 +30,7 @@ use helenus_platform::runtime::{Runtime, SHUTDOWN_TIMEOUT_DEFAULT};
 use helenus_query::InternalClients;
 use helenus_query::config::GuardrailConfig;
 use helenus_repair::config::RepairConfig;
+use helenus_storage::BlockLayout;
 use helenus_transport::config::LimitsConfig;
 use helenus_views::config::ViewConfig;
 
@@ -123,6 +124,8 @@ config_section! {
         /// Replaces the number of descriptors for SSTables, which follows the process's limit. Tests
         /// set it. It is not a configuration key.
         open_files_max: Option<usize> = None => NoKey,
+        /// Which SSTables get column blocks. Tests set it. It is not a configuration key.
+        block_layout: BlockLayout = BlockLayout::Adaptive => NoKey,
         /// The `[guardrails]` section.
         guardrails: GuardrailConfig => MutableNested,
         /// The highest feature level that the node supports. Tests lower it to imitate an older

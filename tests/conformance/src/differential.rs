@@ -8,6 +8,7 @@ use regex_lite::Regex;
 use serde::{Deserialize, Deserializer};
 
 use crate::case::{Case, CaseStep, Outcome};
+use crate::flusher::Flusher;
 use crate::session::{NO_ROWS, OVERSIZED_PAGE, Session};
 use crate::{RETRY_TIMEOUT, Result};
 
@@ -181,6 +182,7 @@ pub fn compare(
     helenus: &str,
     case: Case,
     known: &KnownDifferences,
+    flusher: &mut Flusher,
     stats: &mut Stats,
 ) -> Result<Vec<String>> {
     let (mut cassandra, mut helenus) = (Session::open(cassandra)?, Session::open(helenus)?);
@@ -202,6 +204,7 @@ pub fn compare(
             deferred_writes.push(step);
             continue;
         }
+        flusher.before_statement(&helenus.keyspace, is_read)?;
         let observed = execute_with_retry(&mut helenus, &step)?;
         if !step.outcomes_match(&expected, &observed)
             || observed.error_class() == Some("ServerError")

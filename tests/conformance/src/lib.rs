@@ -3,6 +3,7 @@
 
 pub mod case;
 pub mod differential;
+pub mod flusher;
 pub mod permissions;
 mod session;
 mod value;

@@ -2,11 +2,13 @@
 #![expect(clippy::disallowed_methods, reason = "reads and writes case files")]
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool")]
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
 use helenus_conformance::case::{self, Case};
 use helenus_conformance::differential::{self, KnownDifferences, Stats};
+use helenus_conformance::flusher::Flusher;
 use helenus_conformance::permissions::Matrix;
 use helenus_conformance::{Result, Server};
 
@@ -40,6 +42,9 @@ enum Command {
         /// Rules for deliberate differences
         #[arg(long, default_value = "tests/conformance/known-differences.toml")]
         known: String,
+        /// Flush and compact the node with this data directory between writes and reads
+        #[arg(long, value_name = "DIR")]
+        flush: Vec<PathBuf>,
         cassandra: String,
         /// Comma-separated nodes, which all hold a replica and take turns as coordinator
         helenus: String,
@@ -65,8 +70,8 @@ fn main() -> ExitCode {
         Command::Check { cassandra, address, files } => {
             check(&address, if cassandra { Server::Cassandra } else { Server::Helenus }, &files)
         }
-        Command::Compare { known, cassandra, helenus, file } => {
-            compare(&cassandra, &helenus, &file, &known)
+        Command::Compare { known, flush, cassandra, helenus, file } => {
+            compare(&cassandra, &helenus, &file, &known, Flusher::new(flush))
         }
         Command::Permissions { known, rotate_forms, cassandra, helenus, file } => {
             permissions(&cassandra, &helenus, &file, &known, rotate_forms)
@@ -118,12 +123,20 @@ fn check(address: &str, server: Server, files: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn compare(cassandra: &str, helenus: &str, file: &str, known: &str) -> Result<()> {
+fn compare(
+    cassandra: &str,
+    helenus: &str,
+    file: &str,
+    known: &str,
+    mut flusher: Flusher,
+) -> Result<()> {
     let known = KnownDifferences::parse(&read(known)?)?;
     let mut stats = Stats::default();
     for case in load(file)?.1 {
         let statements_before = stats.statements;
-        for report in differential::compare(cassandra, helenus, case, &known, &mut stats)? {
+        let reports =
+            differential::compare(cassandra, helenus, case, &known, &mut flusher, &mut stats)?;
+        for report in reports {
             println!("{file}:{report}");
         }
         if statements_before / PROGRESS_INTERVAL != stats.statements / PROGRESS_INTERVAL {

@@ -24,7 +24,7 @@ pub(crate) const OVERSIZED_PAGE: &str = "oversized page";
 pub(crate) struct Session {
     /// One connection per node. The first one coordinates the current step.
     clients: Vec<RawClient>,
-    keyspace: String,
+    pub(crate) keyspace: String,
     /// Sent with each request, which makes TTLs and expiry deterministic.
     now_in_seconds: i32,
     warnings: Vec<String>,
