@@ -26,6 +26,8 @@ mod oracle;
 mod run;
 mod workload;
 
-pub use harness::{Client, DiskImage, Machine, SimCluster, files, files_containing, read_file};
+pub use harness::{
+    Client, DiskImage, Machine, SimCluster, draw_block_layout, files, files_containing, read_file,
+};
 pub use oracle::{Oracle, Value, Violation};
 pub use run::{InjectedBug, Options, Report, run};

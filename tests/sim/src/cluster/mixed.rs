@@ -354,6 +354,15 @@ impl Simulation {
         }
     }
 
+    /// Counts the column blocks that scans have met since each node last started.
+    pub(super) fn count_column_blocks(&self) {
+        for (_, node) in self.serving_nodes() {
+            let metrics = node.engine().metrics();
+            self.count("column blocks scanned", metrics.column_blocks_scanned.get());
+            self.count("column blocks skipped", metrics.column_blocks_skipped.get());
+        }
+    }
+
     /// Fills every disk under load, checks that a table can be dropped, and frees the space again.
     pub(super) fn fill_all_disks(&self) -> Result<(), String> {
         self.cluster.log.append("--- all disks fill up");

@@ -56,7 +56,9 @@ pub use linearizability::History;
 pub use mixed::{Mix, RareFaults, TableFeatures, TransactionalMode};
 pub use progress::Progress;
 
-use crate::harness::{Machine, POLLS_MAX, SimCluster, machine::DECOMMISSIONED_ERROR};
+use crate::harness::{
+    Machine, POLLS_MAX, SimCluster, draw_block_layout, machine::DECOMMISSIONED_ERROR,
+};
 use crate::workload::locked;
 use check::MetadataHistory;
 use consistency::ConsistencyModel;
@@ -510,6 +512,9 @@ impl Options {
             // Members that join or were down then catch up through a snapshot.
             config.cluster.metadata.log_size = 1 << 10;
         }
+        if self.mix.is_some() || self.runs(Workload::Indexes) {
+            config.block_layout = draw_block_layout(self.seed, number);
+        }
         match &self.mix {
             Some(mix) => mix.configure_node(self, number, config),
             None => self.configure_single_workload(config),
@@ -786,7 +791,9 @@ impl Simulation {
             }
             self.run_for(CHECK_INTERVAL)?;
         }
-        self.check_invariants()
+        self.check_invariants()?;
+        self.count_column_blocks();
+        Ok(())
     }
 
     fn now(&self) -> Duration {

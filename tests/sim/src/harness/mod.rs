@@ -45,6 +45,7 @@ use helenus_platform::disk::{FaultyDisk, PowerLossOptions};
 use helenus_platform::net::{Latency, Network, SimNetwork, write_all};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
+use helenus_storage::BlockLayout;
 use serde_json::Value;
 use tracing::subscriber::DefaultGuard;
 
@@ -65,6 +66,19 @@ const CONDITION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const ADMIN_RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Number of log lines printed on a panic.
 const LOG_TAIL_LINES: usize = 40;
+
+/// Draws a node's block layout, so that replicas hold the same rows in different formats.
+///
+/// It has its own random stream, and leaves the seed's other draws unchanged.
+#[must_use]
+pub fn draw_block_layout(seed: u64, node: usize) -> BlockLayout {
+    let random = SeededRandom::new(seed ^ 0xb1_0c ^ ((node as u64) << 48));
+    match random.below(4) {
+        0 => BlockLayout::Rows,
+        1 => BlockLayout::Adaptive,
+        _ => BlockLayout::Columns,
+    }
+}
 
 /// Simulated machines that share a clock, a scheduler and a network, all derived from one seed.
 pub struct SimCluster {

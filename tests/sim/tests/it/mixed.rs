@@ -33,6 +33,20 @@ fn busy_seeds_pace_background_work() {
     panic!("no seed paced {unpaced:?}");
 }
 
+#[test]
+fn mixed_seeds_scan_and_skip_column_blocks() {
+    let mut unseen = vec!["column blocks scanned", "column blocks skipped"];
+    for options in (0..20).map(Options::mixed) {
+        let report = run(&options);
+        assert_eq!(report.violations, [""; 0], "seed {}", options.seed);
+        unseen.retain(|event| report.events.get(*event).is_none_or(|count| *count == 0));
+        if unseen.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed had {unseen:?}");
+}
+
 /// Returns a run in which a node stays down, and every kind of job has work that does not need it.
 fn run_with_a_dead_node() -> Options {
     let is_suitable = |options: &Options| {

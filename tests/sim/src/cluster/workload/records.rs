@@ -191,9 +191,11 @@ fn scans(table: usize, features: &TableFeatures, tag: &'static str) -> Vec<Query
     let query =
         |source, selection| Query { cql: format!("SELECT v FROM {source}"), table, selection };
     let mut queries = vec![query(name.clone(), Selection::All)];
-    if features.index {
-        queries.push(query(format!("{name} WHERE tag = '{tag}'"), Selection::Tag(tag)));
-    }
+    let filtering = if features.index { "" } else { " ALLOW FILTERING" };
+    queries.push(query(format!("{name} WHERE tag = '{tag}'{filtering}"), Selection::Tag(tag)));
+    // Each group has one row, so a row that is aggregated twice appears to be missing.
+    let cql = format!("SELECT sum(v) FROM {name} WHERE v >= 0 GROUP BY v ALLOW FILTERING");
+    queries.push(Query { cql, table, selection: Selection::All });
     if features.view {
         // As in Cassandra, a query cannot name an empty partition key.
         if !tag.is_empty() {
@@ -361,7 +363,13 @@ impl ClientTask {
         if !rows.is_empty() && self.random.next_bool(0.6) {
             let p = self.random_index(rows.len());
             let table = rows[p].table;
-            let cql = format!("SELECT v FROM {} WHERE p = {p}", table_name(table));
+            let name = table_name(table);
+            let cql = if p.is_multiple_of(4) {
+                // The bounds of most column blocks exclude this value.
+                format!("SELECT max(v) FROM {name} WHERE v = {p} ALLOW FILTERING")
+            } else {
+                format!("SELECT v FROM {name} WHERE p = {p}")
+            };
             return Query { cql, table, selection: Selection::Row(p) };
         }
         let (table, tag) = (self.random_index(2), TAGS[self.random_index(TAGS.len())]);

@@ -10,9 +10,9 @@ use helenus_fault_injection::InjectedFault;
 use helenus_platform::murmur3;
 use helenus_platform::net::Latency;
 use helenus_platform::random::Random;
-use helenus_sim::SimCluster;
+use helenus_sim::{SimCluster, draw_block_layout};
 
-use super::net_stats;
+use super::{compact, net_stats};
 
 /// The integer values of a row. In the model, these are the columns `k`, `c`, `s`, `g` and `v`.
 type Row = Vec<Option<i64>>;
@@ -30,6 +30,7 @@ const COUNT: usize = 4;
 
 fn start(seed: u64, nodes: usize, factor: usize, settings: &[(&str, &str)]) -> SimCluster {
     let cluster = SimCluster::new(seed, nodes)
+        .configure(|node, config| config.block_layout = draw_block_layout(seed, node))
         .configure(|_, config| settings.iter().for_each(|(k, v)| config.set(k, v).unwrap()))
         .start_all();
     cluster.create_keyspace("k", factor);
@@ -211,6 +212,35 @@ fn results_match_the_model() {
         }
         assert!(cluster.nodes().all(|node| retries(&cluster, node) == 0));
     }
+}
+
+#[test]
+fn results_match_the_model_in_every_block_layout() {
+    let mut blocks_scanned = 0;
+    for (seed, level) in [(1, Consistency::One), (2, Consistency::Quorum), (3, Consistency::All)] {
+        let cluster = start(seed, 3, 3, &[]);
+        let mut rows = populate(&cluster);
+        // Without static rows, more blocks can be evaluated by columns.
+        if level != Consistency::All {
+            cluster.ddl("ALTER TABLE k.t DROP s");
+            cluster.ddl("ALTER TABLE k.t ADD s int static");
+            rows.retain(|row| row[C].is_some());
+            for row in &mut rows {
+                row[S] = None;
+            }
+        }
+        for node in cluster.nodes() {
+            compact(&cluster, node);
+        }
+        for (index, (cql, expected)) in model_cases(&rows).iter().enumerate() {
+            let actual = query(&cluster, index % 3, cql, level, [3, 5000][index % 2]);
+            assert_eq!(&actual, expected, "{cql}, at {level:?}");
+        }
+        for node in cluster.nodes() {
+            blocks_scanned += cluster.node(node).engine().metrics().column_blocks_scanned.get();
+        }
+    }
+    assert!(blocks_scanned > 0);
 }
 
 #[test]

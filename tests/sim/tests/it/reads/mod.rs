@@ -28,7 +28,7 @@ use helenus_internode::{IncomingMessage, Verb};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_replica::read_message::{ReadKind, ReadRequest};
-use helenus_sim::SimCluster;
+use helenus_sim::{SimCluster, draw_block_layout};
 
 use crate::node::{compact, flush, net_stats};
 use workload::{COLUMNS, Query};
@@ -126,6 +126,7 @@ impl ReadCluster {
             config.data_center = if node < data_nodes { "data" } else { "outside" }.to_owned();
             config.cache.file_cache_size.bytes =
                 if random.next_bool(0.5) { 4 << 10 } else { 64 << 10 };
+            config.block_layout = draw_block_layout(seed, node);
             config.timeouts.read = timeout;
             config.timeouts.range = timeout;
             // The tests depend on replicas that stay stale until they are read.
