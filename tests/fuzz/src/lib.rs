@@ -5,6 +5,7 @@
 
 pub mod auxiliary;
 pub mod client;
+pub mod columns;
 pub mod commands;
 pub mod execute;
 pub mod files;

@@ -8,8 +8,8 @@ use helenus_platform::disk::MemoryDisk;
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{KeyspaceId, MutationRef, PartitionBound, TableId};
 use helenus_storage::{
-    Budget, Cursor, Engine, JobKind, JobStep, Options, Partitions, ReadCommand, ReadStatus,
-    TableOptions,
+    BlockLayout, Budget, Cursor, Engine, JobKind, JobStep, Options, Partitions, ReadCommand,
+    ReadStatus, TableOptions,
 };
 
 use crate::sink::SummarySink;
@@ -22,7 +22,8 @@ const KEYSPACE: KeyspaceId = KeyspaceId(1);
 pub fn run(data: &[u8]) {
     let Ok(mutation) = MutationRef::parse(data) else { return };
     let validation_result = mutation.validate();
-    let engine = engine();
+    let layouts = [BlockLayout::Rows, BlockLayout::Columns];
+    let engine = engine(layouts[data.len() % layouts.len()]);
     let write_result = engine.write(&[data]);
     assert!(validation_result.is_ok() || write_result.is_err(), "an invalid mutation was written");
     if write_result.is_err() {
@@ -41,18 +42,22 @@ pub fn run(data: &[u8]) {
     assert_eq!(read(&engine, true), memtable_summary, "flush changed the reversed read result");
 }
 
-fn engine() -> Engine {
+fn engine(block_layout: BlockLayout) -> Engine {
     let tables: Vec<_> =
         (1..4).map(|id| (TableId(id), KEYSPACE, TableOptions::default())).collect();
     let options = Options {
         segment_bytes: 1 << 20,
         memtable_shards: 2,
         block_bytes: 512,
+        block_layout,
         ..Options::new(Path::new("/engine"))
     };
     let clock = Arc::new(ManualClock::new(NOW * 1_000_000));
     let random = Arc::new(SeededRandom::new(1));
-    Engine::open(options, Arc::new(MemoryDisk::new()), clock, random, &tables).unwrap()
+    let engine =
+        Engine::open(options, Arc::new(MemoryDisk::new()), clock, random, &tables).unwrap();
+    engine.enable_level_3_formats();
+    engine
 }
 
 /// Returns the [`SummarySink`] summary of each table.

@@ -27,6 +27,7 @@ pub fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("values", values()),
         ("mutation", mutations()),
         ("files", files(&DIRECTORY)),
+        ("columns", helenus_storage::sstable::sample_column_blocks()),
         ("execute", execute()),
         ("gossip", crate::gossip::seeds()),
         ("internode", crate::internode::seeds()),

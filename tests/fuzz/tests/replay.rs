@@ -61,6 +61,21 @@ fn import_seeds_are_current_and_valid() {
     }
 }
 
+#[test]
+fn column_seeds_are_current() {
+    helenus_platform::checksum::disable();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds/columns");
+    for (number, seed) in helenus_storage::sstable::sample_column_blocks().iter().enumerate() {
+        let path = dir.join(format!("seed-{number:03}"));
+        if std::env::var_os("UPDATE_SEEDS").is_some() {
+            std::fs::create_dir_all(&dir).unwrap();
+            std::fs::write(&path, seed).unwrap();
+        }
+        let is_current = std::fs::read(&path).is_ok_and(|stored| stored == *seed);
+        assert!(is_current, "{} is stale: run this test with UPDATE_SEEDS=1", path.display());
+    }
+}
+
 macro_rules! replay_tests {
     ($($target:ident),*) => {$(
         #[test]
@@ -71,6 +86,6 @@ macro_rules! replay_tests {
 }
 
 replay_tests!(
-    auxiliary, client, commands, execute, files, frames, gossip, import, internode, messages,
-    mutation, pages, parser, segments, values
+    auxiliary, client, columns, commands, execute, files, frames, gossip, import, internode,
+    messages, mutation, pages, parser, segments, values
 );
