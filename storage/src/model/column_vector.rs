@@ -10,6 +10,7 @@ struct ValueSpan {
     len: u32,
 }
 
+const PADDING_BYTES: usize = 16;
 /// Lies outside the bytes of every vector.
 const NULL: ValueSpan = ValueSpan { start: u32::MAX, len: 0 };
 
@@ -125,15 +126,27 @@ impl ColumnVector {
     /// Appends the length of a row's value as a varint, and then the value.
     #[inline(always)]
     pub(crate) fn put_with_length(&self, row: usize, out: &mut Vec<u8>) {
-        let span = self.spans.get(row).copied().unwrap_or(NULL);
-        let word = self.value(ValueSpan { len: 8, ..span }).and_then(<[u8]>::first_chunk);
-        // Copying a constant length needs no call.
-        if let (Some(&[a, b, c, d, e, f, g, h]), len @ ..=8) = (word, span.len) {
-            let end = out.len() + 1 + len as usize;
-            out.extend_from_slice(&[len as u8, a, b, c, d, e, f, g, h]);
-            out.truncate(end);
-        } else {
-            out.put_bytes_varint(self.value(span).unwrap_or_default());
+        let Some((padded, len)) = self.get_padded::<PADDING_BYTES>(row) else {
+            return out.put_bytes_varint(self.get(row).unwrap_or_default());
+        };
+        out.push(len);
+        let end = out.len() + usize::from(len);
+        out.extend_from_slice(padded);
+        out.truncate(end);
+    }
+
+    /// Returns `N` bytes that begin with a row's value, and its length, if it is that short. Copying
+    /// a constant length needs no call.
+    #[inline(always)]
+    pub(crate) fn get_padded<const N: usize>(&self, row: usize) -> Option<(&[u8; N], u8)> {
+        let span = self.spans.get(row).filter(|span| span.len as usize <= N)?;
+        Some((self.value(ValueSpan { len: N as u32, ..*span })?.first_chunk()?, span.len as u8))
+    }
+
+    /// Lets [`ColumnVector::get_padded`] return the last values too, if few are shared by many rows.
+    pub(crate) fn pad(&mut self) {
+        if self.bytes.len() < 4 * self.spans.len() {
+            self.bytes.extend_from_slice(&[0; PADDING_BYTES]);
         }
     }
 }

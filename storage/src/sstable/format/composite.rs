@@ -92,16 +92,16 @@ pub(crate) fn put_bound(out: &mut Vec<u8>, bound: &PartitionBound) -> bool {
 /// Returns the length of the common prefix.
 #[inline]
 pub(crate) fn shared_prefix_len(a: &[u8], b: &[u8]) -> usize {
-    let (a_words, a_rest) = a.as_chunks::<8>();
-    let (b_words, _) = b.as_chunks::<8>();
-    let words = a_words.iter().zip(b_words).take_while(|(x, y)| x == y).count();
-    let tail = |bytes: &[u8]| bytes.len().min(words * 8);
-    debug_assert!(a_rest.len() < 8);
-    let a_tail = a.get(tail(a)..);
-    let b_tail = b.get(tail(b)..);
-    let a_tail = a_tail.unwrap_or_default();
-    let b_tail = b_tail.unwrap_or_default();
-    words * 8 + a_tail.iter().zip(b_tail).take_while(|(x, y)| x == y).count()
+    let mut len = 0;
+    for (x, y) in a.as_chunks().0.iter().zip(b.as_chunks().0) {
+        let difference = u64::from_le_bytes(*x) ^ u64::from_le_bytes(*y);
+        if difference != 0 {
+            return len + difference.trailing_zeros() as usize / 8;
+        }
+        len += 8;
+    }
+    let [a, b] = [a, b].map(|bytes| bytes.get(len..).unwrap_or_default());
+    len + a.iter().zip(b).take_while(|(x, y)| x == y).count()
 }
 
 /// Returns the shortest separator `s` with `last < s <= first`, where `last` is the last key of one

@@ -84,7 +84,7 @@ impl DataBuilder {
     /// Creates a builder that need not grow for a block of `bytes` with this many partitions.
     pub(super) fn with_capacity(bytes: usize, partitions: usize) -> DataBuilder {
         DataBuilder {
-            entries: Vec::with_capacity(bytes),
+            entries: Vec::with_capacity(bytes + 16),
             tokens: Vec::with_capacity(partitions * TOKEN_BYTES),
             starts: Vec::with_capacity(partitions),
             ..DataBuilder::default()
@@ -137,6 +137,7 @@ impl DataBuilder {
         }
     }
 
+    #[inline(always)]
     fn put_row(&mut self, row: &[u8]) {
         if row.len() >= LARGE_ROW_BYTES {
             // Growing again for the rest of the block would copy the row.
@@ -164,6 +165,7 @@ impl DataBuilder {
 
     /// Appends a row to the current partition. `open_deletion` is the range tombstone that covers
     /// it, and `previous` is the position of the partition's previous entry, if there is one.
+    #[inline(always)]
     pub(crate) fn add_row(
         &mut self,
         previous: &[u8],

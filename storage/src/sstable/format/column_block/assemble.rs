@@ -9,10 +9,51 @@ use super::shape::{
     CellShape, EXPIRING_ROW, FieldStreams, MULTI_CELL, NO_STREAM, ROW_LIFETIME, Shape, WHOLE_ROW,
 };
 use super::{StreamId, local_time_base};
-use crate::model::Token;
 use crate::model::row::{LIVENESS, SAME_TIMESTAMP};
+use crate::model::{ColumnVector, Token};
+
+/// Holds a row of up to 255 bytes, and lets a constant length be copied to any offset in it.
+type RowBuffer = [u8; 256 + 32];
+
+/// The decoded streams of the most common kind of shape: inserted rows of live cells without TTLs.
+struct InsertedRows<'a> {
+    timestamps: &'a [i64],
+    /// Each cell's column delta and values.
+    cells: Vec<(u8, &'a ColumnVector)>,
+}
+
+impl InsertedRows<'_> {
+    /// Like [`ColumnBlock::write_row`], but faster. Returns `None` if the row or a value is too long.
+    #[inline(always)]
+    fn assemble<'b>(&self, entry: usize, buffer: &'b mut RowBuffer) -> Option<&'b [u8]> {
+        buffer[0] = LIVENESS;
+        buffer[1..9].copy_from_slice(&self.timestamps.get(entry)?.to_le_bytes());
+        buffer[9] = 0;
+        let mut len = 10_u8;
+        for (column_delta, values) in &self.cells {
+            let (padded, value_len) = values.get_padded::<16>(entry)?;
+            let cell = buffer.get_mut(usize::from(len)..)?.first_chunk_mut::<19>()?;
+            cell[..3].copy_from_slice(&[*column_delta, SAME_TIMESTAMP, value_len]);
+            cell[3..].copy_from_slice(padded);
+            len = len.checked_add(3 + value_len)?;
+        }
+        buffer.get(..usize::from(len))
+    }
+}
 
 impl ColumnBlock {
+    fn inserted_rows(&self, shape: &Shape) -> Result<Option<InsertedRows<'_>>, CodecError> {
+        let is_plain = |cell: &CellShape| cell.flags == SAME_TIMESTAMP && cell.column_delta < 0x80;
+        if shape.flags != LIVENESS || !shape.cells.iter().all(is_plain) {
+            return Ok(None);
+        }
+        let mut cells = Vec::with_capacity(shape.cells.len());
+        for CellShape { column_delta, streams: [.., values], .. } in &shape.cells {
+            cells.push((*column_delta as u8, self.strings(*values)?));
+        }
+        Ok(Some(InsertedRows { timestamps: self.integers(shape.streams[0])?, cells }))
+    }
+
     /// Appends the row at `entry`, which must not be a marker.
     #[inline(always)]
     pub(crate) fn write_row(&self, entry: usize, out: &mut Vec<u8>) -> Result<(), CodecError> {
@@ -97,6 +138,9 @@ impl ColumnBlock {
     pub(crate) fn to_row_block(&self) -> Result<Vec<u8>, CodecError> {
         let wrong_size = CodecError { offset: 0, expected: "rows differ from their recorded size" };
         let mut builder = DataBuilder::with_capacity(self.row_block_bytes, self.partition_count());
+        let inserted_rows = self.shapes.iter().map(|shape| self.inserted_rows(shape));
+        let inserted_rows = inserted_rows.collect::<Result<Vec<_>, _>>()?;
+        let mut buffer: RowBuffer = [0; _];
         for partition in 0..self.partition_count() {
             self.start_partition(partition, &mut builder)?;
             let entries = self.entries(partition);
@@ -104,7 +148,12 @@ impl ColumnBlock {
             let mut previous: &[u8] = &[];
             for entry in entries {
                 let position = self.position(entry)?;
-                if let Some((before, after)) = self.marker(entry)? {
+                if let Some(shape) = self.shape_numbers.get(entry)
+                    && let Some(Some(rows)) = inserted_rows.get(*shape as usize)
+                    && let Some(row) = rows.assemble(entry, &mut buffer)
+                {
+                    builder.add_row(previous, position, row, open_deletion);
+                } else if let Some((before, after)) = self.marker(entry)? {
                     builder.add_marker(previous, position, before, after);
                     open_deletion = after;
                 } else {

@@ -22,8 +22,7 @@ use crate::model::{
     Token, ValueBounds,
 };
 
-pub(super) const MISSING_VALUE: CodecError =
-    CodecError { offset: 0, expected: "column block lacks a value" };
+const MISSING_VALUE: CodecError = CodecError { offset: 0, expected: "column block lacks a value" };
 
 /// Returns whether the column block `content` can only be decoded with its file's dictionary.
 pub(crate) fn needs_dictionary(content: &[u8]) -> bool {
@@ -54,9 +53,9 @@ pub(crate) struct ColumnBlock {
     open_deletion: Deletion,
     first_expiry: i64,
     deletion_times: RangeInclusive<i64>,
-    shapes: Vec<Shape>,
+    pub(super) shapes: Vec<Shape>,
     /// The index in `shapes` of each entry's shape.
-    shape_numbers: Vec<i64>,
+    pub(super) shape_numbers: Vec<i64>,
     /// The index after each partition's last entry.
     partition_ends: Vec<i64>,
     streams: Vec<Stream>,
@@ -223,12 +222,16 @@ impl ColumnBlock {
     /// Returns the value of a partition or an entry in the stream at `index`.
     #[inline(always)]
     pub(super) fn integer(&self, index: u32, slot: usize) -> Result<i64, CodecError> {
+        self.integers(index)?.get(slot).copied().ok_or(MISSING_VALUE)
+    }
+
+    #[inline(always)]
+    pub(super) fn integers(&self, index: u32) -> Result<&[i64], CodecError> {
         let stream = self.streams.get(index as usize).ok_or(MISSING_VALUE)?;
-        let values = match stream.integers.get() {
-            Some(values) => values,
-            None => self.decode_integers(stream, index)?,
-        };
-        values.get(slot).copied().ok_or(MISSING_VALUE)
+        match stream.integers.get() {
+            Some(values) => Ok(values),
+            None => self.decode_integers(stream, index),
+        }
     }
 
     #[cold]
@@ -269,6 +272,7 @@ impl ColumnBlock {
         let bytes_left = bytes_left.filter(|_| is_bounded);
         let too_large = reader.error("values exceed the size of a column block");
         self.string_bytes_left.store(bytes_left.ok_or(too_large)?, Relaxed);
+        values.pad();
         if let Some(is_present) = is_present {
             values.insert_nulls(&is_present);
         }
