@@ -5,6 +5,7 @@ mod behaviors;
 mod bit_flips;
 mod cleanup;
 mod collect;
+mod column_scans;
 mod compaction_load;
 mod corruption;
 mod counters;

@@ -17,8 +17,8 @@ use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::TableId;
 use helenus_storage::options::InjectedFault;
 use helenus_storage::{
-    Budget, CompactionOptions, Compression, Durability, Job, JobKind, JobStep, Options,
-    TableOptions,
+    BlockLayout, Budget, CompactionOptions, Compression, Durability, Job, JobKind, JobStep,
+    Options, TableOptions,
 };
 
 use crate::collect::{Paging, read};
@@ -54,8 +54,8 @@ impl ModelHarness {
             CompactionOptions::with_scaling_parameter([2, 0, -2][random.below(3) as usize]);
         let index_random = (seed % 2 == 1).then(|| SeededRandom::new(seed));
         let harness = ModelHarness::with_compaction(seed, fault, compaction);
-        if seed % 8 >= 4 && index_random.is_some() {
-            // Index files then have the layout of feature level 3.
+        if seed % 8 >= 4 {
+            // That includes column blocks and the layout of index files.
             harness.db.engine().enable_level_3_formats();
         }
         ModelHarness { index_random, ..harness }
@@ -80,6 +80,7 @@ impl ModelHarness {
             index_segment_bytes: [200, 1 << 20][(seed / 2 % 2) as usize],
             cut_bytes_min: 16 << (seed % 5),
             open_files_max: [1, 4, 256][(seed % 3) as usize],
+            block_layout: [BlockLayout::Columns, BlockLayout::Adaptive][(seed / 8 % 2) as usize],
             injected_fault: fault,
             ..small_options()
         };
@@ -336,7 +337,8 @@ fn check(seed: u64, count: usize) -> MetricTotals {
 }
 
 /// Metrics that must be nonzero after a default run, to show that these paths were covered.
-const REQUIRED_METRICS: [&str; 18] = [
+const REQUIRED_METRICS: [&str; 19] = [
+    "column_blocks_scanned",
     "index_searches",
     "index_sstables_scanned",
     "index_files_built",

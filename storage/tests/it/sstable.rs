@@ -1,6 +1,7 @@
 //! Tests of the public SSTable API: writing, reading, corruption and inspection.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod columns;
 mod corruption;
 mod docs;
 mod filters;

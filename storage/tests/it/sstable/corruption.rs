@@ -7,19 +7,19 @@ use helenus_platform::disk::Disk;
 use helenus_storage::model::{PartitionBound, PartitionHeader, PositionRange, Unfiltered};
 use helenus_storage::sstable::inspect::{InspectOptions, inspect};
 use helenus_storage::sstable::{BlockCache, BlockingAccess, SsTable, verify};
-use helenus_storage::{Error, ErrorKind, ErrorLocation};
+use helenus_storage::{BlockLayout, Error, ErrorKind, ErrorLocation};
 
 use super::support::{Generator, ModelPartition, key, memory_disk, numbered_rows, options, write};
 
 /// A named region of the file.
-struct Region {
-    name: String,
-    start: u64,
-    end: u64,
+pub(super) struct Region {
+    pub(super) name: String,
+    pub(super) start: u64,
+    pub(super) end: u64,
 }
 
 /// Returns the regions of an intact file, parsed from the output of `inspect`.
-fn regions(disk: &dyn Disk, path: &Path) -> Vec<Region> {
+pub(super) fn regions(disk: &dyn Disk, path: &Path) -> Vec<Region> {
     let mut lines = Vec::new();
     inspect(disk, path, InspectOptions::default(), &mut |line| lines.push(line.to_owned()))
         .unwrap();
@@ -40,7 +40,7 @@ fn regions(disk: &dyn Disk, path: &Path) -> Vec<Region> {
     regions
 }
 
-fn flip(disk: &dyn Disk, path: &Path, bit: u64) {
+pub(super) fn flip(disk: &dyn Disk, path: &Path, bit: u64) {
     let file = disk.open_write(path).unwrap();
     let mut byte = [0];
     file.read_exact_at(bit / 8, &mut byte).unwrap();
@@ -49,7 +49,7 @@ fn flip(disk: &dyn Disk, path: &Path, bit: u64) {
 }
 
 /// Returns the SSTable's full contents, or the first error.
-fn scan(table: &Arc<SsTable>) -> Result<Vec<(PartitionHeader, Vec<Unfiltered>)>, Error> {
+pub(super) fn scan(table: &Arc<SsTable>) -> Result<Vec<(PartitionHeader, Vec<Unfiltered>)>, Error> {
     let access = BlockingAccess::new(None);
     let mut cursor = table.cursor();
     let mut partitions = Vec::new();
@@ -82,7 +82,12 @@ fn assert_located(error: &Error, path: &Path, bit: u64, regions: &[Region]) {
 }
 
 /// Flips each of `bits` in turn and asserts that the corruption is detected.
-fn check_flips(disk: &dyn Disk, path: &Path, bits: impl Iterator<Item = u64>, also_scan: bool) {
+pub(super) fn check_flips(
+    disk: &dyn Disk,
+    path: &Path,
+    bits: impl Iterator<Item = u64>,
+    also_scan: bool,
+) {
     let regions = regions(disk, path);
     let cache = BlockCache::new(0);
     let intact = scan(&SsTable::open(disk, path, &cache).unwrap()).unwrap();
@@ -103,21 +108,24 @@ fn check_flips(disk: &dyn Disk, path: &Path, bits: impl Iterator<Item = u64>, al
     verify(disk, path).unwrap();
 }
 
-fn small_sstable(has_filter_pages: bool) -> (Arc<dyn Disk>, PathBuf) {
+fn small_sstable(is_level_3: bool) -> (Arc<dyn Disk>, PathBuf) {
     let disk = memory_disk();
     let mut partitions = vec![numbered_rows(key(-3, b"wide"), 40, 10)];
     partitions.extend((0..6).map(|n| numbered_rows(key(n, b"narrow"), 1, 20)));
     let mut options = options();
     options.block_bytes = 300;
-    options.has_filter_pages = has_filter_pages;
+    options.has_filter_pages = is_level_3;
+    if is_level_3 {
+        options.layout = BlockLayout::Columns;
+    }
     let table = write(&disk, 1, options, &partitions, &BlockCache::new(0));
     (disk, table.path().to_owned())
 }
 
 #[test]
 fn every_bit_flip_in_small_file_is_detected() {
-    for has_filter_pages in [false, true] {
-        let (disk, path) = small_sstable(has_filter_pages);
+    for is_level_3 in [false, true] {
+        let (disk, path) = small_sstable(is_level_3);
         let length = disk.open(&path).unwrap().len().unwrap();
         assert!(length < 4096, "{length} bytes is too large to test every bit");
         check_flips(&*disk, &path, 0..length * 8, true);

@@ -4,15 +4,15 @@
 use std::path::Path;
 
 use helenus_platform::disk::{Disk, MemoryDisk};
-use helenus_storage::Compression;
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, Liveness, LogPosition, PartitionHeader, RowBuilder, Slice, SsTableId,
     Unfiltered,
 };
 use helenus_storage::sstable::inspect::{InspectOptions, inspect};
 use helenus_storage::sstable::{BlockCache, murmur3_token, verify};
+use helenus_storage::{BlockLayout, Compression};
 
-use super::support::{ModelPartition, key, memory_disk, options, write};
+use super::support::{ModelPartition, key, memory_disk, numbered_rows, options, write};
 
 const DOCUMENT: &str = include_str!("../../../../docs/format/sstable.md");
 
@@ -116,4 +116,33 @@ fn inspect_output_matches_listing() {
     inspect(&disk, &path, inspect_options, &mut |line| lines.push(line.to_owned())).unwrap();
     let listing = code_block("## Output of `helenus inspect`");
     assert!(lines == listing, "inspect output:\n{}", lines.join("\n"));
+}
+
+#[test]
+fn column_block_matches_dump() {
+    let reading = |(second, celsius): (u8, f64)| {
+        let timestamp = 1000 + i64::from(second);
+        let mut row = RowBuilder::new();
+        row.liveness(Liveness::new(timestamp));
+        row.cell(Cell::live(ColumnId(1), timestamp, &celsius.to_be_bytes()));
+        if second > 10 {
+            row.cell(Cell::live(ColumnId(2), timestamp, if second == 50 { b"hot" } else { b"ok" }));
+        }
+        Unfiltered::Row {
+            position: Slice::copy(&[0x30, second, 0x80]),
+            row: row.finish().unwrap().into(),
+        }
+    };
+    let mut partition = numbered_rows(key(murmur3_token(b"ann").0, b"ann"), 0, 0);
+    partition
+        .items
+        .extend([(10, 20.5), (20, 20.6), (30, 20.6), (40, 20.8), (50, 21.1)].map(reading));
+    let mut options = options();
+    options.layout = BlockLayout::Columns;
+    let disk = memory_disk();
+    let table = write(&disk, 0x11, options, &[partition], &BlockCache::new(0));
+    let mut written = vec![0; table.file_bytes() as usize - 0x60];
+    disk.open(table.path()).unwrap().read_exact_at(0x60, &mut written).unwrap();
+    let expected = dump_bytes("## A column block, byte by byte", 0x60);
+    assert!(expected.len() > 80 && written.starts_with(&expected), "writer output: {written:02x?}");
 }

@@ -2,7 +2,7 @@
 //! randomly missing blocks.
 
 use helenus_storage::model::{PartitionBound, PartitionKey, PositionRange, Token};
-use helenus_storage::options::Compression;
+use helenus_storage::options::{BlockLayout, Compression};
 use helenus_storage::sstable::{BlockCache, SsTableCursor};
 
 use super::support::{
@@ -53,6 +53,8 @@ fn check(seed: u64) {
     options.compression = Compression::ALL[generator.below(5) as usize];
     options.bloom_fp_chance = [0.01, 1.0][generator.below(2) as usize];
     options.has_filter_pages = seed.is_multiple_of(2);
+    options.layout =
+        [BlockLayout::Rows, BlockLayout::Adaptive, BlockLayout::Columns][seed as usize % 3];
     let disk = memory_disk();
     let table = write(&disk, 1, options, &partitions, &BlockCache::new(0));
     table.verify().unwrap();
