@@ -50,3 +50,27 @@ pub(super) fn to_u8(bytes: &[u8]) -> Option<u8> {
 pub(super) fn to_uuid(bytes: &[u8]) -> Option<[u8; 16]> {
     bytes.try_into().ok()
 }
+
+/// Decodes a tinyint, smallint, int or bigint.
+#[inline]
+pub fn to_integer(bytes: &[u8]) -> Option<i64> {
+    match bytes.len() {
+        8 => bytes.try_into().ok().map(i64::from_be_bytes),
+        4 => bytes.try_into().ok().map(i32::from_be_bytes).map(i64::from),
+        2 => bytes.try_into().ok().map(i16::from_be_bytes).map(i64::from),
+        _ => bytes.try_into().ok().map(i8::from_be_bytes).map(i64::from),
+    }
+}
+
+/// Returns the length of a type's values, if they compare as the results of [`to_integer`] do.
+#[inline]
+pub fn integer_len(ty: &super::CqlType) -> Option<usize> {
+    use super::CqlType::{Bigint, Int, Smallint, Timestamp, Tinyint};
+    match ty {
+        Tinyint => Some(1),
+        Smallint => Some(2),
+        Int => Some(4),
+        Bigint | Timestamp => Some(8),
+        _ => None,
+    }
+}

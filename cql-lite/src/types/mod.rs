@@ -33,6 +33,7 @@ pub mod validate;
 pub mod value;
 
 pub use error::{Result, ValueError, ValueErrorKind};
+pub use fixed::{integer_len, to_integer};
 pub use normalize::normalize;
 pub use order::compare;
 pub use validate::validate;

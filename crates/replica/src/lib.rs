@@ -29,7 +29,7 @@ pub use cluster_context::ClusterContext;
 pub use error::{ReplicaError, storage_error};
 pub use fence::{Outdated, check_placement, tables_of};
 pub use local::LocalReplica;
-pub use trace::trace_resume;
+pub use trace::{trace_blocks, trace_resume};
 pub use verb_handler::{ReplicaVerbHandler, request_context};
 pub use workers::Workers;
 pub use write::{ReplicaWrite, WriteOrigin, WriteSpace};

@@ -1,6 +1,7 @@
 //! Spans and events of local reads.
 
 use helenus_request::context::RequestContext;
+use helenus_storage::read::BlockCounts;
 use helenus_storage::{ReadCommand, ReadStatus, SourceDecision};
 use helenus_telemetry::Span;
 
@@ -48,5 +49,12 @@ pub fn trace_resume(span: &Span, reason: &ReadStatus) {
             span.event(format!("Reading {} blocks from disk", blocks.len()))
         }
         _ => span.event("Continuing the long read on a worker thread"),
+    }
+}
+
+/// Records the column blocks that a finished scan has visited, if there were any.
+pub fn trace_blocks(span: &Span, BlockCounts { scanned, skipped }: BlockCounts) {
+    if scanned > 0 {
+        span.event(format!("Skipped {skipped} of {scanned} column blocks by their bounds"));
     }
 }

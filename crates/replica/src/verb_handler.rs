@@ -363,6 +363,9 @@ fn finish_read(
     context.trace_event(|| {
         format!("Read {} live rows and {scanned} tombstone cells", read.live_rows())
     });
+    if let Some(span) = &context.trace {
+        crate::trace_blocks(span, read.block_counts());
+    }
     let page = read.page().unwrap_or_default();
     match kind {
         ReadKind::Page => put_page(out, page, read.scanned()),

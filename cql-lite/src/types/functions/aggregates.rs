@@ -209,17 +209,6 @@ fn invalid_state() -> ValueError {
     ValueError::corrupt("invalid state of a partial aggregate")
 }
 
-/// Decodes a tinyint, smallint, int or bigint.
-#[inline]
-fn read_integer(bytes: &[u8]) -> Option<i64> {
-    match bytes.len() {
-        8 => bytes.try_into().ok().map(i64::from_be_bytes),
-        4 => bytes.try_into().ok().map(i32::from_be_bytes).map(i64::from),
-        2 => bytes.try_into().ok().map(i16::from_be_bytes).map(i64::from),
-        _ => bytes.try_into().ok().map(i8::from_be_bytes).map(i64::from),
-    }
-}
-
 /// Decodes a float or double.
 #[inline]
 fn read_float(bytes: &[u8]) -> Option<f64> {
@@ -240,13 +229,44 @@ impl Accumulator {
         // Sums skip empty values.
         let is_counted = match &mut self.state {
             State::Count => true,
-            State::Integer(sum) => read_integer(bytes).map(|n| *sum += i128::from(n)).is_some(),
+            State::Integer(sum) => {
+                fixed::to_integer(bytes).map(|n| *sum += i128::from(n)).is_some()
+            }
             State::Float(sum) => read_float(bytes).map(|n| sum.add(n)).is_some(),
             State::MergeableFloat(sum) => read_float(bytes).map(|n| sum.add(n)).is_some(),
             _ => return self.add_other(bytes),
         };
         self.count += i64::from(is_counted);
         Ok(())
+    }
+
+    /// Accumulates `count` rows for a function without an argument.
+    #[inline]
+    pub fn add_rows(&mut self, count: usize) {
+        debug_assert!(self.function.argument.is_none());
+        self.count += count as i64;
+    }
+
+    /// Accumulates non-null values, with the same result as [`Accumulator::add`] for each.
+    #[inline]
+    pub fn add_values<'a>(&mut self, mut values: impl Iterator<Item = &'a [u8]>) -> Result<()> {
+        let integer_len = self.function.argument.as_ref().and_then(fixed::integer_len);
+        let (State::Min(_) | State::Max(_), Some(len)) = (&self.state, integer_len) else {
+            return values.try_for_each(|value| self.add(Some(value)));
+        };
+        let mut min = i64::MAX;
+        let mut max = i64::MIN;
+        for bytes in values {
+            match fixed::to_integer(bytes).filter(|_| bytes.len() == len) {
+                Some(value) => (min, max) = (min.min(value), max.max(value)),
+                None => self.add_other(bytes)?,
+            }
+        }
+        if min > max {
+            return Ok(());
+        }
+        let extreme = if matches!(self.state, State::Min(_)) { min } else { max };
+        self.add_other(extreme.to_be_bytes().split_at(8 - len).1)
     }
 
     fn add_other(&mut self, bytes: &[u8]) -> Result<()> {

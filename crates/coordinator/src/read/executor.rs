@@ -675,6 +675,9 @@ impl ReadExecutor {
         self.round_tombstones = local.read.tombstones();
         context.add_scanned(&mut self.round_scanned, local.read.scanned());
         context.caller.progress.observe(local.read.newest_log_position());
+        if let (Some(span), Some(_)) = (&local.span, local.read.page()) {
+            helenus_replica::trace_blocks(span, local.read.block_counts());
+        }
         let request =
             self.round.as_mut()?.requests.iter_mut().find(|request| request.tag == local.tag)?;
         let tag = local.tag;

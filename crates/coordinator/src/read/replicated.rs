@@ -13,7 +13,7 @@ use std::time::Duration;
 use helenus_request::context::RequestContext;
 use helenus_request::error::Error;
 use helenus_storage::model::{PartitionKey, RowRef};
-use helenus_storage::read::RowList;
+use helenus_storage::read::{BatchOptions, RowBatch, RowList};
 use helenus_storage::replica::{PagingPosition, PartitionProgress, ReconcileStatus};
 use helenus_storage::{Cursor, Flow, ReadCommand, ReadStatus, RecentWrites, RowSelection, Sink};
 
@@ -464,6 +464,16 @@ impl Sink for TrackingSink<'_> {
     fn end_partition(&mut self) -> Flow {
         self.emitted.state = PartitionState::Ended;
         self.sink.end_partition()
+    }
+
+    fn batch_options(&self) -> Option<&BatchOptions> {
+        self.sink.batch_options()
+    }
+
+    fn batch(&mut self, batch: &RowBatch<'_>) -> Flow {
+        debug_assert!(!batch.has_whole_partitions(), "pages are emitted by partition");
+        self.emitted.rows += batch.row_count() as u64;
+        self.sink.batch(batch)
     }
 
     fn recent_writes(&mut self) -> Option<&mut RecentWrites> {

@@ -310,14 +310,25 @@ impl Read {
         }
     }
 
-    /// Returns the work of all pages. A local read reports no rows, since its sink sees them all.
+    /// Returns the work of all pages. A local read reports no rows if its sink has seen them all.
     #[inline]
     pub fn scanned(&self) -> ScanCounts {
         match &self.path {
-            ReadPath::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
+            ReadPath::Local(cursor) => {
+                let has_filtered = cursor.block_counts().scanned > 0;
+                let rows = if has_filtered { cursor.rows_scanned() } else { 0 };
+                ScanCounts { rows, tombstones: cursor.tombstones() }
+            }
             ReadPath::Point(read) => read.stats.scanned,
             ReadPath::Async(read) => read.progress().scanned,
             ReadPath::Deferred(_) => ScanCounts::default(),
+        }
+    }
+
+    /// Adds the column blocks that a local read has visited to a trace. Replicas trace their own.
+    pub fn trace_blocks(&self, span: &Span) {
+        if let ReadPath::Local(cursor) = &self.path {
+            helenus_replica::trace_blocks(span, cursor.block_counts());
         }
     }
 

@@ -11,6 +11,7 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::ColumnKind;
 use helenus_storage::model::ColumnId;
 
+use super::aggregator::BatchInputs;
 use super::columns::NeededColumns;
 use super::having::Having;
 use super::selector::{Selector, SelectorCompiler};
@@ -52,6 +53,8 @@ pub(super) struct Aggregates {
     /// In the order of their indexes.
     pub(super) calls: Vec<AggregateCall>,
     pub(super) having: Option<Having>,
+    /// Set if batches of rows can be aggregated by columns.
+    pub(super) batch_inputs: Option<BatchInputs>,
     /// Whether the inputs read the partition key or static columns.
     pub(super) reads_partition: bool,
     pub(super) reads_clustering: bool,
@@ -112,6 +115,7 @@ impl Aggregates {
         let mut filtered = restrictions.filtered_columns().map(|column| column.kind);
         Ok(Some(Aggregates {
             grouping,
+            batch_inputs: BatchInputs::new(compiler.table, &key, &calls),
             key: key.into_iter().map(with_key_type).collect(),
             calls,
             having,

@@ -3,6 +3,8 @@
 //! It decodes only the columns that group keys and aggregates read, and allocates only for a new
 //! group or to evaluate a function.
 
+mod batches;
+
 use std::sync::Arc;
 
 use cql_lite::types::functions::aggregates::Accumulator;
@@ -16,6 +18,7 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::{BoundFilter, StaticMatches};
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{Entry, LARGE_ROW_BYTES, PartitionKey, RowBuilder, RowRef, Slice};
+use helenus_storage::read::{BatchOptions, RowBatch};
 use helenus_storage::{Flow, Sink};
 
 use crate::masks::ColumnMasks;
@@ -27,6 +30,8 @@ use super::evaluate::{BoundTerms, Evaluator};
 use super::filter_cost::FilterCost;
 use super::groups::{AggregateGroup, FirstRow, Groups};
 use super::selector::Selector;
+
+pub(super) use batches::BatchInputs;
 
 /// Column values up to this size bypass the evaluator.
 const SMALL_VALUE_BYTES: usize = 64;
@@ -142,7 +147,7 @@ pub(super) struct Aggregator {
     pub(super) groups: Groups,
     /// Rows read, including those that the filter rejected.
     pub(super) rows_read: u64,
-    /// The read pauses at the first row or partition end at which `rows_read` has reached this.
+    /// The read pauses after the first row, batch or partition at which `rows_read` has reached this.
     pub(super) rows_max: u64,
     /// The size of the groups at which the read pauses. It does not apply without `GROUP BY`.
     pub(super) bytes_max: usize,
@@ -162,6 +167,7 @@ pub(super) struct Aggregator {
     resumed_partition: Option<PartitionKey>,
     resumed_group: Vec<u8>,
     group_key: Vec<u8>,
+    batch_options: BatchOptions,
 }
 
 impl Aggregator {
@@ -173,6 +179,7 @@ impl Aggregator {
         };
         Aggregator {
             groups: Groups::new(query.aggregates.grouping),
+            batch_options: query.batch_options(),
             query,
             meter: Meter::default(),
             rows_read: 0,
@@ -425,6 +432,15 @@ impl Sink for Aggregator {
         let result = self.process_row(position, row);
         let flow = self.stop_on_error(result);
         self.pause_if_due(flow, Some(position))
+    }
+
+    fn batch_options(&self) -> Option<&BatchOptions> {
+        Some(&self.batch_options).filter(|_| !self.query.plan.distinct)
+    }
+
+    fn batch(&mut self, batch: &RowBatch<'_>) -> Flow {
+        let result = self.process_batch(batch);
+        self.stop_on_error(result)
     }
 
     fn end_partition(&mut self) -> Flow {

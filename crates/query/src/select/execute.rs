@@ -429,6 +429,9 @@ impl SelectExecution {
         if is_finished(&status) {
             self.finish(services, meter, writer)?;
             if let Some(span) = &context.trace {
+                if let RowSource::Stored(read) = &self.source {
+                    read.trace_blocks(span);
+                }
                 let RowCounts { read, returned, tombstones } = self.row_counts();
                 span.event(format!(
                     "Returning {returned} rows, having read {tombstones} tombstone cells"

@@ -88,6 +88,9 @@ pub(crate) fn explain(
         explainer.push_route(&placement, out)?;
     }
     explainer.push_slices(&slices, out)?;
+    if is_stored {
+        explainer.push_columns(out);
+    }
     explainer.push_base(out);
     if is_stored && plan.bypass_cache {
         out.push("cache", "bypassed: the read adds no blocks to the block cache");
@@ -249,6 +252,31 @@ impl SelectExplainer<'_> {
             out.push("order", format!("{} ({order})", columns.join(", ")));
         }
         Ok(())
+    }
+
+    /// Lists the static and regular columns whose values a scan reads.
+    fn push_columns(&self, out: &mut Explanation) {
+        let table = &self.plan.table;
+        let is_search = !self.indexed.is_empty() || self.plan.restrictions.nearest.is_some();
+        if !self.is_range_read() || is_search || table.is_view() {
+            return;
+        }
+        let columns = table.statics.iter().chain(&table.regulars);
+        let read = columns.filter(|column| self.bound.command.columns.contains(column.id));
+        let names: Vec<_> = read.map(|column| maybe_quote(&column.name)).collect();
+        if names.is_empty() {
+            out.push("columns", "only the primary key");
+        } else {
+            let total = table.statics.len() + table.regulars.len();
+            out.push(
+                "columns",
+                format!(
+                    "{} ({} of {total} outside the primary key)",
+                    names.join(", "),
+                    names.len()
+                ),
+            );
+        }
     }
 
     /// Says where the rows of a materialized view come from.

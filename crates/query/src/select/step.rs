@@ -188,6 +188,9 @@ impl AggregateStep {
         let stats = pages.stats(&read, aggregator.rows_read);
         services.aggregate_metrics.steps.increment();
         services.aggregate_metrics.rows.add(stats.rows);
+        if let Some(span) = &context.trace {
+            read.trace_blocks(span);
+        }
         context.trace_event(|| {
             format!("Aggregated {} rows into {} groups", stats.rows, aggregator.groups.len())
         });

@@ -62,6 +62,8 @@ fn reads_are_described() {
         SELECT * FROM t WHERE k IN (1, 2) ORDER BY a LIMIT 3 => one page$limit: LIMIT 3$
         SELECT * FROM t WHERE token(k) > 5 AND token(k) < 9 => token range: (5, 9)$
         SELECT * FROM t => advice: to avoid the scan, restrict k with = or IN$
+        SELECT count(*) FROM t => columns: only the primary key$
+        SELECT max(n) FROM t WHERE v > '' ALLOW FILTERING => columns: n, v (2 of 5 outside the
         SELECT * FROM t WHERE n > 1 => index: by_n for n > ?$
         SELECT * FROM t WHERE n = 1 AND v = 'x' ALLOW FILTERING => filter: v = ?, on the replicas$
         SELECT * FROM t WHERE n IN (1, 2) ALLOW FILTERING => access: scan of the whole table$

@@ -137,6 +137,10 @@ pub(super) struct TestNode {
 
 impl TestNode {
     pub(super) fn new() -> TestNode {
+        TestNode::with_engine(Options::new("/engine"))
+    }
+
+    pub(super) fn with_engine(options: Options) -> TestNode {
         let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
         let clock = Arc::new(ManualClock::new(START_MICROS));
         let runtime = SimRuntime::new(7, clock.clone());
@@ -153,7 +157,6 @@ impl TestNode {
             member.clone(),
         )
         .unwrap();
-        let options = Options::new("/engine");
         let engine = Engine::open(
             options,
             disk,
@@ -226,11 +229,15 @@ impl TestNode {
     /// Returns a node whose current keyspace is a new keyspace `ks`.
     pub(super) fn with_keyspace() -> TestNode {
         let node = TestNode::new();
+        node.create_keyspace();
+        node
+    }
+
+    pub(super) fn create_keyspace(&self) {
         let statement = "CREATE KEYSPACE ks WITH replication = \
             {'class': 'SimpleStrategy', 'replication_factor': 1}";
-        node.run(statement).unwrap();
-        node.use_keyspace("ks");
-        node
+        self.run(statement).unwrap();
+        self.use_keyspace("ks");
     }
 
     pub(super) fn use_keyspace(&self, name: &str) {

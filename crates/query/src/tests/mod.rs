@@ -1,6 +1,7 @@
 //! Statement tests that need access to the node's internals. Tests of CQL behaviour are in
 //! `tests/conformance/`.
 
+mod column_scans;
 mod compact;
 mod constraints;
 mod ddl;

@@ -23,12 +23,12 @@ use cql_lite::types::order::{compare, equal};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::Result;
 use helenus_storage::index::{IndexId, IndexedRow};
-use helenus_storage::read::{IndexLookup, NearestNeighbors, RowFilter};
+use helenus_storage::read::{ColumnValues, IndexLookup, NearestNeighbors, RowFilter};
 
 use super::analyzer::Analyzer;
 use super::disjunction::{self, Disjunction, Scope, StaticMatches};
 use super::terms::{ColumnLocation, ColumnReader};
-use super::{Index, IndexClass, IndexTarget};
+use super::{Index, IndexClass, IndexTarget, batch};
 use crate::Column;
 use crate::type_codec::read_count;
 
@@ -245,10 +245,10 @@ impl Condition {
 /// without elements is null.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Predicate {
-    reader: Arc<ColumnReader>,
+    pub(super) reader: Arc<ColumnReader>,
     index: Option<IndexId>,
     /// The condition, with analyzed operands.
-    condition: Condition,
+    pub(super) condition: Condition,
 }
 
 impl Predicate {
@@ -496,6 +496,11 @@ impl BoundFilter {
         self.matches_row(row)
     }
 
+    /// Returns whether [`Self::accepts_row`] tests more than [`RowFilter::matches_row`].
+    pub fn needs_static_matches(&self) -> bool {
+        self.disjunctions_in(Scope::RowAndStatic).next().is_some()
+    }
+
     fn disjunctions_in(&self, scope: Scope) -> impl Iterator<Item = &BooleanExpression<Predicate>> {
         self.disjunctions
             .iter()
@@ -565,6 +570,32 @@ impl RowFilter for BoundFilter {
 
     fn matches_row(&self, row: IndexedRow<'_>) -> Result<bool> {
         self.matches(row, false)
+    }
+
+    fn excludes(&self, columns: &dyn ColumnValues) -> Result<bool> {
+        for predicate in &self.predicates {
+            if predicate.excludes(columns)? {
+                return Ok(true);
+            }
+        }
+        for expression in self.disjunctions_in(Scope::Row) {
+            if batch::excludes(expression, columns)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn select(&self, columns: &dyn ColumnValues, rows: &mut Vec<u32>) -> Result<bool> {
+        let mut is_exact = true;
+        for predicate in self.predicates.iter().filter(|predicate| !predicate.is_partition_level())
+        {
+            is_exact &= predicate.select(columns, rows)?;
+        }
+        for expression in self.disjunctions_in(Scope::Row) {
+            is_exact &= batch::select(expression, columns, rows)?;
+        }
+        Ok(is_exact)
     }
 
     fn has_row_predicates(&self) -> bool {

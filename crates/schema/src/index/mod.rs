@@ -2,6 +2,7 @@
 //! implementation and differ in their metadata and in the queries that they accept.
 
 mod analyzer;
+mod batch;
 mod disjunction;
 mod filter;
 #[cfg(test)]
