@@ -10,10 +10,11 @@ use super::expiry::DataBounds;
 use super::overlaps::IntervalTree;
 use super::planner::find_sstables;
 use super::strategy::{Plan, Reason};
-use crate::engine::MemtablePool;
+use crate::engine::{MemtablePool, Table};
 use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::Manifest;
-use crate::model::{SsTableId, TableId};
+use crate::model::SsTableId;
+use crate::options::Compression;
 use crate::sstable::SsTable;
 
 /// Tracks the disk space reserved for flushes, the commit log and running compactions.
@@ -43,7 +44,7 @@ impl DiskSpace {
     /// entirely.
     pub(super) fn trim_plan_to_fit(
         &self,
-        table: TableId,
+        table: &Table,
         plan: &mut Plan,
         candidates: &[&Arc<SsTable>],
     ) -> Result<()> {
@@ -51,8 +52,14 @@ impl DiskSpace {
         if plan.reason.drops_inputs() || plan.reason == Reason::ExpiredRows {
             return Ok(());
         }
+        // Once compression is disabled, a rewritten file can grow many times.
+        let is_compressed = table.options.load().compression != Compression::None;
+        let output_bytes = |file: &SsTable| {
+            let row_bytes = if is_compressed { 0 } else { file.stats().uncompressed_bytes };
+            row_bytes.max(file.file_bytes())
+        };
         let files: Vec<_> = find_sstables(candidates, &plan.inputs)
-            .map(|file| (file.id(), file.file_bytes(), DataBounds::from_sstable(file)))
+            .map(|file| (file.id(), output_bytes(file), DataBounds::from_sstable(file)))
             .collect();
         let needed_bytes: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
         let available = self.available_bytes();
@@ -62,7 +69,7 @@ impl DiskSpace {
             let message = format!(
                 "not enough disk space for compaction: {needed_bytes} bytes needed, {available} available"
             );
-            let directory = self.manifest.directory().table_dir(table);
+            let directory = self.manifest.directory().table_dir(table.id);
             return Err(Error::new(ErrorKind::DiskFull, message).at_file(&directory, None));
         }
         plan.inputs.retain(|id| selected.contains(id));

@@ -118,7 +118,7 @@ impl<'a> CompactionPlanner<'a> {
         let candidates: Vec<Candidate> = available.iter().map(|file| candidate(file)).collect();
         let mut plan = self.strategy().plan(&candidates, self.now().seconds)?;
         limit_row_versions(&mut plan, &available, self.readable_row_bytes);
-        self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, &available).ok()?;
+        self.disk_space.trim_plan_to_fit(self.table, &mut plan, &available).ok()?;
         let inputs = find_sstables(&available, &plan.inputs).cloned().collect();
         Some(PlannedCompaction { plan, inputs, space_error: None })
     }
@@ -149,7 +149,7 @@ impl<'a> CompactionPlanner<'a> {
             };
             let planned_inputs: BTreeSet<SsTableId> = plan.inputs.iter().copied().collect();
             limit_row_versions(&mut plan, &available, self.readable_row_bytes);
-            let fit_result = self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, &available);
+            let fit_result = self.disk_space.trim_plan_to_fit(self.table, &mut plan, &available);
             let has_running_compactions = !compactions.running.is_empty();
             let requested = compactions.requested.front_mut().filter(|entry| entry.is_automatic());
             match (fit_result, requested) {
@@ -201,7 +201,7 @@ impl<'a> CompactionPlanner<'a> {
     ) -> Option<(Plan, Option<Error>)> {
         let smallest = self.sstables_needing_cleanup(available).into_iter().next()?;
         let mut plan = Plan::new(&[&candidate(smallest)], 1, Reason::Cleanup);
-        let error = self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, available).err()?;
+        let error = self.disk_space.trim_plan_to_fit(self.table, &mut plan, available).err()?;
         Some((plan, Some(error)))
     }
 
@@ -244,7 +244,7 @@ impl<'a> CompactionPlanner<'a> {
             let file = candidate(file);
             let shards = self.strategy().shard_count(&[&file]);
             let mut plan = Plan::new(&[&file], shards, Reason::Cleanup);
-            if self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, available).is_ok() {
+            if self.disk_space.trim_plan_to_fit(self.table, &mut plan, available).is_ok() {
                 return Some(plan);
             }
         }

@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use helenus_storage::model::{Cell, ColumnId, RowBuilder};
-use helenus_storage::{CompactionOptions, ErrorKind, JobKind, Options, TableOptions};
+use helenus_storage::{CompactionOptions, Compression, ErrorKind, JobKind, Options, TableOptions};
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put, row_count};
 use crate::collect::{Paging, read};
@@ -61,6 +61,20 @@ fn truncate_on_full_disk_is_atomic() {
         }
     }
     assert!(rejected > 0 && succeeded > 0, "{rejected} rejected, {succeeded} succeeded");
+}
+
+#[test]
+fn compaction_that_decompresses_needs_space_for_the_rows() {
+    let db = open_db();
+    flush_rows(&db, 0, 2000);
+    let options = TableOptions { compression: Compression::None, ..db.tables[0].2.clone() };
+    db.engine().alter_table(TABLE, options).unwrap();
+    let sizes = db.engine().compression_stats(TABLE).unwrap();
+    assert!(sizes.file_bytes + (32 << 10) < sizes.uncompressed_bytes, "{sizes:?}");
+    db.disk.set_free_bytes(sizes.uncompressed_bytes);
+    db.engine().compact(TABLE).unwrap();
+    let error = db.run_jobs(JobKind::Compaction).unwrap_err();
+    assert!(error.to_string().contains("not enough disk space for compaction"), "{error}");
 }
 
 #[test]
