@@ -800,7 +800,7 @@ impl Uploader<'_> {
     async fn upload(&self, path: &Path) -> Result<FileEntry> {
         let context = self.context;
         let task = self.task;
-        let sstable = SsTable::open(&*context.disk, path, &BlockCache::new(0))?;
+        let sstable = SsTable::open(&*context.disk, path, &BlockCache::for_one_pass())?;
         let file_bytes = sstable.file_bytes();
         let tokens =
             sstable.stats().keys.as_ref().map(|(first, last)| (first.token.0, last.token.0));

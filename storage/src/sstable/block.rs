@@ -15,7 +15,9 @@ use super::format::largest::LargestPartitions;
 use super::format::sizes::PartitionSizes;
 use super::format::summary::Summary;
 use super::format::top_index::TopIndex;
-use super::table::{BLOCKS, COLUMN_SIZES, DICTIONARY, FILTER, INDEX, LARGEST, SIZES, SUMMARY};
+use super::table::{
+    BLOCKS, COLUMN_SIZES, DICTIONARY, DICTIONARY_COPY, FILTER, INDEX, LARGEST, SIZES, SUMMARY,
+};
 use crate::model::Slice;
 
 /// Identifies a block of an open SSTable.
@@ -75,6 +77,7 @@ pub(super) enum BlockRole {
     Largest,
     ColumnSizes,
     Dictionary,
+    DictionaryCopy,
 }
 
 impl BlockRole {
@@ -89,6 +92,7 @@ impl BlockRole {
             BlockRole::Framed | BlockRole::Columns => BLOCKS,
             BlockRole::ColumnSizes => COLUMN_SIZES,
             BlockRole::Dictionary => DICTIONARY,
+            BlockRole::DictionaryCopy => DICTIONARY_COPY,
             BlockRole::Summary => SUMMARY,
             BlockRole::TopIndex => INDEX,
             BlockRole::WholeFilter => FILTER,
@@ -172,7 +176,9 @@ impl Block {
             }
             BlockRole::WholeFilter => Content::Filter(Filter::decode(bytes)?),
             BlockRole::ColumnSizes => Content::ColumnSizes(ColumnSizes::decode(bytes)?),
-            BlockRole::Dictionary => Content::Dictionary(Arc::new(Dictionary::decode(bytes)?)),
+            BlockRole::Dictionary | BlockRole::DictionaryCopy => {
+                Content::Dictionary(Arc::new(Dictionary::decode(bytes)?))
+            }
             BlockRole::Sizes => Content::Sizes(PartitionSizes::decode(bytes)?),
             BlockRole::Largest => Content::Largest(LargestPartitions::decode(bytes)?),
         };

@@ -131,7 +131,7 @@ impl BlockCache {
     }
 
     /// Creates a cache for reading each block of a file once. Only its dictionary is read again.
-    pub(super) fn for_one_pass() -> Arc<BlockCache> {
+    pub fn for_one_pass() -> Arc<BlockCache> {
         BlockCache::new(1 << 20)
     }
 

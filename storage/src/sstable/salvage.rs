@@ -2,8 +2,8 @@
 //!
 //! A corrupt data block loses its own content, and a corrupt index block loses the data blocks that
 //! it locates. Range tombstones are clipped at such a gap, so the output is a valid partition
-//! stream that deletes nothing that the original did not. A corrupt summary loses every block, and
-//! a corrupt dictionary those that use it. The filter is not read.
+//! stream that deletes nothing that the original did not. A corrupt summary loses every block. The
+//! filter is not read.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -135,7 +135,7 @@ impl SalvageReader {
 
     fn advance(&mut self, out: &mut Vec<Salvaged>) -> Result<bool> {
         if let Some(block_ref) = self.blocks.pop_front() {
-            let block = self.file.read_block(block_ref.in_full_scan())?;
+            let block = self.file.salvage_block(block_ref.in_full_scan())?;
             let fragments = block.data().and_then(decode_fragments);
             for fragment in fragments.map_err(|error| self.file.block_error(block_ref, error))? {
                 self.append(fragment, out);

@@ -44,12 +44,25 @@ pub(super) const STATS: &str = "stats";
 /// Marks a file that may have column blocks.
 pub(super) const COLUMN_SIZES: &str = "column_sizes";
 pub(super) const DICTIONARY: &str = "dictionary";
+/// Read only by a salvage.
+pub(super) const DICTIONARY_COPY: &str = "dictionary_copy";
 /// The optional sections.
 pub(super) const SIZES: &str = "sizes";
 pub(super) const LARGEST: &str = "largest";
 pub(super) const COLUMNS: &str = "columns";
-pub(super) const KNOWN_SECTIONS: [&str; 10] =
-    [BLOCKS, FILTER, INDEX, SUMMARY, STATS, SIZES, LARGEST, COLUMNS, COLUMN_SIZES, DICTIONARY];
+pub(super) const KNOWN_SECTIONS: [&str; 11] = [
+    BLOCKS,
+    FILTER,
+    INDEX,
+    SUMMARY,
+    STATS,
+    SIZES,
+    LARGEST,
+    COLUMNS,
+    COLUMN_SIZES,
+    DICTIONARY,
+    DICTIONARY_COPY,
+];
 
 /// An open SSTable, shared by all its readers. Only its index file can change.
 pub struct SsTable {
@@ -407,6 +420,19 @@ impl SsTable {
             dictionary = self.load_dictionary(|section| self.read_block(section).map(Some))?;
         }
         self.decode_block(&frame, block, dictionary)
+    }
+
+    /// Like [`SsTable::read_block`], but falls back on the copy of the dictionary. Other reads do
+    /// not, so that they report a corrupt dictionary while its copy is intact.
+    pub(super) fn salvage_block(&self, block: BlockRef) -> Result<Arc<Block>> {
+        self.read_block(block).or_else(|error| {
+            let copy = self.section_ref(BlockRole::DictionaryCopy).ok_or(error)?;
+            let mut stored =
+                self.reader().read(BLOCKS, block.offset, self.checked_length(block)?)?;
+            let frame = self.parse_frame(&mut stored, block)?;
+            let dictionary = self.load_dictionary(|_| self.read_block(copy).map(Some))?;
+            self.decode_block(&frame, block, dictionary)
+        })
     }
 
     /// Reads a block, or returns `None` if that would wait for the disk, or if the block is large

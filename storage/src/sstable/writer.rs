@@ -28,8 +28,8 @@ use super::format::summary::{PageEntry, Summary};
 use super::options::WriterOptions;
 use super::output::FileWriter;
 use super::table::{
-    BLOCKS, COLUMN_SIZES, COLUMNS, DICTIONARY, FILTER, INDEX, LARGEST, SIZES, STATS, SUMMARY,
-    SsTable, file_name,
+    BLOCKS, COLUMN_SIZES, COLUMNS, DICTIONARY, DICTIONARY_COPY, FILTER, INDEX, LARGEST, SIZES,
+    STATS, SUMMARY, SsTable, file_name,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::memory;
@@ -562,7 +562,10 @@ impl SsTableWriter {
             columns.sizes.encode(&mut bytes);
             sections.push(self.append_section(COLUMN_SIZES, bytes)?);
             if let Some(dictionary) = columns.dictionary() {
-                sections.push(self.append_section(DICTIONARY, dictionary.to_vec())?);
+                // Otherwise one bad sector would take most of the file with it.
+                for name in [DICTIONARY, DICTIONARY_COPY] {
+                    sections.push(self.append_section(name, dictionary.to_vec())?);
+                }
             }
         }
         let directory = encode_directory(&sections);

@@ -118,7 +118,7 @@ fn only_the_default_and_zstd_train_a_dictionary() {
 }
 
 #[test]
-fn corrupt_dictionary_is_located_and_its_blocks_are_reported_as_lost() {
+fn corrupt_dictionary_is_located_and_loses_nothing() {
     let disk = memory_disk();
     let table = write_adaptive(&disk, options(), &partitions(event));
     let path = table.path();
@@ -129,6 +129,6 @@ fn corrupt_dictionary_is_located_and_its_blocks_are_reported_as_lost() {
     flip(&*disk, path, section.start * 8);
     let copy = salvage(&disk, path, Path::new("/data")).unwrap();
     verify(&*disk, copy.file.path()).unwrap();
-    let last_token = |table: &SsTable| table.stats().keys.as_ref().unwrap().1.token;
-    assert_eq!(copy.lost, [(last_token(&copy.file), last_token(&table))]);
+    assert_eq!(copy.lost, []);
+    assert_eq!(copy.file.stats().rows, table.stats().rows);
 }
