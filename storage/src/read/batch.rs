@@ -50,6 +50,11 @@ pub trait ColumnValues {
 
 /// The holder of a batch's rows: a column block, or a part of a replica's page.
 pub(crate) trait BatchSource: ColumnValues {
+    /// Fails if any other method has. The engine thus learns of corruption that a sink has found.
+    fn check(&self) -> Result<()> {
+        Ok(())
+    }
+
     fn key(&self, row: usize) -> Result<PartitionKeyRef<'_>>;
 
     fn position(&self, row: usize) -> Result<&[u8]>;

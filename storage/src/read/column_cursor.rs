@@ -5,7 +5,7 @@
 //! many rows at once, as a [`RowBatch`].
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use helenus_platform::codec::CodecError;
 
@@ -29,6 +29,7 @@ struct ScanBlock {
     classes: Vec<EntryClass>,
     /// The result of [`select_rows`], from the block's first batch on.
     selection: Option<(Vec<u32>, bool)>,
+    first_error: OnceLock<CodecError>,
 }
 
 /// Returns the first of `indexes` for which `is_before` is false. It must be true for a prefix.
@@ -52,7 +53,12 @@ impl ScanBlock {
     /// Adds the block's location to an error.
     #[inline(always)]
     fn locate<T>(&self, result: Result<T, CodecError>) -> Result<T> {
-        result.map_err(|error| self.table.block_error(self.block_ref, error))
+        result.map_err(|error| self.record_error(error))
+    }
+
+    #[cold]
+    fn record_error(&self, error: CodecError) -> Error {
+        self.table.block_error(self.block_ref, *self.first_error.get_or_init(|| error))
     }
 
     fn partition_key(&self, partition: usize) -> Result<PartitionKeyRef<'_>> {
@@ -144,6 +150,10 @@ impl ColumnValues for ScanBlock {
 }
 
 impl BatchSource for ScanBlock {
+    fn check(&self) -> Result<()> {
+        self.first_error.get().map_or(Ok(()), |error| Err(self.record_error(*error)))
+    }
+
     fn key(&self, row: usize) -> Result<PartitionKeyRef<'_>> {
         self.partition_key(self.columns.partition_of(row))
     }
@@ -247,6 +257,7 @@ impl ColumnCursor {
             scan,
             classes,
             selection: None,
+            first_error: OnceLock::new(),
         }))
     }
 

@@ -216,7 +216,9 @@ impl Consumer for LiveRows<'_> {
         }
         self.state.rows_emitted += batch.row_count() as u64;
         self.count_batch_tombstones(header, batch.tombstones)?;
-        Ok(self.sink.batch(batch))
+        let flow = self.sink.batch(batch);
+        batch.source.check()?;
+        Ok(flow)
     }
 
     fn marker(&mut self, header: &PartitionHeader, marker: Marker<'_>) -> Result<Flow> {
