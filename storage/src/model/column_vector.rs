@@ -25,6 +25,10 @@ impl ColumnVector {
     /// A vector without values, for which [`ColumnVector::get`] returns null in every row.
     pub(crate) const EMPTY: &ColumnVector = &ColumnVector { bytes: Vec::new(), spans: Vec::new() };
 
+    pub(crate) fn with_capacity(values: usize, bytes: usize) -> ColumnVector {
+        ColumnVector { bytes: Vec::with_capacity(bytes), spans: Vec::with_capacity(values) }
+    }
+
     /// Divides `bytes` into consecutive values.
     pub(crate) fn from_lengths(bytes: Vec<u8>, lengths: impl Iterator<Item = u32>) -> ColumnVector {
         let mut end = 0;

@@ -5,7 +5,9 @@ use std::ops::Range;
 use helenus_platform::codec::{CodecError, Put, Reader, varint_len};
 
 use super::super::data_block::{DataBlock, EntryBody};
-use super::super::data_builder::{PARTITION_DELETION, PARTITION_STATIC_ROW, put_deletion};
+use super::super::data_builder::{
+    PARTITION_DELETION, PARTITION_STATIC_ROW, RUN_ENTRIES, put_deletion,
+};
 use super::shape::{EXPIRING_ROW, MARKER, MULTI_CELL, ROW_LIFETIME, SIMPLE_CELL_FLAGS, WHOLE_ROW};
 use super::strings::{self, StringKind};
 use super::{
@@ -17,6 +19,9 @@ use crate::model::row::{
     COLUMN_DELETION, EXPIRING, LIVENESS, ORIGINAL_PATH, PATH, SAME_TIMESTAMP, TOMBSTONE,
 };
 use crate::model::{ColumnId, ColumnVector, Deletion};
+
+/// Few entries of a row block are smaller.
+const SMALL_ENTRY_BYTES: usize = 24;
 
 /// The partitions and entries of a row block, as sequences. The rows are not split yet.
 #[derive(Default)]
@@ -36,7 +41,16 @@ pub(super) struct BlockEntries {
 
 impl BlockEntries {
     pub(super) fn read(block: &DataBlock) -> Result<BlockEntries, CodecError> {
-        let mut entries = BlockEntries::default();
+        let bytes = block.content().len();
+        let partitions = block.partition_count();
+        let mut entries = BlockEntries {
+            keys: ColumnVector::with_capacity(partitions, bytes / 2),
+            headers: ColumnVector::with_capacity(partitions, 0),
+            entry_counts: Vec::with_capacity(partitions),
+            positions: ColumnVector::with_capacity(bytes / SMALL_ENTRY_BYTES, bytes / 2),
+            rows: Vec::with_capacity(bytes / SMALL_ENTRY_BYTES),
+            ..BlockEntries::default()
+        };
         if block.continues() {
             entries.flags |= CONTINUES;
         }
@@ -67,7 +81,7 @@ impl BlockEntries {
                 position.truncate(entry.shared_len);
                 position.extend_from_slice(block.bytes(entry.position_suffix));
                 entries.positions.push(Some(&position));
-                if entries.positions.stored_bytes() > RUN_EXPANSION_MAX * block.content().len() {
+                if entries.positions.stored_bytes() > RUN_ENTRIES * bytes {
                     return Err(CodecError { offset, expected: "run of entries is too long" });
                 }
                 match entry.body {
@@ -86,9 +100,6 @@ impl BlockEntries {
         Ok(entries)
     }
 }
-
-/// The positions of a run are at most this many times as large as their stored suffixes.
-const RUN_EXPANSION_MAX: usize = super::super::data_builder::RUN_ENTRIES;
 
 /// Replaces `out` with a value of [`StreamId::HEADERS`].
 #[inline]

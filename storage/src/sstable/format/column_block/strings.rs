@@ -81,7 +81,7 @@ pub(super) fn find_distinct<'a>(
     distinct_max: usize,
 ) -> Option<(Vec<&'a [u8]>, Vec<i64>)> {
     let mut slots = vec![u32::MAX; (2 * distinct_max + 2).next_power_of_two()];
-    let mut distinct: Vec<&[u8]> = Vec::new();
+    let mut distinct: Vec<&[u8]> = Vec::with_capacity(distinct_max);
     let mut codes = Vec::with_capacity(values.len());
     for value in values {
         let mut slot = twox_hash::XxHash3_64::oneshot(value) as usize & (slots.len() - 1);
