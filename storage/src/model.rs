@@ -24,6 +24,7 @@ pub(crate) mod tree;
 
 pub use cell::{Cell, CellKind, Liveness};
 pub use column_set::ColumnSet;
+pub(crate) use column_vector::spread;
 pub use column_vector::{ColumnVector, ValueBounds, ValueOrder};
 pub use deletion::Deletion;
 pub use dropped_columns::{ColumnDrop, DroppedColumns};

@@ -1,6 +1,8 @@
 //! The values of one column in consecutive rows, and bounds on them.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::ops::Range;
+
 use helenus_platform::codec::Put;
 
 /// The place of a value among the bytes of a vector.
@@ -46,25 +48,31 @@ impl ColumnVector {
         stride: usize,
         len: usize,
     ) -> ColumnVector {
-        let span = |index: u32| ValueSpan { start: index * stride as u32, len: len as u32 };
-        ColumnVector { bytes, spans: (0..count as u32).map(span).collect() }
+        let mut spans = vec![NULL; count];
+        let mut start = 0;
+        for span in &mut spans {
+            *span = ValueSpan { start, len: len as u32 };
+            start += stride as u32;
+        }
+        ColumnVector { bytes, spans }
     }
 
     /// Returns the values at `indexes`, or `None` if one of those is out of range.
     pub(crate) fn gather(self, indexes: &[i64]) -> Option<ColumnVector> {
-        let span = |index: &i64| self.spans.get(*index as usize).copied().unwrap_or(NULL);
-        let spans: Vec<ValueSpan> = indexes.iter().map(span).collect();
-        let is_valid =
-            spans.iter().fold(true, |is_valid, span| is_valid & (span.start != NULL.start));
+        let mut is_valid = true;
+        let span = |index: &i64| {
+            self.spans.get(*index as usize).copied().unwrap_or_else(|| {
+                is_valid = false;
+                NULL
+            })
+        };
+        let spans = indexes.iter().map(span).collect();
         is_valid.then_some(ColumnVector { bytes: self.bytes, spans })
     }
 
-    /// Moves the values to the rows that are present, and makes the others null.
-    pub(crate) fn insert_nulls(&mut self, is_present: &[bool]) {
-        let mut spans = self.spans.iter().copied();
-        let next =
-            |is_present: &bool| if *is_present { spans.next().unwrap_or(NULL) } else { NULL };
-        self.spans = is_present.iter().map(next).collect();
+    /// Moves the values to the ascending ranges of rows `present`, and makes the others null.
+    pub(crate) fn spread(&mut self, present: &[Range<usize>]) {
+        self.spans = spread(&self.spans, present, NULL);
     }
 
     /// Appends a value or a null.
@@ -72,7 +80,12 @@ impl ColumnVector {
     pub fn push(&mut self, value: Option<&[u8]>) {
         let Some(value) = value else { return self.spans.push(NULL) };
         self.spans.push(ValueSpan { start: self.bytes.len() as u32, len: value.len() as u32 });
-        self.bytes.extend_from_slice(value);
+        // Copying a constant length needs no call.
+        match *value {
+            [] => {}
+            [a, b, c, d] => self.bytes.extend_from_slice(&[a, b, c, d]),
+            _ => self.bytes.extend_from_slice(value),
+        }
     }
 
     /// Returns the value of a row, or `None` if it is null or beyond the end.
@@ -81,11 +94,17 @@ impl ColumnVector {
         self.value(*self.spans.get(row)?)
     }
 
-    /// Returns a number that two rows share only if their values are equal. Repeated values often do.
-    #[inline]
-    pub fn identity(&self, row: usize) -> u64 {
-        let span = self.spans.get(row).unwrap_or(&NULL);
-        u64::from(span.len) << 32 | u64::from(span.start)
+    /// Returns a number that stands for a row's value in every vector, if that is null or has at most
+    /// 7 bytes.
+    #[inline(always)]
+    pub fn short_value(&self, row: usize) -> Option<u64> {
+        if let Some((padded, len @ ..8)) = self.get_padded::<8>(row) {
+            let end_marker = 1 << (8 * len);
+            return Some(u64::from_le_bytes(*padded) & (end_marker - 1) | end_marker);
+        }
+        let Some(value) = self.get(row) else { return Some(0) };
+        (value.len() < 8)
+            .then(|| value.iter().rev().fold(1, |bits, byte| bits << 8 | u64::from(*byte)))
     }
 
     #[inline(always)]
@@ -113,7 +132,9 @@ impl ColumnVector {
     /// Appends nulls up to `row`, and then `value`.
     #[inline]
     pub(crate) fn push_at(&mut self, row: usize, value: &[u8]) {
-        self.spans.resize(row, NULL);
+        if self.spans.len() != row {
+            self.spans.resize(row, NULL);
+        }
         self.push(Some(value));
     }
 
@@ -153,6 +174,16 @@ impl ColumnVector {
             self.bytes.extend_from_slice(&[0; PADDING_BYTES]);
         }
     }
+}
+
+/// Returns `values` in the ascending ranges `present`, with `filler` before each of those.
+pub(crate) fn spread<T: Copy>(mut values: &[T], present: &[Range<usize>], filler: T) -> Vec<T> {
+    let mut spread = Vec::with_capacity(present.last().map_or(0, |range| range.end));
+    for range in present {
+        spread.resize(range.start, filler);
+        spread.extend_from_slice(values.split_off(..range.len()).unwrap_or_default());
+    }
+    spread
 }
 
 /// The lowest and the highest non-null value of a column in one block.

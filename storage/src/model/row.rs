@@ -480,7 +480,9 @@ pub(crate) fn put_with_length<E>(
     if let Some(first) = out.get_mut(start) {
         *first = if len < 0x80 { len as u8 } else { len as u8 | 0x80 };
     }
-    if len >= 0x80 {
+    if (0x80..0x4000).contains(&len) {
+        out.insert(start + 1, (len >> 7) as u8);
+    } else if len >= 0x4000 {
         out.put_varint(len as u64 >> 7);
         out.get_mut(start + 1..).unwrap_or_default().rotate_left(len);
     }

@@ -61,6 +61,17 @@ pub(crate) trait BatchSource: ColumnValues {
 
     /// Appends a row with its tombstones. The values of unselected columns may be empty.
     fn write_row(&self, row: usize, out: &mut Vec<u8>) -> Result<()>;
+
+    /// See [`ColumnBlock::write_items`].
+    fn write_items(
+        &self,
+        _rows: Range<usize>,
+        _tag: u8,
+        _bytes_max: usize,
+        _out: &mut Vec<u8>,
+    ) -> Result<usize> {
+        unreachable!("only column blocks are written to pages")
+    }
 }
 
 /// What a [`Sink`](super::Sink) asks of its batches.
@@ -80,7 +91,8 @@ pub struct RowBatch<'a> {
     pub(crate) rows: Range<usize>,
     pub(crate) selected: &'a [u32],
     pub(crate) is_filtered: bool,
-    /// The class of every row of the source. Empty for a page, whose replica has counted tombstones.
+    /// The class of every row of the source. Empty if all are plain, and for a page, whose replica
+    /// has counted the tombstones.
     pub(crate) classes: &'a [EntryClass],
     pub(crate) tombstones: u32,
     /// Zero if the rows belong to the current partition.
@@ -162,12 +174,17 @@ impl<'a> RowBatch<'a> {
         })
     }
 
-    /// Yields each selected row with the rejected rows before it, and then those after the last one.
-    pub(crate) fn gaps(&self) -> impl Iterator<Item = (Range<usize>, Option<usize>)> {
-        let selected = self.selected.iter().map(|row| Some(*row as usize)).chain([None]);
-        let starts =
-            [self.rows.start].into_iter().chain(self.selected.iter().map(|row| *row as usize + 1));
-        starts.zip(selected).map(|(start, row)| (start..row.unwrap_or(self.rows.end), row))
+    /// Divides the rows into runs of rejected ones, each with the selected ones that follow it. The
+    /// first and the last of these ranges may be empty.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
+        let runs = self.selected.chunk_by(|row, next| row + 1 == *next);
+        let runs = runs.map(|run| run[0] as usize..run[0] as usize + run.len());
+        let mut start = self.rows.start;
+        runs.chain(std::iter::once(self.rows.end..self.rows.end)).map(move |selected| {
+            let rejected = start..selected.start;
+            start = selected.end;
+            (rejected, selected)
+        })
     }
 
     #[inline]
@@ -180,7 +197,7 @@ impl<'a> RowBatch<'a> {
 
     #[inline]
     pub(crate) fn is_plain(&self, row: usize) -> bool {
-        self.classes.get(row) == Some(&EntryClass::Plain)
+        self.classes.get(row).is_none_or(|class| *class == EntryClass::Plain)
     }
 
     /// Returns the units of a budget that the batch takes.

@@ -26,6 +26,7 @@ struct ScanBlock {
     table: Arc<SsTable>,
     block_ref: BlockRef,
     scan: Arc<ColumnScan>,
+    /// Empty if all entries are plain.
     classes: Vec<EntryClass>,
     /// The result of [`select_rows`], from the block's first batch on.
     selection: Option<(Vec<u32>, bool)>,
@@ -65,6 +66,10 @@ impl ScanBlock {
         self.locate(self.columns.key(partition))
     }
 
+    fn is_irregular(&self, entry: usize) -> bool {
+        self.classes.get(entry) == Some(&EntryClass::Irregular)
+    }
+
     /// Returns whether a partition has more entries in the next block.
     fn continues(&self, partition: usize) -> bool {
         partition + 1 == self.columns.partition_count() && self.columns.continues()
@@ -77,7 +82,7 @@ impl ScanBlock {
             return Ok(entries.start);
         }
         let last = entries.end - 1;
-        let is_row = self.classes[last] != EntryClass::Irregular;
+        let is_row = !self.is_irregular(last);
         if is_row && position == [AFTER] || self.position(last)? < position {
             return Ok(entries.end);
         }
@@ -86,6 +91,9 @@ impl ScanBlock {
 
     /// Returns the end of the leading `entries` that may form a batch, and their tombstones.
     fn batch_end(&self, entries: Range<usize>, limit: BatchLimit) -> (usize, u32) {
+        if self.classes.is_empty() {
+            return (entries.end.min(entries.start + limit.rows), 0);
+        }
         let mut end = entries.start;
         let mut total = 0;
         for class in self.classes[entries].iter().take(limit.rows) {
@@ -115,7 +123,7 @@ impl ScanBlock {
                 self.scan.record_skipped();
                 (Vec::new(), true)
             } else {
-                select_rows(self.scan.filter.as_deref(), self, self.classes.len())?
+                select_rows(self.scan.filter.as_deref(), self, self.columns.entry_count())?
             });
         }
         let Some((selected, is_filtered)) = &self.selection else {
@@ -161,6 +169,16 @@ impl BatchSource for ScanBlock {
     #[inline]
     fn position(&self, row: usize) -> Result<&[u8]> {
         self.locate(self.columns.position(row))
+    }
+
+    fn write_items(
+        &self,
+        rows: Range<usize>,
+        tag: u8,
+        bytes_max: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<usize> {
+        self.locate(self.columns.write_items(rows, tag, bytes_max, out))
     }
 
     fn write_row(&self, row: usize, out: &mut Vec<u8>) -> Result<()> {
@@ -415,10 +433,7 @@ impl ColumnCursor {
     ) -> Result<Option<RowBatch<'_>>> {
         let block = self.block.as_mut().ok_or_else(not_positioned)?;
         let mut rows = self.entries.clone();
-        if rows.is_empty()
-            || !self.open_deletion.is_none()
-            || block.classes[rows.start] == EntryClass::Irregular
-        {
+        if rows.is_empty() || !self.open_deletion.is_none() || block.is_irregular(rows.start) {
             return Ok(None);
         }
         #[cfg(any(test, feature = "fault-injection"))]

@@ -100,10 +100,10 @@ impl LiveRows<'_> {
     /// Passes the selected rows of a batch to a sink that takes only rows.
     fn emit_selected(&mut self, header: &PartitionHeader, batch: &RowBatch<'_>) -> Result<Flow> {
         let mut scratch = Vec::new();
-        for (rejected, selected) in batch.gaps() {
+        for (rejected, selected) in batch.runs() {
             self.state.rows_emitted += rejected.len() as u64;
             self.count_batch_tombstones(Some(header), batch.tombstones_in(rejected))?;
-            if let Some(row) = selected {
+            for row in selected {
                 let flow = self.row(header, batch.unfiltered_row(row, &mut scratch)?)?;
                 if flow != Flow::Continue {
                     return Ok(flow);

@@ -46,7 +46,7 @@ impl<'a> PageRows<'a> {
                 index += 1;
             }
             if self.columns.get(index).is_none_or(|(id, _)| *id != cell.column) {
-                if *columns != ColumnSet::All {
+                if matches!(columns, ColumnSet::Some(_)) {
                     continue;
                 }
                 self.columns.insert(index, (cell.column, ColumnVector::default()));

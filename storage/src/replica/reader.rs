@@ -131,7 +131,7 @@ impl<'a> PlainRows<'a> {
     }
 
     /// Returns the next position and row, without validating either.
-    #[inline]
+    #[inline(always)]
     pub(super) fn next(&mut self) -> Result<Option<(&'a [u8], &'a [u8])>> {
         if self.0.clone().u8()? != ROW {
             return Ok(None);

@@ -1,5 +1,7 @@
 //! Execution of a replica read: consumes the storage iterator into a page, tombstones included.
 
+use std::ops::Range;
+
 use arc_swap::ArcSwap;
 
 use super::command::{PagingPosition, ReplicaCommand};
@@ -214,24 +216,34 @@ impl PageConsumer<'_> {
         Flow::NextPartition
     }
 
-    /// Like [`Consumer::row`], for a row of a batch that matches and is in its canonical form.
-    #[inline]
-    fn plain_row(&mut self, batch: &RowBatch<'_>, row: usize) -> Result<Flow> {
-        let position = batch.position(row)?;
-        self.writer.write_canonical_row(position, |out| batch.source.write_row(row, out))?;
-        self.count_live_row();
+    /// Writes at least the first of `rows`, which the filter has selected, and removes them.
+    fn write_selected(
+        &mut self,
+        header: &PartitionHeader,
+        batch: &RowBatch<'_>,
+        rows: &mut Range<usize>,
+    ) -> Result<Flow> {
+        let first = rows.start;
+        if !batch.is_filtered() || !batch.is_plain(first) || !self.writer.is_partition_started() {
+            rows.start += 1;
+            return self.row(header, batch.unfiltered_row(first, &mut Vec::with_capacity(256))?);
+        }
+        let plain_end = rows.clone().find(|row| !batch.is_plain(*row)).unwrap_or(rows.end);
+        rows.start = self.writer.write_plain_rows(batch, first..plain_end, self.command)?;
+        self.count_live_rows((rows.start - first) as u32);
         if self.writer.is_full(self.command) {
+            let position = batch.position(rows.start - 1)?;
             return Ok(self.end_partition_at(PartitionProgress::after_row(position, false)));
         }
         Ok(Flow::Continue)
     }
 
     #[inline]
-    fn count_live_row(&mut self) {
-        self.progress.partition_rows = self.progress.partition_rows.saturating_add(1);
+    fn count_live_rows(&mut self, count: u32) {
+        self.progress.partition_rows = self.progress.partition_rows.saturating_add(count);
         self.progress.is_static_only = false;
-        self.progress.live_rows += 1;
-        self.writer.live_rows += 1;
+        self.progress.live_rows += u64::from(count);
+        self.writer.live_rows += u64::from(count);
     }
 
     /// Tests the live part of a row, or of the static row if `position` is empty. Counts the
@@ -311,7 +323,7 @@ impl Consumer for PageConsumer<'_> {
             progress.tombstones.add(stats.tombstones);
         }
         if stats.exists {
-            self.count_live_row();
+            self.count_live_rows(1);
         }
         let is_limit_reached = stats.exists
             && (read.distinct || self.progress.partition_rows >= read.rows_per_partition_max);
@@ -328,19 +340,14 @@ impl Consumer for PageConsumer<'_> {
 
     fn batch(&mut self, header: Option<&PartitionHeader>, batch: &RowBatch<'_>) -> Result<Flow> {
         let Some(header) = header else { unreachable!("a page takes no whole partitions") };
-        let mut scratch = Vec::new();
-        for (rejected, selected) in batch.gaps() {
+        for (rejected, mut selected) in batch.runs() {
             self.progress.filtered_rows += rejected.len() as u64;
             self.progress.tombstones.add(batch.tombstones_in(rejected));
-            let Some(row) = selected else { break };
-            let is_final = batch.is_filtered() && batch.is_plain(row);
-            let flow = if is_final && self.writer.is_partition_started() {
-                self.plain_row(batch, row)?
-            } else {
-                self.row(header, batch.unfiltered_row(row, &mut scratch)?)?
-            };
-            if flow != Flow::Continue {
-                return Ok(flow);
+            while !selected.is_empty() {
+                let flow = self.write_selected(header, batch, &mut selected)?;
+                if flow != Flow::Continue {
+                    return Ok(flow);
+                }
             }
         }
         Ok(Flow::Continue)

@@ -1,5 +1,7 @@
 //! The page encoder. The layout is documented in `replica/page.rs`.
 
+use std::ops::Range;
+
 use helenus_platform::codec::Put;
 
 use super::command::ReplicaCommand;
@@ -9,12 +11,11 @@ use super::page::{
 };
 use crate::error::Result;
 use crate::model::mutation::put_deletion;
-use crate::model::row::put_with_length;
 use crate::model::{
     CanonicalRowStats, ColumnSet, Deletion, DroppedColumns, PartitionHeader, PartitionKey,
     ReadTime, RowRef, canonical_row,
 };
-use crate::read::{PartitionProgress, Partitions, UnfilteredRow, newest_timestamp};
+use crate::read::{PartitionProgress, Partitions, RowBatch, UnfilteredRow, newest_timestamp};
 
 /// Builds a page item by item.
 pub(super) struct PageWriter {
@@ -153,18 +154,20 @@ impl PageWriter {
         Ok(stats)
     }
 
-    /// Writes the row that `write` appends, which must be canonical, to a partition that is started.
-    #[inline]
-    pub(super) fn write_canonical_row(
+    /// Writes plain rows of `batch` to a started partition, up to the one that fills the page.
+    /// Returns the index after the last one.
+    pub(super) fn write_plain_rows(
         &mut self,
-        position: &[u8],
-        write: impl FnOnce(&mut Vec<u8>) -> Result<()>,
-    ) -> Result<()> {
+        batch: &RowBatch<'_>,
+        rows: Range<usize>,
+        command: &ReplicaCommand,
+    ) -> Result<usize> {
         debug_assert!(self.is_partition_started);
-        self.item_count += 1;
-        self.out.put_u8(ROW);
-        self.out.put_bytes_varint(position);
-        put_with_length(&mut self.out, write)
+        let count = command.rows_max.saturating_sub(self.live_rows).clamp(1, rows.len() as u64);
+        let allowed = rows.start..rows.start + count as usize;
+        let end = batch.source.write_items(allowed, ROW, command.bytes_max, &mut self.out)?;
+        self.item_count += (end - rows.start) as u64;
+        Ok(end)
     }
 
     /// Sets the open range deletion from `position` onwards, in read order. If that requires a

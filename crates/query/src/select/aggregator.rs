@@ -168,6 +168,8 @@ pub(super) struct Aggregator {
     resumed_group: Vec<u8>,
     group_key: Vec<u8>,
     batch_options: BatchOptions,
+    /// Hash groups keep their indexes until the read has ended.
+    short_keys: batches::ShortKeys,
 }
 
 impl Aggregator {
@@ -180,6 +182,7 @@ impl Aggregator {
         Aggregator {
             groups: Groups::new(query.aggregates.grouping),
             batch_options: query.batch_options(),
+            short_keys: Default::default(),
             query,
             meter: Meter::default(),
             rows_read: 0,

@@ -3,6 +3,7 @@
 //! That takes group keys and arguments that are plain columns. Any other query gets the selected
 //! rows of a batch one by one, and so does the first row of every group.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
@@ -19,8 +20,11 @@ use crate::restriction::ColumnRef;
 use crate::select::aggregate::{AggregateCall, Grouping};
 use crate::select::selector::Selector;
 
-/// The number of recent key values whose groups a batch remembers. A prime spreads their identities.
-const RECENT_KEYS: usize = 31;
+/// The most short key values whose groups a read remembers.
+const SHORT_KEYS_MAX: usize = 4096;
+
+/// The groups of a key of one column, by [`ColumnVector::short_value`].
+pub(super) type ShortKeys = HashMap<u64, u32, foldhash::fast::RandomState>;
 
 /// Where a batch has the group keys and the arguments of a query.
 #[derive(Debug)]
@@ -200,31 +204,34 @@ impl Aggregator {
                 columns.push(batch.values(*column).map_err(storage_error)?);
             }
         }
-        let mut recent: [Option<(u32, u32)>; RECENT_KEYS] = [None; RECENT_KEYS];
+        let selected = batch.selected();
+        let only_column = columns.first().filter(|_| inputs.key.len() == 1);
+        let short_key = |row: u32| only_column?.short_value(row as usize);
         // Each run has a group, and the range of its rows among the selected ones.
-        let mut runs = Vec::new();
+        let mut runs = Vec::with_capacity(selected.len());
         let mut end = 0;
-        for run in batch.selected().chunk_by(|a, b| have_equal_values(&columns, *a, *b)) {
-            let first = run[0];
-            let mut start = end;
-            end += run.len();
-            let identities = columns.iter().map(|values| values.identity(first as usize));
-            let slot = &mut recent[identities.fold(0, u64::wrapping_add) as usize % RECENT_KEYS];
-            let group = match *slot {
-                Some((row, group)) if have_equal_values(&columns, row, first) => group,
-                _ => match self.find_group(&columns, first, inputs)? {
-                    Some(group) => group as u32,
-                    None => {
-                        let group = self.groups.len();
-                        self.add_rows(batch, &[first])?;
-                        debug_assert_eq!(self.groups.len(), group + 1, "the row begins its group");
-                        start += 1;
-                        group as u32
-                    }
-                },
+        while let [first, rest @ ..] = &selected[end..] {
+            let key = short_key(*first);
+            let repeats = match key {
+                Some(_) => rest.iter().position(|row| short_key(*row) != key),
+                None => rest.iter().position(|row| !have_equal_values(&columns, *first, *row)),
             };
-            *slot = Some((first, group));
-            runs.push((group, start as u32, end as u32));
+            let mut start = end;
+            end += 1 + repeats.unwrap_or(rest.len());
+            if let Some(group) = key.and_then(|key| self.short_keys.get(&key)) {
+                runs.push((*group, start as u32, end as u32));
+                continue;
+            }
+            let group = self.find_group(&columns, *first, inputs)?.unwrap_or(self.groups.len());
+            if group == self.groups.len() {
+                self.add_rows(batch, &[*first])?;
+                debug_assert_eq!(self.groups.len(), group + 1, "the row begins its group");
+                start += 1;
+            }
+            if let Some(key) = key.filter(|_| self.short_keys.len() < SHORT_KEYS_MAX) {
+                self.short_keys.insert(key, group as u32);
+            }
+            runs.push((group as u32, start as u32, end as u32));
         }
         // The rows of a group keep their order, on which the sum of a few floats depends.
         runs.sort_unstable_by_key(|(group, start, _)| u64::from(*group) << 32 | u64::from(*start));
@@ -232,7 +239,7 @@ impl Aggregator {
         for group_runs in runs.chunk_by(|a, b| a.0 == b.0) {
             rows.clear();
             for (_, start, end) in group_runs {
-                rows.extend_from_slice(&batch.selected()[*start as usize..*end as usize]);
+                rows.extend_from_slice(&selected[*start as usize..*end as usize]);
             }
             self.add_columns(group_runs[0].0 as usize, batch, &rows, inputs)?;
         }
@@ -265,8 +272,5 @@ impl Aggregator {
 
 #[inline]
 fn have_equal_values(columns: &[&ColumnVector], a: u32, b: u32) -> bool {
-    let (a, b) = (a as usize, b as usize);
-    columns
-        .iter()
-        .all(|values| values.identity(a) == values.identity(b) || values.get(a) == values.get(b))
+    columns.iter().all(|values| values.get(a as usize) == values.get(b as usize))
 }

@@ -1,5 +1,7 @@
 //! Assembles rows, or a whole row block, from the streams of a column block.
 
+use std::ops::Range;
+
 use helenus_platform::codec::{CodecError, Put};
 
 use super::super::data_builder::DataBuilder;
@@ -9,7 +11,7 @@ use super::shape::{
     CellShape, EXPIRING_ROW, FieldStreams, MULTI_CELL, NO_STREAM, ROW_LIFETIME, Shape, WHOLE_ROW,
 };
 use super::{StreamId, local_time_base};
-use crate::model::row::{LIVENESS, SAME_TIMESTAMP};
+use crate::model::row::{LIVENESS, SAME_TIMESTAMP, put_with_length};
 use crate::model::{ColumnVector, Token};
 
 /// Holds a row of up to 255 bytes, and lets a constant length be copied to any offset in it.
@@ -18,8 +20,8 @@ type RowBuffer = [u8; 256 + 32];
 /// The decoded streams of the most common kind of shape: inserted rows of live cells without TTLs.
 struct InsertedRows<'a> {
     timestamps: &'a [i64],
-    /// Each cell's column delta and values.
-    cells: Vec<(u8, &'a ColumnVector)>,
+    /// Each cell's column delta, and its values if they are selected.
+    cells: Vec<(u8, Option<&'a ColumnVector>)>,
 }
 
 impl InsertedRows<'_> {
@@ -31,7 +33,10 @@ impl InsertedRows<'_> {
         buffer[9] = 0;
         let mut len = 10_u8;
         for (column_delta, values) in &self.cells {
-            let (padded, value_len) = values.get_padded::<16>(entry)?;
+            let (padded, value_len) = match values {
+                Some(values) => values.get_padded::<16>(entry)?,
+                None => (&[0; 16], 0),
+            };
             let cell = buffer.get_mut(usize::from(len)..)?.first_chunk_mut::<19>()?;
             cell[..3].copy_from_slice(&[*column_delta, SAME_TIMESTAMP, value_len]);
             cell[3..].copy_from_slice(padded);
@@ -48,8 +53,11 @@ impl ColumnBlock {
             return Ok(None);
         }
         let mut cells = Vec::with_capacity(shape.cells.len());
-        for CellShape { column_delta, streams: [.., values], .. } in &shape.cells {
-            cells.push((*column_delta as u8, self.strings(*values)?));
+        for CellShape { column_delta, is_selected, streams: [.., values], .. } in &shape.cells {
+            cells.push((
+                *column_delta as u8,
+                is_selected.then(|| self.strings(*values)).transpose()?,
+            ));
         }
         Ok(Some(InsertedRows { timestamps: self.integers(shape.streams[0])?, cells }))
     }
@@ -132,6 +140,38 @@ impl ColumnBlock {
             out.put_varint(local_time_base(timestamp, ttl).wrapping_add(difference) as u64);
         }
         Ok(())
+    }
+
+    /// Appends `tag`, the position and the row for each of `entries`, the last two after their lengths.
+    /// Stops after the one at which `out` reaches `bytes_max`, and returns the index that follows it.
+    pub(crate) fn write_items(
+        &self,
+        entries: Range<usize>,
+        tag: u8,
+        bytes_max: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<usize, CodecError> {
+        let positions = self.strings(self.key_stream(StreamId::POSITIONS))?;
+        let mut buffer: RowBuffer = [0; _];
+        let first_run = self.shape_runs.partition_point(|(run, _)| run.end <= entries.start);
+        let runs = self.shape_runs.iter().skip(first_run).map(|(run, _)| run);
+        for run in runs.take_while(|run| run.start < entries.end) {
+            let run = run.start.max(entries.start)..run.end.min(entries.end);
+            let inserted_rows =
+                if run.len() > 2 { self.inserted_rows(self.shape(run.start)?)? } else { None };
+            for entry in run {
+                out.push(tag);
+                positions.put_with_length(entry, out);
+                match inserted_rows.as_ref().and_then(|rows| rows.assemble(entry, &mut buffer)) {
+                    Some(row) => out.put_bytes_varint(row),
+                    None => put_with_length(out, |out| self.write_row(entry, out))?,
+                }
+                if out.len() >= bytes_max {
+                    return Ok(entry + 1);
+                }
+            }
+        }
+        Ok(entries.end)
     }
 
     /// Returns the content of the row block that this block was made from.

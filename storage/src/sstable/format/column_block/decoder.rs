@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::codec::{CodecError, Reader};
+use smallvec::SmallVec;
 
 use super::super::data_block::{DataBlock, read_deletion};
 use super::super::data_builder::{PARTITION_DELETION, PARTITION_STATIC_ROW};
@@ -17,9 +18,10 @@ use super::{
     OPEN_DELETION, ROW_BLOCK_BYTES_MAX, SLOTS_MAX, STRING_BYTES_MAX, StreamId, USES_DICTIONARY,
     integers, strings,
 };
+use crate::model::memory::prefetch_slice;
 use crate::model::{
     ColumnId, ColumnSet, ColumnVector, Deletion, DroppedColumns, PartitionKeyRef, ReadTime, Slice,
-    Token, ValueBounds,
+    Token, ValueBounds, spread,
 };
 
 const MISSING_VALUE: CodecError = CodecError { offset: 0, expected: "column block lacks a value" };
@@ -54,13 +56,15 @@ pub(crate) struct ColumnBlock {
     first_expiry: i64,
     deletion_times: RangeInclusive<i64>,
     pub(super) shapes: Vec<Shape>,
+    /// The runs of entries that have the same shape, and its index in `shapes`.
+    pub(super) shape_runs: Vec<(Range<usize>, usize)>,
     /// The index in `shapes` of each entry's shape.
     pub(super) shape_numbers: Vec<i64>,
     /// The index after each partition's last entry.
     partition_ends: Vec<i64>,
     streams: Vec<Stream>,
     /// The indexes in `streams` of those with the lowest ids, or [`NO_STREAM`].
-    key_streams: [u32; StreamId::FIRST_OF_ROWS as usize],
+    first_streams: [u32; 64],
     /// What remains of [`STRING_BYTES_MAX`].
     string_bytes_left: AtomicUsize,
 }
@@ -77,10 +81,11 @@ impl ColumnBlock {
             first_expiry: i64::MAX,
             deletion_times: i64::MIN..=i64::MAX,
             shapes: Vec::new(),
+            shape_runs: Vec::with_capacity(16),
             shape_numbers: Vec::new(),
             partition_ends: Vec::new(),
             streams: Vec::with_capacity(16),
-            key_streams: [NO_STREAM; _],
+            first_streams: [NO_STREAM; _],
             string_bytes_left: AtomicUsize::new(STRING_BYTES_MAX),
         }
     }
@@ -90,6 +95,7 @@ impl ColumnBlock {
         content: &Slice,
         dictionary: Option<Arc<Dictionary>>,
     ) -> Result<ColumnBlock, CodecError> {
+        content.chunks(256).take(16).for_each(prefetch_slice);
         let reader = &mut Reader::new(content);
         let flags = reader.u8()?;
         if flags & !BLOCK_FLAGS != 0 || content.len() > ROW_BLOCK_BYTES_MAX {
@@ -157,8 +163,9 @@ impl ColumnBlock {
         block.finish(&[&[WHOLE_ROW], &[MARKER]], entries.entry_counts)
     }
 
+    #[inline(always)]
     fn add_stream(&mut self, stream: Stream) {
-        if let Some(index) = self.key_streams.get_mut(stream.id.0 as usize) {
+        if let Some(index) = self.first_streams.get_mut(stream.id.0 as usize) {
             *index = self.streams.len() as u32;
         }
         self.streams.push(stream);
@@ -178,20 +185,31 @@ impl ColumnBlock {
             *count = end as i64;
         }
         self.partition_ends = counts;
-        let is_unknown = |number: &i64| *number as u64 >= self.shapes.len() as u64;
-        if end != self.entry_count() as u64 || self.shape_numbers.iter().any(is_unknown) {
+        let mut start = 0;
+        while let Some([number, rest @ ..]) = self.shape_numbers.get(start..) {
+            let len = 1 + rest.iter().position(|other| other != number).unwrap_or(rest.len());
+            self.shape_runs.push((start..start + len, *number as usize));
+            start += len;
+        }
+        let has_unknown_shape =
+            self.shape_runs.iter().any(|(_, shape)| *shape >= self.shapes.len());
+        if end != self.entry_count() as u64 || has_unknown_shape {
             return Err(CodecError { offset: 0, expected: "invalid entry count or shape number" });
         }
         Ok(self)
     }
 
+    #[inline]
     fn find_stream(&self, id: StreamId) -> Option<usize> {
+        if let Some(index) = self.first_streams.get(id.0 as usize) {
+            return (*index != NO_STREAM).then_some(*index as usize);
+        }
         self.streams.binary_search_by_key(&id, |stream| stream.id).ok()
     }
 
     #[inline]
     pub(super) fn key_stream(&self, id: StreamId) -> u32 {
-        self.key_streams.get(id.0 as usize).copied().unwrap_or(NO_STREAM)
+        self.first_streams.get(id.0 as usize).copied().unwrap_or(NO_STREAM)
     }
 
     fn reader(&self, stream: &Stream) -> Reader<'_> {
@@ -199,24 +217,22 @@ impl ColumnBlock {
     }
 
     /// Returns the number of values in a stream, and which entries have them unless all do.
-    fn presence(&self, stream: &Stream, index: u32) -> (usize, Option<Vec<bool>>) {
+    fn presence(&self, stream: &Stream, index: u32) -> (usize, Option<Vec<Range<usize>>>) {
         if stream.id < StreamId::SHAPES {
             return (self.partition_count(), None);
         }
-        let is_used = |shape: &Shape| shape.uses(stream.id, index);
-        if stream.id == StreamId::POSITIONS || self.shapes.iter().all(is_used) {
+        if stream.id == StreamId::POSITIONS {
             return (self.entry_count(), None);
         }
-        let is_present = self.map_shapes(is_used);
-        (is_present.iter().filter(|is_present| **is_present).count(), Some(is_present))
-    }
-
-    /// Returns for each entry what `map` returns for its shape.
-    fn map_shapes<T: Copy>(&self, map: impl Fn(&Shape) -> T) -> Vec<T> {
-        let by_shape: Vec<T> = self.shapes.iter().map(map).collect();
-        let Some(first) = by_shape.first() else { return Vec::new() };
-        let of_entry = |number: &i64| *by_shape.get(*number as usize).unwrap_or(first);
-        self.shape_numbers.iter().map(of_entry).collect()
+        let is_used: SmallVec<[bool; 16]> =
+            self.shapes.iter().map(|shape| shape.uses(stream.id, index)).collect();
+        if !is_used.contains(&false) {
+            return (self.entry_count(), None);
+        }
+        let mut present = Vec::with_capacity(self.shape_runs.len());
+        let runs = self.shape_runs.iter().filter(|(_, shape)| is_used.get(*shape) == Some(&true));
+        present.extend(runs.map(|(entries, _)| entries.clone()));
+        (present.iter().map(Range::len).sum(), Some(present))
     }
 
     /// Returns the value of a partition or an entry in the stream at `index`.
@@ -236,12 +252,10 @@ impl ColumnBlock {
 
     #[cold]
     fn decode_integers<'a>(&self, stream: &'a Stream, index: u32) -> Result<&'a [i64], CodecError> {
-        let (count, is_present) = self.presence(stream, index);
+        let (count, present) = self.presence(stream, index);
         let mut values = integers::decode(&mut self.reader(stream), count)?;
-        if let Some(is_present) = is_present {
-            let mut stored = values.into_iter();
-            let next = |is_present| if is_present { stored.next().unwrap_or(0) } else { 0 };
-            values = is_present.into_iter().map(next).collect();
+        if let Some(present) = present {
+            values = spread(&values, &present, 0);
         }
         Ok(stream.integers.get_or_init(|| values))
     }
@@ -262,19 +276,15 @@ impl ColumnBlock {
         stream: &'a Stream,
         index: u32,
     ) -> Result<&'a ColumnVector, CodecError> {
-        let (count, is_present) = self.presence(stream, index);
+        let (count, present) = self.presence(stream, index);
         let bytes_max = self.string_bytes_left.load(Relaxed);
         let reader = &mut self.reader(stream);
-        let mut values = strings::decode(reader, count, bytes_max, self.dictionary.as_deref())?;
-        let bytes_left = bytes_max.checked_sub(values.total_len());
-        // A valid dictionary has no unused values, which would escape the limit.
-        let is_bounded = values.stored_bytes() <= values.total_len() + 8 * (count + 1);
-        let bytes_left = bytes_left.filter(|_| is_bounded);
-        let too_large = reader.error("values exceed the size of a column block");
-        self.string_bytes_left.store(bytes_left.ok_or(too_large)?, Relaxed);
+        let (mut values, bytes) =
+            strings::decode(reader, count, bytes_max, self.dictionary.as_deref())?;
+        self.string_bytes_left.store(bytes_max - bytes, Relaxed);
         values.pad();
-        if let Some(is_present) = is_present {
-            values.insert_nulls(&is_present);
+        if let Some(present) = present {
+            values.spread(&present);
         }
         Ok(stream.strings.get_or_init(|| values))
     }
@@ -389,11 +399,21 @@ impl ColumnBlock {
         }
     }
 
-    /// Returns the class of each entry in a read of the [selected](ColumnBlock::select) columns.
+    /// Returns the class of each entry in a read of the [selected](ColumnBlock::select) columns,
+    /// or nothing if all are plain.
     pub(crate) fn classify(&self, time: ReadTime, dropped: &DroppedColumns) -> Vec<EntryClass> {
-        self.map_shapes(|shape| {
-            shape.classify(time, dropped, self.first_expiry, &self.deletion_times)
-        })
+        let classify =
+            |shape: &Shape| shape.classify(time, dropped, self.first_expiry, &self.deletion_times);
+        let by_shape: SmallVec<[EntryClass; 8]> = self.shapes.iter().map(classify).collect();
+        let mut classes = Vec::new();
+        if by_shape.iter().any(|class| *class != EntryClass::Plain) {
+            classes.reserve(self.entry_count());
+            for (entries, shape) in &self.shape_runs {
+                classes
+                    .resize(entries.end, *by_shape.get(*shape).unwrap_or(&EntryClass::Irregular));
+            }
+        }
+        classes
     }
 
     /// Returns the value of a column in each entry, or `None` if no entry has one. The values of

@@ -140,7 +140,7 @@ pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, 
     if width > PACKED_WIDTH_MAX && width != u64::BITS || is_delta && count == 0 {
         return Err(reader.error("invalid width of packed integers"));
     }
-    let mut values = Vec::with_capacity(count);
+    let mut values = Vec::with_capacity(count + 8);
     if is_delta {
         values.push(reader.zigzag()?);
     }
@@ -150,14 +150,8 @@ pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, 
     if width == 0 {
         values.resize(count, base);
     } else {
-        let padded = [packed, &[0; 8]].concat();
-        let mask = low_bits(width);
-        values.extend((0..packed_count).map(|index| {
-            let bit = index * width as usize;
-            let bytes = padded.get(bit / 8..bit / 8 + 8).and_then(<[u8]>::first_chunk);
-            let word = bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes));
-            base.wrapping_add((word >> (bit % 8) & mask) as i64)
-        }));
+        unpack(packed, width as usize, base, &mut values);
+        values.truncate(count);
     }
     for _ in 0..reader.varint()? {
         let index = (reader.varint()? as usize).saturating_add(usize::from(is_delta));
@@ -172,4 +166,29 @@ pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, 
         }
     }
     Ok(values)
+}
+
+/// Appends the packed values, and up to 7 more. Each group of 8 values fills `width` whole bytes.
+fn unpack(packed: &[u8], width: usize, base: i64, values: &mut Vec<i64>) {
+    const WINDOW_BYTES: usize = 64 + 8;
+    let mask = low_bits(width as u32);
+    // The groups at the end are read from a copy, so that every group has a whole window.
+    let tail_start = packed.len().saturating_sub(WINDOW_BYTES);
+    let stored_tail = packed.get(tail_start..).unwrap_or_default();
+    let mut tail = [0; 2 * WINDOW_BYTES];
+    tail.split_at_mut(stored_tail.len()).0.copy_from_slice(stored_tail);
+    for start in (0..packed.len()).step_by(width) {
+        let bytes =
+            start.checked_sub(tail_start).map_or(packed.get(start..), |start| tail.get(start..));
+        let Some(window) = bytes.and_then(<[u8]>::first_chunk::<WINDOW_BYTES>) else {
+            unreachable!("a window follows the start of every group");
+        };
+        let mut group = [0; 8];
+        for (index, value) in group.iter_mut().enumerate() {
+            let bit = index * width;
+            let word = window.get(bit / 8 % 64..).and_then(<[u8]>::first_chunk).unwrap_or(&[0; 8]);
+            *value = base.wrapping_add((u64::from_le_bytes(*word) >> (bit % 8) & mask) as i64);
+        }
+        values.extend_from_slice(&group);
+    }
 }

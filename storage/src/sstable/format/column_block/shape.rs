@@ -78,13 +78,13 @@ impl Shape {
         find: impl Fn(StreamId) -> Option<usize>,
     ) -> Result<Shape, CodecError> {
         let invalid = CodecError { offset: 0, expected: "invalid row shape" };
-        let resolve = |has_field: [bool; 4], id: &dyn Fn(CellField) -> StreamId| {
+        let resolve = |has_field: [bool; 4], first: StreamId| {
             let mut streams = [NO_STREAM; 4];
             for ((stream, field), has_field) in
                 streams.iter_mut().zip(CellField::ALL).zip(has_field)
             {
                 if has_field {
-                    *stream = find(id(field)).ok_or(invalid)? as u32;
+                    *stream = find(StreamId(first.0 + field as u64)).ok_or(invalid)? as u32;
                 }
             }
             Ok(streams)
@@ -112,10 +112,15 @@ impl Shape {
             {
                 return Err(invalid);
             }
-            let streams = resolve(cell_fields(flags), &|field| StreamId::of_column(column, field))?;
+            let streams =
+                resolve(cell_fields(flags), StreamId::of_column(column, CellField::Timestamp))?;
             cells.push(CellShape { column, column_delta, flags, is_selected: true, streams });
         }
-        Ok(Shape { flags: row_flags, streams: resolve(row_fields, &StreamId::of_rows)?, cells })
+        Ok(Shape {
+            flags: row_flags,
+            streams: resolve(row_fields, StreamId::of_rows(CellField::Timestamp))?,
+            cells,
+        })
     }
 
     /// Returns whether entries of this shape have a value in the stream `id`, which is at `index`.

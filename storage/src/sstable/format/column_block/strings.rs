@@ -32,6 +32,8 @@ const POWERS_OF_TEN: [f64; 8] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7];
 /// The search for repeated values ends if this many leading values are all distinct.
 const DISTINCT_PREFIX_MAX: usize = 32;
 
+const TOO_LARGE: &str = "values exceed the size of a column block";
+
 /// What a sequence holds, which determines the encodings that are tried.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StringKind {
@@ -220,13 +222,14 @@ fn encode_lanes(values: &[&[u8]], len: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// Reads `count` values, which the caller must have bounded, of up to `bytes_max` bytes in all.
+/// Reads `count` values, which the caller must have bounded, and returns them with their total
+/// length. Fails if that exceeds `bytes_max`.
 pub(super) fn decode(
     reader: &mut Reader<'_>,
     count: usize,
     bytes_max: usize,
     dictionary: Option<&Dictionary>,
-) -> Result<ColumnVector, CodecError> {
+) -> Result<(ColumnVector, usize), CodecError> {
     if reader.rest().first() != Some(&DICTIONARY) {
         return decode_flat(reader, count, bytes_max, dictionary);
     }
@@ -235,9 +238,15 @@ pub(super) fn decode(
     if distinct_count > count as u64 {
         return Err(reader.error("too many distinct values"));
     }
-    let distinct = decode_flat(reader, distinct_count as usize, bytes_max, dictionary)?;
+    let (distinct, distinct_bytes) =
+        decode_flat(reader, distinct_count as usize, bytes_max, dictionary)?;
     let values = distinct.gather(&integers::decode(reader, count)?);
-    values.ok_or(reader.error("dictionary index out of range"))
+    let values = values.ok_or(reader.error("dictionary index out of range"))?;
+    let bytes = values.total_len().max(distinct_bytes);
+    if bytes > bytes_max {
+        return Err(reader.error(TOO_LARGE));
+    }
+    Ok((values, bytes))
 }
 
 fn decode_flat(
@@ -245,8 +254,8 @@ fn decode_flat(
     count: usize,
     bytes_max: usize,
     dictionary: Option<&Dictionary>,
-) -> Result<ColumnVector, CodecError> {
-    let too_large = reader.error("values exceed the size of a column block");
+) -> Result<(ColumnVector, usize), CodecError> {
+    let too_large = reader.error(TOO_LARGE);
     let tag = reader.u8()?;
     if tag == TEXT {
         let lengths = integers::decode(reader, count)?;
@@ -255,14 +264,15 @@ fn decode_flat(
             return Err(too_large);
         }
         let bytes = text::decode(reader, total as usize, dictionary)?;
-        return Ok(ColumnVector::from_lengths(bytes, lengths.iter().map(|len| *len as u32)));
+        let values = ColumnVector::from_lengths(bytes, lengths.iter().map(|len| *len as u32));
+        return Ok((values, total as usize));
     }
     let len = usize::from(reader.u8()?);
     if len * count > bytes_max {
         return Err(too_large);
     }
     let scale = match (tag, len) {
-        (LANES, ..=LANES_LEN_MAX) => return decode_lanes(reader, count, len),
+        (LANES, ..=LANES_LEN_MAX) => return Ok((decode_lanes(reader, count, len)?, len * count)),
         (NUMBER, 1..=8) => None,
         (DECIMAL, 4 | 8) => Some(read_scale(reader)?),
         _ => return Err(reader.error("unknown encoding of values")),
@@ -275,7 +285,7 @@ fn decode_flat(
         None => numbers.map(to_word).collect(),
         Some(scale) => numbers.map(|decimal| to_word(from_decimal(decimal, scale, len))).collect(),
     };
-    Ok(ColumnVector::from_fixed(words.into_flattened(), count, 8, len))
+    Ok((ColumnVector::from_fixed(words.into_flattened(), count, 8, len), len * count))
 }
 
 fn read_scale(reader: &mut Reader<'_>) -> Result<f64, CodecError> {
