@@ -232,7 +232,7 @@ impl PartitionScanner {
                 self.to_seek.push(self.sources.len());
                 self.sources.push(match &self.column_scan {
                     // Only a read by rows limits the memory of large blocks.
-                    Some(scan) if table.is_columnar() && !has_large_row(&table) => {
+                    Some(scan) if table.has_column_blocks() && !has_large_row(&table) => {
                         MergeSource::from_columns(&table, scan)
                     }
                     _ => MergeSource::from_sstable(&table),

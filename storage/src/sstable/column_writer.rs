@@ -23,6 +23,12 @@ const BLOCK_OVERHEAD_BYTES: usize = 32;
 /// The largest target size of the rows in a column block. A block may reach twice its target.
 const TARGET_BYTES_MAX: usize = ROW_BLOCK_BYTES_MAX / 4;
 
+/// Rows of more shapes than this are slow to assemble, and stay in a row block.
+const SHAPES_MAX: usize = 16;
+/// Zstandard takes time in proportion to its output. If that exceeds this part of the rows, blocks
+/// are halved again, so that a point read costs no more.
+const SLOW_TEXT_DIVISOR: usize = 5;
+
 pub(super) struct ColumnWriter {
     is_forced: bool,
     row_block_bytes: usize,
@@ -35,6 +41,7 @@ pub(super) struct ColumnWriter {
     trial_column_bytes: usize,
     /// The result of the latest trial.
     prefers_columns: bool,
+    has_slow_text: bool,
     is_dictionary_used: bool,
     pub(super) sizes: ColumnSizes,
     encoded: Vec<u8>,
@@ -63,6 +70,7 @@ impl ColumnWriter {
             trial_rows: Vec::new(),
             trial_column_bytes: 0,
             prefers_columns: true,
+            has_slow_text: false,
             is_dictionary_used: false,
             sizes: ColumnSizes::default(),
             encoded: Vec::new(),
@@ -77,7 +85,8 @@ impl ColumnWriter {
     /// assembling a row takes about twice as long as decompressing it.
     pub(super) fn block_bytes(&self) -> usize {
         if self.prefers_columns || self.is_in_trial() {
-            self.row_block_bytes.div_ceil(2).min(TARGET_BYTES_MAX)
+            let divisor = if self.has_slow_text && !self.is_in_trial() { 4 } else { 2 };
+            self.row_block_bytes.div_ceil(divisor).min(TARGET_BYTES_MAX)
         } else {
             self.row_block_bytes
         }
@@ -100,7 +109,11 @@ impl ColumnWriter {
         }
         self.text.train_if_due()?;
         let block = DataBlock::parse(Slice::copy(content))?;
-        let sizes = column_block::encode(&block, &mut self.text, &mut self.encoded)?;
+        let shapes_max = if self.is_forced { usize::MAX } else { SHAPES_MAX };
+        let sizes = column_block::encode(&block, shapes_max, &mut self.text, &mut self.encoded)?;
+        // Without a dictionary, small blocks compress badly.
+        self.has_slow_text = self.text.dictionary().is_some()
+            && self.text.default_zstd_bytes > content.len() / SLOW_TEXT_DIVISOR;
         let column_bytes = if sizes.is_some() { self.encoded.len() } else { content.len() };
         if is_trial {
             self.add_to_trial(content, column_bytes);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use helenus_platform::codec::CodecError;
+use helenus_platform::encryption::TAG_BYTES;
 
 use super::access::{BlockAccess, CacheAccess, ReadStop};
 use super::block::{Block, BlockRef, BlockRole};
@@ -33,7 +34,8 @@ pub(super) struct CachedMetadata {
     summary: BlockRef,
     whole_filter: Option<BlockRef>,
     pub(super) dictionary: Option<BlockRef>,
-    is_columnar: bool,
+    /// The length of the section `column_sizes`, if there is one.
+    column_sizes_len: Option<u32>,
     /// Lookups that did without the whole filter since it was last requested.
     unfiltered_lookups: AtomicU32,
 }
@@ -60,7 +62,7 @@ impl CachedMetadata {
             summary,
             whole_filter,
             dictionary: find(BlockRole::Dictionary),
-            is_columnar: find(BlockRole::ColumnSizes).is_some(),
+            column_sizes_len: find(BlockRole::ColumnSizes).map(|section| section.stored_len),
             unfiltered_lookups: AtomicU32::new(0),
         })
     }
@@ -248,7 +250,13 @@ impl SsTable {
     /// Returns whether the file was written with a [layout](crate::BlockLayout) other than rows. Any
     /// of its blocks may still be row blocks.
     pub fn is_columnar(&self) -> bool {
-        self.metadata.is_columnar
+        self.metadata.column_sizes_len.is_some()
+    }
+
+    /// Returns whether any block is stored by columns. Otherwise the section of their sizes is empty.
+    pub(crate) fn has_column_blocks(&self) -> bool {
+        let empty_len = self.data_key().map_or(0, |_| TAG_BYTES);
+        self.metadata.column_sizes_len.is_some_and(|len| len as usize > empty_len)
     }
 
     /// Returns the space of each column in the file's column blocks. Blocks on disk I/O.

@@ -386,9 +386,10 @@ impl StreamWriter<'_> {
 }
 
 /// Replaces `out` with the column block for `block`, and returns the sizes of its parts. Returns
-/// `None` if the block exceeds the limits of the format.
+/// `None` if the block has more than `shapes_max` shapes, or exceeds the limits of the format.
 pub(crate) fn encode(
     block: &DataBlock,
+    shapes_max: usize,
     compressor: &mut TextCompressor,
     out: &mut Vec<u8>,
 ) -> Result<Option<ColumnSizes>, CodecError> {
@@ -397,13 +398,14 @@ pub(crate) fn encode(
     }
     let entries = BlockEntries::read(block)?;
     let split = SplitEntries::new(block, &entries);
-    Ok(split.and_then(|split| encode_split(block, &entries, &split, compressor, out)))
+    Ok(split.and_then(|split| encode_split(block, &entries, &split, shapes_max, compressor, out)))
 }
 
 fn encode_split(
     block: &DataBlock,
     entries: &BlockEntries,
     split: &SplitEntries<'_>,
+    shapes_max: usize,
     compressor: &mut TextCompressor,
     out: &mut Vec<u8>,
 ) -> Option<ColumnSizes> {
@@ -427,7 +429,8 @@ fn encode_split(
         out.put_varint(max.wrapping_sub(min) as u64);
     }
     let run_shapes: Vec<&[u8]> = split.run_shapes.iter().flatten().collect();
-    let (shapes, run_numbers) = strings::find_distinct(&run_shapes, run_shapes.len())?;
+    let (shapes, run_numbers) =
+        strings::find_distinct(&run_shapes, run_shapes.len().min(shapes_max))?;
     out.put_varint(shapes.len() as u64);
     for shape in shapes {
         out.put_bytes_varint(shape);
@@ -436,7 +439,7 @@ fn encode_split(
     let shape_numbers: Vec<i64> = split.runs.iter().map(shape_number).collect::<Option<_>>()?;
 
     let mut sizes = ColumnSizes { other_bytes: out.len() as u64, ..ColumnSizes::default() };
-    compressor.has_used_dictionary = false;
+    compressor.begin_block(block.content().len());
     let stream = Vec::with_capacity(block.content().len());
     let mut writer =
         StreamWriter { out, compressor, stream, next_id: 0, count: 0, string_bytes: 0 };

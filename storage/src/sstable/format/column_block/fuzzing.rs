@@ -55,7 +55,7 @@ pub(super) fn encode_rows(rows: &[u8], seed: u64) -> Option<Vec<u8>> {
     let choice = Compression::ALL.get(seed as usize % 6).map(|compression| (*compression, 1));
     let block = DataBlock::parse(Slice::copy(rows)).ok()?;
     let mut out = Vec::new();
-    encode(&block, &mut TextCompressor::new(choice, 0.0).ok()?, &mut out).ok()??;
+    encode(&block, usize::MAX, &mut TextCompressor::new(choice, 0.0).ok()?, &mut out).ok()??;
     Some(out)
 }
 

@@ -4,6 +4,8 @@
 //! section `column_sizes` := varint bytes of keys, of clustering positions, of timestamps, of the rest
 //!                           to the end: varint column id, varint bytes
 //! ```
+//!
+//! The section is empty if every block was stored as rows.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +42,9 @@ impl ColumnSizes {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        if *self == ColumnSizes::default() {
+            return;
+        }
         for bytes in [self.key_bytes, self.clustering_bytes, self.timestamp_bytes, self.other_bytes]
         {
             out.put_varint(bytes);
@@ -51,6 +56,9 @@ impl ColumnSizes {
     }
 
     pub(crate) fn decode(section: &[u8]) -> Result<ColumnSizes, CodecError> {
+        if section.is_empty() {
+            return Ok(ColumnSizes::default());
+        }
         let mut reader = Reader::new(section);
         let mut sizes = ColumnSizes {
             key_bytes: reader.varint()?,

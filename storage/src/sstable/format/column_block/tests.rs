@@ -79,7 +79,8 @@ proptest! {
         step in prop_oneof![Just(0), any::<i64>()],
     ) {
         let value = |((bits, rarity), index): (&(i64, u32), i64)| {
-            if *rarity == 0 { *bits } else { (bits >> shift).wrapping_add(step.wrapping_mul(index)) }
+            let usual = (bits >> shift).wrapping_add(step.wrapping_mul(index));
+            if *rarity == 0 { *bits } else { usual }
         };
         let values: Vec<i64> = draws.iter().zip(0..).map(value).collect();
         let mut encoded = Vec::new();

@@ -20,16 +20,16 @@ const ZSTD_WITH_DICTIONARY: u8 = 0x0f;
 /// Shorter text is never compressed.
 const COMPRESSED_BYTES_MIN: usize = 64;
 /// A call of Zstandard costs microseconds however short its input is. Unless the table has chosen
-/// it, text below this size takes LZ4, so that a block of many columns still loads quickly.
-const DEFAULT_ZSTD_BYTES_MIN: usize = 1536;
+/// it, only text that fills this part of its block takes it, and other text takes LZ4.
+const DEFAULT_ZSTD_DIVISOR: usize = 4;
 const DEFAULT_ZSTD_LEVEL: i32 = 1;
 /// The size of a trained dictionary.
 const DICTIONARY_BYTES: usize = 32 << 10;
 /// The largest dictionary that is read.
 const DICTIONARY_BYTES_MAX: usize = 1 << 20;
 /// A dictionary is trained on this much text.
-const SAMPLE_BYTES: usize = 512 << 10;
-/// Training takes about 100 ms, and the dictionary takes space. Only a file that has had this much
+const SAMPLE_BYTES: usize = 192 << 10;
+/// Training takes tens of milliseconds, and the dictionary takes space. Only a file that has had this much
 /// compressible text is likely to repay that.
 const TRAINING_START_BYTES: usize = 1 << 20;
 
@@ -66,8 +66,12 @@ pub(crate) struct TextCompressor {
     dictionary: Option<Arc<[u8]>>,
     /// `None` once no dictionary will be trained.
     samples: Option<Samples>,
-    /// Set by each use of the dictionary.
+    /// Whether the current block needs the dictionary.
     pub(super) has_used_dictionary: bool,
+    /// The size of the current block as rows.
+    block_bytes: usize,
+    /// The output of Zstandard for the current block, unless the table has chosen that codec.
+    pub(crate) default_zstd_bytes: usize,
     text: Vec<u8>,
     compressed: Vec<u8>,
 }
@@ -94,6 +98,8 @@ impl TextCompressor {
             dictionary: None,
             samples: (compression == Compression::Zstd).then(Samples::default),
             has_used_dictionary: false,
+            block_bytes: 0,
+            default_zstd_bytes: 0,
             text: Vec::new(),
             compressed: Vec::new(),
         })
@@ -123,6 +129,12 @@ impl TextCompressor {
         }
     }
 
+    pub(super) fn begin_block(&mut self, block_bytes: usize) {
+        self.block_bytes = block_bytes;
+        self.default_zstd_bytes = 0;
+        self.has_used_dictionary = false;
+    }
+
     /// Appends the concatenation of `values`.
     pub(super) fn append(&mut self, values: &[&[u8]], out: &mut Vec<u8>) {
         let TextCompressor { text, compressed, .. } = self;
@@ -133,13 +145,16 @@ impl TextCompressor {
         compressed.clear();
         let compression = match &mut self.short_text_compressor {
             _ if text.len() < COMPRESSED_BYTES_MIN => Compression::None,
-            Some(lz4) if text.len() < DEFAULT_ZSTD_BYTES_MIN => {
+            Some(lz4) if text.len() < self.block_bytes / DEFAULT_ZSTD_DIVISOR => {
                 lz4.append_compressed(compressed, text)
             }
             _ => self.compressor.append_compressed(compressed, text),
         };
         let mut tag = compression_tag(compression);
         if compression == Compression::Zstd {
+            if self.short_text_compressor.is_some() {
+                self.default_zstd_bytes += compressed.len();
+            }
             if self.dictionary.is_some() {
                 tag = ZSTD_WITH_DICTIONARY;
                 self.has_used_dictionary = true;
