@@ -115,7 +115,7 @@ function summary(table) {
       tile('Compression ratio', format.percent(compressionRatio(table)),
         unconverted ? `${format.bytes(unconverted)} not converted yet` : 'of the uncompressed size'),
       tile('Partitions on disk', format.count(total('number_of_partitions_estimate')(table)), 'all replicas'),
-      tile('Largest partition', format.bytes(format.max(table.replicas, (r) => r.compacted_partition_maximum_bytes || null)), 'on disk'),
+      tile('Largest partition', format.bytes(format.max(table.replicas, (r) => r.compacted_partition_maximum_bytes || null)), 'uncompressed'),
       tile('Read latency', format.micros(slowest('local_read_latency_ms')(table)), 'mean, slowest node'),
       tile('Tombstones', format.count(total('number_of_tombstones_estimate')(table)), `${format.count(awaiting)} await repair`),
       tile('Last repair', isRepaired ? `${format.seconds(age.seconds)} ago` : age ? 'Not yet' : 'Not needed',
