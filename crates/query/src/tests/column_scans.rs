@@ -124,7 +124,14 @@ fn results_do_not_depend_on_the_layout() {
         node.run(&format!("{TABLE} WITH compression = {compression}")).unwrap();
         node
     });
-    let run = |statement: &str| nodes.iter().for_each(|node| drop(node.run(statement).unwrap()));
+    // The clocks of the nodes advance with their work, which differs.
+    let mut timestamps = 1..;
+    let mut run = |statement: &str| {
+        let options = QueryOptions { timestamp: timestamps.next(), ..QueryOptions::default() };
+        for node in &nodes {
+            node.execute(&node.prepare(statement).unwrap(), &options).unwrap();
+        }
+    };
     let mut answered = 0;
     for round in 0..4 {
         for partition in (0..48).filter(|_| round == 0 || random.next_bool(0.2)) {
@@ -135,7 +142,9 @@ fn results_do_not_depend_on_the_layout() {
                 nodes.iter().for_each(|node| flush(node.services.coordinator.replica.engine()))
             }
             2 => {}
-            _ => ["ALTER TABLE t DROP y", "ALTER TABLE t ADD y tinyint"].into_iter().for_each(run),
+            _ => ["ALTER TABLE t DROP y", "ALTER TABLE t ADD y tinyint"]
+                .into_iter()
+                .for_each(&mut run),
         }
         for (selection, clauses) in QUERIES.repeat(10) {
             let filter = match random.below(5) {
