@@ -210,6 +210,9 @@ fn single_target<'t>(
     }
     if is_custom {
         targets.iter().try_for_each(|(column, target)| check_target(table, column, *target))?;
+        if let Some(name) = &statement.name {
+            check_index_name(name.as_str())?;
+        }
     }
     let list: Vec<String> = targets.iter().map(|(column, target)| target.format(column)).collect();
     let list = list.join(", ");
