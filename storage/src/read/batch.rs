@@ -74,7 +74,7 @@ pub(crate) trait BatchSource: ColumnValues {
     }
 }
 
-/// What a [`Sink`](super::Sink) asks of its batches.
+/// The options with which a scan builds batches for a [`Sink`](super::Sink).
 #[derive(Clone, Debug, Default)]
 pub struct BatchOptions {
     /// Selects the rows of each batch, in place of the command's filter.
@@ -239,14 +239,14 @@ impl BatchLimit {
 /// The column blocks that a scan has visited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockCounts {
-    /// All of them.
+    /// Column blocks scanned, including the skipped ones.
     pub scanned: u64,
-    /// Those whose bounds showed that no row matches. Of these, the scan decodes only the rows that
+    /// Column blocks whose bounds exclude every row. Of these, the scan decodes only the rows that
     /// it must merge with other sources.
     pub skipped: u64,
 }
 
-/// What the cursors of one scan by columns share.
+/// The state shared by the cursors of one scan by columns.
 pub(crate) struct ColumnScan {
     pub(super) time: ReadTime,
     pub(super) columns: ColumnSet,

@@ -12,7 +12,7 @@ use crate::type_codec::read_count;
 /// Maximum depth of a decoded expression. The parser's limit keeps a valid one below 40.
 const DEPTH_MAX: usize = 64;
 
-/// What a disjunction reads, apart from the partition key.
+/// The kinds of column that a disjunction reads, apart from the partition key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
     /// At most the static row.
@@ -23,7 +23,7 @@ pub(super) enum Scope {
     RowAndStatic,
 }
 
-/// What a filter remembers of a partition's static row while it tests the other rows.
+/// A filter's results on a partition's static row, kept while it tests the other rows.
 ///
 /// It holds the result of each static predicate that shares an `OR` with a predicate on rows.
 #[derive(Debug, Default)]

@@ -65,7 +65,7 @@ pub(crate) struct ColumnBlock {
     streams: Vec<Stream>,
     /// The indexes in `streams` of those with the lowest ids, or [`NO_STREAM`].
     first_streams: [u32; 64],
-    /// What remains of [`STRING_BYTES_MAX`].
+    /// The remaining budget in bytes, out of [`STRING_BYTES_MAX`].
     string_bytes_left: AtomicUsize,
 }
 

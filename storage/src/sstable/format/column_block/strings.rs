@@ -34,7 +34,7 @@ const DISTINCT_PREFIX_MAX: usize = 32;
 
 const TOO_LARGE: &str = "values exceed the size of a column block";
 
-/// What a sequence holds, which determines the encodings that are tried.
+/// The kind of value in a sequence, which determines the encodings that are tried.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StringKind {
     /// Cell values, which may be numbers.
