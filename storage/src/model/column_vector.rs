@@ -230,7 +230,10 @@ impl ValueBounds {
                 ValueOrder::Unsigned => !self.is_float && i64::from_be_bytes(self.max) < 0,
                 ValueOrder::Float => self.is_float,
             };
-        let start = self.min.len().checked_sub(self.len).filter(|_| is_known)?;
+        if !is_known {
+            return None;
+        }
+        let start = self.min.len().checked_sub(self.len)?;
         Some((self.min.get(start..)?, self.max.get(start..)?))
     }
 }

@@ -322,9 +322,10 @@ impl PartitionScanner {
         end: &PartitionBound,
         limit: BatchLimit,
     ) -> Result<Option<RowBatch<'_>>> {
-        let (&[index], []) = (self.participants.as_slice(), self.unreadable.as_slice()) else {
+        if !self.unreadable.is_empty() {
             return Ok(None);
-        };
+        }
+        let &[index] = self.participants.as_slice() else { return Ok(None) };
         let (source, next_key) = match self.sorted_sources.last() {
             None => (&mut self.sources[index], None),
             Some(&next) => match self.sources.get_disjoint_mut([index, next]) {

@@ -856,7 +856,10 @@ impl<C: Consumer> ScanDriver<'_, C> {
     fn read_whole_partitions(&mut self, partitions: &mut PartitionScanner) -> Result<Option<Flow>> {
         let is_allowed = self.progress.consumed.is_none()
             && self.progress.column_scan.as_ref().is_some_and(|scan| scan.takes_whole_partitions);
-        let (Partitions::Range { end, .. }, true) = (&self.command.partitions, is_allowed) else {
+        if !is_allowed {
+            return Ok(None);
+        }
+        let Partitions::Range { end, .. } = &self.command.partitions else {
             return Ok(None);
         };
         let Some(batch) = partitions.next_partitions(end, self.batch_limit())? else {

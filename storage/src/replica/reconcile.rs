@@ -315,7 +315,10 @@ impl Reconciliation {
         current: &CurrentPartition,
         sink: &mut dyn Sink,
     ) -> Result<Option<Flow>> {
-        let ([stream], 2..) = (self.streams.as_mut_slice(), self.replica_count) else {
+        if self.replica_count < 2 {
+            return Ok(None);
+        }
+        let [stream] = self.streams.as_mut_slice() else {
             return Ok(None);
         };
         let mut consumer =

@@ -94,7 +94,7 @@ impl ColumnWriter {
 
     /// Returns the file's dictionary, if any of its blocks needs one.
     pub(super) fn dictionary(&self) -> Option<&Arc<[u8]>> {
-        self.text.dictionary().filter(|_| self.is_dictionary_used)
+        if self.is_dictionary_used { self.text.dictionary() } else { None }
     }
 
     /// Returns the column block to store for the row block `content`, or `None` to store that.
@@ -119,7 +119,10 @@ impl ColumnWriter {
             self.add_to_trial(content, column_bytes);
         }
         let is_smaller = self.prefers_columns && column_bytes < content.len();
-        let Some(sizes) = sizes.filter(|_| is_smaller || self.is_forced) else { return Ok(None) };
+        if !is_smaller && !self.is_forced {
+            return Ok(None);
+        }
+        let Some(sizes) = sizes else { return Ok(None) };
         debug_assert_eq!(self.decode().as_deref().ok(), Some(content));
         self.sizes.merge(&sizes);
         self.is_dictionary_used |= column_block::needs_dictionary(&self.encoded);

@@ -251,15 +251,20 @@ impl Accumulator {
     #[inline]
     pub fn add_values<'a>(&mut self, mut values: impl Iterator<Item = &'a [u8]>) -> Result<()> {
         let integer_len = self.function.argument.as_ref().and_then(fixed::integer_len);
-        let (State::Min(_) | State::Max(_), Some(len)) = (&self.state, integer_len) else {
-            return values.try_for_each(|value| self.add(Some(value)));
+        let len = match integer_len {
+            Some(len) if matches!(self.state, State::Min(_) | State::Max(_)) => len,
+            _ => return values.try_for_each(|value| self.add(Some(value))),
         };
         let mut min = i64::MAX;
         let mut max = i64::MIN;
         for bytes in values {
-            match fixed::to_integer(bytes).filter(|_| bytes.len() == len) {
-                Some(value) => (min, max) = (min.min(value), max.max(value)),
-                None => self.add_other(bytes)?,
+            if bytes.len() == len
+                && let Some(value) = fixed::to_integer(bytes)
+            {
+                min = min.min(value);
+                max = max.max(value);
+            } else {
+                self.add_other(bytes)?;
             }
         }
         if min > max {

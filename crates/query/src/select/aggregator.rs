@@ -438,7 +438,7 @@ impl Sink for Aggregator {
     }
 
     fn batch_options(&self) -> Option<&BatchOptions> {
-        Some(&self.batch_options).filter(|_| !self.query.plan.distinct)
+        if self.query.plan.distinct { None } else { Some(&self.batch_options) }
     }
 
     fn batch(&mut self, batch: &RowBatch<'_>) -> Flow {

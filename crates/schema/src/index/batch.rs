@@ -45,7 +45,7 @@ fn retain(rows: &mut Vec<u32>, mut is_kept: impl FnMut(usize) -> bool) {
 impl Condition {
     /// Returns the integers of `len` bytes that match, if they are a range.
     fn integer_range(&self, len: usize) -> Option<RangeInclusive<i64>> {
-        let integer = |bytes: &Vec<u8>| to_integer(bytes).filter(|_| bytes.len() == len);
+        let integer = |bytes: &Vec<u8>| if bytes.len() == len { to_integer(bytes) } else { None };
         let inclusive = |bound: &Bound<Vec<u8>>, step, extreme| match bound {
             Bound::Included(bytes) => integer(bytes),
             Bound::Excluded(bytes) => integer(bytes)?.checked_add(step),

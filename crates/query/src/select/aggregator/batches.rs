@@ -50,7 +50,10 @@ impl BatchInputs {
     ) -> Option<BatchInputs> {
         let regular = |selector: &Selector| {
             let Selector::Column { column, .. } = selector else { return None };
-            let column = column.definition(table).filter(|_| column.kind == ColumnKind::Regular)?;
+            if column.kind != ColumnKind::Regular {
+                return None;
+            }
+            let column = column.definition(table)?;
             // The cost of arithmetic on long numbers is metered for each value.
             let is_metered = column.ty.any(&|ty| matches!(ty, CqlType::Decimal | CqlType::Varint));
             let is_stored_as_is = !column.ty.is_multi_cell() && !column.ty.is_counter();
@@ -77,7 +80,7 @@ impl AggregateQuery {
     pub(super) fn batch_options(&self) -> BatchOptions {
         let aggregates = &self.aggregates;
         // Storage cannot meter a filter.
-        let filter = self.filter.clone().filter(|_| self.filter_cost.suits_replicas());
+        let filter = if self.filter_cost.suits_replicas() { self.filter.clone() } else { None };
         BatchOptions {
             filter: filter.map(|filter| filter as Arc<dyn RowFilter>),
             takes_whole_partitions: aggregates.grouping != Grouping::PrimaryKey
@@ -110,17 +113,19 @@ impl Aggregator {
         if self.rows_read < self.rows_max {
             return Ok(Flow::Continue);
         }
+        if batch.has_whole_partitions() {
+            return Ok(self.pause(None));
+        }
         let position = batch.position(batch.last_row()).map_err(storage_error)?;
-        Ok(self.pause(Some(position).filter(|_| !batch.has_whole_partitions())))
+        Ok(self.pause(Some(position)))
     }
 
     fn add_selected(&mut self, batch: &RowBatch<'_>) -> Result<Flow> {
         let Some((first, rest)) = batch.selected().split_first() else { return Ok(Flow::Continue) };
         let query = Arc::clone(&self.query);
-        let inputs = query.aggregates.batch_inputs.as_ref();
-        let Some(inputs) = inputs.filter(|_| query.masks.is_none() && query.has_filtered(batch))
-        else {
-            return self.add_rows(batch, batch.selected());
+        let inputs = match &query.aggregates.batch_inputs {
+            Some(inputs) if query.masks.is_none() && query.has_filtered(batch) => inputs,
+            _ => return self.add_rows(batch, batch.selected()),
         };
         match query.aggregates.grouping {
             Grouping::Hash => self.add_hashed(batch, inputs)?,
@@ -205,7 +210,7 @@ impl Aggregator {
             }
         }
         let selected = batch.selected();
-        let only_column = columns.first().filter(|_| inputs.key.len() == 1);
+        let only_column = if inputs.key.len() == 1 { columns.first() } else { None };
         let short_key = |row: u32| only_column?.short_value(row as usize);
         // Each run has a group, and the range of its rows among the selected ones.
         let mut runs = Vec::with_capacity(selected.len());
@@ -228,7 +233,9 @@ impl Aggregator {
                 debug_assert_eq!(self.groups.len(), group + 1, "the row begins its group");
                 start += 1;
             }
-            if let Some(key) = key.filter(|_| self.short_keys.len() < SHORT_KEYS_MAX) {
+            if let Some(key) = key
+                && self.short_keys.len() < SHORT_KEYS_MAX
+            {
                 self.short_keys.insert(key, group as u32);
             }
             runs.push((group as u32, start as u32, end as u32));

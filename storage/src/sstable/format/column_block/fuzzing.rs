@@ -135,7 +135,10 @@ impl BlockGenerator {
         if self.is_odd() && self.is_odd() {
             row.original_key(b"1.00");
         }
-        for column in COLUMNS.into_iter().filter(|_| !self.is_odd()) {
+        for column in COLUMNS {
+            if self.is_odd() {
+                continue;
+            }
             let value = self.value(column.into(), index);
             let mut cell = Cell::live(ColumnId(column), timestamp, &value);
             if has_ttl {
@@ -161,7 +164,9 @@ impl BlockGenerator {
         let mut bytes = row.sort_and_finish().unwrap_or_default();
         // Rows that are not canonical, or not even valid, must survive too.
         let offset = self.random.below(bytes.len() as u64 + 1) as usize;
-        if let Some(byte) = bytes.get_mut(offset).filter(|_| self.is_odd()) {
+        if let Some(byte) = bytes.get_mut(offset)
+            && self.is_odd()
+        {
             *byte |= 0x80;
             bytes.insert(offset + 1, 0);
         }
