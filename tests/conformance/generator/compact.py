@@ -36,6 +36,13 @@ class CompactWorkload(Workload):
     def literal(self, ty, component=None):
         return self.pick(LEGACY_TYPES[ty.kind]) if ty.kind in LEGACY_TYPES else super().literal(ty, component)
 
+    def filter(self, column):
+        relation = super().filter(column)
+        is_whole_key = self.partition == [column] and column.type.kind.startswith("'CompositeType")
+        # An equality on the whole key is a lookup, and needs no filter [composite-key-filter].
+        is_filtered = is_whole_key and relation.split()[1] not in ("=", "IN")
+        return relation + " /* composite key */" * is_filtered
+
     def create(self):
         create_type, create_table = super().create()
         return [create_type, create_table + " AND COMPACT STORAGE"]
