@@ -191,7 +191,12 @@ fn scans(table: usize, features: &TableFeatures, tag: &'static str) -> Vec<Query
     let query =
         |source, selection| Query { cql: format!("SELECT v FROM {source}"), table, selection };
     let mut queries = vec![query(name.clone(), Selection::All)];
-    let filtering = if features.index { "" } else { " ALLOW FILTERING" };
+    let filtering = match (features.index, tag) {
+        // Every row has a tag, and readers ignore those without `v`.
+        (_, "b") => " OR tag IS NULL OR v IS NULL ALLOW FILTERING",
+        (false, _) => " AND v IS NOT NULL ALLOW FILTERING",
+        (true, _) => "",
+    };
     queries.push(query(format!("{name} WHERE tag = '{tag}'{filtering}"), Selection::Tag(tag)));
     // Each group has one row, so a row that is aggregated twice appears to be missing.
     let cql = format!("SELECT sum(v) FROM {name} WHERE v >= 0 GROUP BY v ALLOW FILTERING");
