@@ -68,6 +68,17 @@ fn snapshot_of_a_transactional_table_warns_of_tombstones() {
 }
 
 #[test]
+fn range_deletion_of_a_conditional_batch_shadows_its_other_tombstones() {
+    let node = node(&[("tombstone_warn_threshold", "1")]);
+    create_table_with_tombstones(&node, 1);
+    let batch = "BEGIN BATCH UPDATE t SET v = null WHERE k = 1 AND c = 0 IF v = 0; \
+                 DELETE FROM t WHERE k = 1 AND c = 1; DELETE FROM t WHERE k = 1 AND c < 5; APPLY BATCH";
+    node.run(batch).unwrap();
+    let warning = warnings(&node, "SELECT * FROM t").concat();
+    assert!(warning.contains(" 2 tombstone cells"), "{warning}");
+}
+
+#[test]
 fn tombstone_thresholds_warn_then_fail() {
     let settings = [("tombstone_warn_threshold", "20"), ("tombstone_failure_threshold", "40")];
     let mut node = node(&settings);

@@ -1,6 +1,6 @@
 //! The rules by which reads count tombstones, which are those of Cassandra 5.0.
 
-use crate::model::cell::{Cell, Liveness};
+use crate::model::cell::{Cell, CellKind, Liveness};
 use crate::model::{ColumnSet, Deletion};
 
 /// The times at which a read evaluates expiry and grace periods, in seconds since the Unix epoch.
@@ -33,6 +33,8 @@ impl ReadTime {
 /// deletion that precedes the assignment of a collection therefore never counts in a live row.
 pub(super) struct RowTombstones {
     time: ReadTime,
+    /// Tombstones that this deletion shadows do not count.
+    covering: Deletion,
     /// The timestamp of the row's liveness, if it has any.
     inserted_at: Option<i64>,
     cells: u32,
@@ -46,15 +48,21 @@ impl RowTombstones {
     pub(super) fn new(
         time: ReadTime,
         deletion: Deletion,
-        covering: Deletion,
+        mut covering: Deletion,
         liveness: Option<Liveness>,
     ) -> RowTombstones {
         let is_expired = liveness.is_some_and(|liveness| {
             let written_at = liveness.expiry.saturating_sub(i64::from(liveness.ttl));
             !liveness.is_live(time.now) && written_at >= time.counted_from
         });
+        // The range deletion of a conditional batch precedes its other tombstones by a microsecond.
+        // Cassandra gives them all one timestamp, so that the range deletion shadows the others.
+        if !covering.is_none() {
+            covering.timestamp = covering.timestamp.saturating_add(1);
+        }
         RowTombstones {
             time,
+            covering,
             inserted_at: liveness.map(|liveness| liveness.timestamp),
             cells: 0,
             has_deletion: is_expired || time.counts(deletion, covering),
@@ -64,6 +72,10 @@ impl RowTombstones {
     #[inline]
     pub(super) fn add_dead_cell(&mut self, cell: &Cell<'_>, columns: &ColumnSet) {
         if cell.local_deletion_time().is_none_or(|time| time < self.time.counted_from) {
+            return;
+        }
+        if matches!(cell.kind, CellKind::Tombstone { .. }) && self.covering.deletes(cell.timestamp)
+        {
             return;
         }
         self.has_deletion = true;
