@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_platform::checksum::{crc32, crc32_salted};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{ColumnId, PartitionKey, RowRef, Slice, ValueOrder};
@@ -13,17 +14,21 @@ use helenus_storage::read::{
     BatchOptions, ColumnValues, IndexLookup, NearestNeighbors, RowBatch, RowFilter,
 };
 use helenus_storage::replica::{ReconcileStatus, Reconciliation, ReplicaCommand, ReplicaRead};
+use helenus_storage::sstable::{BlockCache, SsTable};
 use helenus_storage::{
     BlockLayout, Budget, Cursor, Flow, Options, ReadCommand, ReadStatus, Result, RowSelection,
     Sink, TableOptions,
 };
 
+use crate::behaviors::{TABLE, put};
 use crate::collect::{Bytes, Paging, ResultPartition, ResultRow, read};
+use crate::corruption::{full_scan, overwrite, read_file, sstables};
 use crate::encode::{encode, expected, read_command};
 use crate::harness::{KEYSPACE, TestDb, small_options};
 use crate::model::Model;
 use crate::model_test::env_or;
 use crate::ops::{self, COLUMNS, CellOp, Keys, ReadOp, Update, Value, WIDE, WriteOp};
+use crate::sstable::corruption::regions;
 
 const FILTERED: ColumnId = ColumnId(COLUMNS[0]);
 
@@ -381,4 +386,62 @@ fn skipped_block_that_shadows_an_older_row_is_detected() {
         result.is_err_and(|panic| crate::model_test::panic_message(&*panic).contains("wrong rows"))
     });
     assert!(is_detected);
+}
+
+/// Stops at the first column that it cannot decode, as the query layer does.
+struct Decoder(BatchOptions);
+
+impl Sink for Decoder {
+    fn partition(&mut self, _: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
+        Flow::Continue
+    }
+
+    fn row(&mut self, _: &[u8], _: RowRef<'_>) -> Flow {
+        Flow::Continue
+    }
+
+    fn end_partition(&mut self) -> Flow {
+        Flow::Continue
+    }
+
+    fn batch_options(&self) -> Option<&BatchOptions> {
+        Some(&self.0)
+    }
+
+    fn batch(&mut self, batch: &RowBatch<'_>) -> Flow {
+        if batch.values(ColumnId(1)).is_ok() { Flow::Continue } else { Flow::Stop }
+    }
+}
+
+#[test]
+fn malformed_column_that_only_the_sink_decodes_fails_the_read() {
+    let options =
+        Options { block_layout: BlockLayout::Columns, block_bytes: 16 << 10, ..small_options() };
+    let mut db = TestDb::new(1, options, &[(TABLE, TableOptions::default())]);
+    db.open().unwrap();
+    db.engine().enable_level_3_formats();
+    for n in 0..20 {
+        db.write(&[&put(0, n, 4, 10)]).unwrap();
+    }
+    db.flush().unwrap();
+
+    // The first block ends with the number of outliers among the values. Give it a valid checksum.
+    let path = &sstables(&db)[0];
+    let id = SsTable::open(&db.disk, path, &BlockCache::new(0)).unwrap().id();
+    let start = regions(&db.disk, path)[0].start;
+    let mut bytes = read_file(&db.disk, path);
+    let frame = &mut bytes[start as usize..];
+    let end = 5 + u32::from_le_bytes(frame[1..5].try_into().unwrap()) as usize;
+    frame[end - 1] = 0xff;
+    let salt = crc32(&[&id.0[..], &start.to_be_bytes()].concat());
+    let checksum = crc32_salted(salt, &frame[..end]);
+    frame[end..end + 4].copy_from_slice(&checksum.to_le_bytes());
+    overwrite(&db.disk, path, &bytes);
+
+    let command = full_scan(&db);
+    let sink = &mut Decoder(BatchOptions { filter: None, takes_whole_partitions: true });
+    let result =
+        db.engine().read(&command, &mut Cursor::new(&command), sink, &mut Budget::new(u64::MAX));
+    let error = result.unwrap_err();
+    assert!(error.to_string().contains("of the decompressed block"), "{error}");
 }

@@ -33,7 +33,7 @@ fn open_db() -> TestDb {
     db
 }
 
-fn sstables(db: &TestDb) -> Vec<PathBuf> {
+pub(crate) fn sstables(db: &TestDb) -> Vec<PathBuf> {
     let files = db.files().into_iter().map(|(path, _)| path);
     files.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect()
 }
@@ -69,18 +69,18 @@ fn range_scan(db: &TestDb, start: PartitionBound, end: PartitionBound) -> ReadCo
     ReadCommand::new(TABLE, Partitions::Range { start, end }, db.now())
 }
 
-fn full_scan(db: &TestDb) -> ReadCommand {
+pub(crate) fn full_scan(db: &TestDb) -> ReadCommand {
     range_scan(db, PartitionBound::Min, PartitionBound::Max)
 }
 
-fn read_file(disk: &FaultyDisk, path: &Path) -> Vec<u8> {
+pub(crate) fn read_file(disk: &FaultyDisk, path: &Path) -> Vec<u8> {
     let file = disk.open(path).unwrap();
     let mut bytes = vec![0; file.len().unwrap() as usize];
     file.read_exact_at(0, &mut bytes).unwrap();
     bytes
 }
 
-fn overwrite(disk: &FaultyDisk, path: &Path, bytes: &[u8]) {
+pub(crate) fn overwrite(disk: &FaultyDisk, path: &Path, bytes: &[u8]) {
     if !disk.exists(path).unwrap() {
         disk.create(path).unwrap();
     }

@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod columns;
-mod corruption;
+pub(crate) mod corruption;
 mod docs;
 mod filters;
 mod model;

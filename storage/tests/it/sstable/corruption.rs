@@ -12,14 +12,14 @@ use helenus_storage::{BlockLayout, Error, ErrorKind, ErrorLocation};
 use super::support::{Generator, ModelPartition, key, memory_disk, numbered_rows, options, write};
 
 /// A named region of the file.
-pub(super) struct Region {
+pub(crate) struct Region {
     pub(super) name: String,
-    pub(super) start: u64,
+    pub(crate) start: u64,
     pub(super) end: u64,
 }
 
 /// Returns the regions of an intact file, parsed from the output of `inspect`.
-pub(super) fn regions(disk: &dyn Disk, path: &Path) -> Vec<Region> {
+pub(crate) fn regions(disk: &dyn Disk, path: &Path) -> Vec<Region> {
     let mut lines = Vec::new();
     inspect(disk, path, InspectOptions::default(), &mut |line| lines.push(line.to_owned()))
         .unwrap();
