@@ -28,6 +28,8 @@ const SHAPES_MAX: usize = 16;
 /// Zstandard takes time in proportion to its output. If that exceeds this part of the rows, blocks
 /// are halved again, so that a point read costs no more.
 const SLOW_TEXT_DIVISOR: usize = 5;
+/// From this number, the partitions of a block take about as long to assemble as their rows.
+const MANY_PARTITIONS: usize = 32;
 
 pub(super) struct ColumnWriter {
     is_forced: bool,
@@ -90,6 +92,11 @@ impl ColumnWriter {
         } else {
             self.row_block_bytes
         }
+    }
+
+    /// Returns whether the current block will be a column block whose keys are slow to assemble.
+    pub(super) fn has_many_keys(&self, partitions: usize) -> bool {
+        partitions >= MANY_PARTITIONS && self.prefers_columns && !self.is_in_trial()
     }
 
     /// Returns the file's dictionary, if any of its blocks needs one.

@@ -288,10 +288,13 @@ impl SsTableWriter {
     /// whole block, so small partitions get smaller blocks, unless compression matters more.
     fn partition_break_bytes(&self) -> usize {
         let block_bytes = self.block_bytes;
+        let partitions = self.block.partition_count();
+        let has_many_keys =
+            self.columns.as_ref().is_some_and(|columns| columns.has_many_keys(partitions));
         let divisor = if !self.is_compressible {
             4
-        } else if self.output.cipher.is_some() {
-            // Decryption adds to the cost of each byte, which outweighs a little compression.
+        } else if self.output.cipher.is_some() || has_many_keys {
+            // Either adds to the cost of each byte, which outweighs a little compression.
             2
         } else {
             1

@@ -101,6 +101,10 @@ impl DataBuilder {
         self.entries.len() + 2 * self.starts.len() - self.repeated_key_bytes
     }
 
+    pub(crate) fn partition_count(&self) -> usize {
+        self.starts.len()
+    }
+
     /// Returns the number of clustered rows so far.
     pub(crate) fn rows(&self) -> u32 {
         self.rows

@@ -24,11 +24,12 @@ const COMPRESSED_BYTES_MIN: usize = 64;
 const DEFAULT_ZSTD_DIVISOR: usize = 4;
 const DEFAULT_ZSTD_LEVEL: i32 = 1;
 /// The size of a trained dictionary.
-const DICTIONARY_BYTES: usize = 32 << 10;
+const DICTIONARY_BYTES: usize = 16 << 10;
 /// The largest dictionary that is read.
 const DICTIONARY_BYTES_MAX: usize = 1 << 20;
-/// A dictionary is trained on this much text.
-const SAMPLE_BYTES: usize = 192 << 10;
+/// A dictionary is trained on this much text. With much less, the trainer prefers short fragments,
+/// which compress JSON a third worse.
+const SAMPLE_BYTES: usize = 96 << 10;
 /// Training takes tens of milliseconds, and the dictionary takes space. Only a file that has had this much
 /// compressible text is likely to repay that.
 const TRAINING_START_BYTES: usize = 1 << 20;
