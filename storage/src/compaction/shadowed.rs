@@ -179,7 +179,7 @@ impl<'a> ShadowedData<'a> {
         let mut access = SourceAccess { blocks: self.blocks, missing: &mut missing };
         for (mut source, timestamp_min) in candidates {
             budget.spend_row(0);
-            source.seek(key, &mut access)?;
+            source.seek(key, None, &mut access)?;
             if !access.missing.is_empty() {
                 return Err(block_missing());
             }

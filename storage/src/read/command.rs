@@ -45,6 +45,12 @@ impl ReadCommand {
         ReadCommand::of_slices(table, partitions, vec![PositionRange::full()], now)
     }
 
+    /// Returns the bound at which the read of each partition begins, if it has any slice.
+    #[inline]
+    pub(super) fn first_position(&self) -> Option<&[u8]> {
+        Some(if self.reversed { &self.slices.last()?.end } else { &self.slices.first()?.start })
+    }
+
     /// Like [`Self::new`], but reads only the rows in `slices`.
     #[inline]
     pub fn of_slices(

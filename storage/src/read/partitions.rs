@@ -76,10 +76,11 @@ impl PartitionScanner {
     pub(crate) fn open_partition(
         &mut self,
         key: &PartitionKey,
-        slices: &[PositionRange],
+        command: &ReadCommand,
         access: &mut SourceAccess<'_>,
         metrics: &Metrics,
     ) -> Result<SeekStatus> {
+        let slices = &command.slices;
         let mut deletion = self.newest_deletion();
         let mut queue_index = 0;
         while let Some(&index) = self.to_seek.get(queue_index) {
@@ -98,7 +99,7 @@ impl PartitionScanner {
                 self.to_seek.remove(queue_index);
                 continue;
             }
-            match source.seek(key, access)? {
+            match source.seek(key, Some(command), access)? {
                 SeekStatus::NeedsBlocks => {
                     queue_index += 1;
                     continue;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::batch::{BatchLimit, ColumnScan, RowBatch};
 use super::blocks::BlockList;
 use super::column_cursor::ColumnCursor;
+use super::command::ReadCommand;
 use super::overwrite::Overwrite;
 use crate::error::Result;
 use crate::memtable::{MemIter, MemPartition, Memtable};
@@ -224,11 +225,13 @@ impl MergeSource {
         }
     }
 
-    /// Seeks to the partition for which the source was selected.
+    /// Seeks to the partition for which the source was selected. If `command` is given, prefers
+    /// the block at which that read will begin.
     #[inline]
     pub(crate) fn seek(
         &mut self,
         key: &PartitionKey,
+        command: Option<&ReadCommand>,
         access: &mut SourceAccess<'_>,
     ) -> Result<SeekStatus> {
         let cursor = match &mut self.cursor {
@@ -239,7 +242,8 @@ impl MergeSource {
             SourceCursor::SsTable(cursor) => cursor,
             SourceCursor::Columns(_) => unreachable!("only range scans read by columns"),
         };
-        let result = cursor.seek_probed(access.blocks, key);
+        let first_position = command.and_then(ReadCommand::first_position).unwrap_or_default();
+        let result = cursor.seek_probed(access.blocks, key, first_position);
         Ok(match access.unwrap_or_record_miss(cursor.table(), result)? {
             Some(header) => self.set_partition(header),
             None => SeekStatus::NeedsBlocks,

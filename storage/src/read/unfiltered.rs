@@ -564,7 +564,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
         scan_slot: &mut Option<Box<Scan>>,
     ) -> Result<ReadStatus> {
         self.progress.sstable_count = usize::from(source.sstable().is_some());
-        let (stage, status) = match source.seek(key, &mut self.access)? {
+        let (stage, status) = match source.seek(key, Some(self.command), &mut self.access)? {
             SeekStatus::Absent => return Ok(ReadStatus::Done),
             SeekStatus::NeedsBlocks => {
                 self.progress.enter_partition(key);
@@ -691,7 +691,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
             _ => match &self.progress.key {
                 Some(key) => scan.partitions.open_partition(
                     key,
-                    &self.command.slices,
+                    self.command,
                     &mut self.access,
                     self.metrics,
                 ),

@@ -11,7 +11,7 @@ use helenus_platform::codec::CodecError;
 
 use super::access::{BlockAccess, ReadStop};
 use super::block_cursor::BlockCursor;
-use super::format::composite::{put_bound, put_partition};
+use super::format::composite::{partition_bytes_estimate, put_bound, put_partition};
 use super::metadata::{LoadWholeFilter, PinnedMetadata, Probe};
 use super::slice_read::{SliceReader, SliceStep, with_data_block};
 use super::table::SsTable;
@@ -43,7 +43,7 @@ pub(super) struct CursorPartition {
     partition_prefix_len: usize,
 }
 
-/// Location of a partition's header.
+/// Location of a partition's header, or of its repeated key in the block where it was entered.
 #[derive(Default)]
 struct HeaderLocation {
     /// File offset of the block.
@@ -143,7 +143,7 @@ impl SsTableCursor {
     ) -> Result<Option<PartitionHeader>, ReadStop> {
         let is_spanned = self.block_cursor.table.spans(key);
         self.probe = if is_spanned { Probe::Unknown } else { Probe::Absent };
-        self.seek_probed(access, key)
+        self.seek_probed(access, key, &[])
     }
 
     /// Returns whether the filter has excluded the key of the last seek.
@@ -153,11 +153,15 @@ impl SsTableCursor {
 
     /// Like `seek_partition`, for the key that the cursor was [probed](SsTableCursor::probed) with.
     /// Consults the filter only if that probe could not.
+    ///
+    /// `first_position` is where the caller expects to begin reading, or empty. It only determines
+    /// which block is loaded.
     #[inline]
     pub(crate) fn seek_probed(
         &mut self,
         access: &dyn BlockAccess,
         key: &PartitionKey,
+        first_position: &[u8],
     ) -> Result<Option<PartitionHeader>, ReadStop> {
         if self.probe == Probe::Unknown {
             let BlockCursor { table, metadata, .. } = &mut self.block_cursor;
@@ -168,7 +172,9 @@ impl SsTableCursor {
             self.clear_partition();
             return Ok(None);
         }
-        self.seek_without_filter(access, key)
+        // Any block of the partition shows that it exists, but only the first has its header.
+        let needs_header = self.table().stats().has_partition_headers();
+        self.seek_position(access, key, if needs_header { &[] } else { first_position })
     }
 
     /// Like `seek_partition`, but ignores the key range and the filter.
@@ -177,9 +183,20 @@ impl SsTableCursor {
         access: &dyn BlockAccess,
         key: &PartitionKey,
     ) -> Result<Option<PartitionHeader>, ReadStop> {
+        self.seek_position(access, key, &[])
+    }
+
+    fn seek_position(
+        &mut self,
+        access: &dyn BlockAccess,
+        key: &PartitionKey,
+        position: &[u8],
+    ) -> Result<Option<PartitionHeader>, ReadStop> {
         self.clear_partition();
         self.target.clear();
+        self.target.reserve(partition_bytes_estimate(key.as_ref()) + position.len());
         put_partition(&mut self.target, key.as_ref());
+        self.target.extend_from_slice(position);
         if self.block_cursor.seek(access, &self.target)?
             && let Some(partition) =
                 with_data_block(&self.block_cursor, |data| data.find(key.token, &key.key))?
@@ -301,8 +318,11 @@ impl SsTableCursor {
         self.partition = None;
     }
 
-    /// Enters a partition whose header is in the current block. The header is updated in place,
-    /// which changes no reference count within a block.
+    /// Enters a partition of the current block. The header is updated in place, which changes no
+    /// reference count within a block.
+    ///
+    /// Only a seek to `key` may enter a partition after its first block, and only if the header is
+    /// known to be empty.
     fn enter_partition(
         &mut self,
         index: usize,
@@ -313,7 +333,9 @@ impl SsTableCursor {
             self.block_cursor.current.as_ref().map_or(0, |current| current.block_ref.offset);
         with_data_block(&self.block_cursor, |data| {
             let entry = data.partition(index)?;
-            if entry.is_continuation {
+            if entry.is_continuation
+                && (key.is_none() || self.block_cursor.table.stats().has_partition_headers())
+            {
                 let message = "partition header at the indexed position";
                 return Err(CodecError { offset: entry.entries_start, expected: message });
             }
@@ -335,12 +357,13 @@ impl SsTableCursor {
             header.deletion = entry.deletion;
             header.static_row = entry.static_row.map(|range| content.subslice(range));
             partition.composite.clear();
+            let ends_here = index + 1 < data.partition_count() || !data.continues();
             partition.location = HeaderLocation {
                 block_offset,
                 index,
                 entries_start: entry.entries_start,
                 entries_end: entry.end,
-                is_complete: index + 1 < data.partition_count() || !data.continues(),
+                is_complete: ends_here && !entry.is_continuation,
             };
             Ok(())
         })

@@ -407,3 +407,37 @@ fn unordered_slices_are_rejected() {
         assert_eq!(error.kind(), ErrorKind::Invalid);
     }
 }
+
+#[test]
+fn row_of_a_wide_partition_needs_one_data_block() {
+    const BLOCK_BYTES: usize = 16 << 10;
+    for (has_deletion, reversed) in [(false, false), (false, true), (true, false)] {
+        let options =
+            Options { block_bytes: BLOCK_BYTES, block_cache_bytes: 1 << 20, ..small_options() };
+        let db = open_db(options, TableOptions::default());
+        for n in 0..1000 {
+            db.write(&[&put(0, n, 100, 10)]).unwrap();
+        }
+        if has_deletion {
+            let deletion = mutation(0, |mutation| {
+                mutation.table(TABLE).partition_deletion(Deletion::new(5, db.now()));
+            });
+            db.write(&[&deletion]).unwrap();
+        }
+        db.flush().unwrap();
+        db.engine().compact(TABLE).unwrap();
+        db.run_jobs(JobKind::Compaction).unwrap();
+        // The deletion must still be found, because it covers this row in the memtable.
+        db.write(&[&put(0, 1000, 100, 1)]).unwrap();
+
+        let rows_at = |n| {
+            let slices = vec![PositionRange::for_prefix(&position(n)[..4])];
+            let command = ReadCommand { slices, reversed, ..partition_read_command(&db, 0) };
+            row_count(&read(db.engine(), &command, Paging::NONE).unwrap())
+        };
+        assert_eq!(rows_at(600), 1);
+        let blocks = db.engine().block_cache().usage().data_bytes as usize / BLOCK_BYTES;
+        assert_eq!(blocks, 1 + usize::from(has_deletion));
+        assert_eq!(rows_at(1000), usize::from(!has_deletion));
+    }
+}

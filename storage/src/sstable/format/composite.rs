@@ -57,11 +57,15 @@ fn put_escaped(out: &mut Vec<u8>, key: &[u8]) {
     }
 }
 
+/// Returns enough space for [`put_partition`], if at most half of the key's bytes are zero.
+pub(crate) fn partition_bytes_estimate(key: PartitionKeyRef<'_>) -> usize {
+    key.key.len() + key.key.len() / 2 + TOKEN_BYTES + KEY_END.len()
+}
+
 /// Appends the composite of a partition's header, which is a prefix of all the partition's
 /// composites.
 pub(crate) fn put_partition(out: &mut Vec<u8>, key: PartitionKeyRef<'_>) {
-    // Sufficient if at most half of the key's bytes are zero.
-    out.reserve(key.key.len() + key.key.len() / 2 + TOKEN_BYTES + KEY_END.len());
+    out.reserve(partition_bytes_estimate(key));
     put_token(out, key.token);
     put_escaped(out, key.key);
     out.put_bytes(&KEY_END);

@@ -87,6 +87,12 @@ impl SsTableStats {
             .fold(self.partition_deletions, |sum, count| sum.saturating_add(*count))
     }
 
+    /// Returns whether any partition has a deletion or a static row.
+    #[inline]
+    pub(crate) fn has_partition_headers(&self) -> bool {
+        self.partition_deletions > 0 || self.static_rows > 0
+    }
+
     /// Returns whether the SSTable may contain counter tombstones. These shadow every increment
     /// regardless of its timestamp, so timestamps cannot be used to rule out shadowing.
     pub(crate) fn may_have_counter_tombstones(&self) -> bool {
