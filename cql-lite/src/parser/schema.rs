@@ -13,6 +13,9 @@ impl Parser<'_> {
     pub(super) fn create_keyspace(&mut self) -> ParseResult<CreateKeyspace> {
         let if_not_exists = self.if_not_exists()?;
         let keyspace = self.keyspace_name()?;
+        if self.at(TokenKind::End) || self.at(Symbol::Semicolon) {
+            return Ok(CreateKeyspace { if_not_exists, keyspace, properties: Vec::new() });
+        }
         self.expect(Keyword::With)?;
         Ok(CreateKeyspace { if_not_exists, keyspace, properties: self.properties()? })
     }

@@ -28,9 +28,6 @@ pub(super) fn create(
     }
     let native = parse_properties(&statement.properties)?;
     let specified_properties = &native.properties;
-    let Some(map) = specified_properties.map("replication")? else {
-        return Err(Error::invalid("Missing mandatory option 'replication'"));
-    };
     if schema.keyspace(name).is_some() {
         if statement.if_not_exists {
             return Ok(DdlPlan::no_op());
@@ -40,7 +37,10 @@ pub(super) fn create(
     }
     let mut guard = DefinitionGuard::new(context.limits);
     guard.check_new_keyspace(schema, name)?;
-    let replication = replication::normalize(context, name, map, None, &mut guard)?;
+    let replication = match specified_properties.map("replication")? {
+        Some(map) => replication::normalize(context, name, map, None, &mut guard)?,
+        None => replication::automatic(context, name, &mut guard)?,
+    };
     let options = KeyspaceOptions::new(replication, durable_writes(specified_properties, true)?);
     let change = Change::PutKeyspace(KeyspaceDefinition {
         id: schema.next_keyspace_id(),

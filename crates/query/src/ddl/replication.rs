@@ -14,6 +14,29 @@ const EVERYWHERE: &str = "EverywhereStrategy";
 const LOCAL: &str = "LocalStrategy";
 const REPLICATION_FACTOR: &str = "replication_factor";
 const DEFAULT_REPLICATION_FACTOR: &str = "1";
+/// The replicas in each data center of a keyspace that is created without the option.
+const AUTOMATIC_FACTOR: usize = 3;
+
+/// Returns the option for a `CREATE KEYSPACE` that omits it. No factor exceeds the number of nodes,
+/// so that every quorum is reachable.
+pub(super) fn automatic(
+    context: &DdlContext<'_>,
+    keyspace: &str,
+    guard: &mut DefinitionGuard<'_>,
+) -> Result<BTreeMap<String, String>> {
+    let mut options = BTreeMap::from([("class".to_owned(), NETWORK_TOPOLOGY.to_owned())]);
+    for (datacenter, &nodes) in context.datacenters {
+        if nodes < AUTOMATIC_FACTOR {
+            guard.warn(format!(
+                "Keyspace {keyspace} has replication factor {nodes} in data center {datacenter}, \
+                 which has fewer than {AUTOMATIC_FACTOR} nodes. After adding nodes, raise it with \
+                 ALTER KEYSPACE"
+            ));
+        }
+        options.insert(datacenter.clone(), nodes.min(AUTOMATIC_FACTOR).to_string());
+    }
+    normalize(context, keyspace, &options, None, guard)
+}
 
 /// Returns the stored form of the option: a fully qualified class and explicit data centers. For an
 /// ALTER, `previous` is the keyspace's current option.
