@@ -20,7 +20,12 @@ pub(super) fn open(
     supervisor: Supervisor,
     dir: &Path,
 ) -> Result<EmbeddedNode, EmbeddedError> {
-    let config = Config { data_dir: dir.to_path_buf(), ..Config::default() };
+    let config = Config {
+        data_dir: dir.to_path_buf(),
+        starts_small: true,
+        create_single_copy: true,
+        ..Config::default()
+    };
     let node = Node::open(real_platform(supervisor)?, config)?;
     let network = Arc::new(MemoryNetwork::new());
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT));
@@ -28,6 +33,7 @@ pub(super) fn open(
     let endpoint = Endpoint { network, address, name: dir.display().to_string(), uses_tls: false };
     let shutdown = Box::pin(async move {
         server.stop().await;
+        node.shrink_log().await;
         Ok(node.close().await?)
     });
     Ok(EmbeddedNode { endpoint, shutdown })

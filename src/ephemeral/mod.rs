@@ -40,6 +40,7 @@ pub(super) enum EphemeralError {
 pub(super) fn default_config() -> Config {
     let mut config = Config::for_server();
     config.data_dir = DATA_DIR.into();
+    config.create_single_copy = true;
     config.listen.native_transport_port = 0;
     config.listen.storage_port = 0;
     config.http.port = 0;

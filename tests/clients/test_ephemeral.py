@@ -1,5 +1,6 @@
 """The JUnit, Go and Node.js examples of docs/ephemeral.md. tests/python runs those in Python."""
 
+import json
 import os
 import subprocess
 
@@ -46,6 +47,16 @@ def test_go(run):
     (directory / "shop").mkdir()
     save_example("go", directory / "shop/helenus_test.go")
     assert "--- PASS: TestConnects" in run(directory, "go", "test", "-v", "-vet=off", "-count=1", "./shop")
+
+
+def test_token_aware_gocql_with_a_foreign_data_center(run):
+    directory = build_directory("go", "single-copy-go", ["go"])
+    with subprocess.Popen([BINARY, "serve", "--ephemeral"], stdout=subprocess.PIPE) as process:
+        try:
+            node = json.loads(process.stdout.readline())
+            assert run(directory, "go", "run", "./singlecopy", f"{node['host']}:{node['port']}") == "ada\n"
+        finally:
+            process.kill()
 
 
 def test_nodejs(run):

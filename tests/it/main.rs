@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "black-box tests bypass the platform traits")]
 
 mod admin;
+mod advice;
 mod altered_columns;
 mod auth;
 mod authorization;
@@ -44,6 +45,7 @@ mod repair;
 mod scylla_driver;
 mod shell;
 mod short_pages;
+mod single_copy;
 mod startup;
 mod streaming;
 mod tasks;

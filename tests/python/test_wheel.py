@@ -11,6 +11,7 @@ import time
 
 import helenus
 import pytest
+from cassandra import ConsistencyLevel
 from cassandra.auth import PlainTextAuthProvider
 from cassandra.cluster import NoHostAvailable
 from snippets import ROOT, snippets
@@ -54,6 +55,16 @@ def test_tests_are_isolated(helenus_session, attempt):
     helenus_session.execute("CREATE TABLE users (id int PRIMARY KEY)")
     helenus_session.execute("CREATE KEYSPACE shop WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}")
     assert "users" in helenus_session.cluster.metadata.keyspaces["test"].tables
+
+
+def test_a_production_schema_runs_unchanged(helenus_session):
+    helenus_session.execute("CREATE KEYSPACE shop WITH replication = {'class': 'NetworkTopologyStrategy', 'east': 3}")
+    helenus_session.execute("CREATE TABLE shop.users (id int PRIMARY KEY)")
+    insert = helenus_session.prepare("INSERT INTO shop.users (id) VALUES (?)").bind([1])
+    insert.consistency_level = ConsistencyLevel.LOCAL_QUORUM
+    helenus_session.execute(insert)
+    assert helenus_session.execute("SELECT id FROM shop.users").one().id == 1
+    assert len(helenus_session.cluster.metadata.get_replicas("shop", insert.routing_key)) == 1
 
 
 def test_stop_closes_the_sessions_and_the_ports():

@@ -139,6 +139,8 @@ pub enum OperationError {
     NoRemoval,
     #[error("cleanup was cancelled; the current table continues in the background")]
     CleanupCancelled,
+    #[error("cannot clean up: {0}")]
+    CleanupRefused(helenus_cluster::error::MembershipError),
     #[error("cleanup failed: {0}")]
     Cleanup(#[from] TopologyError),
     #[error("cannot remove the local node: use `helenus decommission`")]

@@ -222,7 +222,7 @@ impl Planner<'_> {
             return rejected(format!("cannot restore into the system keyspace {name}"));
         }
         let replica_count = |keyspace: &Keyspace| {
-            let strategy = Strategy::parse(&keyspace.options.replication);
+            let strategy = self.state.strategy(&keyspace.options.replication);
             strategy.map_or(0, |strategy| strategy.replica_count(&self.state.ring))
         };
         if replica_count(&keyspace) == 0 && !source.tables.is_empty() {
@@ -234,7 +234,7 @@ impl Planner<'_> {
     }
 
     /// Returns replication options with no factor above the number of nodes, which would make
-    /// quorums unreachable.
+    /// quorums unreachable. A single copy satisfies any quorum, so it keeps the source's options.
     fn replication(
         &mut self,
         source: &Keyspace,
@@ -257,6 +257,7 @@ impl Planner<'_> {
                 let factors = data_centers.keys().map(|name| ((*name).to_owned(), factor));
                 Strategy::NetworkTopology { factors: factors.collect() }
             }
+            None if self.state.is_single_copy() => return Ok(options),
             None => Strategy::parse(&options).map_err(|error| BackupError::corrupt(name, error))?,
         };
         let mut fit = |option: &str, factor: usize, nodes: usize| {

@@ -230,6 +230,9 @@ pub enum Change {
         #[n(1)]
         copy: TableCopy,
     },
+    /// Starts a new cluster in [single-copy mode](crate::single_copy). Needs feature level 3.
+    #[n(91)]
+    SingleCopy,
 }
 
 impl From<helenus_schema::Change> for Change {

@@ -51,6 +51,7 @@ impl Placement {
         let factor = factors.total();
         match consistency {
             Consistency::Any | Consistency::One | Consistency::NodeLocal => BlockFor::Any(1),
+            Consistency::Two | Consistency::Three if self.is_single_copy => BlockFor::Any(1),
             Consistency::Two => BlockFor::Any(2),
             Consistency::Three => BlockFor::Any(3),
             Consistency::Quorum | Consistency::Serial => BlockFor::Any(quorum(factor)),

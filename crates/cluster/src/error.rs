@@ -125,6 +125,13 @@ pub enum MembershipError {
     #[error("the cluster has reached the maximum number of members")]
     TooManyMembers,
     #[error(
+        "a node that began as an embedded database has the only copy of keyspace {keyspace}, whose \
+         replication does not name its data center: run `ALTER KEYSPACE \"{keyspace}\" WITH \
+         replication = {{'class': 'NetworkTopologyStrategy', '{data_center}': 1}}` on it \
+         (keyspaces to alter: {count})"
+    )]
+    UnownedSingleCopy { keyspace: String, data_center: String, count: usize },
+    #[error(
         "a node with this host id has left the cluster: to rejoin, move its data directory aside"
     )]
     HostIdRetired,

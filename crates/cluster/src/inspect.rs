@@ -139,6 +139,7 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
         Change::FenceViews { views, micros } => {
             emit(&format!("    fence views {views:?} at {micros} µs"));
         }
+        Change::SingleCopy => emit("    single-copy mode"),
         Change::LoadCopy { table, copy } => emit(&format!("    load {copy:?} into {table:?}")),
         Change::Transactions(change) => emit(&format!("    transactions: {change:?}")),
         Change::ViewBuild(change) => emit(&format!("    view build: {change:?}")),

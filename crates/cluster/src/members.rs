@@ -33,6 +33,8 @@ pub const PROVENANCE_LEVEL: u32 = 3;
 pub const PARTIAL_BACKUP_LEVEL: u32 = 3;
 /// The feature level from which a Paxos vote or commit can ask for a replica's disk reserve.
 pub const DISK_RESERVE_LEVEL: u32 = 3;
+/// The feature level from which a cluster can start in [single-copy mode](crate::single_copy).
+pub const SINGLE_COPY_LEVEL: u32 = 3;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 

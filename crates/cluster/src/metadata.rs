@@ -103,7 +103,8 @@ impl std::fmt::Debug for Metadata {
 
 impl Metadata {
     /// Initializes a cluster whose only member is `initial_member`, at that member's feature level.
-    /// `dir` must exist. If `disk` has a keyring, the cluster starts with a data key.
+    /// `dir` must exist. If `disk` has a keyring, the cluster starts with a data key. The first log
+    /// entry also has `initial_changes`.
     ///
     /// # Errors
     ///
@@ -114,12 +115,14 @@ impl Metadata {
         dir: &Path,
         cluster_id: ClusterId,
         initial_member: Member,
+        initial_changes: &[Change],
     ) -> Result<Self> {
         let host_id = initial_member.host_id;
         let initial_member = Member { voter: true, ..initial_member };
         let config = Members::default().with_member(initial_member.clone()).raft_config();
         let level = initial_member.feature_level;
         let mut changes = vec![Change::PutMember(initial_member), RequiredLevel::new(level).into()];
+        changes.extend_from_slice(initial_changes);
         if level >= ENCRYPTION_LEVEL
             && let Some(keyring) = disk.keyring()
         {
@@ -703,7 +706,7 @@ mod tests {
             token_steps: Vec::new(),
         };
         let clock = Arc::new(ManualClock::new(0));
-        let metadata = Metadata::create(disk, clock, dir, ClusterId([1; 16]), member).unwrap();
+        let metadata = Metadata::create(disk, clock, dir, ClusterId([1; 16]), member, &[]).unwrap();
         let error = block_on(metadata.change::<MetadataError>(|_| Ok(Vec::new()))).unwrap_err();
         assert!(error.to_string().contains("not running"));
     }

@@ -122,6 +122,8 @@ pub struct Placement {
     /// Whether this node is the only replica of every range.
     is_local_only: bool,
     is_local_receiver: bool,
+    /// See [`crate::single_copy`].
+    pub(super) is_single_copy: bool,
 }
 
 /// A token range and its replicas.
@@ -141,7 +143,7 @@ impl Placement {
         let parse_strategy = |replication: &BTreeMap<String, String>| match keyspace.kind {
             // Validated at creation. An unparsable strategy yields no replicas.
             KeyspaceKind::User => {
-                Strategy::parse(replication).unwrap_or(Strategy::Simple { factor: 0 })
+                state.strategy(replication).unwrap_or(Strategy::Simple { factor: 0 })
             }
             KeyspaceKind::System | KeyspaceKind::Virtual => Strategy::Local,
         };
@@ -180,6 +182,7 @@ impl Placement {
             replicas: Vec::new(),
             is_local_only: strategy == Strategy::Local && next_strategy == Strategy::Local,
             is_local_receiver: false,
+            is_single_copy: state.is_single_copy,
             nodes,
         };
         if strategy == Strategy::Local && next_strategy == Strategy::Local {

@@ -54,6 +54,8 @@ pub struct ClusterState {
     pub members: Arc<Members>,
     /// The members that were declared lost when the Raft group was recovered.
     pub lost_members: Arc<BTreeSet<HostId>>,
+    /// See [`crate::single_copy`].
+    pub(crate) is_single_copy: bool,
     /// The current token ring.
     pub ring: Arc<Ring>,
     /// The ring after all topology operations complete their current step.
@@ -128,6 +130,7 @@ impl ClusterState {
             roles: Arc::default(),
             members: Arc::new(no_members),
             lost_members: Arc::default(),
+            is_single_copy: false,
             pending_ring: ring.clone(),
             ring,
             feature_level: 0,
@@ -507,6 +510,7 @@ impl ClusterState {
                 Change::PaxosRangesRepaired { keyspace, ballot, tokens } => {
                     new_state.raise_paxos_bounds(*keyspace, *ballot, tokens);
                 }
+                Change::SingleCopy => new_state.is_single_copy = true,
                 Change::MasterKey { .. } | Change::DataKeys(_) => {}
                 Change::ViewBuild(_) | Change::Transactions(_) | Change::LoadCopy { .. } => {}
                 Change::Schema(_) | Change::Role(_) | Change::FenceViews { .. } => {}
@@ -652,6 +656,11 @@ impl ClusterState {
 
     fn set_members(&mut self, members: Members) -> Result<(), StateError> {
         members.full_ring()?;
+        if self.is_single_copy && members.all().count() > 1 {
+            self.is_single_copy = false;
+            // The quorums change, even if the ring does not yet.
+            self.ring_epoch = self.epoch;
+        }
         self.ring = Arc::new(members.ring()?);
         self.pending_ring = Arc::new(members.pending_ring()?);
         self.members = Arc::new(members);
@@ -735,6 +744,9 @@ impl ClusterState {
         }
         changes.extend(self.lost_members.iter().map(|host| Change::MemberLost { host: *host }));
         changes.push(self.required_level().into());
+        if self.is_single_copy {
+            changes.push(Change::SingleCopy);
+        }
         let provenances: BTreeMap<TableId, Provenance> =
             self.provenances.iter().map(|(table, entry)| (*table, entry.clone())).collect();
         let encoded = EncodedState {

@@ -53,6 +53,7 @@ pub(crate) fn apply(
         now: 0,
         uuid: [0; 16],
         datacenters: &BTreeMap::new(),
+        is_single_copy: false,
         limits: &GuardrailConfig::default(),
         meter: &Meter::unlimited(),
     };

@@ -1,7 +1,8 @@
 //! Initialization of a single-node cluster.
 
+use helenus_cluster::change::Change;
 use helenus_cluster::identity::Identity;
-use helenus_cluster::members::{Member, MemberState};
+use helenus_cluster::members::{Member, MemberState, SINGLE_COPY_LEVEL};
 use helenus_cluster::metadata::Metadata;
 use helenus_data_dir::open::{
     DirectoryState, INIT_PROGRESS_FILE, LockedDirectory, OpenError, commit_identity, io_error,
@@ -44,12 +45,17 @@ pub(crate) fn init_cluster(
     }
     let generated = Identity::generate(platform.random.as_ref(), config.cluster.tokens.num_tokens);
     let identity = Identity { host_id: host_id.unwrap_or(generated.host_id), ..generated };
+    let mut changes = Vec::new();
+    if config.create_single_copy && config.supported_level >= SINGLE_COPY_LEVEL {
+        changes.push(Change::SingleCopy);
+    }
     let metadata = Metadata::create(
         platform.disk.clone(),
         platform.clock.clone(),
         &config.data_dir.join("metadata"),
         identity.cluster_id,
         local_member(config, &identity, addresses),
+        &changes,
     );
     commit_identity(platform, config, identity, metadata.map_err(OpenError::Metadata)?)
 }

@@ -124,6 +124,9 @@ config_section! {
         /// Replaces the number of descriptors for SSTables, which follows the process's limit. Tests
         /// set it. It is not a configuration key.
         open_files_max: Option<usize> = None => NoKey,
+        /// Makes the commit log and the disk reserve grow with the data, and pauses periodic checks
+        /// while nothing is written. An embedded database sets it. It is not a configuration key.
+        starts_small: bool = false => NoKey,
         /// Which SSTables get column blocks. Tests set it. It is not a configuration key.
         block_layout: BlockLayout = BlockLayout::Adaptive => NoKey,
         /// The `[guardrails]` section.
@@ -131,6 +134,9 @@ config_section! {
         /// The highest feature level that the node supports. Tests lower it to imitate an older
         /// release. It is not a configuration key.
         supported_level: u32 = FEATURE_LEVEL => NoKey,
+        /// Whether a new data directory serves any replication from its one copy. Embedded and
+        /// ephemeral nodes always set it. It is not a configuration key.
+        create_single_copy: bool = false => NoKey,
     }
 }
 

@@ -90,7 +90,8 @@ pub(crate) fn virtual_rows(
     };
     request.meter.charge(SCHEMA_ROW_COST * rows)?;
     request.meter.allocate(SCHEMA_ROW_BYTES * rows)?;
-    Ok(selection.rows())
+    let state = request.services.coordinator.metadata.state();
+    Ok(selection.rows(state.single_copy_data_center()))
 }
 
 /// Returns the values that `slices` allow in the first clustering column, or `None` if a slice

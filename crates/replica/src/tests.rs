@@ -35,7 +35,7 @@ impl Fixture {
         let (dir, local) = (Path::new("/metadata"), member(1, "a", MemberState::Normal));
         disk.create_dir_all(dir).unwrap();
         let metadata =
-            Metadata::create(disk.clone(), clock.clone(), dir, ClusterId([1; 16]), local);
+            Metadata::create(disk.clone(), clock.clone(), dir, ClusterId([1; 16]), local, &[]);
         let options = Options { memtable_total_bytes_max: 1 << 20, ..Options::new("/engine") };
         let random = Arc::new(SeededRandom::new(1));
         let engine = Engine::open(options, disk, clock.clone(), random, tables).unwrap();

@@ -36,7 +36,7 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<ClusterContext>, Coordina
     disk.create_dir_all(dir).unwrap();
     let local_member = member(1, "a", MemberState::Normal);
     let metadata =
-        Metadata::create(disk.clone(), clock.clone(), dir, ClusterId([1; 16]), local_member)
+        Metadata::create(disk.clone(), clock.clone(), dir, ClusterId([1; 16]), local_member, &[])
             .unwrap();
     let options = Options::new("/engine");
     let tables = [helenus_replica::local_tables::PAXOS.engine_table()];

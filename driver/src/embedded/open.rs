@@ -12,7 +12,9 @@ use helenus_platform::disk::{Disk, MemoryDisk, RealDisk};
 use helenus_platform::fork_join::{ForkJoin, SequentialExecutor, SteppedJob};
 use helenus_platform::memory_limit::memory_limit;
 use helenus_platform::random::RealRandom;
-use helenus_platform::runtime::{BoxFuture, Runtime, Supervisor, TaskPanic, TokioRuntime};
+use helenus_platform::runtime::{
+    BoxFuture, Runtime, Supervisor, TaskPanic, TokioRuntime, block_on,
+};
 
 use super::{Embedded, OwnedNode};
 use crate::error::{Error, ErrorKind, Result};
@@ -93,6 +95,7 @@ fn open_blocking(
     node_runtime: Arc<dyn Runtime>,
     runtime: Arc<TokioRuntime>,
 ) -> Result<Embedded> {
+    let config = Config { starts_small: true, ..config };
     let dir = config.data_dir.clone();
     let supervisor = Supervisor::new(node_runtime);
     let platform = Platform {
@@ -104,10 +107,13 @@ fn open_blocking(
         ),
         runtime: supervisor.supervised_runtime(),
     };
+    let config = Config { create_single_copy: true, ..config };
     let node = Node::open(platform, config).map_err(storage_error)?;
+    // A panic is reported by the first request.
+    drop(block_on(supervisor.run(node.shrink_log())));
     let handler = Arc::new(node.request_handler().clone());
     let timer: Arc<dyn Runtime> = runtime.clone();
-    let owned = OwnedNode { node, runtime, supervisor, dir: Some(dir) };
+    let owned = OwnedNode { node, runtime, supervisor, dir: Some(dir), listeners: Arc::default() };
     Ok(Embedded::new(handler, Some(timer), Some(owned)))
 }
 
@@ -122,7 +128,7 @@ pub(super) fn storage_error(error: OpenError) -> Error {
         OpenError::Locked(lock) if lock.source.is_none() => {
             let message = format!(
                 "{error}; only one process can use a data directory at a time: stop that \
-                 process, or connect to it if it is a server"
+                 process, or connect to it if it is a server or has called `Session::listen`"
             );
             Error::with_source(ErrorKind::InUse, message, error)
         }

@@ -61,6 +61,7 @@ impl<'a> Planner<'a> {
                 now: 0,
                 uuid: u128::from(epoch).to_be_bytes(),
                 datacenters: self.datacenters,
+                is_single_copy: false,
                 limits: &GuardrailConfig::default(),
                 meter: &helenus_platform::meter::Meter::unlimited(),
             };

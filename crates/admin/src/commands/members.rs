@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clap::Args;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::{ChangeOutcome, Finalization};
-use helenus_cluster::ring::{ReplicaMap, Strategy, TokenRange};
+use helenus_cluster::ring::{ReplicaMap, TokenRange};
 use helenus_cluster::state::ClusterState;
 use helenus_data_dir::store::LocalStore;
 use helenus_gossip::{EndpointView, HostId};
@@ -203,12 +203,12 @@ impl Ownership {
                     .schema
                     .keyspace(name)
                     .ok_or_else(|| AdminError::UnknownKeyspace(name.to_owned()))?;
-                Some(Strategy::parse(&definition.options.replication)?)
+                Some(state.strategy(&definition.options.replication)?)
             }
             None => {
                 let mut strategies = Vec::new();
                 for keyspace in user_keyspaces(state) {
-                    strategies.push(Strategy::parse(&keyspace.options.replication)?);
+                    strategies.push(state.strategy(&keyspace.options.replication)?);
                 }
                 match strategies.split_first() {
                     None => None,

@@ -559,6 +559,11 @@ async fn cleanup(
     tables: &[Arc<Table>],
     task: &Task,
 ) -> Result<CleanupReport, OperationError> {
+    node.store
+        .metadata
+        .state()
+        .check_single_copy_is_owned()
+        .map_err(OperationError::CleanupRefused)?;
     // A standalone node replicates everything.
     let Some(replication) = &node.replication else {
         return Ok(CleanupReport { bytes_freed: 0 });

@@ -102,6 +102,7 @@ pub(super) async fn register(
         if let Some(existing) = cluster_state.members.get(&host) {
             return Ok(handle_repeated_join(existing, candidate, liveness.is_up(&host))?);
         }
+        cluster_state.check_single_copy_is_owned()?;
         if cluster_state.members.all().count() >= MEMBERS_MAX {
             return Err(MembershipError::TooManyMembers.into());
         }

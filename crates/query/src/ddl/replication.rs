@@ -89,7 +89,7 @@ fn validate_simple(
     )?;
     guard.check_replication_factor(keyspace, factor)?;
     let nodes: usize = context.datacenters.values().sum();
-    if factor > nodes {
+    if factor > nodes && !context.is_single_copy {
         guard.warn(format!(
             "Your replication factor {factor} for keyspace {keyspace} is higher than the number \
              of nodes {nodes}"
@@ -118,21 +118,23 @@ fn expand_topology(
     if options.is_empty() {
         return Err(Error::config("Configuration for at least one datacenter must be present"));
     }
-    let datacenter_names: Vec<&str> = context.datacenters.keys().map(String::as_str).collect();
-    check_known_options(&options, &datacenter_names, NETWORK_TOPOLOGY, keyspace).map_err(
-        |error| {
-            let available = datacenter_names.join(", ");
-            Error::config(format!(
-                "{}: the data centers of this cluster are {available}",
-                error.message
-            ))
-        },
-    )?;
+    if !context.is_single_copy {
+        let datacenter_names: Vec<&str> = context.datacenters.keys().map(String::as_str).collect();
+        check_known_options(&options, &datacenter_names, NETWORK_TOPOLOGY, keyspace).map_err(
+            |error| {
+                let available = datacenter_names.join(", ");
+                Error::config(format!(
+                    "{}: the data centers of this cluster are {available}",
+                    error.message
+                ))
+            },
+        )?;
+    }
     for (datacenter, text) in &options {
         let factor = parse_replication_factor(text)?;
         guard.check_replication_factor(keyspace, factor)?;
         let nodes = context.datacenters.get(datacenter).copied().unwrap_or_default();
-        if factor > nodes {
+        if factor > nodes && !context.is_single_copy {
             guard.warn(format!(
                 "Your replication factor {factor} for keyspace {keyspace} is higher than the \
                  number of nodes {nodes} for datacenter {datacenter}"
@@ -153,5 +155,33 @@ fn check_known_options(
             "Unrecognized strategy option {{{name}}} passed to {strategy} for keyspace {keyspace}"
         ))),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use helenus_platform::meter::Meter;
+
+    use super::*;
+    use crate::config::GuardrailConfig;
+
+    #[test]
+    fn automatic_replication_has_up_to_three_replicas_per_data_center() {
+        let nodes = [("a", 2), ("b", 3), ("c", 7)].map(|(name, count)| (name.to_owned(), count));
+        let context = DdlContext {
+            keyspace: None,
+            now: 0,
+            uuid: [0; 16],
+            datacenters: &BTreeMap::from(nodes),
+            is_single_copy: false,
+            limits: &GuardrailConfig::default(),
+            meter: &Meter::unlimited(),
+        };
+        let mut guard = DefinitionGuard::new(context.limits);
+        let options = automatic(&context, "ks", &mut guard).unwrap();
+        assert_eq!(["a", "b", "c"].map(|name| options[name].as_str()), ["2", "3", "3"]);
+        let warnings = guard.into_warnings();
+        assert_eq!(warnings.len(), 1);
+        assert!(warnings[0].contains("factor 2 in data center a"), "{warnings:?}");
     }
 }

@@ -155,6 +155,7 @@ impl TestNode {
             dir,
             ClusterId([1; 16]),
             member.clone(),
+            &[],
         )
         .unwrap();
         let engine = Engine::open(

@@ -53,12 +53,15 @@ impl<'a> SchemaSelection<'a> {
         self.keyspaces.iter().flat_map(|keyspace| select(&keyspace.types, self.names))
     }
 
-    /// Computes the selected rows.
+    /// Computes the selected rows. `single_copy_data_center` is the data center of a node that stores
+    /// every keyspace, whatever its replication.
     #[must_use]
-    pub fn rows(&self) -> Vec<Vec<Cell>> {
+    pub fn rows(&self, single_copy_data_center: Option<&str>) -> Vec<Vec<Cell>> {
         let keyspaces = self.keyspaces.iter().copied();
         match (self.table.keyspace.as_str(), self.table.name.as_str()) {
-            ("system_schema", "keyspaces") => keyspaces.map(keyspace_row).collect(),
+            ("system_schema", "keyspaces") => {
+                keyspaces.map(|keyspace| keyspace_row(keyspace, single_copy_data_center)).collect()
+            }
             ("system_schema", "tables") => {
                 self.tables().filter(|table| !table.is_view()).map(table_row).collect()
             }
@@ -89,9 +92,16 @@ fn text_map(entries: &BTreeMap<String, String>) -> Cell {
     map(entries)
 }
 
-fn keyspace_row(keyspace: &Keyspace) -> Vec<Cell> {
+fn keyspace_row(keyspace: &Keyspace, single_copy_data_center: Option<&str>) -> Vec<Cell> {
     let options = &keyspace.options;
-    vec![text(&keyspace.name), boolean(options.durable_writes), text_map(&options.replication)]
+    let mut replication = options.replication.clone();
+    // Drivers compute the replicas from this row, and gocql 1.7 panics if it finds none.
+    if let Some(data_center) = single_copy_data_center
+        && replication.get("class").is_some_and(|class| class.ends_with("NetworkTopologyStrategy"))
+    {
+        replication.entry(data_center.to_owned()).or_insert_with(|| "1".to_owned());
+    }
+    vec![text(&keyspace.name), boolean(options.durable_writes), text_map(&replication)]
 }
 
 /// Returns the two key columns, then the other columns sorted by name.

@@ -1,0 +1,244 @@
+//! Production schemas on one copy of the data, as docs/single-copy.md describes.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use cql_lite::wire::ProtocolVersion;
+use helenus_client::raw::RawClient;
+use helenus_driver::backup::Restore;
+use helenus_driver::blocking::Session;
+use helenus_driver::{Consistency, ErrorKind, SerialConsistency, Statement};
+use helenus_launcher::{Node, TempDir, seeds_setting};
+
+use crate::admin::{helenus, helenus_ok};
+use crate::cluster::TestCluster;
+
+const LOCAL: &str = "{'class': 'SimpleStrategy', 'replication_factor': '3'}";
+const FOREIGN: &str = "{'class': 'NetworkTopologyStrategy', 'east': '3', 'west': '2'}";
+const LEVELS: [Consistency; 8] = [
+    Consistency::One,
+    Consistency::Two,
+    Consistency::Three,
+    Consistency::Quorum,
+    Consistency::All,
+    Consistency::LocalOne,
+    Consistency::LocalQuorum,
+    Consistency::EachQuorum,
+];
+
+fn run(session: &Session, text: &str) {
+    session.query(text, ()).unwrap_or_else(|error| panic!("{text}: {error}"));
+}
+
+fn count(session: &Session, source: &str, level: Consistency) -> helenus_driver::Result<usize> {
+    let select = Statement::new(format!("SELECT * FROM {source}")).consistency(level);
+    Ok(session.query(select, ())?.len())
+}
+
+/// Waits for background work, such as the build of a view.
+fn await_rows(session: &Session, source: &str, rows_min: usize) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let result = count(session, source, Consistency::Quorum);
+        if result.as_ref().is_ok_and(|rows| *rows >= rows_min) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{source}: {result:?}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+fn connect(node: &Node) -> Session {
+    Session::connect([node.address.to_string()]).unwrap()
+}
+
+fn create_schema(session: &Session, keyspace: &str, replication: &str) {
+    run(session, &format!("CREATE KEYSPACE {keyspace} WITH replication = {replication}"));
+    session.use_keyspace(keyspace).unwrap();
+    for text in [
+        "CREATE TABLE t (k int PRIMARY KEY, v int) WITH cdc = true",
+        "CREATE TABLE hits (k int PRIMARY KEY, n counter)",
+        "CREATE TABLE accounts (k int PRIMARY KEY, v int)",
+        "ALTER TABLE accounts WITH transactional_mode = 'full'",
+        "INSERT INTO t (k, v) VALUES (-1, -1)",
+        "CREATE INDEX ON t (v)",
+        "CREATE MATERIALIZED VIEW by_v AS SELECT * FROM t \
+         WHERE k IS NOT NULL AND v IS NOT NULL PRIMARY KEY (v, k)",
+    ] {
+        run(session, text);
+    }
+    await_rows(session, "by_v", 1);
+    await_rows(session, "t WHERE v = -1", 1);
+}
+
+/// Runs each kind of request at each level, on keys from `first_key`. Adds two rows to `t` per level.
+fn exercise(session: &Session, first_key: i32, levels: &[Consistency]) {
+    for (key, &level) in (first_key..).zip(levels) {
+        let other = key + 1000;
+        let serial =
+            if key % 2 == 0 { SerialConsistency::LocalSerial } else { SerialConsistency::Serial };
+        for text in [
+            format!("INSERT INTO t (k, v) VALUES ({key}, -2)"),
+            format!(
+                "BEGIN BATCH UPDATE t SET v = -3 WHERE k = {key}; \
+                 UPDATE t SET v = {key} WHERE k = {other}; APPLY BATCH"
+            ),
+            format!("UPDATE t SET v = {key} WHERE k = {key} IF v = -3"),
+            format!("UPDATE hits SET n = n + 1 WHERE k = {key}"),
+            format!(
+                "BEGIN TRANSACTION UPDATE accounts SET v = 1 WHERE k = {key}; \
+                 UPDATE accounts SET v = 1 WHERE k = {other}; COMMIT TRANSACTION"
+            ),
+        ] {
+            let statement = Statement::new(&text).consistency(level).serial_consistency(serial);
+            session.query(statement, ()).unwrap_or_else(|error| panic!("{text}, {level:?}: {error}"));
+        }
+        for (source, rows) in [
+            (format!("t WHERE v = {key}"), 2),
+            (format!("by_v WHERE v = {key}"), 2),
+            (format!("hits WHERE k = {key}"), 1),
+            (format!("accounts WHERE k IN ({key}, {other})"), 2),
+        ] {
+            assert_eq!(count(session, &source, level).unwrap(), rows, "{source}, {level:?}");
+        }
+    }
+    for level in [Consistency::Serial, Consistency::LocalSerial] {
+        assert_eq!(count(session, &format!("t WHERE k = {first_key}"), level).unwrap(), 1);
+    }
+    await_rows(session, "t_cdc_log", 4 * levels.len());
+}
+
+fn assert_described(session: &Session, replication: &str) {
+    let rows = session.query("DESCRIBE ONLY KEYSPACE app", ()).unwrap();
+    let (_, _, _, text) = rows.one::<(&str, &str, &str, &str)>().unwrap();
+    assert!(text.contains(replication), "{text}");
+}
+
+fn open(dir: &Path) -> Session {
+    Session::open(dir.join("data")).unwrap()
+}
+
+#[test]
+fn every_request_works_at_every_level() {
+    // As in a cluster, a conditional update at EACH_QUORUM needs NetworkTopologyStrategy.
+    for (replication, levels) in [(LOCAL, &LEVELS[..7]), (FOREIGN, &LEVELS[..])] {
+        let session = Session::memory().unwrap();
+        create_schema(&session, "app", replication);
+        exercise(&session, 0, levels);
+        assert_described(&session, replication);
+    }
+}
+
+#[test]
+fn backup_restores_into_a_single_copy_and_a_server() {
+    let [source, copy, server, backups] = [(); 4].map(|()| TempDir::new());
+    let session = open(source.path());
+    create_schema(&session, "app", FOREIGN);
+    session.backup(backups.path()).unwrap();
+    run(&session, "DROP KEYSPACE app");
+    session.undrop("app").unwrap();
+    let restored = open(copy.path());
+    restored.restore(Restore::new(backups.path())).unwrap();
+    for session in [session, restored] {
+        assert_described(&session, FOREIGN);
+        assert_eq!(count(&session, "app.t", Consistency::All).unwrap(), 1);
+        session.close().unwrap();
+    }
+
+    let node = Node::start(server.path(), &[]);
+    let url = format!("file://{}", backups.path().display());
+    helenus_ok(server.path(), &["restore", &url, "--replication-factor", "1"]);
+    let session = connect(&node);
+    assert_eq!(count(&session, "app.t", Consistency::All).unwrap(), 1);
+    count(&session, "app.t", Consistency::Two).unwrap_err();
+}
+
+fn assert_purges_tombstones(session: &Session, dir: &Path) {
+    run(session, "CREATE TABLE app.purged (k int PRIMARY KEY) WITH gc_grace_seconds = 3600");
+    run(session, "DELETE FROM app.purged WHERE k = 1");
+    helenus_ok(dir, &["flush", "app", "purged"]);
+    let is_purged = || {
+        helenus_ok(dir, &["tablestats", "app.purged"])
+            .lines()
+            .any(|line| line.trim() == "SSTable count: 0")
+    };
+    assert!(!is_purged());
+    run(session, "ALTER TABLE app.purged WITH gc_grace_seconds = 0");
+    let deadline = Instant::now() + Duration::from_secs(90);
+    while !is_purged() {
+        assert!(Instant::now() < deadline, "the tombstone remains");
+        std::thread::sleep(Duration::from_millis(500));
+        helenus_ok(dir, &["compact", "app", "purged"]);
+    }
+}
+
+#[test]
+fn served_copy_accepts_peers_after_the_remedy() {
+    let cluster = TestCluster::new(&[]);
+    let dir = cluster.dirs[0].path();
+    let embedded = open(dir);
+    create_schema(&embedded, "simple", LOCAL);
+    create_schema(&embedded, "app", FOREIGN);
+    exercise(&embedded, 0, &LEVELS);
+    embedded.close().unwrap();
+
+    let seeds = seeds_setting(&cluster.addresses[..1]);
+    let spawn = |node: usize| {
+        Node::spawn_member(cluster.dirs[node].path(), cluster.addresses[node], &[&seeds])
+    };
+    let mut first = spawn(0);
+    first.wait_until_ready();
+    let session = connect(&first);
+    session.use_keyspace("app").unwrap();
+    exercise(&session, 100, &LEVELS);
+    assert_purges_tombstones(&session, dir);
+    assert!(helenus_ok(dir, &["status", "app"]).contains("100.0%"));
+    session.use_keyspace("simple").unwrap();
+    exercise(&session, 0, &[Consistency::Quorum]);
+
+    let (code, _, error) = helenus(dir, &["cleanup"]);
+    assert_eq!(code, 1);
+    let remedy = error.split('`').nth(1).unwrap();
+    let mut second = spawn(1);
+    second.wait_for_log("does not name its data center");
+    run(&session, remedy);
+    helenus_ok(dir, &["cleanup"]);
+    second.wait_until_ready();
+
+    let session = connect(&second);
+    assert_eq!(count(&session, "app.t", Consistency::All).unwrap(), 1 + 4 * LEVELS.len());
+    await_rows(&session, "app.by_v", 1 + 4 * LEVELS.len());
+    assert_eq!(count(&session, "simple.accounts", Consistency::Quorum).unwrap(), 2);
+    let error = count(&session, "simple.t", Consistency::All).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+}
+
+#[test]
+fn directory_of_a_server_keeps_its_quorums() {
+    let dir = TempDir::new();
+    let assert_strict = |session: &Session| {
+        let error = count(session, "app.t", Consistency::Quorum).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unavailable);
+        let alter = format!("ALTER KEYSPACE app WITH replication = {FOREIGN}");
+        assert!(session.query(alter, ()).unwrap_err().to_string().contains("{east}"));
+    };
+    Node::start(dir.path(), &[]).stop();
+    let embedded = open(dir.path());
+    run(&embedded, &format!("CREATE KEYSPACE app WITH replication = {LOCAL}"));
+    run(&embedded, "CREATE TABLE app.t (k int PRIMARY KEY)");
+    assert_strict(&embedded);
+    embedded.close().unwrap();
+    let node = Node::start(dir.path(), &[]);
+    assert_strict(&connect(&node));
+}
+
+#[test]
+fn keyspace_without_options_fits_one_server() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    let mut client = RawClient::open(node.address, ProtocolVersion::V4, false);
+    let (_, warnings) = client.query_with_warnings("CREATE KEYSPACE app;");
+    assert!(warnings.concat().contains("fewer than 3 nodes"), "{warnings:?}");
+    client.run("CREATE KEYSPACE IF NOT EXISTS app");
+    assert_described(&connect(&node), "{'class': 'NetworkTopologyStrategy', 'datacenter1': '1'}");
+}
