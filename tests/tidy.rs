@@ -105,7 +105,7 @@ const LAYERS: &[&[&str]] = &[
         "tools/client",
     ],
     &["crates/schema", "crates/auth", "crates/tls", "crates/internode", "crates/transport"],
-    &["crates/cluster", "tools/terminal"],
+    &["crates/cluster", "crates/advice", "tools/terminal"],
     &["crates/replica", "tools/shell"],
     &["crates/coordinator"],
     &["crates/streaming"],

@@ -218,7 +218,7 @@ def test_editor_pages_traces_and_keeps_values_exact(page, nodes):
     screenshot(page, "editor")
 
     run_cql(page, "SELEC 1; DROP TABLE products")
-    expect(page.locator(".result").get_by_role("alert")).to_contain_text("SELEC")
+    expect(page.locator(".result").get_by_role("alert")).to_contain_text("([SELEC]...) (Hint: Did you mean SELECT?)")
     expect(page.get_by_text("Skipped 1 statement after the error.")).to_be_visible()
     screenshot(page, "editor-error")
 

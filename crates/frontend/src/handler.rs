@@ -1,5 +1,6 @@
 //! Client request handling: the fast path on the connection's task, and deferred requests.
 
+mod advice;
 mod audited;
 mod deferred;
 mod normalize;
@@ -47,6 +48,7 @@ use helenus_workload_stats::{RequestTables, StatementStatsTable, TableLatencies}
 
 use crate::remote_admin::{AdminHandler, REMOTE_STATEMENT};
 use crate::serving::ServingStatus;
+use advice::UnresolvedStatement;
 use audited::{AUDITED_CHANGES_MAX, StatementAudit, UncancellableChange};
 use statements::CachedStatement;
 use traced::ClientRequest;
@@ -490,12 +492,17 @@ impl RequestHandler {
                 let request = DeferredRequest { context, deferred, audit, memory };
                 self.defer(connection, summary, request, out)
             }
-            Err(error) => {
+            Err(mut error) => {
                 if let Some(span) = &context.trace {
                     span.private_event(|| format!("Rejected: {error}"));
                 }
                 if let Some(audit) = audit {
                     audit.finish(Some(&error), false);
+                }
+                // In a batch, it is not known which statement failed.
+                if let Some(RequestSummary { prepared, rest_of_batch: [], .. }) = summary {
+                    let keyspace = prepared.keyspace.as_deref();
+                    error = self.advise(error, connection.client, keyspace, &prepared.text);
                 }
                 self.reject(out, error)
             }
@@ -533,6 +540,13 @@ impl RequestHandler {
             summary.and_then(|summary| self.start_slow_query_timer(connection, &summary, now));
         let mut pending = PendingResponse::new(out.detach());
         pending.reservation = reservation;
+        if connection.operation_type == OperationType::Other
+            && let Some(summary) = summary
+        {
+            let client = connection.client.clone();
+            let prepared = summary.prepared.clone();
+            pending.unresolved = Some(Box::new(UnresolvedStatement { client, prepared }));
+        }
         pending.ticket = summary.map(|RequestSummary { prepared, rest_of_batch, .. }| {
             let origin = (connection.client.address, connection.stream);
             self.shared.state.running.register(origin, prepared.clone(), rest_of_batch.len(), now)
@@ -598,6 +612,7 @@ impl RequestHandler {
         prepare_statement(schema, keyspace, text, trace, meter)
             .map_err(|error| self.shared.status.explain_planning_error(error))
             .map_err(|error| self.check_login(client).err().unwrap_or(error))
+            .map_err(|error| self.advise(error, client, keyspace, text))
     }
 
     fn prepare_and_cache(

@@ -278,5 +278,6 @@ fn error_lines(error: &ErrorBody) -> Vec<String> {
         }
         other => &format!("{:#06x}", other.code()),
     };
-    vec![format!("error {class} -- {}", error.message)]
+    let (message, _hint) = error.split_hint();
+    vec![format!("error {class} -- {message}")]
 }

@@ -153,9 +153,25 @@ pub mod failure_reason {
 }
 
 impl ErrorBody {
+    const HINT_START: &str = " (Hint: ";
+
     /// Creates an error.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         ErrorBody { message: message.into(), kind }
+    }
+
+    /// Appends a suggested correction to the message. It stays on the same line, because the `.*` of
+    /// a client's regular expression does not match a line break.
+    pub fn push_hint(&mut self, hint: &str) {
+        self.message.extend([Self::HINT_START, &hint.replace('\n', " "), ")"]);
+    }
+
+    /// Returns the original message, and the text that [`ErrorBody::push_hint`] appended to it.
+    pub fn split_hint(&self) -> (&str, Option<&str>) {
+        match self.message.strip_suffix(')').and_then(|text| text.rsplit_once(Self::HINT_START)) {
+            Some((message, hint)) => (message, Some(hint)),
+            None => (&self.message, None),
+        }
     }
 
     /// Creates a server error (0x0000).

@@ -10,6 +10,7 @@ use helenus_storage::model::LogPosition;
 use helenus_transport::{DeferredResponse, ResponseReservation, overloaded_error};
 
 use super::RequestHandler;
+use super::advice::UnresolvedStatement;
 use super::audited::StatementAudit;
 use super::running::RequestTicket;
 
@@ -20,13 +21,20 @@ pub struct PendingResponse {
     pub(super) reservation: Option<ResponseReservation>,
     /// The entry in the list of running requests.
     pub(super) ticket: Option<RequestTicket>,
+    pub(super) unresolved: Option<Box<UnresolvedStatement>>,
     has_changed_metadata: bool,
 }
 
 impl PendingResponse {
     /// Wraps a response without reserving memory or listing it as a running request.
     pub fn new(response: DetachedResponse) -> PendingResponse {
-        PendingResponse { response, reservation: None, ticket: None, has_changed_metadata: false }
+        PendingResponse {
+            response,
+            reservation: None,
+            ticket: None,
+            unresolved: None,
+            has_changed_metadata: false,
+        }
     }
 }
 
@@ -105,7 +113,15 @@ impl RequestHandler {
                 let response = DeferredResponse::new(pending.response, hold.map(|hold| hold.0));
                 DeferredResponse { reservation: pending.reservation, ..response }
             }
-            Err(error) => self.fail(pending.response, error),
+            Err(mut error) => {
+                if let Some(UnresolvedStatement { client, prepared }) =
+                    pending.unresolved.as_deref()
+                {
+                    error =
+                        self.advise(error, client, prepared.keyspace.as_deref(), &prepared.text);
+                }
+                self.fail(pending.response, error)
+            }
         }
     }
 
