@@ -33,6 +33,7 @@ fn cqlsh(mut arguments: Vec<OsString>, variable: impl Fn(&str) -> Option<String>
             arguments.insert(1, format!("{flag}={value}").into());
         }
     }
+    arguments.insert(1, "--as-cqlsh".into());
     arguments.insert(1, "shell".into());
     arguments
 }
@@ -80,7 +81,10 @@ mod tests {
     fn aliases_become_helenus_commands() {
         for (line, expected) in [
             ("/bin/helenus -p 7199", "/bin/helenus -p 7199"),
-            ("/bin/cqlsh --debug --encoding=utf-8 -e x", "helenus shell --default-host=db -e x"),
+            (
+                "/bin/cqlsh --debug --encoding=utf-8 -e x",
+                "helenus shell --as-cqlsh --default-host=db -e x",
+            ),
             ("cqlsh --version", "helenus --version"),
             ("nodetool", "helenus help"),
             ("nodetool -u a -pw b -h ::FFFF:127.0.0.1 -p 7199 status", "helenus status"),

@@ -339,7 +339,8 @@ fn shell_logs_in_and_copies_over_tls() {
     assert!(listing.contains("| <table shop.orders> |     SELECT\n"), "{listing}");
 
     let insert = "INSERT INTO orders (k) VALUES (2)";
-    let output = node.shell("ann", &format!("USE shop; LOGIN cassandra 'x-s3cret'; {insert}"));
+    let script = format!("USE shop; LOGIN cassandra 'x-s3cret'; {insert}");
+    let output = node.run_as("ann", &["shell", &node.host, "--continue-on-error", "-e", &script]);
     assert!(output.text.contains("are incorrect"), "{}", output.text);
     output.fails_with("User ann has no MODIFY permission");
 

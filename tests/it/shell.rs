@@ -109,10 +109,10 @@ fn errors_show_position_and_set_exit_code() {
     let stderr = text(&output.stderr);
     assert!(stderr.contains("Undefined column name nmae"), "{stderr}");
     assert!(stderr.contains("       ^^^^ did you mean name?\n"), "{stderr}");
-    // Later statements still run, as in cqlsh.
-    assert!(text(&output.stdout).contains("(1 rows)"));
+    assert_eq!(stderr.matches("you mean").count(), 1, "{stderr}");
 
-    let output = shell(&[&address], Some("SELECT 1;\nSELECT *\nFORM app.users;"));
+    let output =
+        shell(&[&address, "--continue-on-error"], Some("SELECT 1;\nSELECT *\nFORM app.users;"));
     let stderr = text(&output.stderr);
     assert!(stderr.contains("<stdin>:2:SyntaxException: line 2:0"), "{stderr}");
     assert!(stderr.contains("  FORM app.users\n  ^^^^ did you mean FROM?\n"), "{stderr}");
@@ -133,6 +133,101 @@ fn errors_show_position_and_set_exit_code() {
         "{}",
         text(&unreachable.stderr)
     );
+}
+
+#[test]
+fn scripts_stop_at_the_first_error_unless_told_otherwise() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    let address = node.address.to_string();
+    let valid = "SELECT key FROM system.local;";
+    let script = format!("SELEC 1;\n{valid}\n");
+    let file = dir.path().join("script.cql").display().to_string();
+    std::fs::write(&file, &script).unwrap();
+    let source = format!("SOURCE '{file}'\n{valid}");
+    for (arguments, input) in [
+        (&[][..], Some(script.as_str())),
+        (&["-e", &script], None),
+        (&["-e", "SELEC 1", "-e", valid], None),
+        (&["-f", &file], None),
+        (&["-e", &source], None),
+    ] {
+        for (flag, continues) in
+            [("--no-color", false), ("--continue-on-error", true), ("--as-cqlsh", true)]
+        {
+            let output = shell(&[&[address.as_str(), flag], arguments].concat(), input);
+            assert_eq!(output.status.code(), Some(2));
+            assert_eq!(
+                text(&output.stdout).contains("(1 rows)"),
+                continues,
+                "{flag} {arguments:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn backslash_commands_list_and_describe() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    let address = node.address.to_string();
+    let run = |script: &str| expect_success(&shell(&[&address], Some(script)));
+    run(&format!(
+        "{SCHEMA} CREATE TYPE place (street text); CREATE INDEX by_tag ON users (tags);
+         CREATE MATERIALIZED VIEW by_name AS SELECT * FROM users
+         WHERE name IS NOT NULL AND id IS NOT NULL PRIMARY KEY (name, id);"
+    ));
+    for (command, name) in [
+        (r"\d", "users"),
+        (r"\dt APP;", "users"),
+        (r"\dv", "by_name"),
+        (r"\di", "by_tag"),
+        (r"\dT", "place"),
+    ] {
+        let stdout = run(command);
+        assert!(stdout.ends_with(&format!(" app | {name}\n\n(1 rows)\n")), "{command}: {stdout}");
+    }
+    assert_eq!(run("\\c app\n\\d users\n\\q\nSELEC 1;"), run("DESCRIBE app.users"));
+    assert_eq!(run(r"\l"), run("DESCRIBE KEYSPACES"));
+    assert!(run("\\x\nSELECT * FROM app.users;").contains("@ Row 1"));
+    for (command, expected) in [
+        (r"\z", r"Unknown command \z"),
+        (r"\l x", r"Improper \l"),
+        (r"\dt nowhere", "Keyspace 'nowhere' does not exist"),
+        (r"\d app.usres", "did you mean users?"),
+    ] {
+        let output = shell(&[&address, "-e", command], None);
+        assert_eq!(output.status.code(), Some(2));
+        assert!(text(&output.stderr).contains(expected), "{}", text(&output.stderr));
+    }
+}
+
+#[test]
+fn describe_omits_defaults_and_still_recreates_the_table() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    let address = node.address.to_string();
+    let run = |script: &str| expect_success(&shell(&[&address, "-e", script], None));
+    run(SCHEMA);
+    assert!(run("DESCRIBE app.users").ends_with("    tags set<text>\n);\n"));
+    let default = "gc_grace_seconds = 864000";
+    for complete in ["DESCRIBE SCHEMA", "DESCRIBE KEYSPACE app", "DESC app", r"\d+ app.users"] {
+        assert!(run(complete).contains(default), "{complete}");
+    }
+    let cqlsh = shell(&[&address, "--as-cqlsh", "-e", "DESCRIBE app.users"], None);
+    assert!(expect_success(&cqlsh).contains(default));
+
+    for options in [
+        "CLUSTERING ORDER BY (c DESC) AND default_time_to_live = 5",
+        "comment = ';\n    AND cdc = false\n    AND '",
+        "compaction = {'class': 'LeveledCompactionStrategy'} AND bloom_filter_fp_chance = 0.01",
+    ] {
+        run(&format!("CREATE TABLE app.t (k int, c int, PRIMARY KEY (k, c)) WITH {options}"));
+        let dump = run("DESCRIBE SCHEMA");
+        let short = run("DESCRIBE TABLE app.t; DROP TABLE app.t");
+        assert!(!short.contains(default), "{short}");
+        assert_eq!(run(&format!("{short} DESCRIBE SCHEMA; DROP TABLE app.t")), dump);
+    }
 }
 
 #[test]

@@ -83,7 +83,7 @@ class Stack:
 
     def cql(self, text, check=True):
         login = ["-u", "cassandra", "-p", "monitoring"]
-        self.helenus("shell", self.nodes[0].address, *login, "-e", text, check=check)
+        self.helenus("shell", self.nodes[0].address, *login, "--continue-on-error", "-e", text, check=check)
 
     def start_prometheus(self):
         """Uses the example configuration, with short intervals and `for` durations."""

@@ -138,7 +138,7 @@ class Reader:
     def run_cql(self, statements):
         if self.node is None:
             self.serve("helenus serve")
-        command = ["helenus", "shell", *self.login, *self.keyspace]
+        command = ["helenus", "shell", "--continue-on-error", *self.login, *self.keyspace]
         result = self.run(command, input=statements, stderr=subprocess.STDOUT)
         for keyspace in re.findall(r"^USE (\w+);", statements, re.MULTILINE):
             self.keyspace = ["--keyspace", keyspace]

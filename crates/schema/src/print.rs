@@ -209,7 +209,7 @@ impl Table {
 
 impl TableOptions {
     /// Formats every option as `name = value`, in Cassandra's order.
-    fn format_options(&self) -> Vec<String> {
+    pub fn format_options(&self) -> Vec<String> {
         let extensions: Vec<String> = self
             .extensions
             .iter()

@@ -1,12 +1,14 @@
 //! Executes statements from `-e`, a file, a pipe or the interactive prompt.
 #![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
 use helenus_config::text::{BYTE_ORDER_MARK, EncodingError, decode};
 
+use super::backslash::{self, Expansion};
 use super::command::{self, Command};
 use super::commands;
 use super::describe::describe;
@@ -34,6 +36,11 @@ impl Outcome {
     /// Success; the shell continues.
     pub(super) const SUCCESS: Outcome = Outcome { code: 0, should_exit: false };
 
+    /// Returns whether the statements that follow must not run.
+    pub(super) fn ends_script(self, session: &Session) -> bool {
+        self.should_exit || (self.code != 0 && session.settings.stop_on_error)
+    }
+
     fn and(self, next: Outcome) -> Outcome {
         Outcome {
             code: if self.code == 0 { next.code } else { self.code },
@@ -42,15 +49,18 @@ impl Outcome {
     }
 }
 
-/// Runs every statement in `text`, including a final unterminated one.
+/// Runs the statements in `text`, including a final unterminated one.
 pub(super) fn run_text(session: &mut Session, text: &str) -> Outcome {
     let statements = split(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text));
     let mut outcome = Outcome::SUCCESS;
     for statement in statements.complete.into_iter().chain(statements.rest) {
-        outcome = outcome.and(run_statement(session, statement, None));
-        if outcome.should_exit {
+        if outcome.ends_script(session) {
+            if !outcome.should_exit {
+                eprintln!("Skipped the statements after the error.");
+            }
             break;
         }
+        outcome = outcome.and(run_statement(session, statement, None));
     }
     outcome
 }
@@ -92,7 +102,10 @@ pub(super) fn run_script(
         for statement in &statements.complete {
             let location = line + text.get(..statement.offset).map_or(0, count_newlines);
             outcome = outcome.and(run_statement(session, *statement, Some((name, location))));
-            if outcome.should_exit || (outcome.code != 0 && session.settings.stop_on_error) {
+            if outcome.ends_script(session) {
+                if !outcome.should_exit {
+                    eprintln!("{name}: stopped at line {location}");
+                }
                 return outcome;
             }
         }
@@ -165,7 +178,19 @@ fn run_statement(
     statement: RawStatement<'_>,
     location: Option<(&str, usize)>,
 ) -> Outcome {
-    let failure = match dispatch(session, statement.text) {
+    let mut text = Cow::Borrowed(statement.text);
+    let result = match backslash::expand(statement.text, &session.settings) {
+        Ok(None) => dispatch(session, &text),
+        Ok(Some(Expansion::Statement(expanded))) => {
+            text = Cow::Owned(expanded);
+            dispatch(session, &text)
+        }
+        Ok(Some(Expansion::List(kind, keyspace))) => {
+            backslash::list(session, kind, keyspace).map(|()| Outcome::SUCCESS)
+        }
+        Err(error) => Err(error.into()),
+    };
+    let failure = match result {
         Ok(outcome) => return outcome,
         Err(ShellError::OutputClosed) => return Outcome { code: 0, should_exit: true },
         Err(failure) => failure,
@@ -176,7 +201,7 @@ fn run_statement(
     let schema = if is_server_error { session.schema().ok() } else { None };
     let colors = session.settings.colors;
     let keyspace = session.keyspace.as_deref();
-    let text = report(&failure, statement.text, schema.as_deref(), keyspace, colors);
+    let text = report(&failure, &text, schema.as_deref(), keyspace, colors);
     match location {
         Some((name, line)) => eprint!("{name}:{line}:{text}"),
         None => eprint!("{text}"),

@@ -5,8 +5,9 @@
 
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::names::maybe_quote;
+use helenus_advice::builtins::{FUNCTIONS, MASKS, TYPES};
 
-use super::builtins::{FUNCTIONS, MASKS, TYPES};
+use super::backslash;
 use super::copy::format::FORMAT_NAMES;
 use super::copy::options::OPTION_NAMES;
 use super::help;
@@ -210,6 +211,10 @@ pub(super) fn complete(
     let statement_start =
         statements.rest.or(open_command.copied()).map_or(cursor, |piece| piece.offset);
     let typed_text = before_cursor.get(statement_start..).unwrap_or_default();
+    if typed_text.starts_with('\\') {
+        let completion = complete_backslash(typed_text, schema, keyspace);
+        return Completion { start: statement_start + completion.start, ..completion };
+    }
     let word_start = last_word_start(typed_text);
     let starts_literal = typed_text.get(word_start..).is_some_and(|word| word.starts_with('\''));
     if in_string(typed_text) && !starts_literal {
@@ -233,6 +238,10 @@ pub(super) fn complete(
         CompletionContext { schema, keyspace, words, all_words, qualifier, in_transaction };
     let is_lowercase = partial_text.chars().any(char::is_lowercase);
     let mut candidates = context.candidates();
+    // Without a semicolon, the next statement of a transaction can follow a value.
+    if in_transaction && context.words.last().is_some_and(ends_value) {
+        candidates.extend(keywords(TRANSACTION_KEYWORDS));
+    }
     for candidate in &mut candidates {
         if is_lowercase && candidate.description == "keyword" {
             candidate.text.make_ascii_lowercase();
@@ -244,6 +253,26 @@ pub(super) fn complete(
     Completion { start: statement_start + word_start, candidates }
 }
 
+/// Completes a backslash command, or its argument, at the end of `text`.
+fn complete_backslash(text: &str, schema: &Schema, keyspace: Option<&str>) -> Completion {
+    let Some((command, argument)) = text.split_once(char::is_whitespace) else {
+        let commands = backslash::COMMANDS.into_iter().filter(|command| command.starts_with(text));
+        return Completion { start: 0, candidates: with_description(commands, "command") };
+    };
+    // A statement that takes the same argument.
+    let statement = match command {
+        r"\d" | r"\d+" => "DESCRIBE TABLE",
+        r"\c" | r"\dt" | r"\dv" | r"\dm" | r"\di" | r"\dT" => "USE",
+        r"\h" => "HELP",
+        r"\x" => "EXPAND",
+        r"\timing" => "TIMING",
+        _ => return Completion { start: text.len(), candidates: Vec::new() },
+    };
+    let statement = format!("{statement} {argument}");
+    let completion = complete(&statement, statement.len(), schema, keyspace);
+    Completion { start: text.len() - (statement.len() - completion.start), ..completion }
+}
+
 /// If the cursor is in a transaction, keeps only the words of the statement or clause around it,
 /// which is then completed as if it stood alone. `words` are those before the cursor.
 fn enter_transaction(words: &mut Vec<Word>, all_words: &mut Vec<Word>) -> bool {
@@ -252,21 +281,29 @@ fn enter_transaction(words: &mut Vec<Word>, all_words: &mut Vec<Word>) -> bool {
     if !is(begin, "BEGIN") || !is(begin + 1, "TRANSACTION") {
         return false;
     }
+    let starts_statement = |word: &Word| {
+        matches!(word.upper.as_str(), "SELECT" | "INSERT" | "UPDATE" | "DELETE" | "IF")
+    };
     let mut start = begin + 2;
     for index in begin + 2..words.len() {
         let ends_block = is(index, "IF") && is(index - 1, "END");
         if is(index, ";") || is(index, "THEN") || is(index, "ELSE") || ends_block {
             start = index + 1;
-        } else if is(index, "SELECT") {
+        } else if words.get(index).is_some_and(starts_statement) {
             start = index;
         }
     }
     words.drain(..start);
     all_words.drain(..start.min(all_words.len()));
-    if let Some(end) = all_words.iter().position(|word| word.upper == ";") {
-        all_words.truncate(end);
+    let mut later_words = all_words.iter().skip(1);
+    if let Some(end) = later_words.position(|word| word.upper == ";" || starts_statement(word)) {
+        all_words.truncate(end + 1);
     }
     true
+}
+
+fn ends_value(word: &Word) -> bool {
+    !word.is_name && word.upper.ends_with(|c: char| c.is_alphanumeric() || ")]}'".contains(c))
 }
 
 /// Returns the start offset of the last word in `text`, including its opening quote.
@@ -809,6 +846,20 @@ mod tests {
     }
 
     #[test]
+    fn completes_backslash_commands() {
+        assert_eq!(candidates_at(r"\|"), backslash::COMMANDS);
+        assert_eq!(candidates_at(r"USE app; \t|"), [r"\timing"]);
+        assert_eq!(candidates_at(r"\dt ap|"), ["app"]);
+        assert_eq!(candidates_at(r"\d+ app.user|"), candidates_at("DESCRIBE TABLE app.user|"));
+        let completion = complete(r" \d users", 9, &schema(), Some("app"));
+        assert_eq!((completion.start, completion.candidates[0].text.as_str()), (4, "users"));
+        let help = help::text(&["BACKSLASH".to_owned()]);
+        for command in backslash::COMMANDS {
+            assert!(help.split_whitespace().any(|word| word == command), "{command}");
+        }
+    }
+
+    #[test]
     fn completes_schema_names() {
         assert_eq!(candidates_at("SELECT * FROM us|"), ["users"]);
         assert_eq!(candidates_at("SELECT * FROM app.|"), ["users", "address"]);
@@ -832,6 +883,11 @@ mod tests {
         assert_eq!(candidates_at("BEGIN TRANSACTION LET a = (SELECT na| FROM users);"), ["name"]);
         let read = "BEGIN TRANSACTION\nLET a = (SELECT * FROM other WHERE k = 1);\n";
         assert_eq!(candidates_at(&format!("{read}IF a.v = 1 T|")), ["THEN"]);
+        let unterminated = read.replace(';', "");
+        assert_eq!(candidates_at(&format!("{unterminated}IF a.v = 1 T|")), ["THEN"]);
+        let writes = format!("{unterminated}UPDATE users SET na| DELETE FROM other");
+        assert_eq!(candidates_at(&writes), ["name"]);
+        assert_eq!(candidates_at(&format!("{unterminated}COM|")), ["COMMIT TRANSACTION"]);
         let update = format!("{read}IF a.v = 1 THEN UPDATE users SET");
         assert_eq!(candidates_at(&format!("{update} na|")), ["name"]);
         assert_eq!(candidates_at(&format!("{update} name = 1; E|")), ["ELSE", "END IF"]);

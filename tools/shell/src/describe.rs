@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use cql_lite::ast::Statement;
 use cql_lite::types::serialization::{list_elements, map_entries};
 use cql_lite::wire::Rows;
 
+use super::default_options::omit_default_options;
 use super::error::ShellError;
 use super::execute::plain_text;
 use super::print::table::{Page, columnize};
@@ -18,7 +20,11 @@ pub(super) fn describe(session: &mut Session, text: &str) -> Result<(), ShellErr
     }
     let terminal_width = session.sink.terminal_width();
     let text = if rows.has_column("create_statement") {
-        rows.column_values("create_statement").map(|statement| format!("\n{statement}\n")).collect()
+        let shows_defaults = shows_defaults(session, text, &rows);
+        let shorten =
+            |script: String| if shows_defaults { script } else { omit_default_options(&script) };
+        let statements = rows.column_values("create_statement").map(shorten);
+        statements.map(|statement| format!("\n{statement}\n")).collect()
     } else if rows.has_column("cluster") {
         rows.format_cluster()
     } else if rows.column_values("type").all(|kind| kind == "keyspace") {
@@ -28,6 +34,14 @@ pub(super) fn describe(session: &mut Session, text: &str) -> Result<(), ShellErr
         rows.format_by_keyspace(session.keyspace.as_deref(), terminal_width)
     };
     session.sink.write_result(&text)
+}
+
+fn shows_defaults(session: &Session, text: &str, rows: &Page) -> bool {
+    // A saved keyspace or schema must not depend on the defaults of the server that loads it.
+    let is_dump =
+        !session.sink.is_terminal() && rows.column_values("type").any(|kind| kind == "keyspace");
+    let has_internals = matches!(cql_lite::parse(text), Ok(Statement::Describe(describe)) if describe.with_internals);
+    session.settings.describes_defaults || is_dump || has_internals
 }
 
 /// Formats one line per range in ring order: its end token and its replicas. Returns `None` if

@@ -79,6 +79,10 @@ pub enum UsageError {
     UnknownConsistency { name: String },
     #[error("Improper OUTPUT command: '{0}' is not TABLE, JSON or CSV")]
     UnknownOutputFormat(String),
+    #[error("Unknown command {0}; \\? lists the backslash commands")]
+    UnknownBackslashCommand(String),
+    #[error("Keyspace '{0}' does not exist; \\l lists the keyspaces")]
+    UnknownKeyspace(String),
     #[error("'{0}' is not a valid UUID")]
     InvalidUuid(String),
     #[error(transparent)]

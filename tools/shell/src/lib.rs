@@ -7,12 +7,13 @@
 //! 130 cancelled by Ctrl-C.
 #![expect(clippy::print_stderr, reason = "the command reports to its user")]
 
+mod backslash;
 mod batch;
-mod builtins;
 mod command;
 mod commands;
 mod complete;
 mod copy;
+mod default_options;
 mod describe;
 mod editor;
 mod embedded;
@@ -27,7 +28,6 @@ mod schema;
 mod script;
 mod session;
 mod sink;
-mod sql_advice;
 mod trace;
 mod wait;
 
@@ -80,6 +80,12 @@ pub struct ShellOptions {
     /// Execute the statements in the file and exit
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Run the remaining statements after one has failed
+    #[arg(long)]
+    continue_on_error: bool,
+    /// Set when run as cqlsh: scripts continue after errors, and DESCRIBE shows every option
+    #[arg(long, hide = true)]
+    as_cqlsh: bool,
     /// Initial keyspace
     #[arg(short, long, value_name = "KEYSPACE")]
     keyspace: Option<String>,
@@ -142,9 +148,12 @@ fn timeout_from_secs(seconds: f64) -> Duration {
 }
 
 impl ShellOptions {
+    fn reads_terminal(&self) -> bool {
+        self.execute.is_empty() && self.file.is_none() && std::io::stdin().is_terminal()
+    }
+
     fn is_interactive(&self) -> bool {
-        let no_script = self.execute.is_empty() && self.file.is_none();
-        no_script && std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
+        self.reads_terminal() && std::io::stdout().is_terminal()
     }
 
     fn settings(&self) -> Settings {
@@ -153,6 +162,8 @@ impl ShellOptions {
         let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
         let colors =
             self.color || (std::io::stdout().is_terminal() && !color_disabled && !is_dumb_terminal);
+        // In `helenus shell | tee log`, a typo must not end the session.
+        let is_typed_script = self.reads_terminal() && !self.is_interactive();
         Settings {
             consistency: self.consistency_level,
             serial_consistency: self.serial_consistency_level,
@@ -167,7 +178,8 @@ impl ShellOptions {
             connect_timeout: timeout_from_secs(self.connect_timeout),
             request_timeout: timeout_from_secs(self.request_timeout),
             interactive: self.is_interactive(),
-            stop_on_error: false,
+            stop_on_error: !(self.continue_on_error || self.as_cqlsh || is_typed_script),
+            describes_defaults: self.as_cqlsh,
         }
     }
 
@@ -261,7 +273,7 @@ fn run_session(session: &mut Session, options: &ShellOptions) -> Result<Outcome,
         for text in &options.execute {
             let outcome = batch::run_text(session, text);
             code = if code == 0 { outcome.code } else { code };
-            if outcome.should_exit {
+            if outcome.ends_script(session) {
                 return Ok(Outcome { code, should_exit: true });
             }
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::{CqlType, Value, decode};
 use cql_lite::wire::Rows;
+use helenus_advice::{Catalog, Names};
 use helenus_schema::ColumnKind;
 
 use super::error::ShellError;
@@ -149,6 +150,35 @@ impl Schema {
     /// Returns a table's columns, or `None` if `keyspace` is `None` or the table is unknown.
     pub(super) fn columns(&self, keyspace: Option<&str>, table: &str) -> Option<&[Column]> {
         self.keyspaces.get(keyspace?)?.tables.get(table).map(Vec::as_slice)
+    }
+}
+
+impl Catalog for Schema {
+    fn has_keyspace(&self, keyspace: &str) -> bool {
+        self.keyspaces.contains_key(keyspace)
+    }
+
+    fn is_view(&self, keyspace: &str, name: &str) -> bool {
+        self.keyspaces.get(keyspace).is_some_and(|keyspace| keyspace.views.contains(name))
+    }
+
+    fn keyspace_names(&self) -> Names<'_> {
+        Box::new(self.keyspaces.keys().map(String::as_str))
+    }
+
+    fn table_names(&self, keyspace: &str) -> Names<'_> {
+        let keyspace = self.keyspaces.get(keyspace).into_iter();
+        Box::new(keyspace.flat_map(|keyspace| keyspace.tables.keys()).map(String::as_str))
+    }
+
+    fn type_names(&self, keyspace: &str) -> Names<'_> {
+        let keyspace = self.keyspaces.get(keyspace).into_iter();
+        Box::new(keyspace.flat_map(|keyspace| keyspace.types.keys()).map(String::as_str))
+    }
+
+    fn column_names(&self, keyspace: &str, table: &str) -> Option<Names<'_>> {
+        let columns = self.columns(Some(keyspace), table)?;
+        Some(Box::new(columns.iter().map(|column| column.name.as_str())))
     }
 }
 

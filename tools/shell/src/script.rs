@@ -50,7 +50,7 @@ pub(super) struct SplitInput<'a> {
 
 /// Returns whether `text` starts with a command that ends at the end of its line.
 pub(super) fn is_line_command(text: &str) -> bool {
-    if text.starts_with('?') {
+    if text.starts_with(['?', '\\']) {
         return true;
     }
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
@@ -230,6 +230,8 @@ mod tests {
             "LET commit = (SELECT * FROM t WHERE a = 1);\n\
              IF commit.b = 'COMMIT TRANSACTION;' THEN\n\
              DELETE FROM t WHERE a = 1;\nELSE DELETE FROM t WHERE a = 2;\nEND IF",
+            "LET a = (SELECT * FROM t WHERE a = 1)\nSELECT a.commit\nDELETE FROM t WHERE a = 1",
+            "IF a.b = 1 THEN\nDELETE FROM t WHERE a = 1\nEND IF;",
             "SELECT commit, transaction FROM t WHERE a = 1; -- COMMIT TRANSACTION;",
             // The node rejects this, and the last write must not run by itself.
             "BEGIN BATCH DELETE FROM t WHERE a = 1; APPLY BATCH; DELETE FROM t WHERE a = 2;",

@@ -64,6 +64,8 @@ pub(super) struct Settings {
     pub(super) interactive: bool,
     /// Whether a script ends at its first failed statement.
     pub(super) stop_on_error: bool,
+    /// Whether DESCRIBE always prints the table options that have their default values.
+    pub(super) describes_defaults: bool,
 }
 
 /// The state of a shell session.
