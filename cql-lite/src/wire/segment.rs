@@ -151,10 +151,17 @@ pub fn wrap_envelopes(envelopes: &[u8], mode: SegmentMode, out: &mut BytesMut) {
         }
         let envelope_bytes = first_envelope_bytes(rest);
         let (envelope, tail) = rest.split_at_checked(envelope_bytes).unwrap_or((rest, &[]));
-        for part in envelope.chunks(PAYLOAD_BYTES_MAX) {
-            put_segment(part, false, mode, out);
-        }
+        split_envelope(envelope, mode, out);
         rest = tail;
+    }
+}
+
+/// Splits one envelope over at least two segments, even if it would fit into one.
+pub fn split_envelope(envelope: &[u8], mode: SegmentMode, out: &mut BytesMut) {
+    // Receivers expect the whole header in the first part.
+    let part_bytes = envelope.len().saturating_sub(1).clamp(HEADER_BYTES, PAYLOAD_BYTES_MAX);
+    for part in envelope.chunks(part_bytes) {
+        put_segment(part, false, mode, out);
     }
 }
 

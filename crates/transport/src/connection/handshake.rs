@@ -91,8 +91,13 @@ fn check_cql_version(text: &str) -> Result<(), ErrorBody> {
 /// Returns the default request timeout of the client's driver, if it is below the node's own. The
 /// keys of the STARTUP options must be upper case.
 pub(super) fn driver_timeout(options: &[(String, String)]) -> Option<Duration> {
-    let (_, name) = options.iter().rfind(|(key, _)| key == "DRIVER_NAME")?;
-    name.to_ascii_lowercase().contains("java driver").then_some(Duration::from_secs(2))
+    is_java_driver(options).then_some(Duration::from_secs(2))
+}
+
+/// Returns whether the STARTUP options, whose keys must be upper case, name the Java driver.
+pub(super) fn is_java_driver(options: &[(String, String)]) -> bool {
+    let name = options.iter().rfind(|(key, _)| key == "DRIVER_NAME");
+    name.is_some_and(|(_, name)| name.to_ascii_lowercase().contains("java driver"))
 }
 
 /// Rejects an unsupported version in a frame that the client can parse: its own format for versions

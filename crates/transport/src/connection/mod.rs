@@ -80,6 +80,7 @@ pub(super) const TURN_TIME_MAX: Duration = Duration::from_millis(2);
 const QUEUE_DELAY_SAMPLE_INTERVAL: u8 = 16;
 /// The error code that starts an OVERLOADED body.
 const OVERLOADED_CODE: [u8; 4] = [0, 0, 0x10, 0x01];
+const WRITE_TIMEOUT_CODE: u32 = 0x1100;
 
 /// Maximum retained capacity of the decompression buffer.
 const RETAINED_SCRATCH_BYTES: usize = 128 << 10;
@@ -826,6 +827,16 @@ impl Connection {
         }
         if let Some(code) = self.count_error(start) {
             timing.observation.record_error(code);
+            // The Java driver 4 does not read the contention count that ends a `CAS` timeout. In a
+            // self-contained segment, it takes those bytes for the next frame and closes the
+            // connection. It ignores the rest of a frame that it has reassembled. Omitting the
+            // count instead would break a corrected driver.
+            if code == WRITE_TIMEOUT_CODE
+                && hold_until.is_none()
+                && handshake::is_java_driver(&self.client.options)
+            {
+                self.output.flush_split(start);
+            }
         }
         self.output.finish_frame(start);
         match hold_until.filter(|until| *until > self.services.handler.watermark()) {

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BytesMut};
 use cql_lite::wire::compression::compress_frame;
-use cql_lite::wire::segment::wrap_envelopes;
+use cql_lite::wire::segment::{split_envelope, wrap_envelopes};
 use cql_lite::wire::{Compression, ErrorBody, ProtocolVersion, ResponseWriter};
 use helenus_platform::held_responses::HeldResponses;
 
@@ -178,6 +178,18 @@ impl Output {
         if self.ready.capacity() > RETAINED_BUFFER_BYTES {
             self.ready = BytesMut::new();
         }
+    }
+
+    /// In protocol v5, encodes the ready frames, and splits the last one, at offset `start`, over
+    /// segments of its own.
+    #[cold]
+    pub(super) fn flush_split(&mut self, start: usize) {
+        let Framing::Segments(mode) = self.framing else { return };
+        let frame = self.ready.get(start..).unwrap_or_default().to_vec();
+        self.ready.truncate(start);
+        self.flush();
+        split_envelope(&frame, mode, &mut self.wire.bytes);
+        self.wire.peak = self.wire.peak.max(self.wire.bytes.len());
     }
 
     /// Returns the encoded bytes.
