@@ -254,11 +254,12 @@ fn shell_imports_rows_and_reads_a_transaction_over_several_lines() {
         "BEGIN TRANSACTION
            LET a = (SELECT * FROM k.t WHERE k = 1);
            IF a.v = 1 THEN
-             UPDATE k.t SET v += 10 WHERE k = 2;
+             UPDATE k.t SET v += 10 WHERE k = 2
            END IF
          COMMIT TRANSACTION;
          SELECT v FROM k.t",
     );
     let count = |row: &str| output.lines().filter(|line| *line == row).count();
     assert_eq!((count(r#"{"v": 1}"#), count(r#"{"v": 11}"#)), (499, 1));
+    assert_eq!(count(r#"{"[applied]": true}"#), 1, "{output}");
 }

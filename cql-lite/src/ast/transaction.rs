@@ -15,6 +15,13 @@ pub struct Transaction {
     pub branches: Vec<Branch>,
 }
 
+impl Transaction {
+    /// Returns whether the result is `[applied]` because there is an `IF` and no `SELECT`.
+    pub fn has_implicit_output(&self) -> bool {
+        self.output.is_none() && self.branches.iter().any(|branch| branch.condition.is_some())
+    }
+}
+
 /// `LET name = (SELECT …)`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Let {

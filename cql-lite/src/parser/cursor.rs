@@ -42,6 +42,8 @@ pub(super) struct Parser<'a> {
     allows_references: bool,
     /// Whether the grammar includes `OR`, `IS NULL` and `HAVING`.
     pub(super) allows_extended_filters: bool,
+    /// Whether this is inside a transaction, where a statement may end without a semicolon.
+    pub(super) in_transaction: bool,
 }
 
 /// Saved parser state for backtracking.
@@ -71,6 +73,7 @@ impl<'a> Parser<'a> {
             nesting_overflow_position: None,
             allows_references: false,
             allows_extended_filters: false,
+            in_transaction: false,
         }
     }
 

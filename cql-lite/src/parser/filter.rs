@@ -12,7 +12,9 @@ impl Parser<'_> {
     pub(super) fn filters_and_groups(&mut self, select: &mut Select) -> ParseResult<()> {
         let checkpoint = self.checkpoint();
         let result = self.standard_clauses(select);
-        if (result.is_ok() && self.at_end_of_filters()) || !self.precedes_allow_filtering() {
+        if (result.is_ok() && self.at_end_of_filters())
+            || !self.query_continues_with(Keyword::Allow)
+        {
             return result;
         }
         self.restore(checkpoint);
@@ -33,18 +35,20 @@ impl Parser<'_> {
             TokenKind::Keyword(Keyword::Order | Keyword::Per | Keyword::Limit | Keyword::Allow) => {
                 true
             }
-            _ => self.at_select_extension(),
+            _ => self.at_select_extension() || self.at_end_of_transaction_query(),
         }
     }
 
-    fn precedes_allow_filtering(&mut self) -> bool {
+    /// Returns whether `keyword` occurs in the rest of the current query.
+    pub(super) fn query_continues_with(&mut self, keyword: Keyword) -> bool {
         let checkpoint = self.checkpoint();
         let is_found = loop {
             match self.advance().kind {
-                TokenKind::Keyword(Keyword::Allow) => break true,
+                kind if kind == keyword.into() => break true,
                 TokenKind::Symbol(Symbol::Semicolon) | TokenKind::End | TokenKind::Invalid => {
                     break false;
                 }
+                _ if self.at_end_of_transaction_query() => break false,
                 _ => {}
             }
         };

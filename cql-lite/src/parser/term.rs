@@ -27,6 +27,7 @@ impl Parser<'_> {
                 _ if parser.allows_references() => return parser.negative_addend(),
                 _ if parser.at_select_extension() => return Ok(None),
                 _ if parser.at_extended_filter() => return Ok(None),
+                _ if parser.at_end_of_branch() => return Ok(None),
                 _ => return parser.no_viable_alternative(),
             };
             if stop_before_column && operator == ArithmeticOperator::Add && parser.column_follows()

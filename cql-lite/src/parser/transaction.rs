@@ -1,7 +1,8 @@
 //! `BEGIN TRANSACTION … COMMIT TRANSACTION`
 //!
 //! `TRANSACTION`, `LET`, `THEN`, `ELSE`, `END` and `COMMIT` are not keywords, so they remain valid
-//! as names everywhere.
+//! as names everywhere. The semicolons are optional, unlike in Cassandra 6, because some clients
+//! split their input at each one and would run the writes separately.
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
@@ -18,20 +19,46 @@ impl Parser<'_> {
     pub(super) fn transaction(&mut self) -> ParseResult<Transaction> {
         self.advance();
         self.advance();
+        self.in_transaction = true;
+        let transaction = self.transaction_body();
+        self.in_transaction = false;
+        transaction
+    }
+
+    fn transaction_body(&mut self) -> ParseResult<Transaction> {
         let mut variables = Vec::new();
         while self.eat_word("let") {
             variables.push(self.variable()?);
-            self.expect(Symbol::Semicolon)?;
+            self.eat(Symbol::Semicolon);
         }
         let mut output = None;
         if self.at(Keyword::Select) {
             output = Some(self.output()?);
-            self.expect(Symbol::Semicolon)?;
+            self.eat(Symbol::Semicolon);
         }
         let branches = self.allowing_references(true, Self::branches)?;
         self.expect_word("COMMIT")?;
         self.expect_word("TRANSACTION")?;
         Ok(Transaction { variables, output, branches })
+    }
+
+    /// Returns whether the next token cannot belong to the current query of a transaction.
+    pub(super) fn at_end_of_transaction_query(&mut self) -> bool {
+        if !self.in_transaction {
+            return false;
+        }
+        match self.peek().kind {
+            TokenKind::Keyword(
+                Keyword::Select | Keyword::If | Keyword::Insert | Keyword::Update | Keyword::Delete,
+            ) => true,
+            _ => self.nth_at_word(0, "commit") && self.nth_at_word(1, "transaction"),
+        }
+    }
+
+    /// Returns whether the word after a term ends a branch of a transaction.
+    pub(super) fn at_end_of_branch(&mut self) -> bool {
+        self.in_transaction
+            && ["else", "end", "commit"].iter().any(|word| self.nth_at_word(0, word))
     }
 
     fn expect_word(&mut self, word: &'static str) -> ParseResult<()> {
@@ -52,27 +79,11 @@ impl Parser<'_> {
     }
 
     fn output(&mut self) -> ParseResult<TransactionOutput> {
-        if self.has_from_clause() {
+        if self.query_continues_with(Keyword::From) {
             return self.select().map(Box::new).map(TransactionOutput::Select);
         }
         self.advance();
         self.comma_separated(Self::output_value).map(TransactionOutput::Values)
-    }
-
-    /// Returns whether `FROM` occurs before the next semicolon.
-    fn has_from_clause(&mut self) -> bool {
-        let checkpoint = self.checkpoint();
-        let found = loop {
-            match self.advance().kind {
-                TokenKind::Keyword(Keyword::From) => break true,
-                TokenKind::Symbol(Symbol::Semicolon) | TokenKind::End | TokenKind::Invalid => {
-                    break false;
-                }
-                _ => {}
-            }
-        };
-        self.restore(checkpoint);
-        found
     }
 
     fn output_value(&mut self) -> ParseResult<OutputValue> {
@@ -122,6 +133,7 @@ impl Parser<'_> {
         }
         self.expect_word("END")?;
         self.expect(Keyword::If)?;
+        self.eat(Symbol::Semicolon);
         Ok(branches)
     }
 
@@ -129,7 +141,7 @@ impl Parser<'_> {
         let mut statements = Vec::new();
         while let Some(statement) = self.modification()? {
             statements.push(statement);
-            self.expect(Symbol::Semicolon)?;
+            self.eat(Symbol::Semicolon);
         }
         Ok(statements)
     }

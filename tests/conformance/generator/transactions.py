@@ -29,7 +29,7 @@ MISTAKES = [
     (r"(UPDATE t\d) ", r"\1 USING TIMESTAMP 1 "),
     (r"(INSERT INTO t[^;]*);", r"\1 IF NOT EXISTS;"),
     (r"((UPDATE|DELETE) [^;]*);", r"\1 IF EXISTS;"),
-    (r"; COMMIT", " COMMIT"),
+    (r"; COMMIT", ";; COMMIT"),
     (r" END IF", ""),
     (r" THEN", ""),
 ]

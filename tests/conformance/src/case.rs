@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 
+use cql_lite::ast::Statement;
 use cql_lite::wire::Consistency;
 
 use crate::Result;
@@ -70,6 +71,25 @@ impl CaseStep {
             Some(class) if !self.compare_message => observed.error_class() == Some(class),
             _ => expected == observed,
         }
+    }
+
+    /// Removes and returns the `[applied]` that only Helenus reports for a transaction with an `IF`
+    /// and no `SELECT` (`transaction-applied`). If it is missing, the outcome no longer matches.
+    pub(crate) fn take_implicit_applied(&self, outcome: &mut Outcome) -> Option<bool> {
+        let Ok(Statement::Transaction(transaction)) = cql_lite::parse(&self.cql.replace('$', ""))
+        else {
+            return None;
+        };
+        if !transaction.has_implicit_output() || outcome.error_class().is_some() {
+            return None;
+        }
+        let lines = &mut outcome.0;
+        lines.retain(|line| line != "[applied]: boolean");
+        let Some(row) = lines.iter().position(|line| line == "true" || line == "false") else {
+            lines.push("no [applied]".to_owned());
+            return None;
+        };
+        Some(lines.remove(row) == "true")
     }
 
     /// Returns the statement with the options that are sent to the server, as lines of a case.
@@ -163,6 +183,22 @@ pub fn rewrite(text: &str, cases: &[Case]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn applied_is_required_and_tolerated_only_for_an_if_without_select() {
+        for (body, observed, remaining) in [
+            ("IF a IS NULL THEN END IF", "[applied]: boolean\nfalse", ""),
+            ("IF a IS NULL THEN END IF", "", "no [applied]"),
+            ("IF a IS NULL THEN END IF", "true\ntrue", "true"),
+            ("SELECT a.v; IF a IS NULL THEN END IF", "true", "true"),
+            ("DELETE FROM t WHERE k = 1;", "true", "true"),
+        ] {
+            let cql = format!("BEGIN TRANSACTION {body} COMMIT TRANSACTION");
+            let mut outcome = Outcome(observed.lines().map(str::to_owned).collect());
+            CaseStep { cql, ..CaseStep::default() }.take_implicit_applied(&mut outcome);
+            assert_eq!(outcome.0.join("\n"), remaining, "{body}");
+        }
+    }
 
     #[test]
     fn rewrite_replaces_only_recorded_outcomes() {

@@ -126,8 +126,7 @@ pub struct TransactionStats {
 
 impl TransactionStats {
     fn count(&mut self, cql: &str, outcome: &Outcome) {
-        let has_rows = outcome.0.last().is_some_and(|line| line != NO_ROWS);
-        if cql.starts_with(WITNESS_QUERY) && outcome.error_class().is_none() && has_rows {
+        if witnessed_condition(cql, outcome) == Some(true) {
             self.conditions_held += 1;
         }
         if !cql.starts_with("BEGIN TRANSACTION") {
@@ -162,6 +161,14 @@ impl fmt::Display for TransactionStats {
     }
 }
 
+/// Returns whether the preceding transaction's condition held, if `cql` is a [`WITNESS_QUERY`].
+fn witnessed_condition(cql: &str, outcome: &Outcome) -> Option<bool> {
+    if !cql.starts_with(WITNESS_QUERY) || outcome.error_class().is_some() {
+        return None;
+    }
+    Some(outcome.0.last()? != NO_ROWS)
+}
+
 /// Runs `step`. With `retry`, waits for background work such as the build of an index or view.
 fn execute_with_retry(session: &mut Session, step: &CaseStep) -> Result<Outcome> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
@@ -188,6 +195,7 @@ pub fn compare(
     let (mut cassandra, mut helenus) = (Session::open(cassandra)?, Session::open(helenus)?);
     let (mut reports, mut last_write) = (Vec::new(), String::new());
     let mut deferred_writes = Vec::new();
+    let mut last_applied: Option<bool> = None;
     for mut step in case.steps {
         step.compare_header = true;
         let (request, is_read) = (step.request(), step.cql.starts_with("SELECT"));
@@ -197,6 +205,14 @@ pub fn compare(
         stats.statements += 1;
         stats.succeeded += usize::from(expected.error_class().is_none());
         stats.transactions.count(&step.cql, &expected);
+        if let Some(is_applied) = last_applied.take()
+            && witnessed_condition(&step.cql, &expected) == Some(!is_applied)
+        {
+            reports.push(format!(
+                "{}: {}\n{last_write}\n  Cassandra's data contradicts [applied] = {is_applied}\n",
+                step.last_line, case.name
+            ));
+        }
         // A write that only Helenus accepts would make the data diverge.
         if !is_read && let Some(id) = known.find(&request, &expected, None) {
             *stats.known.entry(id.to_owned()).or_default() += 1;
@@ -205,7 +221,11 @@ pub fn compare(
             continue;
         }
         flusher.before_statement(&helenus.keyspace, is_read)?;
-        let observed = execute_with_retry(&mut helenus, &step)?;
+        let mut observed = execute_with_retry(&mut helenus, &step)?;
+        last_applied = step.take_implicit_applied(&mut observed);
+        if last_applied.is_some() {
+            *stats.known.entry("transaction-applied".to_owned()).or_default() += 1;
+        }
         if !step.outcomes_match(&expected, &observed)
             || observed.error_class() == Some("ServerError")
         {

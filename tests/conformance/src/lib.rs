@@ -55,6 +55,9 @@ pub fn check(address: &str, server: Server, case: &Case) -> Result<Vec<String>> 
             std::thread::sleep(Duration::from_millis(100));
             observed = session.execute(step)?;
         }
+        if server == Server::Helenus && step.difference.is_none() {
+            step.take_implicit_applied(&mut observed);
+        }
         if !step.outcomes_match(expected, &observed) {
             let (line, name, request) = (step.last_line, &case.name, step.request());
             failures.push(format!(

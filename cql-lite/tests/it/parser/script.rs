@@ -77,6 +77,7 @@ fn incomplete_statement_is_returned_as_rest() {
         ("BEGIN TRANSACTION SELECT a.commit; x;", 0, "BEGIN TRANSACTION SELECT a.commit; x;"),
         ("BEGIN TRANSACTION a; b; commit /* ; */ Transaction; x", 1, "x"),
         ("EXPLAIN BEGIN TRANSACTION IF a THEN b; END IF COMMIT TRANSACTION; x;", 2, ""),
+        ("BEGIN TRANSACTION SELECT a.commit COMMIT TRANSACTION; x", 1, "x"),
         ("SELECT explain BEGIN; x", 1, "x"),
         ("not cql at all;", 1, ""),
     ] {

@@ -42,3 +42,20 @@ fn corpus_round_trips() {
     let count = all().count();
     assert!(count >= 400, "only {count} statements");
 }
+
+#[test]
+fn semicolons_do_not_change_a_transaction() {
+    for text in all().filter(|text| text.contains("BEGIN TRANSACTION")) {
+        assert_eq!(parse(&text.replace(';', " ")), Ok(parse(text).unwrap()), "{text}");
+    }
+}
+
+#[test]
+fn clause_of_a_transaction_does_not_apply_to_an_earlier_statement() {
+    for body in [
+        "LET a = (SELECT v FROM t WHERE k = 1 OR k = 2) SELECT v FROM t ALLOW FILTERING",
+        "DELETE FROM t WHERE k = 1 IF a.v = 1 THEN DELETE FROM t WHERE k = 2 END IF",
+    ] {
+        assert!(parse(&format!("BEGIN TRANSACTION {body} COMMIT TRANSACTION")).is_err(), "{body}");
+    }
+}

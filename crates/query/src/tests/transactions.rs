@@ -54,6 +54,21 @@ fn conditions_combine_references() {
 }
 
 #[test]
+fn condition_without_select_returns_applied() {
+    let node = node();
+    let increment = "UPDATE t SET v += 1 WHERE k = 1 AND c = 1";
+    for (body, result, value) in [
+        (format!("IF a.v = 5 THEN {increment} END IF"), "true", "6"),
+        (format!("IF a.v = 5 THEN {increment} END IF"), "false", "6"),
+        (format!("IF a.v = 5 THEN ELSE {increment} END IF"), "false", "7"),
+        (format!("SELECT a.v IF a.v = 7 THEN {increment} END IF"), "7", "8"),
+    ] {
+        assert_eq!(format_rows(&transact(&node, &format!("{LET_A} {body}")).unwrap()), result);
+        assert_eq!(rows(&node, "SELECT v FROM t"), value);
+    }
+}
+
+#[test]
 fn only_the_first_matching_branch_is_applied() {
     let node = node();
     let body = format!(

@@ -52,6 +52,10 @@ pub(crate) fn prepare(
         planner.plan_read(&variable.select, Some(variable.name.as_str()))?;
     }
     let output = match &transaction.output {
+        // Cassandra 6 returns nothing, which drivers report as applied.
+        None if transaction.has_implicit_output() => {
+            planner.plan_values(&[ast::OutputValue::Applied(ast::Position::START)])?
+        }
         None => Output::None,
         Some(ast::TransactionOutput::Select(select)) => planner.plan_select(select)?,
         Some(ast::TransactionOutput::Values(values)) => planner.plan_values(values)?,
