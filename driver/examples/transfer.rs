@@ -13,14 +13,14 @@ const ATTEMPTS_MAX: u32 = 5;
 /// The receipt is written with the balances, so a second attempt finds it and changes nothing.
 const TRANSFER: &str = "
     BEGIN TRANSACTION
-      LET receipt = (SELECT amount FROM bank.receipts WHERE id = ?);
-      LET payer = (SELECT balance FROM bank.accounts WHERE name = ?);
-      LET payee = (SELECT balance FROM bank.accounts WHERE name = ?);
-      SELECT [applied], receipt.amount;
-      IF receipt IS NULL AND payee IS NOT NULL AND payer.balance >= ? THEN
-        UPDATE bank.accounts SET balance -= ? WHERE name = ?;
-        UPDATE bank.accounts SET balance += ? WHERE name = ?;
-        INSERT INTO bank.receipts (id, amount) VALUES (?, ?);
+      LET receipt = (SELECT amount FROM bank.receipts WHERE id = ?)
+      LET payer = (SELECT balance FROM bank.accounts WHERE name = ?)
+      LET payee = (SELECT balance FROM bank.accounts WHERE name = ?)
+      SELECT [applied], receipt.amount
+      IF receipt IS NULL AND payee.balance IS NOT NULL AND payer.balance >= ? THEN
+        UPDATE bank.accounts SET balance -= ? WHERE name = ?
+        UPDATE bank.accounts SET balance += ? WHERE name = ?
+        INSERT INTO bank.receipts (id, amount) VALUES (?, ?)
       END IF
     COMMIT TRANSACTION";
 
@@ -55,9 +55,7 @@ impl Bank {
     /// Creates the tables and two accounts, unless they exist.
     pub(crate) async fn open(session: Session) -> Result<Bank> {
         for statement in [
-            // Raise the replication factor on a production cluster.
-            "CREATE KEYSPACE IF NOT EXISTS bank \
-             WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
+            "CREATE KEYSPACE IF NOT EXISTS bank",
             "CREATE TABLE IF NOT EXISTS bank.accounts (name text PRIMARY KEY, balance int) \
              WITH transactional_mode = 'full'",
             "CREATE TABLE IF NOT EXISTS bank.receipts (id int PRIMARY KEY, amount int) \
@@ -79,6 +77,10 @@ impl Bank {
         to: &str,
         amount: i32,
     ) -> Result<Outcome> {
+        // A negative amount would take money from the payee, whose balance is not checked.
+        if amount <= 0 {
+            return Ok(Outcome::Declined);
+        }
         let values = (id, from, to, amount, amount, from, amount, to, id, amount);
         let mut attempts = 1;
         let rows = loop {

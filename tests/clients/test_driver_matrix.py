@@ -68,7 +68,7 @@ def build(directory, *command):
 def java(name="java", program="Checks"):
     directory = build_directory("java", name, ["java", "javac", "mvn"])
     build(directory, "mvn", "-q", "-B", "dependency:copy-dependencies", "-DoutputDirectory=lib")
-    build(directory, "javac", "-encoding", "UTF-8", "-cp", "lib/*", f"{program}.java")
+    build(directory, "javac", "-encoding", "UTF-8", "-proc:none", "-cp", ".:lib/*", f"{program}.java")
     return ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{directory}:{directory}/lib/*", program]
 
 

@@ -43,6 +43,7 @@ async fn transfer_moves_money_once(session: Session) -> Result<()> {
     assert_eq!(bank.transfer(1, "ada", "grace", 70).await?, Outcome::Paid);
     assert_eq!(bank.transfer(2, "ada", "grace", 70).await?, Outcome::Declined);
     assert_eq!(bank.transfer(3, "ada", "nobody", 10).await?, Outcome::Declined);
+    assert_eq!(bank.transfer(4, "ada", "grace", -500).await?, Outcome::Declined);
     assert_eq!(bank.balances().await?, [("ada".to_owned(), 30), ("grace".to_owned(), 170)]);
     Ok(())
 }
