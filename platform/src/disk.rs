@@ -20,7 +20,6 @@ use crate::encryption::Keyring;
 pub mod faulty;
 mod inline_io;
 mod memory;
-#[cfg(unix)]
 mod real;
 mod tree;
 
@@ -28,7 +27,6 @@ mod tree;
 pub use faulty::{FaultyDisk, PowerLossOptions};
 pub use inline_io::allow_inline_io;
 pub use memory::MemoryDisk;
-#[cfg(unix)]
 pub use real::RealDisk;
 
 /// A directory entry.
@@ -42,12 +40,12 @@ pub struct Entry {
     pub is_dir: bool,
 }
 
-/// A file system. If it has permissions, only the owner may access what it creates.
+/// A file system. If it has Unix permissions, only the owner may access what it creates.
 pub trait Disk: Send + Sync {
     /// Creates a file for reading and writing; it must not exist.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
 
-    /// Revokes the access of other users to an existing file or directory, if the disk has
+    /// Revokes the access of other users to an existing file or directory, if the disk has Unix
     /// permissions. Fails if `path` belongs to another user or is a shared directory like `/tmp`.
     fn make_private(&self, _path: &Path) -> io::Result<()> {
         Ok(())

@@ -6,8 +6,8 @@
 //! The simulated runtime, the simulated network and the faulty disk require the `simulation`
 //! feature. The in-memory disk and network are always available.
 //!
-//! The real disk, the real network and signals exist only on Unix. The rest is portable, because
-//! the driver's remote half uses it on Windows.
+//! The crate supports Linux, macOS and Windows. Windows has no process signals and no Unix domain
+//! sockets, which only the server needs.
 
 pub mod backoff;
 pub mod budget;
@@ -16,7 +16,6 @@ pub mod checksum;
 pub mod clock;
 pub mod codec;
 pub mod counter;
-#[cfg(unix)]
 pub mod cpu;
 pub mod disk;
 pub mod encryption;
@@ -31,11 +30,14 @@ pub mod murmur3;
 pub mod net;
 pub mod open_files;
 pub mod pool;
+pub mod process;
 pub mod random;
 pub mod rate_limiter;
 pub mod runtime;
+pub mod shell;
 pub mod signal;
 pub mod stop;
+mod sync;
 
 use std::sync::Arc;
 

@@ -1,9 +1,10 @@
 //! Memory accounting: a shared pool with a byte limit, and permits that hold part of it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use crate::signal::Signal;
+use crate::sync::{AtomicBool, AtomicUsize};
 
 /// Aligns a value to its own cache line.
 #[derive(Debug, Default)]
@@ -110,8 +111,10 @@ impl MemoryPool {
             return true;
         }
         // Set the flag, then retry: either the retry sees a concurrent release, or the releasing
-        // thread sees the flag.
-        self.exhausted.0.store(true, Ordering::SeqCst);
+        // thread sees the flag. A retry that fails only reads, so adding zero publishes the flag in
+        // a way that loom can check.
+        self.exhausted.0.swap(true, Ordering::SeqCst);
+        self.reserved.0.fetch_add(0, Ordering::SeqCst);
         try_add().is_ok()
     }
 

@@ -1,12 +1,27 @@
 //! The memory available to this process: the machine's, or less under a cgroup limit.
 
 use std::path::Path;
+use std::process::Command;
+use std::sync::LazyLock;
 
 /// Returns the smaller of the machine's memory and the limits of this process's cgroup and its
-/// ancestors, in bytes. Returns `None` on systems other than Linux.
+/// ancestors, in bytes. Returns `None` on systems other than Linux and macOS.
 #[expect(clippy::disallowed_methods, reason = "reads kernel interfaces, not the database's files")]
 pub fn memory_limit() -> Option<u64> {
+    if cfg!(target_os = "macos") {
+        static BYTES: LazyLock<Option<u64>> = LazyLock::new(macos_memory);
+        return *BYTES;
+    }
+    if !cfg!(target_os = "linux") {
+        return None;
+    }
     read_limit(|path| std::fs::read_to_string(path).ok())
+}
+
+/// Runs sysctl(8), because neither the standard library nor rustix wraps the system call.
+fn macos_memory() -> Option<u64> {
+    let output = Command::new("/usr/sbin/sysctl").args(["-n", "hw.memsize"]).output().ok()?;
+    str::from_utf8(&output.stdout).ok()?.trim().parse().ok()
 }
 
 /// Disables transparent huge pages for this process. Has no effect on systems other than Linux.
@@ -59,6 +74,12 @@ mod tests {
             let file = common.iter().chain(files).find(|(name, _)| Path::new(name) == path);
             file.map(|(_, text)| (*text).to_owned())
         })
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn this_machine_reports_its_memory() {
+        assert!(memory_limit().unwrap() > 64 << 20);
     }
 
     #[test]

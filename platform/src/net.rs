@@ -2,7 +2,6 @@
 //! simulated cluster network.
 
 pub mod memory;
-#[cfg(unix)]
 pub mod real;
 #[cfg(feature = "simulation")]
 pub mod simulated;
@@ -21,7 +20,6 @@ use std::time::Duration;
 use bytes::BytesMut;
 
 pub use memory::MemoryNetwork;
-#[cfg(unix)]
 pub use real::TokioNetwork;
 #[cfg(feature = "simulation")]
 pub use simulated::{Latency, SimHost, SimNetwork};

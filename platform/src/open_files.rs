@@ -25,10 +25,8 @@ static IS_RATIONED: AtomicBool = AtomicBool::new(false);
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 
 /// Counts one descriptor as open until it is dropped.
-#[cfg(unix)]
 pub(crate) struct CountedDescriptor(());
 
-#[cfg(unix)]
 impl CountedDescriptor {
     pub(crate) fn new() -> Self {
         OPEN.fetch_add(1, Ordering::Relaxed);
@@ -36,7 +34,6 @@ impl CountedDescriptor {
     }
 }
 
-#[cfg(unix)]
 impl Drop for CountedDescriptor {
     fn drop(&mut self) {
         OPEN.fetch_sub(1, Ordering::Relaxed);
@@ -49,7 +46,7 @@ pub fn is_descriptor_shortage(error: &io::Error) -> bool {
     #[cfg(unix)]
     let codes = [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE].map(|e| e.raw_os_error());
     #[cfg(not(unix))]
-    let codes: [i32; 0] = [];
+    let codes = [rustix::io::Errno::MFILE.raw_os_error()];
     error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
 
@@ -100,10 +97,13 @@ pub fn auxiliary_connections_max(open: usize) -> usize {
 /// From then on, connections are limited to their shares.
 #[cfg(unix)]
 pub fn raise_open_file_limit() -> Option<u64> {
+    /// macOS reports no hard limit, but may refuse more than this.
+    const OPEN_MAX: u64 = 10_240;
+
     IS_RATIONED.store(true, Ordering::Relaxed);
     let mut limit = getrlimit(Resource::Nofile);
     let original_limit = limit.current;
-    limit.current = limit.maximum;
+    limit.current = limit.maximum.or(original_limit.map(|current| current.max(OPEN_MAX)));
     // This fails if the kernel's own limit is lower, in which case the old limit stays.
     match setrlimit(Resource::Nofile, limit) {
         Ok(()) => limit.current,
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn raises_limit_to_hard_limit() {
         let mut lowered_limit = getrlimit(Resource::Nofile);
-        let hard_limit = lowered_limit.maximum;
+        let hard_limit = lowered_limit.maximum.or(Some(10_240));
         lowered_limit.current = Some(200);
         setrlimit(Resource::Nofile, lowered_limit).unwrap();
         assert_eq!(raise_open_file_limit(), hard_limit);

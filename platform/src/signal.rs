@@ -2,27 +2,30 @@
 //! lists. It is independent of any runtime, since waiters supply a `Waker`.
 //!
 //! To avoid lost wake-ups, a notifier updates its state and then calls [`Signal::notify_all`],
-//! while a waiter registers and then checks the state. Both use sequentially consistent operations
-//! on `version` and `waiter_count`, so either the notifier sees the waiter or the waiter sees the
-//! new state. Without waiters, a notification costs one atomic addition and one load.
+//! while a waiter registers and then checks the state. Both modify the same atomic word. If the
+//! waiter does so first, the notifier sees it. Otherwise the waiter synchronizes with the notifier
+//! and sees the new state, whatever ordering the state itself uses. `tests/loom` checks this.
+//! Without waiters, a notification costs one atomic addition.
 //!
 //! The commit log notifies signals on the request path. That rules out the `event-listener` crate,
 //! which takes a lock on every notification and allocates for every polled waiter.
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
-use parking_lot::Mutex;
+use crate::sync::{AtomicU64, Mutex};
+
+/// Changes only under the lock of the waiters. While it is clear, a notifier skips that lock.
+const HAS_WAITERS: u64 = 1;
+const VERSION_STEP: u64 = 2;
 
 /// Counts events and wakes the tasks waiting for the next one.
 #[derive(Debug, Default)]
 pub struct Signal {
-    /// Number of notifications so far.
-    version: AtomicU64,
-    /// Number of registered waiters. Lets a notifier skip the lock.
-    waiter_count: AtomicUsize,
+    /// The number of notifications so far, in units of [`VERSION_STEP`], and [`HAS_WAITERS`].
+    state: AtomicU64,
     waiters: Mutex<Waiters>,
 }
 
@@ -47,20 +50,19 @@ impl Signal {
 
     /// Returns the number of notifications so far. Read it before checking the guarded state.
     pub fn version(&self) -> u64 {
-        self.version.load(Ordering::SeqCst)
+        self.state.load(Ordering::SeqCst) / VERSION_STEP
     }
 
     /// Increments the version and wakes all registered waiters, which must then register again.
     pub fn notify_all(&self) {
-        self.version.fetch_add(1, Ordering::SeqCst);
-        if self.waiter_count.load(Ordering::SeqCst) == 0 {
+        if self.state.fetch_add(VERSION_STEP, Ordering::SeqCst) & HAS_WAITERS == 0 {
             return;
         }
         let wakers = {
             let mut waiters = self.waiters.lock();
             waiters.generation += 1;
             waiters.free_indexes.clear();
-            self.waiter_count.store(0, Ordering::SeqCst);
+            self.state.fetch_and(!HAS_WAITERS, Ordering::SeqCst);
             std::mem::take(&mut waiters.slots)
         };
         // Wake outside the lock: a waker may call back into this signal.
@@ -93,7 +95,7 @@ impl Signal {
             *entry = Some(waker.clone());
         }
         slot.0 = Some((waiters.generation, index));
-        self.waiter_count.fetch_add(1, Ordering::SeqCst);
+        self.state.fetch_or(HAS_WAITERS, Ordering::SeqCst);
     }
 
     /// Removes the registration in `slot`, if it is still active.
@@ -106,7 +108,9 @@ impl Signal {
             && waiters.slots.get_mut(index).and_then(Option::take).is_some()
         {
             waiters.free_indexes.push(index);
-            self.waiter_count.fetch_sub(1, Ordering::SeqCst);
+            if waiters.free_indexes.len() == waiters.slots.len() {
+                self.state.fetch_and(!HAS_WAITERS, Ordering::SeqCst);
+            }
         }
     }
 
@@ -184,6 +188,7 @@ impl Drop for Changed<'_> {
 mod tests {
     use super::*;
     use std::sync::Arc;
+    use std::sync::atomic::AtomicUsize;
     use std::task::Wake;
 
     #[derive(Default)]
@@ -224,7 +229,7 @@ mod tests {
             let mut wait = Box::pin(signal.changed_since(signal.version()));
             assert!(wait.as_mut().poll(&mut context).is_pending());
         }
-        assert_eq!(signal.waiter_count.load(Ordering::SeqCst), 0);
+        assert_eq!(signal.state.load(Ordering::SeqCst) & HAS_WAITERS, 0);
         assert_eq!(signal.waiters.lock().slots.len(), 1);
         signal.notify_all();
         assert_eq!(count.0.load(Ordering::SeqCst), 0);

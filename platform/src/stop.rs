@@ -1,9 +1,10 @@
 //! A one-shot stop flag that wakes its waiters.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::Waker;
 
 use crate::signal::{Changed, Signal, WaiterSlot};
+use crate::sync::AtomicBool;
 
 /// A flag that is triggered once, for example when a server stops or a connection closes.
 #[derive(Debug, Default)]

@@ -7,7 +7,9 @@
 
 use std::os::unix::process::parent_id;
 use std::time::Duration;
-use std::{fs, process, thread};
+use std::{process, thread};
+
+use helenus_platform::process::is_adopted_by;
 
 use super::EphemeralError;
 
@@ -29,22 +31,4 @@ pub(super) fn exit_with_parent() -> Result<(), EphemeralError> {
     let builder = thread::Builder::new().name("helenus-parent".to_owned());
     builder.spawn(watch).map_err(EphemeralError::Thread)?;
     Ok(())
-}
-
-/// Detects a parent that exited before this process could read its id. A process is in the session
-/// of its original parent unless it leads its own, whereas `init` is usually in another.
-fn is_adopted_by(parent: u32) -> bool {
-    let own_id = process::id();
-    match (session_of(own_id), session_of(parent)) {
-        (Some(own), Some(parents)) => own != own_id && own != parents,
-        _ => false,
-    }
-}
-
-/// Returns the session id of a process, if `/proc` shows it.
-fn session_of(process_id: u32) -> Option<u32> {
-    let status = fs::read_to_string(format!("/proc/{process_id}/stat")).ok()?;
-    // The program's name is in parentheses. The state, parent, group and session follow it.
-    let (_, fields) = status.rsplit_once(')')?;
-    fields.split_whitespace().nth(3)?.parse().ok()
 }

@@ -70,7 +70,7 @@ impl BackupUrl<'_> {
     pub fn parse(url: &str) -> Result<BackupUrl<'_>, &'static str> {
         let Some(rest) = url.strip_prefix("s3://") else {
             let path = url.strip_prefix("file://").unwrap_or(url);
-            return if path.starts_with('/') {
+            return if std::path::Path::new(path).has_root() {
                 let trimmed = path.trim_end_matches('/');
                 Ok(BackupUrl::Directory(if trimmed.is_empty() { "/" } else { trimmed }))
             } else {

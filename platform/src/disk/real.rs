@@ -1,17 +1,21 @@
 //! The operating system's file system.
 //!
-//! `sync_data` is fdatasync. On Linux, `try_read_at` is `preadv2(RWF_NOWAIT)`, which reads only
-//! from the page cache. On other systems, and on file systems without that flag, it always returns
-//! `None`, so the caller reads the block on a thread that may block.
+//! The standard library's syncs flush the drive's cache on every system: they are fdatasync on
+//! Linux, `F_FULLFSYNC` on macOS, where fsync does not, and `FlushFileBuffers` on Windows.
+//!
+//! On Linux, `try_read_at` is `preadv2(RWF_NOWAIT)`, which reads only from the page cache. On other
+//! systems, and on file systems without that flag, it always returns `None`, so the caller reads the
+//! block on a thread that may block.
 #![expect(clippy::disallowed_methods, reason = "this module implements the Disk trait")]
 
 mod direct;
+#[cfg(unix)]
+mod unix;
+#[cfg(windows)]
+mod windows;
 
-use std::fs::{self, DirBuilder, OpenOptions, Permissions, TryLockError};
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{
-    DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _,
-};
+use std::fs::{self, OpenOptions, TryLockError};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -20,13 +24,14 @@ use parking_lot::Mutex;
 use super::{Advice, Disk, DiskLock, Entry, File, LockError, pad};
 use crate::open_files::CountedDescriptor;
 use direct::DirectWriter;
+use system::FileExt as _;
+#[cfg(unix)]
+use unix as system;
+#[cfg(windows)]
+use windows as system;
 
 /// Maximum number of bytes read from a lock file to identify its holder.
 const LOCK_OWNER_BYTES_MAX: u64 = 256;
-const FILE_MODE: u32 = 0o600;
-const DIRECTORY_MODE: u32 = 0o700;
-const GROUP_AND_OTHER_BITS: u32 = 0o077;
-const STICKY_BIT: u32 = 0o1000;
 
 /// A [`Disk`] backed by the operating system.
 #[derive(Debug, Clone, Copy, Default)]
@@ -48,12 +53,6 @@ fn wrap_file(file: io::Result<fs::File>) -> io::Result<Arc<dyn File>> {
     }))
 }
 
-fn private_file() -> OpenOptions {
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).mode(FILE_MODE);
-    options
-}
-
 fn entry_name(dir: &Path, entry: &fs::DirEntry) -> io::Result<String> {
     entry.file_name().into_string().map_err(|name| {
         let message = format!("a file name in {} is not UTF-8: {name:?}", dir.display());
@@ -61,20 +60,20 @@ fn entry_name(dir: &Path, entry: &fs::DirEntry) -> io::Result<String> {
     })
 }
 
+/// Returns `None` if the holder has not written its name yet, or has written non-text.
+fn lock_holder(path: &Path) -> Option<String> {
+    let bytes = RealDisk.read_file(path, LOCK_OWNER_BYTES_MAX).ok()?;
+    let holder = str::from_utf8(&bytes).ok()?.trim();
+    (!holder.is_empty()).then(|| holder.to_owned())
+}
+
 impl Disk for RealDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        wrap_file(private_file().create_new(true).open(path))
+        wrap_file(system::private_file().create_new(true).open(path))
     }
 
     fn make_private(&self, path: &Path) -> io::Result<()> {
-        let mode = fs::metadata(path)?.permissions().mode();
-        if mode & GROUP_AND_OTHER_BITS == 0 {
-            return Ok(());
-        }
-        if mode & STICKY_BIT != 0 {
-            return Err(io::Error::other("it is a shared directory (sticky bit)"));
-        }
-        fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS))
+        system::make_private(path)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -101,7 +100,7 @@ impl Disk for RealDisk {
         let mut entries = Vec::new();
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
-            let metadata = match entry.metadata() {
+            let metadata = match system::entry_metadata(&entry) {
                 Ok(metadata) => metadata,
                 // The entry was removed after the directory was listed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -123,7 +122,7 @@ impl Disk for RealDisk {
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(dir)
+        system::create_dir_all(dir)
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -135,27 +134,16 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        fs::File::open(dir)?.sync_all()
+        system::open_dir(dir)?.sync_all()
     }
 
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
         let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
-        let open_result = private_file().create(true).truncate(false).open(path);
-        let mut file = open_result.map_err(|error| lock_error(None, Some(error)))?;
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                let mut holder = String::new();
-                // The holder may not have written its name yet, or may have written non-text.
-                let read_result = file.take(LOCK_OWNER_BYTES_MAX).read_to_string(&mut holder);
-                let holder = holder.trim().to_owned();
-                return Err(lock_error(
-                    (read_result.is_ok() && !holder.is_empty()).then_some(holder),
-                    None,
-                ));
-            }
+        let mut file = match system::open_locked(path) {
+            Ok(file) => file,
+            Err(TryLockError::WouldBlock) => return Err(lock_error(lock_holder(path), None)),
             Err(TryLockError::Error(error)) => return Err(lock_error(None, Some(error))),
-        }
+        };
         let holder = format!("{owner} (pid {})\n", std::process::id());
         let result = file.set_len(0).and_then(|()| file.write_all(holder.as_bytes()));
         result.map_err(|error| lock_error(None, Some(error)))?;
@@ -163,13 +151,11 @@ impl Disk for RealDisk {
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        let stat = rustix::fs::statvfs(path)?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        system::free_bytes(path)
     }
 
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
-        let stat = rustix::fs::statvfs(path)?;
-        Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
+        system::total_bytes(path)
     }
 }
 
@@ -279,7 +265,22 @@ impl File for RealFile {
         }
     }
 
-    #[cfg(not(target_os = "linux"))]
+    #[cfg(target_os = "macos")]
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        use rustix::fs::{FallocateFlags, fallocate};
+        use rustix::io::Errno;
+        // This is `F_PREALLOCATE`, which would add `len` bytes to those that the file already has.
+        if len == 0 || !self.is_empty()? {
+            return grow(&self.file, len);
+        }
+        match fallocate(&self.file, FallocateFlags::empty(), 0, len) {
+            Err(Errno::NOTSUP | Errno::INVAL) => grow(&self.file, len),
+            result => Ok(result?),
+        }
+    }
+
+    /// NTFS allocates the space when a file is extended.
+    #[cfg(not(any(target_os = "linux", target_os = "macos")))]
     fn allocate(&self, len: u64) -> io::Result<()> {
         grow(&self.file, len)
     }

@@ -14,11 +14,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::signal::unix::{self, SignalKind};
 
+use super::SHUTDOWN_TIMEOUT_DEFAULT;
 use crate::signal::Signal;
 
-/// The default time from a shutdown request to the forced exit. It is below the 30 seconds after
-/// which Kubernetes sends SIGKILL by default.
-pub const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(25);
 /// A signal can arrive twice, from a parent process and through the process group.
 const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_secs(1);
 /// How long a forced exit waits for its log message to be written.

@@ -2,20 +2,18 @@
 #![expect(clippy::disallowed_methods, reason = "waits for a real process, before a node exists")]
 
 use std::io::{self, Read};
-use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
 use helenus_config::format::REDACTED;
+use helenus_platform::shell;
 
 /// Applies to standard output and to standard error.
 const OUTPUT_BYTES_MAX: usize = 4096;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The time for the pipes to close once the command has ended.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Kills the process group `$1` when standard input closes, which it also does if the node dies.
-const WATCHDOG_SCRIPT: &str = r#"read -r line; kill -KILL "-$1""#;
 /// A word of the command that has this length may be a password.
 const PASSWORD_BYTES_MIN: usize = 6;
 /// Any word of this length may be a key or a token.
@@ -28,12 +26,12 @@ const KEY_BYTES_MIN: usize = 24;
 /// Fails if the command does, takes longer than `timeout` or prints too much. The error includes
 /// the start of its standard error, without the words that may be secrets.
 pub(super) fn run(command: &str, timeout: Duration) -> io::Result<String> {
-    let mut child = shell(command)
+    let mut child = shell::command(command)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
-    let outcome = supervise(&mut child, timeout);
+    let outcome = shell::supervise(&mut child, |child| await_exit(child, timeout));
     // The command may have left its process group, or may have had no watchdog.
     child.kill()?;
     child.wait()?;
@@ -64,30 +62,11 @@ pub(super) fn run(command: &str, timeout: Duration) -> io::Result<String> {
     Err(io::Error::other(message))
 }
 
-/// Prepares a shell that leads a new process group.
-fn shell(script: &str) -> Command {
-    let mut shell = Command::new("/bin/sh");
-    shell.arg("-c").arg(script).process_group(0);
-    shell
-}
-
 struct Outcome {
     /// `None` after a timeout.
     status: Option<ExitStatus>,
     stdout: Receiver<io::Result<Vec<u8>>>,
     stderr: Receiver<io::Result<Vec<u8>>>,
-}
-
-/// Waits until `child` exits or times out, and then kills its process group.
-fn supervise(child: &mut Child, timeout: Duration) -> io::Result<Outcome> {
-    let mut watchdog = shell(WATCHDOG_SCRIPT);
-    watchdog.args(["watchdog", &child.id().to_string()]);
-    watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut watchdog = watchdog.spawn()?;
-    let outcome = await_exit(child, timeout);
-    // This closes its standard input first.
-    watchdog.wait()?;
-    outcome
 }
 
 fn await_exit(child: &mut Child, timeout: Duration) -> io::Result<Outcome> {

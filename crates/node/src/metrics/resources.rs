@@ -3,14 +3,12 @@
 use std::sync::Arc;
 
 use helenus_platform::disk::allow_inline_io;
+use helenus_platform::process::{cpu_millis, open_file_limit, open_files, resident_bytes};
 use helenus_telemetry::{MetricKind, Registry};
 use serde::{Deserialize, Serialize};
 
 use super::unlabeled;
 use crate::managed::ManagedServices;
-
-/// The unit of CPU times in `/proc`, which is part of the Linux ABI.
-const USER_HZ: u64 = 100;
 
 /// A reading of a node's CPU time, memory and free disk space.
 ///
@@ -75,9 +73,11 @@ const DEFINITIONS: [Definition; 11] = [
     ("process_resident_memory_bytes", "Resident memory. Linux only.", |_| {
         resident_bytes().map(|bytes| bytes as f64)
     }),
-    ("process_open_fds", "Open files and sockets. Linux only.", |_| open_files()),
+    ("process_open_fds", "Open files and sockets. Linux only.", |_| {
+        open_files().map(|count| count as f64)
+    }),
     ("process_max_fds", "The limit on open files and sockets. Linux only.", |_| {
-        number_after(&read_proc("limits")?, "Max open files")
+        open_file_limit().map(|count| count as f64)
     }),
     (
         "helenus_memory_limit_bytes",
@@ -151,52 +151,7 @@ pub(super) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
     registry.gauge("helenus_node_info", "Always 1; the labels identify the node.", identity).set(1);
 }
 
-fn cpu_millis() -> Option<u64> {
-    parse_cpu_millis(&read_proc("stat")?)
-}
-
-fn resident_bytes() -> Option<u64> {
-    let kibibytes = number_after(&read_proc("status")?, "VmRSS:")?;
-    Some(kibibytes as u64 * 1024)
-}
-
 fn disk_free_bytes(managed: &ManagedServices) -> Option<u64> {
     let disk = &managed.store.snapshots.disk;
     allow_inline_io("free space gauge", || disk.free_bytes(&managed.config.data_dir)).ok()
-}
-
-#[expect(clippy::disallowed_methods, reason = "reads kernel interfaces, not the database's files")]
-fn read_proc(name: &str) -> Option<String> {
-    std::fs::read_to_string(format!("/proc/self/{name}")).ok()
-}
-
-#[expect(clippy::disallowed_methods, reason = "reads kernel interfaces, not the database's files")]
-fn open_files() -> Option<f64> {
-    Some(std::fs::read_dir("/proc/self/fd").ok()?.count() as f64)
-}
-
-/// Sums `utime` and `stime`, fields 14 and 15 in proc_pid_stat(5). Field 2 may contain anything.
-fn parse_cpu_millis(stat: &str) -> Option<u64> {
-    let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
-    let ticks = fields.map(|ticks| ticks.parse::<u64>().ok()).sum::<Option<u64>>()?;
-    Some(ticks * 1000 / USER_HZ)
-}
-
-fn number_after(text: &str, line_prefix: &str) -> Option<f64> {
-    let rest = text.lines().find_map(|line| line.strip_prefix(line_prefix))?;
-    rest.split_whitespace().next()?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_proc_files() {
-        let stat = "7 (a) b) S 1 7 7 0 -1 4194560 900 0 3 0 250 75 11 13 20 0 9 0";
-        assert_eq!(parse_cpu_millis(stat), Some(3250));
-        let limits = "Max processes  unlimited  unlimited\nMax open files  1024  4096  files\n";
-        assert_eq!(number_after(limits, "Max open files"), Some(1024.0));
-        assert_eq!(number_after(limits, "Max processes"), None);
-    }
 }

@@ -5,7 +5,8 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileExt as _;
+
+use super::system::FileExt as _;
 
 /// A multiple of the logical block size of common devices.
 const PAGE_BYTES: usize = 4 << 10;

@@ -1,0 +1,126 @@
+//! Runs each scenario under the interleavings and stale reads that loom generates. A lost wake-up
+//! appears as a deadlock.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+
+use helenus_loom::memory::MemoryPool;
+use helenus_loom::signal::{Signal, WaiterSlot};
+use helenus_loom::stop::StopFlag;
+use loom::future::block_on;
+use loom::sync::atomic::{AtomicU64, Ordering};
+use loom::thread::spawn;
+
+fn model(scenario: fn()) {
+    let mut builder = loom::model::Builder::new();
+    builder.preemption_bound.get_or_insert(3);
+    builder.check(scenario);
+}
+
+/// Registers and then checks, as a connection waits for the commit log or for memory.
+fn wait_with_slot(signal: &Signal, mut is_ready: impl FnMut() -> bool) {
+    let mut slot = WaiterSlot::default();
+    block_on(poll_fn(|context| {
+        signal.register(&mut slot, context.waker());
+        if is_ready() { Poll::Ready(()) } else { Poll::Pending }
+    }));
+    signal.unregister(&mut slot);
+}
+
+/// State with the weakest ordering, so that only its signal publishes it.
+#[derive(Default)]
+struct Watermark {
+    position: AtomicU64,
+    signal: Signal,
+}
+
+impl Watermark {
+    fn advanced_by(threads: u64) -> Arc<Watermark> {
+        let watermark = Arc::new(Watermark::default());
+        for _ in 0..threads {
+            let watermark = watermark.clone();
+            spawn(move || {
+                watermark.position.fetch_add(1, Ordering::Relaxed);
+                watermark.signal.notify_all();
+            });
+        }
+        watermark
+    }
+
+    fn is_at(&self, position: u64) -> bool {
+        self.position.load(Ordering::Relaxed) == position
+    }
+}
+
+#[test]
+fn registered_waiter_misses_no_notification() {
+    model(|| {
+        let watermark = Watermark::advanced_by(2);
+        wait_with_slot(&watermark.signal, || watermark.is_at(2));
+    });
+}
+
+#[test]
+fn wait_for_a_condition_misses_no_notification() {
+    model(|| {
+        let watermark = Watermark::advanced_by(2);
+        block_on(watermark.signal.wait_until(|| watermark.is_at(2)));
+    });
+}
+
+#[test]
+fn waiter_that_leaves_does_not_hide_another() {
+    model(|| {
+        let watermark = Watermark::advanced_by(1);
+        let leaving = watermark.clone();
+        spawn(move || {
+            let mut slot = WaiterSlot::default();
+            leaving.signal.register(&mut slot, Waker::noop());
+            leaving.signal.unregister(&mut slot);
+        });
+        wait_with_slot(&watermark.signal, || watermark.is_at(1));
+    });
+}
+
+#[test]
+fn stop_flag_wakes_both_kinds_of_waiter() {
+    model(|| {
+        let flag = Arc::new(StopFlag::default());
+        let (triggering, waiting) = (flag.clone(), flag.clone());
+        spawn(move || triggering.trigger());
+        spawn(move || {
+            block_on(waiting.triggered());
+            assert!(waiting.is_triggered());
+        });
+        let mut slot = WaiterSlot::default();
+        block_on(poll_fn(|context| {
+            if flag.poll(&mut slot, context.waker()) { Poll::Ready(()) } else { Poll::Pending }
+        }));
+        flag.unregister(&mut slot);
+    });
+}
+
+#[test]
+fn released_memory_wakes_its_waiter() {
+    model(|| {
+        let pool = MemoryPool::new(2);
+        for permit in [pool.try_acquire(1).unwrap(), pool.try_acquire(1).unwrap()] {
+            spawn(move || drop(permit));
+        }
+        let mut permit = pool.empty_permit();
+        wait_with_slot(pool.freed(), || permit.try_grow(2));
+        assert_eq!(pool.reserved(), 2);
+    });
+}
+
+#[test]
+fn last_of_the_memory_goes_to_exactly_one_thread() {
+    model(|| {
+        let pool = MemoryPool::new(1);
+        let shared = pool.clone();
+        let rival = spawn(move || shared.try_acquire(1));
+        let permit = pool.try_acquire(1);
+        assert_ne!(permit.is_some(), rival.join().unwrap().is_some());
+    });
+}
