@@ -216,7 +216,9 @@ impl FlushScheduler {
         tables: &TableRegistry,
         log: &CommitLog,
     ) -> Option<FlushClaim> {
-        self.is_wakeup_pending.store(false, Ordering::Release);
+        // A writer that found the flag set has not notified. Unlike a store, a swap guarantees that
+        // the checks below see the pressure that it caused.
+        self.is_wakeup_pending.swap(false, Ordering::AcqRel);
         // A table backing off after a failed flush must not delay the others.
         let now = self.clock.monotonic();
         for wants_backing_off in [false, true] {
