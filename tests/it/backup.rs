@@ -1,13 +1,12 @@
 //! Backup and restore of a four-node cluster, with real processes.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
-use helenus_launcher::{Node, TempDir};
+use helenus_launcher::{Node, TempDir, free_address, seeds_setting};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::random::{Random, SeededRandom};
 use parking_lot::Mutex;
@@ -32,15 +31,13 @@ impl Cluster {
     }
 
     fn start_with(size: usize, settings: &[&str]) -> Cluster {
-        static NEXT: AtomicU8 = AtomicU8::new(0);
-        let network = [127, 70 + NEXT.fetch_add(1, Ordering::Relaxed), std::process::id() as u8];
-        let ip = |node: usize| IpAddr::from([network[0], network[1], network[2], node as u8 + 1]);
-        let seeds = format!("cluster.seeds={}", ip(0));
-        let settings = [settings, &["listen.storage_port=7000", seeds.as_str()]].concat();
+        let addresses: Vec<_> = (0..size).map(|_| free_address()).collect();
+        let seeds = seeds_setting(&addresses[..1]);
+        let settings = [settings, &[seeds.as_str()]].concat();
         let mut cluster = Cluster { nodes: Vec::new(), dirs: Vec::new() };
-        for node in 0..size {
+        for address in addresses {
             let dir = TempDir::new();
-            cluster.nodes.push(Node::spawn(dir.path(), SocketAddr::new(ip(node), 9042), &settings));
+            cluster.nodes.push(Node::spawn_member(dir.path(), address, &settings));
             cluster.dirs.push(dir);
         }
         cluster.nodes.iter_mut().for_each(Node::wait_until_ready);
@@ -252,8 +249,8 @@ async fn s3_archive_restores_moments_around_a_crash_a_join_and_a_lost_node() {
     let url_setting = format!("backup.url={url}");
     let mut settings = vec![url_setting.as_str(), "backup.archive_interval=1s"];
     let mut source = Cluster::start_with(3, &settings);
-    let seed_setting = format!("cluster.seeds={}", source.nodes[0].address.ip());
-    settings.extend(["listen.storage_port=7000", &seed_setting]);
+    let seed_setting = seeds_setting(&[source.nodes[0].address]);
+    settings.push(&seed_setting);
     let writer = source.create_schema().await;
     run(&writer, "CREATE TABLE shop.parts (id int, part int, PRIMARY KEY ((id, part)))").await;
     let columns = "k int, link int, id int, head int STATIC, PRIMARY KEY (k, link)";
@@ -272,12 +269,10 @@ async fn s3_archive_restores_moments_around_a_crash_a_join_and_a_lost_node() {
     let address = source.nodes[2].address;
     source.nodes.remove(2).kill();
     record_moment().await;
-    source.nodes.push(Node::spawn(source.dirs[2].path(), address, &settings));
+    source.nodes.push(Node::spawn_member(source.dirs[2].path(), address, &settings));
     source.nodes[2].wait_until_ready();
-    let IpAddr::V4(ip) = address.ip() else { unreachable!() };
-    let address = SocketAddr::new(Ipv4Addr::from_bits(ip.to_bits() + 1).into(), 9042);
     let dir = TempDir::new();
-    let mut joined = Node::spawn(dir.path(), address, &settings);
+    let mut joined = Node::spawn_member(dir.path(), free_address(), &settings);
     record_moment().await;
     joined.wait_until_ready();
     record_moment().await;

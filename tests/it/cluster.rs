@@ -1,10 +1,9 @@
-//! Multi-process cluster tests on loopback addresses.
+//! Multi-process cluster tests on the loopback address.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use helenus_launcher::{Node, TempDir};
+use helenus_launcher::{Node, TempDir, free_address, internode_address, seeds_setting};
 use scylla::client::session::Session;
 use scylla::client::session_builder::SessionBuilder;
 use scylla::policies::host_filter::AllowListHostFilter;
@@ -16,32 +15,40 @@ pub(crate) const NODES: usize = 3;
 /// Data directories and addresses for a cluster in which every node is a seed.
 pub(crate) struct TestCluster {
     pub(crate) dirs: Vec<TempDir>,
-    pub(crate) ips: Vec<IpAddr>,
+    /// The addresses for clients.
+    pub(crate) addresses: Vec<SocketAddr>,
     /// Settings for every node, in addition to the seed list.
     pub(crate) settings: &'static [&'static str],
 }
 
 impl TestCluster {
     pub(crate) fn new(settings: &'static [&'static str]) -> TestCluster {
-        static NEXT: AtomicU8 = AtomicU8::new(0);
-        let second_octet = 100 + NEXT.fetch_add(1, Ordering::Relaxed);
-        let third_octet = (std::process::id() % 250) as u8;
-        let ip = |node: usize| IpAddr::from([127, second_octet, third_octet, node as u8 + 1]);
         TestCluster {
             dirs: (0..NODES).map(|_| TempDir::new()).collect(),
-            ips: (0..NODES).map(ip).collect(),
+            addresses: (0..NODES).map(|_| free_address()).collect(),
             settings,
         }
     }
 
+    /// Gives each node its own IP address and the same port, which works only on Linux. The `scylla`
+    /// driver needs that to reach every node, because `system.peers` has no ports.
+    pub(crate) fn use_distinct_ips(&mut self) {
+        let port = self.addresses[0].port();
+        for (host, address) in (1..).zip(&mut self.addresses) {
+            *address = SocketAddr::from(([127, 0, 0, host], port));
+        }
+    }
+
+    pub(crate) fn internode(&self, node: usize) -> SocketAddr {
+        internode_address(self.addresses[node])
+    }
+
     pub(crate) fn spawn(&self, node: usize) -> Node {
-        let seeds: Vec<String> = self.ips.iter().map(ToString::to_string).collect();
-        let seeds = format!("cluster.seeds={}", seeds.join(","));
+        let seeds = seeds_setting(&self.addresses);
         let rack = format!("rack=r{node}");
-        let mut settings = vec!["listen.storage_port=7000", seeds.as_str(), rack.as_str()];
+        let mut settings = vec![seeds.as_str(), rack.as_str()];
         settings.extend_from_slice(self.settings);
-        let address = SocketAddr::new(self.ips[node], 9042);
-        Node::spawn(self.dirs[node].path(), address, &settings)
+        Node::spawn_member(self.dirs[node].path(), self.addresses[node], &settings)
     }
 
     /// Starts the nodes in `order` and waits until all are ready.
@@ -58,7 +65,7 @@ impl TestCluster {
     }
 }
 
-/// Returns a driver session that discovers all nodes but connects only to `node`.
+/// Returns a driver session that connects only to `node`.
 pub(crate) async fn session(node: &Node) -> Session {
     let filter = AllowListHostFilter::new([node.address]).unwrap();
     let builder = SessionBuilder::new().known_node_addr(node.address);
@@ -110,9 +117,11 @@ pub(crate) async fn await_voters(session: &Session) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn cluster_initializes_in_any_start_order_and_shares_schema() {
     for (order, pause) in [([0, 1, 2], 0), ([2, 0, 1], 300)] {
-        let cluster = TestCluster::new(&[]);
+        let mut cluster = TestCluster::new(&[]);
+        cluster.use_distinct_ips();
         let mut nodes = cluster.start(order, Duration::from_millis(pause));
         let first_session = session(&nodes[0]).await;
         run(
@@ -235,11 +244,14 @@ pub(crate) async fn run_traced(session: &Session, text: &str) -> String {
 
 /// Returns the activities that `source` recorded for a trace, as read through `session`.
 pub(crate) async fn activities(session: &Session, id: &str, source: &Node) -> Vec<String> {
-    let select =
-        format!("SELECT source, activity FROM system_traces.events WHERE session_id = {id}");
+    let select = format!(
+        "SELECT source, source_port, activity FROM system_traces.events WHERE session_id = {id}"
+    );
     let result = session.query_unpaged(select, ()).await.unwrap().into_rows_result().unwrap();
-    let rows = result.rows::<(IpAddr, String)>().unwrap().map(Result::unwrap);
-    rows.filter(|(ip, _)| *ip == source.address.ip()).map(|(_, activity)| activity).collect()
+    let rows = result.rows::<(IpAddr, i32, String)>().unwrap().map(Result::unwrap);
+    let source = internode_address(source.address);
+    let rows = rows.filter(|(ip, port, _)| *ip == source.ip() && *port == i32::from(source.port()));
+    rows.map(|(.., activity)| activity).collect()
 }
 
 #[tokio::test]
@@ -253,7 +265,7 @@ async fn traces_include_replica_events_and_survive_a_down_replica() {
     run(&first_session, "CREATE TABLE app.t (k int PRIMARY KEY)").await;
     let write_trace_id = run_traced(&first_session, "INSERT INTO app.t (k) VALUES (1)").await;
     let read_trace_id = run_traced(&first_session, "SELECT * FROM app.t WHERE k = 1").await;
-    let coordinator = format!("/{}:7000", nodes[0].address.ip());
+    let coordinator = format!("/{}", cluster.internode(0));
     let cases = [
         (&write_trace_id, "MUTATION", "Appending to commitlog"),
         (&read_trace_id, "READ", "Read 1 live rows and 0 tombstone cells"),

@@ -265,6 +265,7 @@ fn anonymous_clients_read_data_only_over_loopback() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a client with a second loopback address")]
 fn session_is_a_client_connection_from_the_browsers_address() {
     let dir = TempDir::new();
     let (_node, browser) = start(&dir, &[PASSWORDS, &["audit.enabled=true"]].concat());
@@ -298,6 +299,7 @@ fn session_is_a_client_connection_from_the_browsers_address() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a client with a second loopback address")]
 fn sessions_are_bounded_and_count_as_connections() {
     let dir = TempDir::new();
     let (node, browser) = start(&dir, &[]);
@@ -370,6 +372,7 @@ fn request_history_counts_statements_but_not_the_consoles_polling() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "only Linux reports CPU time and memory")]
 fn info_reports_the_same_resources_as_the_metrics() {
     let dir = TempDir::new();
     let (_node, browser) = start(&dir, &[]);

@@ -67,7 +67,7 @@ async fn replicas_agree_with_getendpoints() {
     nodes.pop().unwrap().stop();
     await_status(&cluster, 0, 2, 1);
     let text = explain(&session, "SELECT * FROM app.t", ()).await;
-    assert!(text.contains(&format!("{} (down)", cluster.ips[2])), "{text}");
+    assert!(text.contains(&format!("{} (down)", cluster.internode(2))), "{text}");
     assert!(text.contains("rejected: Cannot achieve consistency level QUORUM"), "{text}");
 }
 

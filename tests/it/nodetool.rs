@@ -43,7 +43,7 @@ fn await_event(watcher: &mut RawClient, node: &Node, status: &str) {
 #[test]
 fn disablebinary_closes_the_port_of_a_node_that_remains_a_replica() {
     let mut cluster = TestCluster::new(&["repair.enabled=false"]);
-    cluster.ips.truncate(2);
+    cluster.addresses.truncate(2);
     let dir = cluster.dirs[1].path();
     let mut nodes = [cluster.spawn(0), cluster.spawn(1)];
     nodes.iter_mut().for_each(Node::wait_until_ready);
@@ -97,7 +97,8 @@ fn assert_ring_is_contiguous(cluster: &TestCluster) {
     for line in ring.lines().skip(2) {
         let fields: Vec<&str> = line.split([':', ',']).collect();
         tokens.push((fields[1], fields[3]));
-        for (rack, ip) in cluster.ips[..2].iter().enumerate() {
+        for (rack, address) in cluster.addresses.iter().enumerate() {
+            let ip = address.ip();
             let replica =
                 format!("EndpointDetails(host:{ip}, datacenter:datacenter1, rack:r{rack})");
             assert!(line.contains(&replica), "{line}");

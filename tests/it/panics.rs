@@ -1,24 +1,24 @@
 //! A panic in a background task stops the node, and loses no acknowledged write.
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use cql_lite::wire::{BoundValue, ProtocolVersion, Response};
 use helenus_client::raw::RawClient;
-use helenus_launcher::{Node, command};
+use helenus_launcher::{Node, member_command};
 
 use crate::cluster::TestCluster;
 
-/// Hints and repair need internode messaging. Small memtables keep the flush task busy.
-const SETTINGS: [&str; 2] = ["listen.storage_port=7000", "memtable.heap_space=16MiB"];
+/// Small memtables keep the flush task busy.
+const SETTINGS: [&str; 1] = ["memtable.heap_space=16MiB"];
 const WRITES_BEFORE_PANIC: i32 = 50;
 
 fn check_panic_of(task: &str) {
     let cluster = TestCluster::new(&[]);
     let dir = cluster.dirs[0].path();
-    let address = SocketAddr::new(cluster.ips[0], 9042);
+    let address = cluster.addresses[0];
     let trigger = dir.join(task);
-    let mut command = command(dir, address, &SETTINGS);
+    // Hints and repair need internode messaging.
+    let mut command = member_command(dir, address, &SETTINGS);
     command.env("INJECT_PANIC_FILE", &trigger);
     let mut node = Node::spawn_command(command, address);
     node.wait_until_ready();
@@ -49,7 +49,7 @@ fn check_panic_of(task: &str) {
     assert_eq!(node.wait_for_exit().code(), Some(1));
     node.wait_for_log(&format!("background task '{task}' panicked: injected panic"));
 
-    let mut node = Node::spawn(dir, address, &SETTINGS);
+    let mut node = Node::spawn_member(dir, address, &SETTINGS);
     node.wait_until_ready();
     let mut client = RawClient::open(address, ProtocolVersion::V4, false);
     let rows = client.rows(&format!("SELECT c FROM d.t WHERE k = 0 AND c < {acknowledged}"));

@@ -1,7 +1,7 @@
 //! Peers must prove that they belong to a cluster that has authentication or a secret.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -22,9 +22,9 @@ const OTHER_SECRET: &str = "cluster.secret=marker-fedcba9876543210";
 
 /// Starts `node` with the first node as its only seed.
 fn spawn(cluster: &TestCluster, node: usize, settings: &[&str]) -> Node {
-    let seeds = format!("cluster.seeds={}", cluster.ips[0]);
-    let settings = [&["listen.storage_port=7000", &seeds], settings].concat();
-    Node::spawn(cluster.dirs[node].path(), SocketAddr::new(cluster.ips[node], 9042), &settings)
+    let seeds = format!("cluster.seeds={}", cluster.internode(0));
+    let settings = [&[seeds.as_str()], settings].concat();
+    Node::spawn_member(cluster.dirs[node].path(), cluster.addresses[node], &settings)
 }
 
 fn start(cluster: &TestCluster, node: usize, settings: &[&str]) -> Node {
@@ -130,9 +130,10 @@ fn is_unauthenticated(message: Option<Handshake>) -> bool {
 fn recorded_handshake_cannot_be_replayed() {
     let cluster = TestCluster::new(&[]);
     let _member = start(&cluster, 0, &[SECRET]);
-    let connect = || Wire(TcpStream::connect((cluster.ips[0], 7000)).unwrap());
-    let relay = TcpListener::bind((cluster.ips[2], 7000)).unwrap();
-    let _joining = spawn(&cluster, 1, &[SECRET, &format!("cluster.seeds={}", cluster.ips[2])]);
+    let connect = || Wire(TcpStream::connect(cluster.internode(0)).unwrap());
+    let relay = TcpListener::bind(cluster.internode(2)).unwrap();
+    let _joining =
+        spawn(&cluster, 1, &[SECRET, &format!("cluster.seeds={}", cluster.internode(2))]);
     let record = || {
         let mut initiator = Wire(relay.accept().unwrap().0);
         let mut acceptor = connect();
@@ -162,7 +163,7 @@ fn recorded_handshake_cannot_be_replayed() {
 fn node_believes_no_seed_that_lacks_the_secret() {
     for attack in ["welcome", "fence", "reflect"] {
         let cluster = TestCluster::new(&[]);
-        let impostor = TcpListener::bind((cluster.ips[0], 7000)).unwrap();
+        let impostor = TcpListener::bind(cluster.internode(0)).unwrap();
         let identity = NodeIdentity {
             cluster_id: None,
             host_id: HostId([1; 16]),

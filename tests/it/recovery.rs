@@ -69,7 +69,7 @@ async fn node_that_lost_its_disk_replaces_itself() {
 #[tokio::test]
 async fn cluster_recovers_from_lost_metadata_majority() {
     let (mut cluster, [first, second, third]) = populated_cluster().await;
-    let lost = [&first, &second].map(|node| node.address.ip().to_string());
+    let lost = [0, 1].map(|node| cluster.internode(node).to_string());
     let survivor = cluster.dirs[2].path().to_owned();
     first.kill();
     let (code, _, error) = helenus(&survivor, &["recovermetadata", &lost[0]]);
@@ -104,9 +104,9 @@ async fn wiped_only_seed_restarts_itself_and_rejoins() {
     let address: SocketAddr = first.address;
     first.kill();
     cluster.dirs[0] = TempDir::new();
-    let seeds = format!("cluster.seeds={}", address.ip());
-    let settings = ["listen.storage_port=7000", "rack=r0", SETTINGS[0], &seeds];
-    let first = Node::spawn(cluster.dirs[0].path(), address, &settings);
+    let seeds = format!("cluster.seeds={}", cluster.internode(0));
+    let settings = ["rack=r0", SETTINGS[0], &seeds];
+    let first = Node::spawn_member(cluster.dirs[0].path(), address, &settings);
     first.wait_for_log("abandoning the unused cluster");
     first.wait_for_log("registered with the cluster");
     await_status(&cluster, 1, NODES, 0);

@@ -359,7 +359,7 @@ fn sighup_during_startup_is_deferred_and_timeouts_change() {
         "timeouts.write_request_timeout=60s",
         "timeouts.counter_write_request_timeout=60s",
     ]);
-    cluster.ips.truncate(2);
+    cluster.addresses.truncate(2);
     let mut first = cluster.spawn(0);
     first.wait_for_log("waiting: ");
     first.signal("-HUP");

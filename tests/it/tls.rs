@@ -1,7 +1,7 @@
 //! TLS between real processes: certificates, peer authentication, encryption and rollout.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use helenus_client::{ConnectOptions, Connection};
-use helenus_launcher::{Node, TempDir};
+use helenus_launcher::{Node, TempDir, free_address, seeds_setting};
 use helenus_platform::net::TokioNetwork;
 use helenus_tls::ClientTls;
 use rustls::pki_types::CertificateDer;
@@ -68,6 +68,14 @@ impl Cluster {
     fn new() -> Cluster {
         let mut cluster = Cluster { inner: TestCluster::new(&[]), ca: new_ca() };
         cluster.inner.dirs.push(TempDir::new());
+        cluster.inner.addresses.push(free_address());
+        (0..=NODES).for_each(|node| cluster.issue(node, &cluster.ca));
+        cluster
+    }
+
+    fn with_distinct_ips() -> Cluster {
+        let mut cluster = Cluster::new();
+        cluster.inner.use_distinct_ips();
         (0..=NODES).for_each(|node| cluster.issue(node, &cluster.ca));
         cluster
     }
@@ -76,9 +84,8 @@ impl Cluster {
         self.inner.dirs[node].path()
     }
 
-    fn ip(&self, node: usize) -> Ipv4Addr {
-        let IpAddr::V4(first) = self.inner.ips[0] else { panic!("not an IPv4 address") };
-        Ipv4Addr::from_bits(first.to_bits() + node as u32)
+    fn ip(&self, node: usize) -> IpAddr {
+        self.inner.addresses[node].ip()
     }
 
     fn issue(&self, node: usize, ca: &TempDir) {
@@ -94,14 +101,13 @@ impl Cluster {
     fn spawn(&self, node: usize, settings: &[&str]) -> Node {
         let dir = self.dir(node).display();
         let common = [
-            "listen.storage_port=7000".to_owned(),
-            format!("cluster.seeds={},{},{}", self.ip(0), self.ip(1), self.ip(2)),
+            seeds_setting(&self.inner.addresses[..NODES]),
             format!("tls.certificate_file={dir}/node.pem"),
             format!("tls.key_file={dir}/node.key"),
             format!("tls.ca_file={dir}/ca.pem"),
         ];
         let settings: Vec<_> = common.iter().map(String::as_str).chain(settings.to_vec()).collect();
-        Node::spawn(self.dir(node), (self.ip(node), 9042).into(), &settings)
+        Node::spawn_member(self.dir(node), self.inner.addresses[node], &settings)
     }
 
     fn start(&self, count: usize, settings: &[&str]) -> Vec<Node> {
@@ -120,7 +126,7 @@ impl Cluster {
 
     /// Connects with TLS, unless `cas` is empty.
     async fn session(&self, cas: &[&TempDir]) -> Session {
-        let builder = SessionBuilder::new().known_node_addr((self.ip(0), 9042).into());
+        let builder = SessionBuilder::new().known_node_addr(self.inner.addresses[0]);
         builder.tls_context((!cas.is_empty()).then(|| client_config(cas))).build().await.unwrap()
     }
 }
@@ -174,7 +180,7 @@ fn renewed_certificate_keeps_its_names() {
 async fn required_ports_reject_plaintext_and_reloadssl_replaces_the_certificate() {
     let cluster = Cluster::new();
     let http = SocketAddr::from((cluster.ip(0), 9103));
-    let seeds = format!("cluster.seeds={}", cluster.ip(0));
+    let seeds = format!("cluster.seeds={}", cluster.inner.internode(0));
     let http_address = format!("http.address={}", http.ip());
     let settings = ["tls.client=required", "tls.http=required", "http.port=9103", &http_address];
     let node = cluster.start(1, &[&settings[..], &[&seeds]].concat()).remove(0);
@@ -235,7 +241,7 @@ fn issue_dual_use_client_certificate(cluster: &Cluster, node: usize) {
 #[test]
 fn node_without_a_node_certificate_of_the_cluster_ca_cannot_join() {
     let (cluster, other_ca) = (Cluster::new(), new_ca());
-    let seeds = format!("cluster.seeds={}", cluster.ip(0));
+    let seeds = format!("cluster.seeds={}", cluster.inner.internode(0));
     let member = cluster.start(1, &["tls.internode=required", &seeds]).remove(0);
 
     let plaintext_node = cluster.spawn(1, &[&seeds]);
@@ -255,7 +261,8 @@ fn node_without_a_node_certificate_of_the_cluster_ca_cannot_join() {
     issue_dual_use_client_certificate(&cluster, 1);
     member.wait_for_log("it is not a node certificate");
     let gossip = helenus_ok(cluster.dir(0), &["gossipinfo"]);
-    assert!(!gossip.contains(&cluster.ip(1).to_string()), "{gossip}");
+    assert!(gossip.contains(&cluster.inner.internode(0).to_string()), "{gossip}");
+    assert!(!gossip.contains(&cluster.inner.internode(1).to_string()), "{gossip}");
     await_status(&cluster.inner, 0, 1, 0);
 
     // Only the certificate kept it out.
@@ -323,8 +330,9 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs several loopback addresses")]
 async fn enabling_tls_and_rotating_the_ca_under_load_causes_no_client_errors() {
-    let (cluster, next_ca) = (Cluster::new(), new_ca());
+    let (cluster, next_ca) = (Cluster::with_distinct_ips(), new_ca());
     let both_cas = [&cluster.ca, &next_ca];
     let mut nodes = cluster.start(NODES, &[]);
     let session = cluster.session(&[]).await;
@@ -372,28 +380,27 @@ mod capture {
     const MARKER: &str = "a-value-that-must-not-be-visible";
     const ROWS: usize = 100;
 
-    /// Captures all IP packets to and from the /24 network of a cluster.
+    /// Captures all IP packets.
     struct Capture {
         socket: OwnedFd,
-        network: [u8; 3],
     }
 
     impl Capture {
-        fn start(cluster: &Cluster) -> Capture {
+        fn start() -> Capture {
             let socket = socket(AddressFamily::PACKET, SocketType::DGRAM, Some(eth::IP)).unwrap();
             sockopt::set_socket_recv_buffer_size_force(&socket, 256 << 20).unwrap();
-            let [network @ .., _] = cluster.ip(0).octets();
-            Capture { socket, network }
+            Capture { socket }
         }
 
-        /// Returns whether a packet since the last call contains the marker, on each of `ports`.
-        fn contains_marker(&self, ports: &[u16]) -> Vec<bool> {
+        /// Returns whether a packet since the last call contains the marker, for each set of ports.
+        fn contains_marker(&self, ports: &[&[u16]]) -> Vec<bool> {
             let (mut buffer, mut traffic) = (vec![0; 1 << 17], vec![Vec::new(); ports.len()]);
             while let Ok((len, _)) = recv(&self.socket, &mut buffer[..], RecvFlags::DONTWAIT) {
-                let (ip_header, segment) = buffer[..len].split_at(20);
-                let is_cluster = [12, 16].iter().any(|at| ip_header[*at..][..3] == self.network);
-                for (port, bytes) in ports.iter().zip(&mut traffic) {
-                    if is_cluster && segment.chunks(2).take(2).any(|at| at == port.to_be_bytes()) {
+                let segment = &buffer[20..len];
+                let ends =
+                    segment.as_chunks().0.iter().take(2).map(|port| u16::from_be_bytes(*port));
+                for (ports, bytes) in ports.iter().zip(&mut traffic) {
+                    if ends.clone().any(|port| ports.contains(&port)) {
                         bytes.extend_from_slice(segment);
                     }
                 }
@@ -408,17 +415,21 @@ mod capture {
 
     /// Returns whether the marker is visible in client writes, replication, repair and bootstrap.
     async fn marker_visibility(is_secured: bool) -> Vec<bool> {
-        let cluster = Cluster::new();
+        let cluster = Cluster::with_distinct_ips();
         let mut settings = vec!["cluster.internode_compression=none", "repair.enabled=false"];
         settings.extend(if is_secured { REQUIRED } else { &[] });
         let mut nodes = cluster.start(NODES, &settings);
         let session = cluster.session(is_secured.then_some(&cluster.ca).as_slice()).await;
         create_table(&session).await;
 
+        let client_ports: Vec<_> = cluster.inner.addresses.iter().map(SocketAddr::port).collect();
+        let internode_ports: Vec<_> =
+            (0..=NODES).map(|node| cluster.inner.internode(node).port()).collect();
+
         // Without hints, only repair can deliver the rows to the stopped node.
         assert_eq!(nodes.remove(2).stop().code(), Some(0));
         (0..2).for_each(|node| drop(helenus_ok(cluster.dir(node), &["disablehandoff"])));
-        let capture = Capture::start(&cluster);
+        let capture = Capture::start();
         for key in 0..ROWS {
             let mut insert =
                 Statement::new(format!("INSERT INTO k.t (k, v) VALUES ({key}, '{MARKER}')"));
@@ -426,17 +437,17 @@ mod capture {
             insert.set_is_idempotent(true);
             session.query_unpaged(insert, ()).await.unwrap();
         }
-        let mut visibility = capture.contains_marker(&[9042, 7000]);
+        let mut visibility = capture.contains_marker(&[&client_ports, &internode_ports]);
 
         nodes.push(cluster.spawn(2, &settings));
         nodes[2].wait_until_ready();
         (0..NODES).for_each(|node| await_status(&cluster.inner, node, NODES, 0));
-        let capture = Capture::start(&cluster);
+        let capture = Capture::start();
         helenus_ok(cluster.dir(2), &["repair", "k"]);
-        visibility.extend(capture.contains_marker(&[7000]));
+        visibility.extend(capture.contains_marker(&[&internode_ports]));
 
         cluster.spawn(3, &settings).wait_until_ready();
-        visibility.extend(capture.contains_marker(&[7000]));
+        visibility.extend(capture.contains_marker(&[&internode_ports]));
         visibility
     }
 

@@ -1,10 +1,9 @@
 //! Topology operations with real processes: adding a node and removing a dead one.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use helenus_launcher::{Node, TempDir};
+use helenus_launcher::{Node, TempDir, free_address, seeds_setting};
 use scylla::client::session::Session;
 use scylla::statement::{Consistency, Statement};
 use serde_json::Value;
@@ -50,10 +49,9 @@ async fn loaded_cluster() -> (TestCluster, Vec<Node>) {
 }
 
 fn start_fourth_node(dir: &Path, seed: &Node) -> Node {
-    let ip = format!("{}.4", seed.address.ip().to_string().rsplit_once('.').unwrap().0);
-    let seeds = format!("cluster.seeds={}", seed.address.ip());
-    let settings = [&["listen.storage_port=7000", &seeds], SETTINGS].concat();
-    let mut node = Node::spawn(dir, SocketAddr::new(ip.parse().unwrap(), 9042), &settings);
+    let seeds = seeds_setting(&[seed.address]);
+    let settings = [&[seeds.as_str()], SETTINGS].concat();
+    let mut node = Node::spawn_member(dir, free_address(), &settings);
     node.wait_until_ready();
     node
 }
@@ -108,7 +106,7 @@ async fn dead_node_is_named_by_a_waiting_decommission_and_can_be_removed() {
     let (admin_dir, fourth_dir) = (cluster.dirs[0].path(), TempDir::new());
     let fourth = start_fourth_node(fourth_dir.path(), &nodes[0]);
     let dead = nodes.remove(2);
-    let address = dead.address.ip().to_string();
+    let address = cluster.internode(2).to_string();
     let (code, _, error) = helenus(admin_dir, &["removenode", &address]);
     assert!(code == 1 && error.contains("is up"), "{error}");
     dead.kill();
@@ -116,7 +114,7 @@ async fn dead_node_is_named_by_a_waiting_decommission_and_can_be_removed() {
 
     helenus_ok(fourth_dir.path(), &["decommission", "--detach"]);
     let listing = helenus_ok(admin_dir, &["operations"]);
-    assert!(listing.contains(&format!("is waiting: {address}:7000 is down")), "{listing}");
+    assert!(listing.contains(&format!("is waiting: {address} is down")), "{listing}");
     let id = json(admin_dir, &["operations"]).as_array().unwrap().last().unwrap()["id"].to_string();
     helenus_ok(admin_dir, &["operations", "abort", &id]);
 

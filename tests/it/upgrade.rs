@@ -2,7 +2,6 @@
 //! one would write.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -17,13 +16,12 @@ use helenus_cluster::pending_join;
 use helenus_driver::Config;
 use helenus_driver::blocking::Session;
 use helenus_gossip::HostId;
-use helenus_launcher::{Node, TempDir};
+use helenus_launcher::{Node, TempDir, free_address, seeds_setting};
 use helenus_platform::checksum::crc32;
 use helenus_platform::disk::RealDisk;
 use serde::Deserialize;
 
 use crate::admin::{helenus, helenus_ok};
-use crate::cluster::TestCluster;
 use crate::demo::wait_until;
 
 const CREATE_KEYSPACE: &str =
@@ -92,13 +90,13 @@ fn recordings(name: &str) -> Vec<(TempDir, Checks)> {
 
 fn open_data_directories(name: &str) {
     for (dir, checks) in recordings(name) {
-        let ips = TestCluster::new(&[]).ips;
-        let seeds = format!("cluster.seeds={},{}", ips[0], ips[1]);
-        let mut settings = vec!["listen.storage_port=7000", seeds.as_str()];
+        let addresses = [free_address(), free_address()];
+        let seeds = seeds_setting(&addresses);
+        let mut settings = vec![seeds.as_str()];
         settings.extend(checks.settings.iter().map(String::as_str));
         let mut nodes = Vec::new();
-        for (name, ip) in ["node1", "node2"].into_iter().zip(ips) {
-            nodes.push(Node::spawn(&dir.path().join(name), SocketAddr::new(ip, 9042), &settings));
+        for (name, address) in ["node1", "node2"].into_iter().zip(addresses) {
+            nodes.push(Node::spawn_member(&dir.path().join(name), address, &settings));
         }
         for node in &mut nodes {
             node.wait_until_ready();
@@ -164,10 +162,8 @@ fn rebuilt_indexes_equal_the_recorded_ones() {
         for path in indexes.keys() {
             std::fs::remove_file(path).unwrap();
         }
-        let mut settings = vec!["listen.storage_port=7000"];
-        settings.extend(checks.settings.iter().map(String::as_str));
-        let address = SocketAddr::new(TestCluster::new(&[]).ips[0], 9042);
-        let _node = Node::spawn(&home, address, &settings);
+        let settings: Vec<&str> = checks.settings.iter().map(String::as_str).collect();
+        let _node = Node::spawn_member(&home, free_address(), &settings);
         let deadline = Instant::now() + Duration::from_secs(60);
         for (path, bytes) in indexes {
             while !path.exists() {

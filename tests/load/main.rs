@@ -506,6 +506,10 @@ fn reads_during_scan(report: &mut Report, _: &tokio::runtime::Runtime) {
 type Scenario = fn(&mut Report, &tokio::runtime::Runtime);
 
 fn main() {
+    if !cfg!(target_os = "linux") {
+        println!("skipped: the load tests measure the node through the /proc of Linux");
+        return;
+    }
     let arguments: Vec<String> = std::env::args().collect();
     let flag_value = |name: &str| {
         let index = arguments.iter().position(|argument| argument == name)?;

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit, setrlimit};
 
 /// A temporary directory, removed on drop.
 pub struct TempDir(PathBuf);
@@ -63,6 +64,12 @@ pub fn command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
     with_serve_arguments(Command::new(binary()), dir, address, settings)
 }
 
+/// Like [`command`], for a node that also listens on its [`internode_address`].
+pub fn member_command(dir: &Path, address: SocketAddr, settings: &[&str]) -> Command {
+    let port = format!("listen.storage_port={}", internode_address(address).port());
+    command(dir, address, &[&[port.as_str()], settings].concat())
+}
+
 /// Like [`command`], for another binary or a wrapper of it.
 pub fn with_serve_arguments(
     mut command: Command,
@@ -84,6 +91,20 @@ pub fn with_serve_arguments(
 /// Any process could be given a port of that range before a node listens on it.
 const TEST_PORTS: Range<u16> = 10_000..16_000;
 const PORTS_PER_BLOCK: u16 = 200;
+const INTERNODE_PORT_OFFSET: u16 = 12_000;
+
+/// Returns the internode address that belongs to a client address from [`free_address`].
+///
+/// The nodes of a cluster differ only in their ports, because macOS has one loopback address.
+pub fn internode_address(client: SocketAddr) -> SocketAddr {
+    SocketAddr::new(client.ip(), client.port() + INTERNODE_PORT_OFFSET)
+}
+
+/// Returns the setting that makes seeds of the nodes with these client addresses.
+pub fn seeds_setting(clients: &[SocketAddr]) -> String {
+    let seeds = clients.iter().map(|client| internode_address(*client).to_string());
+    format!("cluster.seeds={}", seeds.collect::<Vec<_>>().join(","))
+}
 
 /// Returns a loopback address whose port is unused, and that no other test receives.
 pub fn free_address() -> SocketAddr {
@@ -96,7 +117,7 @@ pub fn free_address() -> SocketAddr {
         };
         // A probe that listened could outlive this call in a child that another thread is spawning.
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        if TcpStream::connect(address).is_err() {
+        if TcpStream::connect([address, internode_address(address)].as_slice()).is_err() {
             return address;
         }
     }
@@ -113,6 +134,16 @@ fn reserve_ports() -> Range<u16> {
     panic!("other test processes have reserved all of the ports {TEST_PORTS:?}")
 }
 
+/// Tests open hundreds of connections, and a shell on macOS allows only 256 descriptors.
+fn raise_open_file_limit() {
+    const NEEDED: u64 = 4096;
+    let mut limit = getrlimit(Resource::Nofile);
+    if limit.current.is_some_and(|current| current < NEEDED) {
+        limit.current = Some(limit.maximum.unwrap_or(NEEDED).min(NEEDED));
+        setrlimit(Resource::Nofile, limit).unwrap();
+    }
+}
+
 impl Node {
     /// Starts a node in `dir` and waits until it is ready.
     pub fn start(dir: &Path, settings: &[&str]) -> Self {
@@ -126,8 +157,14 @@ impl Node {
         Self::spawn_command(command(dir, address, settings), address)
     }
 
+    /// Like [`Node::spawn`], for a node that also listens on its [`internode_address`].
+    pub fn spawn_member(dir: &Path, address: SocketAddr, settings: &[&str]) -> Self {
+        Self::spawn_command(member_command(dir, address, settings), address)
+    }
+
     /// Like [`Node::spawn`], with a modified [`command`]. Its log is collected if it is piped.
     pub fn spawn_command(mut command: Command, address: SocketAddr) -> Self {
+        raise_open_file_limit();
         let child = command.spawn().unwrap();
         let panicked = Arc::new(AtomicBool::new(false));
         let log_output: Arc<Mutex<String>> = Arc::default();
