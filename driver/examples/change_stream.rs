@@ -26,8 +26,7 @@ async fn main() -> Result<()> {
 /// Changes some prices, and returns the current ones as learned from the stream.
 pub(crate) async fn follow_prices(session: &Session) -> Result<Vec<(String, i32)>> {
     for statement in [
-        "CREATE KEYSPACE IF NOT EXISTS market \
-         WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
+        "CREATE KEYSPACE IF NOT EXISTS market",
         "CREATE TABLE IF NOT EXISTS market.prices (item text PRIMARY KEY, cents int) WITH cdc = true",
     ] {
         session.query(statement, ()).await?;

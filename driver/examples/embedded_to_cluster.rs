@@ -24,9 +24,7 @@ async fn main() -> Result<()> {
 /// The application: records some scores and returns the best two.
 pub(crate) async fn leaderboard(session: &Session) -> Result<Vec<(String, i32)>> {
     for statement in [
-        // Raise the replication factor on a production cluster.
-        "CREATE KEYSPACE IF NOT EXISTS arcade \
-         WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
+        "CREATE KEYSPACE IF NOT EXISTS arcade",
         "CREATE TABLE IF NOT EXISTS arcade.scores (game text, score int, player text, \
          PRIMARY KEY (game, score, player)) WITH CLUSTERING ORDER BY (score DESC, player ASC)",
     ] {

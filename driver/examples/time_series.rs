@@ -13,7 +13,6 @@ const DAY_MILLIS: i64 = 86_400_000;
 const START_MILLIS: i64 = 1_767_225_600_000;
 
 #[derive(Debug, SerializeRow, DeserializeRow)]
-#[scylla(crate = helenus_driver)]
 struct Measurement {
     sensor: i32,
     day: i32,
@@ -33,13 +32,7 @@ impl Measurement {
 async fn main() -> Result<()> {
     // For a cluster, use `Session::connect(["db1.example:9042"]).await?` instead.
     let session = Session::memory().await?;
-    session
-        .query(
-            "CREATE KEYSPACE weather \
-             WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
-            (),
-        )
-        .await?;
+    session.query("CREATE KEYSPACE weather", ()).await?;
     // One partition per sensor and day bounds the partition size. Rows expire after 30 days.
     session
         .query(

@@ -12,7 +12,6 @@ use helenus_driver::blocking::Session;
 use helenus_driver::{DeserializeRow, Result};
 
 #[derive(DeserializeRow)]
-#[scylla(crate = helenus_driver)]
 struct Todo {
     id: i32,
     what: String,
@@ -29,11 +28,7 @@ fn session() -> Result<Session> {
 
 fn main() -> Result<()> {
     let session = session()?;
-    session.query(
-        "CREATE KEYSPACE IF NOT EXISTS todo \
-         WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
-        (),
-    )?;
+    session.query("CREATE KEYSPACE IF NOT EXISTS todo", ())?;
     session.query(
         "CREATE TABLE IF NOT EXISTS todo.items (list text, id int, what text, done boolean, \
          PRIMARY KEY (list, id))",

@@ -7,7 +7,6 @@
 //! ```
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
-use helenus_driver::value::Counter;
 use helenus_driver::{Prepared, Result, Session};
 
 /// The application: a page visit counter. It receives its session from the caller, so it works the
@@ -20,13 +19,10 @@ struct Visits {
 
 impl Visits {
     async fn new(session: Session) -> Result<Self> {
-        for statement in [
-            "CREATE KEYSPACE IF NOT EXISTS site \
-             WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
-            "CREATE TABLE IF NOT EXISTS site.visits (page text PRIMARY KEY, number counter)",
-        ] {
-            session.query(statement, ()).await?;
-        }
+        let schema = "
+            CREATE KEYSPACE IF NOT EXISTS site;
+            CREATE TABLE IF NOT EXISTS site.visits (page text PRIMARY KEY, number counter);";
+        session.script(schema).await?;
         let add = "UPDATE site.visits SET number = number + 1 WHERE page = ?";
         let count = "SELECT number FROM site.visits WHERE page = ?";
         let (add, count) = (session.prepare(add).await?, session.prepare(count).await?);
@@ -40,7 +36,7 @@ impl Visits {
 
     async fn count(&self, page: &str) -> Result<i64> {
         let rows = self.session.execute(&self.count, (page,)).await?;
-        Ok(rows.first::<(Counter,)>()?.map_or(0, |(number,)| number.0))
+        Ok(rows.first::<(i64,)>()?.map_or(0, |(number,)| number))
     }
 }
 

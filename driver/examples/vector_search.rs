@@ -33,8 +33,7 @@ async fn main() -> Result<()> {
 /// Creates the table and its indexes, and inserts the dishes.
 pub(crate) async fn load(session: &Session) -> Result<()> {
     for statement in [
-        "CREATE KEYSPACE menu \
-         WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
+        "CREATE KEYSPACE menu",
         "CREATE TABLE menu.dishes (name text PRIMARY KEY, course text, taste vector<float, 3>)",
         "CREATE INDEX ON menu.dishes (course) USING 'sai'",
         "CREATE INDEX ON menu.dishes (taste) USING 'sai' \

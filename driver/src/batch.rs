@@ -8,6 +8,8 @@ use crate::statement::{Prepared, PreparedInner};
 
 /// A group of writes sent as one request.
 ///
+/// The size of a batch is limited. To write many rows, use [`Session::load`](crate::Session::load).
+///
 /// ```
 /// # helenus_driver::doc(|session| async move {
 /// use helenus_driver::Batch;

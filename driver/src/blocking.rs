@@ -5,8 +5,7 @@
 //!
 //! # fn main() -> helenus_driver::Result<()> {
 //! let session = Session::memory()?;
-//! session.query("CREATE KEYSPACE app WITH replication = \
-//!     {'class': 'SimpleStrategy', 'replication_factor': 1}", ())?;
+//! session.query("CREATE KEYSPACE app", ())?;
 //! session.query("CREATE TABLE app.todo (id int PRIMARY KEY, what text)", ())?;
 //! let insert = session.prepare("INSERT INTO app.todo (id, what) VALUES (?, ?)")?;
 //! for (id, what) in [(1, "buy milk"), (2, "call Ada")] {
@@ -20,6 +19,10 @@
 //! # session.close()
 //! # }
 //! ```
+//!
+//! These calls also work inside an async runtime, because a session has its own threads. They do
+//! stall the other tasks of the calling thread, so prefer the async [`Session`](crate::Session)
+//! there. A call that needs a row which one of those tasks has locked fails with a timeout.
 
 use helenus_platform::runtime::block_on;
 
@@ -29,7 +32,7 @@ use crate::error::Result;
 use crate::rows::{PagingState, Rows};
 use crate::schema::Schema;
 use crate::statement::{Prepared, Statement};
-use crate::{DeserializeRow, SerializeRow};
+use crate::{DeserializeRow, DeserializeValue, SerializeRow};
 
 /// A blocking wrapper around [`Session`](crate::Session). Clones share the same session.
 #[derive(Clone, Debug)]
@@ -113,6 +116,41 @@ impl Session {
         values: impl SerializeRow,
     ) -> Result<Rows> {
         block_on(self.session.query(statement, values))
+    }
+
+    /// Blocking version of [`Session::scalar`](crate::Session::scalar).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the async version.
+    pub fn scalar<T: for<'a> DeserializeValue<'a>>(
+        &self,
+        statement: impl Into<Statement>,
+        values: impl SerializeRow,
+    ) -> Result<T> {
+        block_on(self.session.scalar(statement, values))
+    }
+
+    /// Blocking version of [`Session::script`](crate::Session::script).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the async version.
+    pub fn script(&self, script: impl Into<Statement>) -> Result<()> {
+        block_on(self.session.script(script))
+    }
+
+    /// Blocking version of [`Session::load`](crate::Session::load).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the async version.
+    pub fn load(
+        &self,
+        statement: impl Into<Statement>,
+        rows: impl IntoIterator<Item = impl SerializeRow>,
+    ) -> Result<u64> {
+        block_on(self.session.load(statement, rows))
     }
 
     /// Blocking version of [`Session::prepare`](crate::Session::prepare).
@@ -223,7 +261,7 @@ pub struct Pages(crate::Pages);
 impl Pages {
     /// Converts this into an iterator over individual rows.
     #[must_use]
-    pub fn rows<R: for<'a> DeserializeRow<'a, 'a>>(self) -> RowIter<R> {
+    pub fn rows<R: for<'a> DeserializeRow<'a>>(self) -> RowIter<R> {
         RowIter(self.0.rows())
     }
 }
@@ -240,7 +278,7 @@ impl Iterator for Pages {
 #[derive(Debug)]
 pub struct RowIter<R>(crate::RowStream<R>);
 
-impl<R: for<'a> DeserializeRow<'a, 'a>> Iterator for RowIter<R> {
+impl<R: for<'a> DeserializeRow<'a>> Iterator for RowIter<R> {
     type Item = Result<R>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -1,8 +1,6 @@
 //! Serialized values for a statement's bind markers.
 
-use scylla_cql_core::serialize::row::RowSerializationContext;
-use scylla_cql_core::serialize::writers::RowWriter;
-
+use crate::codec::RowWriter;
 use crate::error::{Error, ErrorKind, Result};
 use crate::{ColumnSpec, SerializeRow};
 
@@ -17,16 +15,17 @@ pub(crate) struct BoundValues {
 }
 
 impl BoundValues {
-    pub(crate) fn new(markers: &[ColumnSpec<'_>], values: &impl SerializeRow) -> Result<Self> {
+    pub(crate) fn new(markers: &[ColumnSpec], values: &impl SerializeRow) -> Result<Self> {
         let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
-        let mut writer = RowWriter::new(&mut bytes);
-        values
-            .serialize(&RowSerializationContext::from_specs(markers), &mut writer)
-            .map_err(Error::serialization)?;
-        let count = u16::try_from(writer.value_count()).map_err(|_| {
+        RowWriter::write(values, markers, &mut bytes).map_err(Error::serialization)?;
+        let count = u16::try_from(markers.len()).map_err(|_| {
             Error::new(ErrorKind::Invalid, "a statement can have at most 65535 values")
         })?;
         Ok(Self { count, bytes })
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.bytes.len()
     }
 
     /// Returns the values in the form that the embedded node accepts.
@@ -39,14 +38,14 @@ impl BoundValues {
 
 /// Passes the already serialized values to the network driver unchanged.
 #[cfg(feature = "cluster")]
-impl SerializeRow for BoundValues {
+impl scylla::serialize::row::SerializeRow for BoundValues {
     fn serialize(
         &self,
-        _context: &RowSerializationContext<'_>,
-        writer: &mut RowWriter<'_>,
-    ) -> std::result::Result<(), scylla_cql_core::serialize::SerializationError> {
+        _context: &scylla::serialize::row::RowSerializationContext<'_>,
+        writer: &mut scylla::serialize::writers::RowWriter<'_>,
+    ) -> std::result::Result<(), scylla::serialize::SerializationError> {
         use helenus_platform::codec::Reader;
-        use scylla_cql_core::serialize::SerializationError;
+        use scylla::serialize::SerializationError;
 
         let mut reader = Reader::new(&self.bytes);
         for _ in 0..self.count {
@@ -57,7 +56,7 @@ impl SerializeRow for BoundValues {
                     let value = reader.bytes(length).map_err(SerializationError::new)?;
                     cell.set_value(value).map_err(SerializationError::new)?
                 }
-                Err(_) if length == -2 => cell.set_unset(),
+                Err(_) if length == crate::codec::wire::UNSET_LENGTH => cell.set_unset(),
                 Err(_) => cell.set_null(),
             };
         }

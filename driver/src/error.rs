@@ -3,6 +3,8 @@
 use std::error::Error as StdError;
 use std::fmt;
 
+use crate::codec::ConversionError;
+
 /// A `Result` whose error type is [`Error`].
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -117,17 +119,18 @@ impl Error {
         Self(Box::new(Inner { kind, code: None, message: message.into(), source }))
     }
 
-    pub(crate) fn serialization(error: scylla_cql_core::serialize::SerializationError) -> Self {
-        let message = format!(
-            "the values do not match the statement's bind markers: {}",
-            format_chain(&error)
-        );
-        Self::with_source(ErrorKind::Invalid, message, error)
+    pub(crate) fn serialization(error: ConversionError) -> Self {
+        Self::new(ErrorKind::Invalid, error.to_string())
     }
 
-    pub(crate) fn mismatch(error: impl StdError + Send + Sync + 'static) -> Self {
-        let message = format!("the rows do not match the requested type: {}", format_chain(&error));
-        Self::with_source(ErrorKind::Mismatch, message, error)
+    pub(crate) fn mismatch(error: ConversionError) -> Self {
+        Self::new(ErrorKind::Mismatch, error.to_string())
+    }
+
+    /// Prefixes the message with the part of a larger operation that has failed.
+    pub(crate) fn context(mut self, context: impl fmt::Display) -> Self {
+        self.0.message = format!("{context}: {}", self.0.message);
+        self
     }
 
     #[cfg(all(feature = "embedded", feature = "cluster"))]
@@ -139,21 +142,6 @@ impl Error {
     pub(crate) fn timeout(timeout: std::time::Duration) -> Self {
         Self::new(ErrorKind::Timeout, format!("request timed out after {timeout:?}"))
     }
-}
-
-/// Formats an error and its chain of sources on one line.
-fn format_chain(error: &dyn StdError) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text.push_str(": ");
-            text.push_str(&cause_text);
-        }
-        next = cause.source();
-    }
-    text
 }
 
 impl fmt::Display for Error {

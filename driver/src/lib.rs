@@ -1,15 +1,19 @@
-//! The Helenus driver for Rust: one API for an embedded, in-process database and for a cluster over
-//! the network.
+//! Helenus for Rust: a database inside your program, like SQLite, that moves to a cluster when you
+//! change one line. It speaks CQL, the language of Cassandra.
 //!
 //! ```standalone_crate
+//! use std::time::SystemTime;
+//!
 //! fn main() -> helenus_driver::Result<()> {
 //! #   let dir = std::env::temp_dir().join(format!("helenus-doc-front-{}", std::process::id()));
 //! #   std::fs::create_dir_all(&dir).and_then(|()| std::env::set_current_dir(&dir)).unwrap();
 //!     let session = helenus_driver::blocking::Session::open("data")?;
-//!     session.query("CREATE KEYSPACE IF NOT EXISTS app WITH replication = \
-//!         {'class': 'SimpleStrategy', 'replication_factor': 1}", ())?;
-//!     session.query("CREATE TABLE IF NOT EXISTS app.todo (id int PRIMARY KEY, what text)", ())?;
-//!     session.query("INSERT INTO app.todo (id, what) VALUES (?, ?)", (1, "buy groceries"))?;
+//!     session.script("
+//!         CREATE KEYSPACE IF NOT EXISTS app;
+//!         CREATE TABLE IF NOT EXISTS app.todo (id int PRIMARY KEY, what text, added timestamp);
+//!     ")?;
+//!     let insert = "INSERT INTO app.todo (id, what, added) VALUES (?, ?, ?)";
+//!     session.query(insert, (1, "buy groceries", SystemTime::now()))?;
 //!     for row in session.query("SELECT id, what FROM app.todo", ())?.iter::<(i32, &str)>()? {
 //!         println!("{:?}", row?);
 //!     }
@@ -20,6 +24,8 @@
 //!
 //! To depend on a checkout of Helenus: `cargo add helenus-driver --path helenus/driver`.
 //!
+//! **The [guide] builds a small web service**, with a schema file, dates, a transaction and a test.
+//!
 //! # Embedded or clustered
 //!
 //! Only the call that creates the session differs; statements, types and errors are the same.
@@ -28,15 +34,89 @@
 //! # helenus_driver::wait(async {
 //! use helenus_driver::Session;
 //!
-//! let session = Session::memory().await?;                     // in a test
-//! let session = Session::open("./data").await?;               // embedded
+//! let session = Session::memory().await?;                      // in a test
+//! let session = Session::open("./data").await?;                // embedded
 //! let session = Session::connect(["db1.example:9042"]).await?; // a cluster
 //! # helenus_driver::Result::Ok(()) }).unwrap();
 //! ```
 //!
-//! Synchronous programs use [`blocking::Session`], which has the same methods. An embedded session
-//! works with any executor and serves in-memory data on the calling thread. A cluster session uses
-//! the current tokio runtime, or starts its own if there is none.
+//! Create one session and clone it. It works with any async runtime. Synchronous programs use
+//! [`blocking::Session`], which has the same methods.
+//!
+//! # Which call?
+//!
+//! | To | Use |
+//! | --- | --- |
+//! | Run one statement or transaction | [`Session::query`] |
+//! | Read its rows | [`Rows::to_vec`], [`Rows::iter`], [`Rows::one`], or [`Rows::first`] if there may be none |
+//! | Get one value, such as a count | [`Session::scalar`] |
+//! | Learn whether an `IF` held | [`Rows::applied`] |
+//! | Run a schema file | [`Session::script`] |
+//! | Run a statement often | [`Session::prepare`], then [`Session::execute`] |
+//! | Write many rows | [`Session::load`] |
+//! | Apply a few writes together | [`Batch`] |
+//! | Read more rows than fit in memory | [`Session::query_stream`], [`Session::execute_page`] |
+//! | Set the consistency level or timeout | [`Session::builder`], [`Statement`] |
+//! | Decide whether to retry | [`Error::kind`] |
+//! | Follow a table's changes | [`cdc`] |
+//!
+//! # Structs
+//!
+//! A tuple binds and reads values by position: write one value as `(id,)`, and none as `()`. A struct
+//! does so by name. A `?` has the name of its column, and `:name` chooses another.
+//!
+//! ```
+//! # helenus_driver::doc(|session| async move {
+//! use helenus_driver::{DeserializeRow, SerializeRow};
+//!
+//! #[derive(SerializeRow, DeserializeRow)]
+//! struct Todo {
+//!     id: i32,
+//!     #[helenus(rename = "what")]
+//!     title: Option<String>,
+//! }
+//!
+//! let todo = Todo { id: 1, title: None };
+//! session.query("INSERT INTO app.todo (id, what) VALUES (?, ?)", &todo).await?;
+//! let todos: Vec<Todo> = session.query("SELECT * FROM app.todo", ()).await?.to_vec()?;
+//! # assert_eq!(todos[0].id, 1);
+//! # Ok(()) });
+//! ```
+//!
+//! If you have renamed this crate in `Cargo.toml`, add `#[helenus(crate = new_name)]` to the struct.
+//!
+//! # Types
+//!
+//! | CQL | Rust |
+//! | --- | --- |
+//! | `text`, `ascii` | `String`, `&str` |
+//! | `tinyint`, `smallint`, `int`, `bigint`, `counter` | `i8`, `i16`, `i32`, `i64`, `i64` |
+//! | `float`, `double`, `boolean`, `blob` | `f32`, `f64`, `bool`, `Vec<u8>` |
+//! | `varint` | `i128`, [`CqlVarint`](value::CqlVarint) |
+//! | `decimal` | `rust_decimal::Decimal`, [`CqlDecimal`](value::CqlDecimal) |
+//! | `uuid`, `timeuuid` | [`Uuid`]; [`CqlTimeuuid`](value::CqlTimeuuid) sorts by time |
+//! | `inet` | [`IpAddr`](std::net::IpAddr) |
+//! | `list`, `vector` | `Vec` |
+//! | `set`, `map`, `tuple` | `HashSet` or `BTreeSet`, `HashMap` or `BTreeMap`, a tuple |
+//! | a user-defined type | a struct that derives [`SerializeValue`](macro@SerializeValue) and [`DeserializeValue`](macro@DeserializeValue) |
+//! | null; unset | `None`; [`MaybeUnset::Unset`] |
+//! | a list with null elements, such as `ttl(map)` | `Vec<Option<T>>` |
+//! | anything | [`CqlValue`](value::CqlValue), or [a type of your own](codec) |
+//!
+//! | CQL | Without features | `chrono` | `time` | `jiff` |
+//! | --- | --- | --- | --- | --- |
+//! | `timestamp` | `SystemTime`, [`CqlTimestamp`](value::CqlTimestamp) | `DateTime<Utc>` | `OffsetDateTime` | `Timestamp` |
+//! | `date` | [`CqlDate`](value::CqlDate) | `NaiveDate` | `Date` | `civil::Date` |
+//! | `time` | [`CqlTime`](value::CqlTime) | `NaiveTime` | `Time` | `civil::Time` |
+//! | `duration` | `Duration`, [`CqlDuration`](value::CqlDuration) | `TimeDelta` | `Duration` | `SignedDuration` |
+//!
+//! A `timestamp` has milliseconds and no time zone, so a finer time is rounded down and comes back in
+//! UTC. Only `CqlDuration` can hold months, or more than 292 years; the other types read a day as 24
+//! hours. A null collection reads as an empty one. Any other value that does not fit is an error:
+//!
+//! ```text
+//! cannot read `what` of CQL type text as Rust type String: found null, which needs an `Option`
+//! ```
 //!
 //! # Features
 //!
@@ -45,31 +125,15 @@
 //! | `embedded` (default) | [`Session::open`] and [`Session::memory`]: the embedded database with its [`backup`]s, without the CLI |
 //! | `cluster` (default) | [`Session::connect`]: the network driver (the `scylla` crate) |
 //! | `tls` | `SessionBuilder::tls` and `SessionBuilder::client_certificate`: TLS for a cluster, with rustls |
+//! | `chrono`, `time`, `jiff`, `rust_decimal` | The [types](#types) of that crate |
+//!
+//! The first build is shorter with only one backend: `--no-default-features --features embedded`.
 //!
 //! # Security
 //!
 //! [`SessionBuilder::user`] logs in to a cluster. A failed login is an
 //! [`ErrorKind::Authentication`] error, and a missing permission is [`ErrorKind::Unauthorized`].
 //! An embedded session is unrestricted, because its process can read the data directory anyway.
-//!
-//! # Types
-//!
-//! | CQL | Rust |
-//! | --- | --- |
-//! | `ascii`, `text` | `String`, `&str` |
-//! | `tinyint`, `smallint`, `int`, `bigint` | `i8`, `i16`, `i32`, `i64` |
-//! | `float`, `double`, `boolean`, `blob` | `f32`, `f64`, `bool`, `Vec<u8>` |
-//! | `counter`, `varint`, `decimal` | [`Counter`](value::Counter), [`CqlVarint`](value::CqlVarint), [`CqlDecimal`](value::CqlDecimal) |
-//! | `date`, `time` | [`CqlDate`](value::CqlDate), [`CqlTime`](value::CqlTime) |
-//! | `timestamp`, `duration` | [`CqlTimestamp`](value::CqlTimestamp), [`CqlDuration`](value::CqlDuration) |
-//! | `uuid`, `timeuuid`, `inet` | [`Uuid`], [`CqlTimeuuid`](value::CqlTimeuuid), [`std::net::IpAddr`] |
-//! | `list`, `set`, `map`, `tuple`, `vector` | `Vec`, `HashSet` and `BTreeSet`, `HashMap` and `BTreeMap`, tuples, `Vec` |
-//! | a user-defined type | a struct that derives [`SerializeValue`](macro@SerializeValue) and [`DeserializeValue`](macro@DeserializeValue) |
-//! | null; unset | `None`; [`MaybeUnset::Unset`] |
-//! | a list with null elements, such as `ttl(map)` | `Vec<Option<T>>` |
-//! | anything else | [`CqlValue`](value::CqlValue) |
-//!
-//! The derive macros need the path of this crate: `#[scylla(crate = helenus_driver)]`.
 
 #[cfg(not(any(feature = "embedded", feature = "cluster")))]
 compile_error!("helenus-driver requires at least one of the features `embedded` and `cluster`");
@@ -83,12 +147,16 @@ mod builder;
 pub mod cdc;
 #[cfg(feature = "cluster")]
 mod cluster;
+pub mod codec;
+mod column;
 #[cfg(feature = "embedded")]
 mod embedded;
 mod error;
+mod load;
 mod options;
 mod rows;
 pub mod schema;
+mod script;
 mod session;
 #[cfg(feature = "embedded")]
 mod settings;
@@ -96,55 +164,27 @@ mod statement;
 mod stream;
 #[cfg(feature = "embedded")]
 mod upgrade;
+pub mod value;
+
+#[doc = include_str!("guide.md")]
+pub mod guide {}
 
 pub use batch::Batch;
 pub use builder::SessionBuilder;
+pub use codec::{DeserializeRow, DeserializeValue, SerializeRow, SerializeValue};
+pub use column::{ColumnSpec, ColumnType, UserDefinedType};
 pub use error::{Error, ErrorKind, Result};
+pub use options::{Consistency, SerialConsistency};
 pub use rows::{PagingState, RowIter, Rows};
 pub use session::Session;
 pub use statement::{Prepared, Statement};
 pub use stream::{Pages, RowStream};
+pub use value::MaybeUnset;
 
+pub use helenus_derive::{DeserializeRow, DeserializeValue, SerializeRow, SerializeValue};
 #[cfg(feature = "embedded")]
 pub use helenus_node::config::{Config, DurabilityMode};
-pub use scylla_cql_core::deserialize::row::DeserializeRow;
-pub use scylla_cql_core::deserialize::value::DeserializeValue;
-pub use scylla_cql_core::frame::response::result::{
-    CollectionType, ColumnSpec, ColumnType, NativeType, TableSpec, UserDefinedType,
-};
-pub use scylla_cql_core::frame::types::{Consistency, SerialConsistency};
-pub use scylla_cql_core::serialize::row::SerializeRow;
-pub use scylla_cql_core::serialize::value::SerializeValue;
-pub use scylla_cql_core::value::MaybeUnset;
-pub use scylla_cql_core::{DeserializeRow, DeserializeValue, SerializeRow, SerializeValue};
 pub use uuid::Uuid;
-
-pub mod value {
-    //! CQL value types that have no equivalent in the standard library.
-    pub use scylla_cql_core::value::{
-        Counter, CqlDate, CqlDecimal, CqlDecimalBorrowed, CqlDuration, CqlTime, CqlTimestamp,
-        CqlTimeuuid, CqlValue, CqlVarint, CqlVarintBorrowed, Emptiable, MaybeEmpty, MaybeUnset,
-        Row, Unset, ValueOverflow,
-    };
-}
-
-pub mod serialize {
-    //! Types for implementing serialization by hand.
-    pub use scylla_cql_core::serialize::SerializationError;
-    pub use scylla_cql_core::serialize::row::RowSerializationContext;
-    pub use scylla_cql_core::serialize::writers::{
-        CellOverflowError, CellValueBuilder, CellWriter, RowWriter, WrittenCellProof,
-    };
-}
-
-pub mod deserialize {
-    //! Types for implementing deserialization by hand.
-    pub use scylla_cql_core::deserialize::row::{ColumnIterator, RawColumn};
-    pub use scylla_cql_core::deserialize::{DeserializationError, FrameSlice, TypeCheckError};
-}
-
-#[doc(hidden)]
-pub use scylla_cql_core::_macro_internal;
 
 #[doc(hidden)]
 pub use helenus_platform::runtime::block_on as wait;
@@ -157,9 +197,7 @@ pub use helenus_platform::runtime::block_on as wait;
 pub fn doc<F: Future<Output = Result<()>>>(example: impl FnOnce(Session) -> F) {
     let result = wait(async {
         let session = Session::memory().await?;
-        let keyspace = "CREATE KEYSPACE app WITH replication = \
-                        {'class': 'SimpleStrategy', 'replication_factor': 1}";
-        session.query(keyspace, ()).await?;
+        session.query("CREATE KEYSPACE app", ()).await?;
         session.query("CREATE TABLE app.todo (id int PRIMARY KEY, what text)", ()).await?;
         example(session).await
     });

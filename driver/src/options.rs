@@ -2,7 +2,41 @@
 
 use std::time::Duration;
 
-use crate::{Consistency, SerialConsistency};
+/// The replicas that must respond to a request. The values are the native protocol's codes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Consistency {
+    /// A write reaches one replica, or is stored as a hint.
+    Any = 0,
+    /// One replica.
+    One = 1,
+    /// Two replicas.
+    Two = 2,
+    /// Three replicas.
+    Three = 3,
+    /// A majority of all replicas.
+    Quorum = 4,
+    /// All replicas.
+    All = 5,
+    /// A majority of the replicas in the local data center.
+    LocalQuorum = 6,
+    /// A majority of the replicas in each data center.
+    EachQuorum = 7,
+    /// A read that also settles unfinished conditional statements and transactions.
+    Serial = 8,
+    /// Like `Serial`, within the local data center.
+    LocalSerial = 9,
+    /// One replica in the local data center.
+    LocalOne = 10,
+}
+
+/// The replicas that agree on the outcome of a conditional statement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SerialConsistency {
+    /// A majority of all replicas.
+    Serial,
+    /// A majority of the replicas in the local data center.
+    LocalSerial,
+}
 
 /// The default page size in rows, as in Cassandra's drivers.
 pub(crate) const DEFAULT_PAGE_SIZE: u32 = 5_000;

@@ -1,19 +1,15 @@
 //! Query results and their deserialization into Rust types.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::slice;
 use std::sync::Arc;
 
-#[cfg(feature = "embedded")]
 use bytes::Bytes;
-#[cfg(feature = "embedded")]
-use scylla_cql_core::deserialize::FrameSlice;
-#[cfg(feature = "embedded")]
-use scylla_cql_core::deserialize::result::RawRowIterator;
-use scylla_cql_core::deserialize::result::TypedRowIterator;
 
+use crate::codec::RowReader;
 use crate::error::{Error, ErrorKind, Result};
-use crate::{ColumnSpec, DeserializeRow};
+use crate::{ColumnSpec, DeserializeRow, DeserializeValue};
 
 /// The rows returned by a statement. Empty if the statement returns no rows.
 ///
@@ -26,7 +22,6 @@ use crate::{ColumnSpec, DeserializeRow};
 /// use helenus_driver::DeserializeRow;
 ///
 /// #[derive(DeserializeRow)]
-/// #[scylla(crate = helenus_driver)]
 /// struct Todo {
 ///     id: i32,
 ///     what: Option<String>,
@@ -50,62 +45,23 @@ pub struct Rows {
 /// One page of a result.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
-    pub(crate) body: PageBody,
+    /// `None` if the statement is not one that returns rows.
+    pub(crate) body: Option<PageBody>,
     pub(crate) warnings: Vec<String>,
     pub(crate) paging_state: Option<PagingState>,
 }
 
 /// The rows of one page.
-#[derive(Default)]
-pub(crate) enum PageBody {
-    #[default]
-    Empty,
-    #[cfg(feature = "embedded")]
-    Cells { columns: Arc<[ColumnSpec<'static>]>, count: usize, cells: Bytes },
-    #[cfg(feature = "cluster")]
-    Cluster(Box<scylla::response::query_result::QueryRowsResult>),
+pub(crate) struct PageBody {
+    pub(crate) columns: Arc<[ColumnSpec]>,
+    pub(crate) count: usize,
+    /// The values of all rows, each with its length prefix.
+    pub(crate) cells: Bytes,
 }
 
 impl fmt::Debug for PageBody {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} rows", self.len())
-    }
-}
-
-impl PageBody {
-    fn len(&self) -> usize {
-        match self {
-            PageBody::Empty => 0,
-            #[cfg(feature = "embedded")]
-            PageBody::Cells { count, .. } => *count,
-            #[cfg(feature = "cluster")]
-            PageBody::Cluster(rows) => rows.rows_num(),
-        }
-    }
-
-    fn columns(&self) -> &[ColumnSpec<'_>] {
-        match self {
-            PageBody::Empty => &[],
-            #[cfg(feature = "embedded")]
-            PageBody::Cells { columns, .. } => columns,
-            #[cfg(feature = "cluster")]
-            PageBody::Cluster(rows) => rows.column_specs().as_slice(),
-        }
-    }
-
-    fn typed_rows<'a, R: DeserializeRow<'a, 'a>>(
-        &'a self,
-    ) -> Result<Option<TypedRowIterator<'a, 'a, R>>> {
-        match self {
-            PageBody::Empty => Ok(None),
-            #[cfg(feature = "embedded")]
-            PageBody::Cells { columns, count, cells } => {
-                let raw = RawRowIterator::new(*count, columns, FrameSlice::new(cells));
-                TypedRowIterator::new(raw).map(Some).map_err(Error::mismatch)
-            }
-            #[cfg(feature = "cluster")]
-            PageBody::Cluster(rows) => rows.rows().map(Some).map_err(Error::mismatch),
-        }
+        write!(formatter, "{} rows", self.count)
     }
 }
 
@@ -150,22 +106,26 @@ impl Rows {
         std::iter::once(&self.first).chain(&self.remaining_pages)
     }
 
+    pub(crate) fn bodies(&self) -> impl Iterator<Item = &PageBody> {
+        self.pages().filter_map(|page| page.body.as_ref())
+    }
+
     /// Returns the number of rows.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.pages().map(|page| page.body.len()).sum()
+        self.bodies().map(|body| body.count).sum()
     }
 
     /// Returns `true` if there are no rows.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.pages().all(|page| page.body.len() == 0)
+        self.bodies().all(|body| body.count == 0)
     }
 
     /// Returns the names and types of the columns.
     #[must_use]
-    pub fn columns(&self) -> &[ColumnSpec<'_>] {
-        self.first.body.columns()
+    pub fn columns(&self) -> &[ColumnSpec] {
+        self.first.body.as_ref().map_or(&[], |body| &body.columns)
     }
 
     /// Returns the warnings sent by the server.
@@ -179,11 +139,16 @@ impl Rows {
     ///
     /// [`ErrorKind::Mismatch`] if the columns do not match `R`. An item is an error if its row
     /// cannot be deserialized.
-    pub fn iter<'a, R: DeserializeRow<'a, 'a>>(&'a self) -> Result<RowIter<'a, R>> {
-        Ok(RowIter {
-            page: self.first.body.typed_rows()?,
+    pub fn iter<'a, R: DeserializeRow<'a>>(&'a self) -> Result<RowIter<'a, R>> {
+        let mut rows = RowIter {
+            columns: &[],
+            cells: &[],
+            remaining_rows: 0,
             remaining_pages: self.remaining_pages.iter(),
-        })
+            row_type: PhantomData,
+        };
+        rows.start_page(&self.first)?;
+        Ok(rows)
     }
 
     /// Returns the first row, if any.
@@ -191,7 +156,7 @@ impl Rows {
     /// # Errors
     ///
     /// Fails like [`Self::iter`].
-    pub fn first<'a, R: DeserializeRow<'a, 'a>>(&'a self) -> Result<Option<R>> {
+    pub fn first<'a, R: DeserializeRow<'a>>(&'a self) -> Result<Option<R>> {
         self.iter()?.next().transpose()
     }
 
@@ -200,7 +165,7 @@ impl Rows {
     /// # Errors
     ///
     /// Fails like [`Self::iter`], or with [`ErrorKind::Mismatch`] unless there is exactly one row.
-    pub fn one<'a, R: DeserializeRow<'a, 'a>>(&'a self) -> Result<R> {
+    pub fn one<'a, R: DeserializeRow<'a>>(&'a self) -> Result<R> {
         match (self.len(), self.first()?) {
             (1, Some(row)) => Ok(row),
             (rows, _) => {
@@ -210,12 +175,21 @@ impl Rows {
         }
     }
 
+    /// Returns the only column of the only row.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::one`].
+    pub fn scalar<'a, T: DeserializeValue<'a>>(&'a self) -> Result<T> {
+        self.one().map(|(value,)| value)
+    }
+
     /// Collects all rows into a vector.
     ///
     /// # Errors
     ///
     /// Fails like [`Self::iter`].
-    pub fn to_vec<'a, R: DeserializeRow<'a, 'a>>(&'a self) -> Result<Vec<R>> {
+    pub fn to_vec<'a, R: DeserializeRow<'a>>(&'a self) -> Result<Vec<R>> {
         let mut rows = Vec::with_capacity(self.len());
         for row in self.iter()? {
             rows.push(row?);
@@ -235,7 +209,8 @@ impl Rows {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::Mismatch`] if the statement had no condition.
+    /// [`ErrorKind::Mismatch`] if the statement had no condition, or was a transaction with a
+    /// `SELECT` that does not start with `[applied]`.
     pub fn applied(&self) -> Result<bool> {
         let not_conditional_error = || {
             let message = "the result has no [applied] column: the statement is not conditional";
@@ -244,33 +219,41 @@ impl Rows {
         if self.columns().first().is_none_or(|column| column.name() != "[applied]") {
             return Err(not_conditional_error());
         }
-        let row = self.first::<Applied>()?.ok_or_else(not_conditional_error)?;
-        Ok(row.0)
-    }
-}
-
-/// The `[applied]` column of a conditional statement's result. Other columns are ignored.
-struct Applied(bool);
-
-impl<'f, 'm> DeserializeRow<'f, 'm> for Applied {
-    fn type_check(
-        _specs: &[ColumnSpec<'_>],
-    ) -> std::result::Result<(), scylla_cql_core::deserialize::TypeCheckError> {
-        Ok(())
-    }
-
-    fn deserialize(
-        mut row: scylla_cql_core::deserialize::row::ColumnIterator<'f, 'm>,
-    ) -> std::result::Result<Self, scylla_cql_core::deserialize::DeserializationError> {
-        let applied = row.next().transpose()?.and_then(|column| column.slice);
-        Ok(Self(applied.is_some_and(|slice| slice.as_slice() == [1])))
+        let mut row = self.first::<RowReader<'_>>()?.ok_or_else(not_conditional_error)?;
+        let (_, applied) = row.read_bytes().map_err(Error::mismatch)?;
+        Ok(applied == Some(&[1]))
     }
 }
 
 /// Iterates over [`Rows`].
 pub struct RowIter<'a, R> {
-    page: Option<TypedRowIterator<'a, 'a, R>>,
+    columns: &'a [ColumnSpec],
+    /// The unread part of the current page.
+    cells: &'a [u8],
+    remaining_rows: usize,
     remaining_pages: slice::Iter<'a, Page>,
+    row_type: PhantomData<fn() -> R>,
+}
+
+impl<'a, R: DeserializeRow<'a>> RowIter<'a, R> {
+    /// Checks the columns again, because the schema may change between pages.
+    fn start_page(&mut self, page: &'a Page) -> Result<()> {
+        if let Some(body) = &page.body {
+            R::check_columns(&body.columns).map_err(Error::mismatch)?;
+            self.columns = &body.columns;
+            self.cells = &body.cells;
+            self.remaining_rows = body.count;
+        }
+        Ok(())
+    }
+
+    fn read_row(&mut self) -> crate::codec::Result<R> {
+        self.remaining_rows -= 1;
+        let mut reader = RowReader::new(self.columns, self.cells);
+        let row = R::deserialize_row(&mut reader);
+        self.cells = reader.finish()?;
+        row
+    }
 }
 
 impl<R> fmt::Debug for RowIter<'_, R> {
@@ -279,18 +262,16 @@ impl<R> fmt::Debug for RowIter<'_, R> {
     }
 }
 
-impl<'a, R: DeserializeRow<'a, 'a>> Iterator for RowIter<'a, R> {
+impl<'a, R: DeserializeRow<'a>> Iterator for RowIter<'a, R> {
     type Item = Result<R>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            if let Some(row) = self.page.as_mut().and_then(Iterator::next) {
-                return Some(row.map_err(Error::mismatch));
-            }
-            match self.remaining_pages.next()?.body.typed_rows() {
-                Ok(page) => self.page = page,
-                Err(error) => return Some(Err(error)),
+        while self.remaining_rows == 0 {
+            let page = self.remaining_pages.next()?;
+            if let Err(error) = self.start_page(page) {
+                return Some(Err(error));
             }
         }
+        Some(self.read_row().map_err(Error::mismatch))
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use helenus_platform::runtime::Runtime;
 
-use crate::SerializeRow;
 use crate::batch::Batch;
 use crate::bound::BoundValues;
 use crate::builder::SessionBuilder;
@@ -15,6 +14,7 @@ use crate::rows::{Page, PagingState, Rows};
 use crate::schema::Schema;
 use crate::statement::{Prepared, PreparedInner, Statement};
 use crate::stream::{PagedQuery, Pages};
+use crate::{DeserializeValue, SerializeRow};
 
 #[cfg(feature = "cluster")]
 use crate::cluster::Cluster;
@@ -29,7 +29,7 @@ use crate::embedded::Embedded;
 #[derive(Clone)]
 pub struct Session {
     backend: Backend,
-    options: Options,
+    pub(crate) options: Options,
 }
 
 #[derive(Clone)]
@@ -178,11 +178,33 @@ impl Session {
         values: impl SerializeRow,
     ) -> Result<Rows> {
         let statement = statement.into();
-        if values.is_empty() {
+        if values.has_no_values() {
             return self.fetch_all(&PagedQuery::Text(statement)).await;
         }
         let prepared = self.prepare(statement).await?;
         self.execute(&prepared, values).await
+    }
+
+    /// Executes a statement that returns one row of one column, and returns that value.
+    ///
+    /// If the row may be missing, use [`Self::query`] and [`Rows::first`]. For a prepared statement,
+    /// use [`Rows::scalar`].
+    ///
+    /// ```
+    /// # helenus_driver::doc(|session| async move {
+    /// let count: i64 = session.scalar("SELECT count(*) FROM app.todo", ()).await?;
+    /// assert_eq!(count, 0);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like [`Self::query`] and [`Rows::scalar`].
+    pub async fn scalar<T: for<'a> DeserializeValue<'a>>(
+        &self,
+        statement: impl Into<Statement>,
+        values: impl SerializeRow,
+    ) -> Result<T> {
+        self.query(statement, values).await?.scalar()
     }
 
     /// Prepares a statement for repeated execution.
@@ -199,7 +221,7 @@ impl Session {
             )),
             #[cfg(feature = "cluster")]
             Backend::Cluster(cluster) => {
-                PreparedInner::Cluster(Box::new(cluster.prepare(&statement.text, &resolved).await?))
+                PreparedInner::Cluster(Arc::new(cluster.prepare(&statement.text, &resolved).await?))
             }
         };
         Ok(Prepared { inner, options: statement.options })
@@ -213,7 +235,6 @@ impl Session {
     /// use helenus_driver::{MaybeUnset, SerializeRow};
     ///
     /// #[derive(SerializeRow)]
-    /// #[scylla(crate = helenus_driver)]
     /// struct Todo<'a> {
     ///     id: i32,
     ///     what: MaybeUnset<&'a str>,
@@ -324,7 +345,7 @@ impl Session {
         values: impl SerializeRow,
     ) -> Result<Pages> {
         let statement = statement.into();
-        if values.is_empty() {
+        if values.has_no_values() {
             return Ok(Pages::new(self.clone(), PagedQuery::Text(statement)));
         }
         let prepared = self.prepare(statement).await?;
@@ -403,7 +424,7 @@ impl Session {
         }
     }
 
-    async fn fetch_prepared_page(
+    pub(crate) async fn fetch_prepared_page(
         &self,
         prepared: &Prepared,
         bound: &BoundValues,

@@ -77,7 +77,7 @@ pub(crate) enum PreparedInner {
     #[cfg(feature = "embedded")]
     Embedded(std::sync::Arc<crate::embedded::EmbeddedPrepared>),
     #[cfg(feature = "cluster")]
-    Cluster(Box<scylla::statement::prepared::PreparedStatement>),
+    Cluster(std::sync::Arc<crate::cluster::ClusterPrepared>),
 }
 
 impl Prepared {
@@ -88,18 +88,18 @@ impl Prepared {
             #[cfg(feature = "embedded")]
             PreparedInner::Embedded(prepared) => prepared.text(),
             #[cfg(feature = "cluster")]
-            PreparedInner::Cluster(prepared) => prepared.get_statement(),
+            PreparedInner::Cluster(prepared) => prepared.statement.get_statement(),
         }
     }
 
     /// Returns the names and types of the bind markers, in statement order.
     #[must_use]
-    pub fn markers(&self) -> &[ColumnSpec<'_>] {
+    pub fn markers(&self) -> &[ColumnSpec] {
         match &self.inner {
             #[cfg(feature = "embedded")]
             PreparedInner::Embedded(prepared) => prepared.markers(),
             #[cfg(feature = "cluster")]
-            PreparedInner::Cluster(prepared) => prepared.get_variable_col_specs().as_slice(),
+            PreparedInner::Cluster(prepared) => &prepared.markers,
         }
     }
 

@@ -57,7 +57,7 @@ impl Pages {
 
     /// Converts this into a stream of individual rows.
     #[must_use]
-    pub fn rows<R: for<'a> DeserializeRow<'a, 'a>>(self) -> RowStream<R> {
+    pub fn rows<R: for<'a> DeserializeRow<'a>>(self) -> RowStream<R> {
         RowStream { pages: self, rows: Vec::new().into_iter() }
     }
 }
@@ -109,14 +109,14 @@ impl<R> fmt::Debug for RowStream<R> {
     }
 }
 
-impl<R: for<'a> DeserializeRow<'a, 'a>> RowStream<R> {
+impl<R: for<'a> DeserializeRow<'a>> RowStream<R> {
     /// Returns the next row, if any. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<R>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 }
 
-impl<R: for<'a> DeserializeRow<'a, 'a>> Stream for RowStream<R> {
+impl<R: for<'a> DeserializeRow<'a>> Stream for RowStream<R> {
     type Item = Result<R>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {

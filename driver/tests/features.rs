@@ -38,12 +38,16 @@ fn features_do_not_pull_in_unrelated_dependencies() {
     }
     assert!(has(&embedded, "helenus-driver/embedded"), "features are missing from the listing");
     for excluded in [
+        "chrono",
         "helenus-admin",
         "helenus-backup/s3",
         "helenus-platform/simulation",
         "helenus-telemetry/exporter",
         "httparse",
         "hyper",
+        "rust_decimal",
+        "scylla-cql-core",
+        "time",
         "prometheus-client",
     ] {
         assert!(!has(&embedded, excluded), "`embedded` depends on {excluded}");

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use scylla_cql_core::deserialize::row::ColumnIterator;
 
 use super::event::{Bound, Cell, Change, Event, Location, Operation, Value};
+use crate::codec::RowReader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::rows::Rows;
 use crate::schema::{Column, ColumnKind};
@@ -62,7 +62,7 @@ struct CellLayout {
 
 /// The positions of the columns in a result of `SELECT *` from a log.
 pub(super) struct Layout {
-    specs: Vec<Arc<ColumnSpec<'static>>>,
+    specs: Vec<Arc<ColumnSpec>>,
     offset: usize,
     id: usize,
     operation: usize,
@@ -88,10 +88,10 @@ pub(super) struct LogRows {
 impl Layout {
     /// Matches a result with the base table's `columns`. Returns `None` if they are from different
     /// versions of the schema.
-    pub(super) fn new(specs: &[ColumnSpec<'_>], columns: Vec<Column>) -> Option<Self> {
+    pub(super) fn new(specs: &[ColumnSpec], columns: Vec<Column>) -> Option<Self> {
         let find = |name: &str| specs.iter().position(|spec| spec.name() == name);
         let mut layout = Layout {
-            specs: specs.iter().map(|spec| Arc::new(spec.clone().into_owned())).collect(),
+            specs: specs.iter().map(|spec| Arc::new(spec.clone())).collect(),
             offset: find("cdc$offset")?,
             id: find("cdc$id")?,
             operation: find("cdc$operation")?,
@@ -124,7 +124,7 @@ impl Layout {
         Some(layout)
     }
 
-    pub(super) fn matches(&self, specs: &[ColumnSpec<'_>]) -> bool {
+    pub(super) fn matches(&self, specs: &[ColumnSpec]) -> bool {
         self.specs.iter().map(|spec| &**spec).eq(specs)
     }
 
@@ -132,7 +132,7 @@ impl Layout {
         Value { spec: self.specs[index].clone(), bytes: row[index].clone() }
     }
 
-    fn get<T: for<'a> DeserializeValue<'a, 'a>>(&self, row: &Row, index: usize) -> Result<T> {
+    fn get<T: for<'a> DeserializeValue<'a>>(&self, row: &Row, index: usize) -> Result<T> {
         self.value(row, index).get()
     }
 
@@ -236,14 +236,23 @@ impl LogRows {
     /// Returns their number.
     pub(super) fn extend(&mut self, page: &Rows, first_offset: i64) -> Result<usize> {
         let length = self.rows.len();
-        for (row, offset) in page.iter::<ColumnIterator<'_, '_>>()?.zip(first_offset..) {
-            let cells =
-                row?.map(|cell| Ok(cell.map_err(Error::mismatch)?.slice.map(|s| s.to_bytes())));
-            let row = cells.collect::<Result<Row>>()?;
-            if self.layout.get::<i64>(&row, self.layout.offset)? != offset {
-                break;
+        let mut offset = first_offset;
+        'pages: for body in page.bodies() {
+            let mut cells = &body.cells[..];
+            for _ in 0..body.count {
+                let mut reader = RowReader::new(&body.columns, cells);
+                let mut row = Row::with_capacity(body.columns.len());
+                while reader.peek().is_some() {
+                    let (_, bytes) = reader.read_bytes().map_err(Error::mismatch)?;
+                    row.push(bytes.map(|bytes| body.cells.slice_ref(bytes)));
+                }
+                cells = reader.finish().map_err(Error::mismatch)?;
+                if self.layout.get::<i64>(&row, self.layout.offset)? != offset {
+                    break 'pages;
+                }
+                self.rows.push(row);
+                offset += 1;
             }
-            self.rows.push(row);
         }
         Ok(self.rows.len() - length)
     }

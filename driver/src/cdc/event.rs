@@ -5,7 +5,6 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use scylla_cql_core::deserialize::FrameSlice;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::schema::Column;
@@ -141,7 +140,7 @@ pub struct Cell {
 /// A serialized value. It keeps the page that it was read from, of about 1 MiB, in memory.
 #[derive(Clone, Debug)]
 pub struct Value {
-    pub(super) spec: Arc<ColumnSpec<'static>>,
+    pub(super) spec: Arc<ColumnSpec>,
     pub(super) bytes: Option<Bytes>,
 }
 
@@ -154,8 +153,8 @@ impl Value {
 
     /// Returns the type.
     #[must_use]
-    pub fn column_type(&self) -> &ColumnType<'static> {
-        self.spec.typ()
+    pub fn column_type(&self) -> &ColumnType {
+        self.spec.column_type()
     }
 
     /// Returns the native protocol encoding, or `None` for a key that is masked as null.
@@ -169,9 +168,9 @@ impl Value {
     /// # Errors
     ///
     /// [`ErrorKind::Mismatch`] if the value is not a `T`.
-    pub fn get<'a, T: DeserializeValue<'a, 'a>>(&'a self) -> Result<T> {
-        T::type_check(self.spec.typ()).map_err(Error::mismatch)?;
-        let slice = self.bytes.as_ref().map(FrameSlice::new);
-        T::deserialize(self.spec.typ(), slice).map_err(Error::mismatch)
+    pub fn get<'a, T: DeserializeValue<'a>>(&'a self) -> Result<T> {
+        let ty = self.column_type();
+        let value = T::check_type(ty).and_then(|()| T::deserialize_value(ty, self.as_bytes()));
+        value.map_err(|error| Error::mismatch(error.reading::<T>(&self.spec)))
     }
 }

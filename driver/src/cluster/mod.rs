@@ -1,5 +1,6 @@
 //! The cluster backend, built on the `scylla` crate.
 
+mod convert;
 mod errors;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
@@ -7,6 +8,7 @@ pub(crate) mod tls;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_platform::runtime::TokioRuntime;
+use scylla::client::SelfIdentity;
 use scylla::client::execution_profile::ExecutionProfile;
 use scylla::client::session::Session as Driver;
 use scylla::client::session_builder::SessionBuilder as DriverBuilder;
@@ -16,13 +18,24 @@ use scylla::statement::batch::{Batch as DriverBatch, BatchType};
 use scylla::statement::prepared::PreparedStatement;
 use scylla::statement::unprepared::Statement as DriverStatement;
 
+use crate::ColumnSpec;
 use crate::batch::{Batch, BatchItem, BatchKind};
 use crate::bound::BoundValues;
 use crate::builder::SessionBuilder;
 use crate::error::{Error, ErrorKind, Result};
 use crate::options::ResolvedOptions;
-use crate::rows::{Page, PageBody, PagingState};
+use crate::rows::{Page, PagingState};
 use crate::statement::PreparedInner;
+
+/// The I/O threads only move frames. Callers encode requests and decode rows on their own threads.
+const CORES_PER_IO_THREAD: usize = 4;
+
+/// A statement that the cluster has prepared.
+#[derive(Debug)]
+pub(crate) struct ClusterPrepared {
+    pub(crate) statement: PreparedStatement,
+    pub(crate) markers: Vec<ColumnSpec>,
+}
 
 /// A role and its password.
 #[derive(Clone)]
@@ -40,8 +53,8 @@ impl std::fmt::Debug for Credentials {
 /// A session with a remote cluster.
 pub(crate) struct Cluster {
     driver: Driver,
-    /// Runs the driver's tasks and timers: the application's tokio runtime, or a private one if
-    /// there is none.
+    /// Runs the connections and timers. The application's runtime cannot, because a blocking call
+    /// may occupy its only thread, and the session may outlive it.
     pub(crate) runtime: TokioRuntime,
     closed: AtomicBool,
 }
@@ -50,8 +63,9 @@ pub(crate) struct Cluster {
 macro_rules! apply_options {
     ($statement:expr, $options:expr) => {{
         let (statement, options) = ($statement, $options);
-        statement.set_consistency(options.consistency);
-        statement.set_serial_consistency(Some(options.serial_consistency));
+        statement.set_consistency(convert::consistency(options.consistency));
+        let serial_consistency = convert::serial_consistency(options.serial_consistency);
+        statement.set_serial_consistency(Some(serial_consistency));
         statement.set_request_timeout(options.timeout);
         statement.set_timestamp(options.timestamp);
         statement.set_is_idempotent(options.idempotent);
@@ -60,13 +74,19 @@ macro_rules! apply_options {
 
 impl Cluster {
     pub(crate) async fn connect(builder: &SessionBuilder, nodes: &[String]) -> Result<Self> {
-        let runtime = TokioRuntime::current_or_new(1).map_err(|error| {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let runtime = TokioRuntime::new(cores.div_ceil(CORES_PER_IO_THREAD)).map_err(|error| {
             Error::with_source(ErrorKind::Failed, format!("cannot start threads: {error}"), error)
         })?;
         // Timeouts are set per statement; a statement without one waits indefinitely.
         let profile = ExecutionProfile::builder().request_timeout(None).build();
+        // By this name, a node knows that it may add hints to every error.
+        let identity = SelfIdentity::new()
+            .with_custom_driver_name("Helenus Rust driver")
+            .with_custom_driver_version(env!("CARGO_PKG_VERSION"));
         let mut driver_builder = DriverBuilder::new()
             .known_nodes(nodes)
+            .custom_identity(identity)
             .default_execution_profile_handle(profile.into_handle())
             .fetch_schema_metadata(false);
         if let Some(Credentials { name, password }) = &builder.user {
@@ -112,21 +132,23 @@ impl Cluster {
         &self,
         text: &str,
         options: &ResolvedOptions,
-    ) -> Result<PreparedStatement> {
+    ) -> Result<ClusterPrepared> {
         let mut statement = DriverStatement::new(text);
         apply_options!(&mut statement, options);
         let request = self.driver()?.prepare(statement);
-        self.runtime.with_context(request).await.map_err(errors::from_prepare)
+        let statement = self.runtime.with_context(request).await.map_err(errors::from_prepare)?;
+        let markers = convert::columns(statement.get_variable_col_specs().as_slice())?;
+        Ok(ClusterPrepared { statement, markers })
     }
 
     pub(crate) async fn execute(
         &self,
-        prepared: &PreparedStatement,
+        prepared: &ClusterPrepared,
         bound: &BoundValues,
         options: &ResolvedOptions,
         state: Option<&PagingState>,
     ) -> Result<Page> {
-        let mut prepared = prepared.clone();
+        let mut prepared = prepared.statement.clone();
         apply_options!(&mut prepared, options);
         prepared.set_is_idempotent(may_repeat(prepared.get_statement(), options));
         prepared.set_page_size(options.page_size);
@@ -151,7 +173,7 @@ impl Cluster {
                     values.push(&no_values);
                 }
                 BatchItem::Prepared(PreparedInner::Cluster(prepared), bound) => {
-                    request.append_statement(prepared.as_ref().clone());
+                    request.append_statement(prepared.statement.clone());
                     values.push(bound);
                 }
                 #[cfg(feature = "embedded")]
@@ -192,14 +214,7 @@ fn into_page((result, state): (QueryResult, PagingStateResponse)) -> Result<Page
     if !result.is_rows() {
         return Ok(Page { warnings, paging_state: next_state, ..Page::default() });
     }
-    let rows = result.into_rows_result().map_err(|error| {
-        Error::with_source(
-            ErrorKind::Failed,
-            format!("the response is not a rows result: {error}"),
-            error,
-        )
-    })?;
-    Ok(Page { body: PageBody::Cluster(Box::new(rows)), warnings, paging_state: next_state })
+    Ok(Page { body: Some(convert::rows(result)?), warnings, paging_state: next_state })
 }
 
 #[cfg(test)]

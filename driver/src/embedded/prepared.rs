@@ -13,7 +13,7 @@ pub(crate) struct EmbeddedPrepared {
     text: Box<str>,
     keyspace: Option<Arc<str>>,
     id: Vec<u8>,
-    markers: Vec<ColumnSpec<'static>>,
+    markers: Vec<ColumnSpec>,
     /// Replaced when a schema change alters the result metadata.
     result_columns: ArcSwap<ResultColumns>,
 }
@@ -22,7 +22,7 @@ pub(crate) struct EmbeddedPrepared {
 pub(super) struct ResultColumns {
     pub(super) metadata_id: Vec<u8>,
     /// `None` if the statement returns no rows or its columns vary.
-    pub(super) columns: Option<Arc<[ColumnSpec<'static>]>>,
+    pub(super) columns: Option<Arc<[ColumnSpec]>>,
 }
 
 impl std::fmt::Debug for EmbeddedPrepared {
@@ -31,7 +31,7 @@ impl std::fmt::Debug for EmbeddedPrepared {
     }
 }
 
-pub(super) fn wire_columns(columns: Vec<WireColumn>) -> Arc<[ColumnSpec<'static>]> {
+pub(super) fn wire_columns(columns: Vec<WireColumn>) -> Arc<[ColumnSpec]> {
     columns.into_iter().map(column).collect()
 }
 
@@ -60,7 +60,7 @@ impl EmbeddedPrepared {
         &self.id
     }
 
-    pub(crate) fn markers(&self) -> &[ColumnSpec<'static>] {
+    pub(crate) fn markers(&self) -> &[ColumnSpec] {
         &self.markers
     }
 
@@ -68,11 +68,7 @@ impl EmbeddedPrepared {
         self.result_columns.load_full()
     }
 
-    pub(super) fn replace_result_columns(
-        &self,
-        metadata_id: Vec<u8>,
-        columns: Arc<[ColumnSpec<'static>]>,
-    ) {
+    pub(super) fn replace_result_columns(&self, metadata_id: Vec<u8>, columns: Arc<[ColumnSpec]>) {
         self.result_columns.store(Arc::new(ResultColumns { metadata_id, columns: Some(columns) }));
     }
 }

@@ -40,8 +40,9 @@ async fn run(session: &Session, script: &str) -> Result<()> {
 /// Creates the table `t` in the session's keyspace.
 async fn create(session: &Session, definition: &str) -> Result<ChangeLog> {
     session.query(format!("CREATE TABLE t {definition}"), ()).await?;
-    let rows = session.query("SELECT * FROM t", ()).await?;
-    Ok(session.change_log(rows.columns()[0].table_spec().ks_name(), "t"))
+    let rows = session.query("DESCRIBE TABLE t", ()).await?;
+    let (keyspace, ..) = rows.first::<(&str, &str, &str, &str)>()?.unwrap();
+    Ok(session.change_log(keyspace, "t"))
 }
 
 const SIMPLE: &str = "(k int PRIMARY KEY, v int) WITH cdc = true";

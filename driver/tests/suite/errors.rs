@@ -23,6 +23,8 @@ async fn server_errors_keep_code_and_message(session: Session) -> Result<()> {
         ("SELECT * FROM nowhere", ErrorKind::Invalid, 0x2200, "nowhere"),
         ("CREATE TABLE t (k int PRIMARY KEY)", ErrorKind::AlreadyExists, 0x2400, "t"),
         ("INSERT INTO t (v) VALUES (1)", ErrorKind::Invalid, 0x2200, "k"),
+        ("SELECT * FROM t WHERE v = \"ada\"", ErrorKind::Invalid, 0x2000, "(Hint: Double quotes"),
+        ("SELECT * FROM system.locl", ErrorKind::Invalid, 0x2200, "(Hint: Did you mean local?)"),
         ("DROP KEYSPACE nowhere", ErrorKind::Invalid, 0x2200, "nowhere"),
     ];
     for (statement, kind, code, word) in cases {

@@ -4,7 +4,10 @@
 #![expect(clippy::disallowed_methods, reason = "inspects data directories directly")]
 
 mod backends;
+mod blocking;
+mod bulk;
 mod cdc;
+mod conversions;
 mod errors;
 mod examples;
 mod lifecycle;

@@ -28,7 +28,7 @@ both! {
 /// Stores `value` in a column of type `cql` and reads it back.
 async fn round_trip<T>(session: &Session, number: usize, cql: &str, value: T)
 where
-    T: SerializeValue + for<'f, 'm> DeserializeValue<'f, 'm> + PartialEq + Debug,
+    T: SerializeValue + for<'a> DeserializeValue<'a> + PartialEq + Debug,
 {
     let create = format!("CREATE TABLE t{number} (k int PRIMARY KEY, v {cql})");
     session.query(create, ()).await.unwrap();
@@ -56,7 +56,7 @@ async fn scalar_types_round_trip(session: Session) -> Result<()> {
     round_trip(s, 9, "boolean", true).await;
     round_trip(s, 10, "blob", vec![0_u8, 255, 7]).await;
     round_trip(s, 11, "varint", CqlVarint::from_signed_bytes_be(vec![1; 40])).await;
-    let decimal = CqlDecimal::from_signed_be_bytes_and_exponent(vec![0x7f, 1], 3);
+    let decimal = CqlDecimal { unscaled: 0x7f01.into(), scale: 3 };
     round_trip(s, 12, "decimal", decimal).await;
     round_trip(s, 13, "date", CqlDate((1 << 31) + 7)).await;
     round_trip(s, 14, "time", CqlTime(86_399_999_999_999)).await;
@@ -84,17 +84,15 @@ async fn collection_types_round_trip(session: Session) -> Result<()> {
 }
 
 #[derive(Clone, Debug, PartialEq, SerializeValue, DeserializeValue)]
-#[scylla(crate = helenus_driver)]
 struct Address {
     street: String,
     number: Option<i32>,
 }
 
 #[derive(Clone, Debug, PartialEq, SerializeRow, DeserializeRow)]
-#[scylla(crate = helenus_driver)]
 struct Person {
     name: String,
-    #[scylla(rename = "lives")]
+    #[helenus(rename = "lives")]
     address: Option<Address>,
     former: Option<Vec<Address>>,
 }
@@ -121,7 +119,6 @@ async fn udts_map_to_structs(session: Session) -> Result<()> {
 async fn rows_map_to_structs_by_name(session: Session) -> Result<()> {
     session.query("CREATE TABLE people (name text PRIMARY KEY, lives int, former int)", ()).await?;
     #[derive(Debug, PartialEq, SerializeRow, DeserializeRow)]
-    #[scylla(crate = helenus_driver)]
     struct Row {
         former: i32,
         name: String,

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use cql_lite::types::text::json::to_json_with_nan;
 use cql_lite::types::{CqlType, UdtType};
+use helenus_driver::ColumnType;
 use helenus_driver::cdc::{Bound, Cell, Change, Location, Operation, Value};
-use helenus_driver::{CollectionType, ColumnType, NativeType};
 use helenus_platform::clock::{Clock, RealClock};
 use serde::{Serialize, Serializer};
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
@@ -277,7 +277,7 @@ fn fields(values: &[Value]) -> Result<Vec<Field<'_>>> {
 }
 
 fn json(value: &Value) -> Result<Box<RawValue>> {
-    to_json(value.name(), &cql_type(value.column_type())?, value.as_bytes())
+    to_json(value.name(), &cql_type(value.column_type()), value.as_bytes())
 }
 
 pub(super) fn to_json(column: &str, ty: &CqlType, value: Option<&[u8]>) -> Result<Box<RawValue>> {
@@ -286,56 +286,45 @@ pub(super) fn to_json(column: &str, ty: &CqlType, value: Option<&[u8]>) -> Resul
     Ok(RawValue::from_string(text)?)
 }
 
-fn cql_type(ty: &ColumnType<'_>) -> Result<CqlType> {
-    let boxed = |ty: &ColumnType<'_>| cql_type(ty).map(Box::new);
-    let unsupported = || Err(EventError::UnsupportedType(Box::new(ty.clone().into_owned())));
-    Ok(match ty {
-        ColumnType::Native(native) => match native {
-            NativeType::Ascii => CqlType::Ascii,
-            NativeType::BigInt => CqlType::Bigint,
-            NativeType::Blob => CqlType::Blob,
-            NativeType::Boolean => CqlType::Boolean,
-            NativeType::Counter => CqlType::Counter,
-            NativeType::Date => CqlType::Date,
-            NativeType::Decimal => CqlType::Decimal,
-            NativeType::Double => CqlType::Double,
-            NativeType::Duration => CqlType::Duration,
-            NativeType::Float => CqlType::Float,
-            NativeType::Inet => CqlType::Inet,
-            NativeType::Int => CqlType::Int,
-            NativeType::SmallInt => CqlType::Smallint,
-            NativeType::Text => CqlType::Text,
-            NativeType::Time => CqlType::Time,
-            NativeType::Timestamp => CqlType::Timestamp,
-            NativeType::Timeuuid => CqlType::Timeuuid,
-            NativeType::TinyInt => CqlType::Tinyint,
-            NativeType::Uuid => CqlType::Uuid,
-            NativeType::Varint => CqlType::Varint,
-            _ => return unsupported(),
-        },
-        ColumnType::Collection { typ, .. } => match typ {
-            CollectionType::List(element) => CqlType::List(boxed(element)?),
-            CollectionType::Set(element) => CqlType::Set(boxed(element)?),
-            CollectionType::Map(key, value) => CqlType::Map(boxed(key)?, boxed(value)?),
-            _ => return unsupported(),
-        },
-        ColumnType::Tuple(types) => {
-            CqlType::Tuple(types.iter().map(cql_type).collect::<Result<_>>()?)
-        }
-        ColumnType::Vector { typ, dimensions } => {
-            CqlType::Vector(boxed(typ)?, (*dimensions).into())
-        }
-        ColumnType::UserDefinedType { definition, .. } => {
-            let fields = definition.field_types.iter();
-            let fields = fields.map(|(name, ty)| Ok((name.to_string(), cql_type(ty)?)));
+fn cql_type(ty: &ColumnType) -> CqlType {
+    let boxed = |ty: &ColumnType| Box::new(cql_type(ty));
+    match ty {
+        ColumnType::Ascii => CqlType::Ascii,
+        ColumnType::Bigint => CqlType::Bigint,
+        ColumnType::Blob => CqlType::Blob,
+        ColumnType::Boolean => CqlType::Boolean,
+        ColumnType::Counter => CqlType::Counter,
+        ColumnType::Date => CqlType::Date,
+        ColumnType::Decimal => CqlType::Decimal,
+        ColumnType::Double => CqlType::Double,
+        ColumnType::Duration => CqlType::Duration,
+        ColumnType::Float => CqlType::Float,
+        ColumnType::Inet => CqlType::Inet,
+        ColumnType::Int => CqlType::Int,
+        ColumnType::Smallint => CqlType::Smallint,
+        ColumnType::Text => CqlType::Text,
+        ColumnType::Time => CqlType::Time,
+        ColumnType::Timestamp => CqlType::Timestamp,
+        ColumnType::Timeuuid => CqlType::Timeuuid,
+        ColumnType::Tinyint => CqlType::Tinyint,
+        ColumnType::Uuid => CqlType::Uuid,
+        ColumnType::Varint => CqlType::Varint,
+        ColumnType::List(element) => CqlType::List(boxed(element)),
+        ColumnType::Set(element) => CqlType::Set(boxed(element)),
+        ColumnType::Map(key, value) => CqlType::Map(boxed(key), boxed(value)),
+        ColumnType::Tuple(types) => CqlType::Tuple(types.iter().map(cql_type).collect()),
+        ColumnType::Vector(element, dimensions) => CqlType::Vector(boxed(element), *dimensions),
+        ColumnType::Udt(udt) => {
+            let fields = udt.fields.iter();
+            let fields =
+                fields.map(|field| (field.name().to_owned(), cql_type(field.column_type())));
             CqlType::Udt(Arc::new(UdtType {
-                keyspace: definition.keyspace.to_string(),
-                name: definition.name.to_string(),
-                fields: fields.collect::<Result<_>>()?,
+                keyspace: udt.keyspace.clone(),
+                name: udt.name.clone(),
+                fields: fields.collect(),
             }))
         }
-        _ => return unsupported(),
-    })
+    }
 }
 
 #[cfg(test)]

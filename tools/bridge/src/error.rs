@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 
 use cql_lite::types::ValueError;
 use helenus_client::PoolError;
-use helenus_driver::ColumnType;
 use helenus_terminal::ConnectionArgsError;
 use helenus_tls::TlsError;
 
@@ -60,8 +59,6 @@ pub enum BridgeError {
 pub enum EventError {
     #[error(transparent)]
     Decode(helenus_driver::Error),
-    #[error("unsupported column type {0:?}")]
-    UnsupportedType(Box<ColumnType<'static>>),
     #[error("cannot format a value of {column}: {cause}")]
     Format { column: String, cause: ValueError },
     #[error("{column}: {cause}")]
