@@ -105,6 +105,7 @@ fn only_the_default_and_zstd_train_a_dictionary() {
         (Compression::Lz4, 32 << 10, false),
         (Compression::Snappy, 16 << 10, false),
         (Compression::Zstd, 64 << 10, true),
+        (Compression::Zstd, 1 << 20, true),
     ] {
         let disk = memory_disk();
         let options =

@@ -30,6 +30,8 @@ const DICTIONARY_BYTES_MAX: usize = 1 << 20;
 /// A dictionary is trained on this much text. With much less, the trainer prefers short fragments,
 /// which compress JSON a third worse.
 const SAMPLE_BYTES: usize = 96 << 10;
+/// The trainer needs at least seven samples, so the text of a large block counts as several.
+const SAMPLE_PIECE_BYTES: usize = SAMPLE_BYTES / 8;
 /// Training takes tens of milliseconds, and the dictionary takes space. Only a file that has had this much
 /// compressible text is likely to repay that.
 const TRAINING_START_BYTES: usize = 1 << 20;
@@ -173,7 +175,7 @@ impl Samples {
         self.seen_bytes += text.len();
         if self.bytes.len() < SAMPLE_BYTES {
             self.bytes.extend_from_slice(text);
-            self.lengths.push(text.len());
+            self.lengths.extend(text.chunks(SAMPLE_PIECE_BYTES).map(<[u8]>::len));
         }
     }
 }
