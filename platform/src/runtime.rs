@@ -4,6 +4,7 @@
 
 #[cfg(unix)]
 mod interrupts;
+mod on_demand;
 pub mod real;
 #[cfg(unix)]
 mod reload;
@@ -28,12 +29,14 @@ pub use real::{TokioRuntime, block_in_place, block_on};
 #[cfg(unix)]
 pub use reload::reload_signal;
 #[cfg(unix)]
-pub use shutdown::{
-    SHUTDOWN_TIMEOUT_DEFAULT, request_shutdown, set_shutdown_timeout, shutdown_signal,
-};
+pub use shutdown::{request_shutdown, set_shutdown_timeout, shutdown_signal};
 #[cfg(feature = "simulation")]
 pub use simulated::{SimGroup, SimRuntime, Stalled};
 pub use supervisor::{Stopped, Supervisor, TaskPanic};
+
+/// The default time from a shutdown request to the forced exit. It is below the 30 seconds after
+/// which Kubernetes sends SIGKILL by default.
+pub const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(25);
 
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -14,9 +14,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
+use super::on_demand::OnDemandWorker;
 use super::{BoxFuture, Runtime};
 use crate::fork_join::{ForkJoin, SteppedJob, ThreadExecutor};
 
@@ -30,7 +31,8 @@ pub struct TokioRuntime {
     handle: Handle,
     /// `None` if the tokio runtime belongs to the application.
     owned_runtime: Option<tokio::runtime::Runtime>,
-    workers: Mutex<Vec<JoinHandle<()>>>,
+    workers: Arc<WorkerSet>,
+    has_threads_on_demand: bool,
 }
 
 impl std::fmt::Debug for TokioRuntime {
@@ -56,26 +58,28 @@ impl TokioRuntime {
         Ok(TokioRuntime {
             handle: runtime.handle().clone(),
             owned_runtime: Some(runtime),
-            workers: Mutex::new(Vec::new()),
+            workers: Arc::default(),
+            has_threads_on_demand: false,
         })
     }
 
     /// Wraps the application's existing tokio runtime.
     pub fn from_handle(handle: Handle) -> Self {
-        TokioRuntime { handle, owned_runtime: None, workers: Mutex::new(Vec::new()) }
+        TokioRuntime {
+            handle,
+            owned_runtime: None,
+            workers: Arc::default(),
+            has_threads_on_demand: false,
+        }
     }
 
-    /// Uses the current tokio runtime, or starts one with `threads` threads if there is none.
-    pub fn current_or_new(threads: usize) -> io::Result<Self> {
-        Handle::try_current()
-            .map_or_else(|_| Self::new(threads), |current| Ok(Self::from_handle(current)))
-    }
-
-    /// Returns a runtime that shares this tokio runtime but tracks its own workers. It must not
-    /// outlive `self`.
+    /// Returns a runtime that shares this tokio runtime but tracks its own workers, which have
+    /// threads only while they are busy. It must not outlive `self`.
     #[must_use]
     pub fn child(&self) -> Self {
-        Self::from_handle(self.handle.clone())
+        let mut child = Self::from_handle(self.handle.clone());
+        child.has_threads_on_demand = true;
+        child
     }
 
     /// Wraps `future` so that it enters this runtime's context on every poll and can use tokio's
@@ -96,8 +100,9 @@ impl TokioRuntime {
 
     /// Joins all workers. Signal them to stop first.
     pub fn join_workers(&self) {
+        self.workers.finished.wait_while(&mut self.workers.count.lock(), |count| *count > 0);
         loop {
-            let worker = self.workers.lock().pop();
+            let worker = self.workers.threads.lock().pop();
             let Some(worker) = worker else { return };
             // The panic hook has already reported any panic.
             let _ = worker.join();
@@ -108,7 +113,7 @@ impl TokioRuntime {
     #[must_use]
     pub fn is_worker(&self) -> bool {
         let current = thread::current().id();
-        self.workers.lock().iter().any(|worker| worker.thread().id() == current)
+        self.workers.threads.lock().iter().any(|worker| worker.thread().id() == current)
     }
 }
 
@@ -137,11 +142,11 @@ impl Runtime for TokioRuntime {
     }
 
     fn spawn_worker(&self, name: &'static str, future: BoxFuture<'static, ()>) {
-        self.start_worker(name, future, || {});
+        self.start_worker(name, future, Priority::Normal);
     }
 
     fn spawn_background(&self, name: &'static str, future: BoxFuture<'static, ()>) {
-        self.start_worker(name, future, move || lower_priority(name));
+        self.start_worker(name, future, Priority::Background);
     }
 
     fn yield_to_io(&self, context: &mut Context<'_>) {
@@ -193,28 +198,72 @@ fn lower_priority(name: &'static str) {
 fn lower_priority(_name: &'static str) {}
 
 impl TokioRuntime {
-    fn start_worker(
-        &self,
-        name: &'static str,
-        future: BoxFuture<'static, ()>,
-        on_start: impl FnOnce() + Send + 'static,
-    ) {
-        let handle = self.handle.clone();
+    fn start_worker(&self, name: &'static str, future: BoxFuture<'static, ()>, priority: Priority) {
+        *self.workers.count.lock() += 1;
+        let workers = self.workers.clone();
+        let thread =
+            Arc::new(WorkerThread { name, priority, handle: self.handle.clone(), workers });
+        if self.has_threads_on_demand {
+            return OnDemandWorker::spawn(thread, future);
+        }
+        // On a failure, the future is dropped, so its waiters see their channel or guard close.
+        thread.start(|| block_on(future));
+    }
+}
+
+#[derive(Default)]
+struct WorkerSet {
+    /// The workers that have not finished, whether or not they have a thread.
+    count: Mutex<usize>,
+    finished: Condvar,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+}
+
+#[derive(PartialEq)]
+enum Priority {
+    Normal,
+    Background,
+}
+
+/// Starts the threads of one worker, which counts as running until this is dropped.
+pub(super) struct WorkerThread {
+    name: &'static str,
+    priority: Priority,
+    pub(super) handle: Handle,
+    workers: Arc<WorkerSet>,
+}
+
+impl WorkerThread {
+    /// Runs `work` on a new thread. Returns `false` if the system refuses one.
+    pub(super) fn start(self: &Arc<Self>, work: impl FnOnce() + Send + 'static) -> bool {
+        let this = self.clone();
         // Hold the lock until the thread is listed, so that `is_worker` is accurate from its start.
-        let mut workers = self.workers.lock();
-        let spawn_result = thread::Builder::new().name(name.to_owned()).spawn(move || {
-            on_start();
-            let _context = handle.enter();
-            block_on(future);
+        let mut threads = self.workers.threads.lock();
+        let spawn_result = thread::Builder::new().name(self.name.to_owned()).spawn(move || {
+            if this.priority == Priority::Background {
+                lower_priority(this.name);
+            }
+            let _context = this.handle.enter();
+            work();
         });
         match spawn_result {
-            Ok(worker) => {
-                workers.retain(|worker| !worker.is_finished());
-                workers.push(worker);
+            Ok(thread) => {
+                threads.retain(|thread| !thread.is_finished());
+                threads.push(thread);
+                true
             }
-            // The future is dropped, so its waiters see their channel or guard close.
-            Err(error) => tracing::error!(worker = name, %error, "failed to spawn thread"),
+            Err(error) => {
+                tracing::error!(worker = self.name, %error, "failed to spawn thread");
+                false
+            }
         }
+    }
+}
+
+impl Drop for WorkerThread {
+    fn drop(&mut self) {
+        *self.workers.count.lock() -= 1;
+        self.workers.finished.notify_all();
     }
 }
 
@@ -272,9 +321,9 @@ impl Drop for Sleep {
 }
 
 /// A pending sleep within [`block_on`].
-struct Timer {
+pub(super) struct Timer {
     id: u64,
-    deadline: Instant,
+    pub(super) deadline: Instant,
     waker: Waker,
 }
 
@@ -309,6 +358,22 @@ impl Wake for Parker {
 
 /// Runs a future on this thread, parking it while the future waits.
 pub fn block_on<F: Future>(future: F) -> F::Output {
+    // Inside a tokio task, the future would use up that task's budget, and then wait forever for
+    // the task to yield.
+    let future = pin!(future);
+    let future = tokio::task::unconstrained(future);
+    let output = block_on_until_idle(future, &mut Vec::new(), None);
+    output.unwrap_or_else(|| unreachable!("there is no idle time"))
+}
+
+/// Like [`block_on`], but returns `None` once the future has not been woken for `idle_time`.
+/// `timers` holds its pending sleeps between calls.
+#[inline]
+pub(super) fn block_on_until_idle<F: Future>(
+    future: F,
+    timers: &mut Vec<Timer>,
+    idle_time: Option<Duration>,
+) -> Option<F::Output> {
     let new_parker =
         || Arc::new(Parker { thread: thread::current(), woken: AtomicBool::new(true) });
     let parker = PARKER.take().unwrap_or_else(new_parker);
@@ -316,27 +381,31 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
     let waker = Waker::from(parker.clone());
     let mut context = Context::from_waker(&waker);
     let mut future = pin!(future);
-    let outer_timers = TIMERS.replace(Some(Vec::new()));
+    let outer_timers = TIMERS.replace(Some(std::mem::take(timers)));
+    let mut idle_at = None;
     let output = loop {
-        if parker.woken.swap(false, Ordering::SeqCst)
-            && let Poll::Ready(output) = future.as_mut().poll(&mut context)
-        {
-            break output;
+        if parker.woken.swap(false, Ordering::SeqCst) {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
+                break Some(output);
+            }
+            idle_at = idle_time.map(|idle_time| Instant::now() + idle_time);
+        } else if idle_at.is_some_and(|idle_at| Instant::now() >= idle_at) {
+            break None;
         }
-        park(&parker);
+        park(&parker, idle_at);
     };
-    TIMERS.set(outer_timers);
+    *timers = TIMERS.replace(outer_timers).unwrap_or_default();
     PARKER.set(Some(parker));
     output
 }
 
-/// Parks until woken or until the earliest deadline, and wakes the futures that are due.
-fn park(parker: &Parker) {
+/// Parks until woken or until the earliest deadline or `limit`, and wakes the futures that are due.
+fn park(parker: &Parker, limit: Option<Instant>) {
     let now = Instant::now();
     let (due_timers, next_deadline) = TIMERS.with_borrow_mut(|timers| {
         let Some(timers) = timers else { return (Vec::new(), None) };
         let due_timers: Vec<_> = timers.extract_if(.., |timer| timer.deadline <= now).collect();
-        (due_timers, timers.iter().map(|timer| timer.deadline).min())
+        (due_timers, timers.iter().map(|timer| timer.deadline).chain(limit).min())
     });
     if !due_timers.is_empty() {
         for timer in due_timers {
@@ -344,7 +413,7 @@ fn park(parker: &Parker) {
         }
     } else if !parker.woken.load(Ordering::SeqCst) {
         match next_deadline {
-            Some(deadline) => thread::park_timeout(deadline - now),
+            Some(deadline) => thread::park_timeout(deadline.saturating_duration_since(now)),
             None => thread::park(),
         }
     }
