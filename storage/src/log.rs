@@ -60,6 +60,7 @@ pub struct CommitLog {
     // Immutable after open.
     durability: Durability,
     segment_bytes: u64,
+    starts_small: bool,
     record_bytes_max: usize,
     clock: Arc<dyn Clock>,
     store: SegmentStore,
@@ -99,7 +100,7 @@ pub struct CommitLog {
 pub enum AppendOutcome<T> {
     /// The record was appended.
     Done(AppendedRecord<T>),
-    /// The write buffer is full. Retry after the written watermark advances.
+    /// The write buffer or the segment is full. Retry after [`CommitLog::signal`] is notified.
     Full,
     /// The caller's precondition did not hold, so nothing was appended.
     PreconditionFailed,
@@ -154,6 +155,7 @@ impl CommitLog {
         let log = CommitLog {
             durability: options.durability,
             segment_bytes: options.segment_bytes,
+            starts_small: options.starts_small,
             record_bytes_max: options.record_bytes_max(),
             clock,
             store,
@@ -231,6 +233,11 @@ impl CommitLog {
         let Range { start, end } =
             match tail.append(&prefix, mutations, tables, &self.sealed_segments) {
                 Ok(extent) => extent,
+                Err(AppendRejection::SegmentTooSmall) => {
+                    drop(tail);
+                    self.work_signal.notify_all();
+                    return Ok(AppendOutcome::Full);
+                }
                 Err(rejection) => return map_rejection(rejection),
             };
         let end = LogPosition(end);
@@ -412,6 +419,12 @@ impl CommitLog {
         self.sealed_segments.oldest_dirty()
     }
 
+    /// Returns the used bytes of all segments.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        let tail = self.tail.lock();
+        tail.position() - tail.active().base() + self.sealed_segments.used_bytes()
+    }
+
     /// Returns stats since the log was opened.
     #[must_use]
     pub fn stats(&self) -> LogStats {
@@ -465,7 +478,7 @@ fn closed_error() -> Error {
 
 fn map_rejection<T>(rejection: AppendRejection) -> Result<AppendOutcome<T>> {
     match rejection {
-        AppendRejection::Full => Ok(AppendOutcome::Full),
+        AppendRejection::Full | AppendRejection::SegmentTooSmall => Ok(AppendOutcome::Full),
         AppendRejection::NoSegment(cause) => {
             let is_full = cause.kind() == ErrorKind::DiskFull;
             let resource = if is_full { "disk space" } else { "file descriptor" };

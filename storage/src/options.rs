@@ -32,6 +32,9 @@ pub struct Options {
     pub durability: Durability,
     /// Size of a commit log segment. A mutation may take at most half of it.
     pub segment_bytes: u64,
+    /// Makes the commit log [grow with use](crate::log::LogOptions::starts_small), unless it is
+    /// archived.
+    pub log_starts_small: bool,
     /// Commit log size at which the tables that pin its oldest segment are flushed.
     pub log_bytes_max: u64,
     /// Maximum size of the flushed commit log segments that are kept until
@@ -106,6 +109,7 @@ impl Options {
             host_id: [0; 16],
             durability: Durability::GROUP,
             segment_bytes: 32 << 20,
+            log_starts_small: false,
             log_bytes_max: 1 << 30,
             archive_bytes_max: 0,
             memtable_bytes_max: 64 << 20,

@@ -589,6 +589,24 @@ impl Engine {
         self.inner.log.signal()
     }
 
+    /// Returns whether the commit log has more segments or used bytes than these.
+    pub fn is_log_larger_than(&self, segments: u64, bytes: u64) -> bool {
+        self.inner.log.stats().segments > segments || self.inner.log.used_bytes() > bytes
+    }
+
+    /// Starts a new commit log segment, so that the next flush of all tables frees the earlier ones.
+    /// Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is closed, or if no segment can be created.
+    pub fn switch_log_segment(&self) -> Result<()> {
+        let _close_guard = self.inner.lifecycle.block_close();
+        self.inner.lifecycle.check_not_closed()?;
+        self.inner.log.switch_segment()?;
+        self.inner.recycle_log()
+    }
+
     /// Returns the next job of the given kind, if one is due.
     pub fn next_job(&self, kind: JobKind) -> Option<Job> {
         let inner = &self.inner;

@@ -363,6 +363,8 @@ fn open_log(
     disk.sync_dir(&directory.path).map_err(io_error)?;
     let log_options = LogOptions {
         segment_bytes: options.segment_bytes,
+        // The archive's backlog is limited in whole segments.
+        starts_small: options.log_starts_small && options.archive_bytes_max == 0,
         durability: options.durability,
         skip_corrupt: options.skip_corrupt_log,
         min_position: state.last_position(),

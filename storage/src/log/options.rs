@@ -83,12 +83,17 @@ impl Durability {
 pub const SEGMENT_BYTES_MIN: u64 = 1024;
 /// Maximum segment size, since replay holds a whole segment in memory.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+/// A log that starts small takes this part of a whole segment at first: 64 KiB by default.
+const FIRST_SEGMENT_DIVISOR: u64 = 512;
 
 /// Commit log options.
 #[derive(Debug, Clone)]
 pub struct LogOptions {
     /// Segment file size. A record may take at most half of it.
     pub segment_bytes: u64,
+    /// Makes the files grow with use. Each run starts with a small segment, each later segment is
+    /// four times as large up to `segment_bytes`, and closing the log frees its unused space.
+    pub starts_small: bool,
     /// The sync mode.
     pub durability: Durability,
     /// Unwritten bytes that may be buffered before [`super::CommitLog::append`] returns `Full`.
@@ -111,6 +116,7 @@ impl Default for LogOptions {
     fn default() -> Self {
         LogOptions {
             segment_bytes: 32 << 20,
+            starts_small: false,
             durability: Durability::GROUP,
             buffer_bytes_max: 16 << 20,
             spares_max: 2,
@@ -127,6 +133,11 @@ impl LogOptions {
     #[must_use]
     pub fn record_bytes_max(&self) -> usize {
         usize::try_from(self.segment_bytes / 2).unwrap_or(usize::MAX)
+    }
+
+    pub(super) fn first_segment_bytes(&self) -> u64 {
+        let divisor = if self.starts_small { FIRST_SEGMENT_DIVISOR } else { 1 };
+        (self.segment_bytes / divisor).max(SEGMENT_BYTES_MIN)
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

@@ -125,7 +125,7 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
         skipped_errors.extend(missing_tail);
     }
     let last_base = plan.retained.last().map(|retained| retained.segment.base());
-    let active = match store.create(next_base, options.segment_bytes, last_base) {
+    let active = match store.create(next_base, options.first_segment_bytes(), last_base) {
         // A record that does not fit goes to the next segment, once there is space for that.
         Err(error) if error.kind() == ErrorKind::DiskFull => {
             store.create(next_base, SEGMENT_BYTES_MIN, last_base)?

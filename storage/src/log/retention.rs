@@ -105,6 +105,10 @@ impl SealedSegments {
         self.0.lock().iter().find(|sealed| sealed.base == base).map(|sealed| sealed.end)
     }
 
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.0.lock().iter().map(|sealed| sealed.end - sealed.base).sum()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.0.lock().len()
     }

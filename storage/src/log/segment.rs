@@ -53,7 +53,7 @@ pub(crate) struct Segment {
     pub(crate) cipher: Option<FileCipher>,
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn File>,
-    /// Whether the file was just allocated, as opposed to recycled or recovered.
+    /// Whether the file was just allocated or enlarged, as opposed to recycled or recovered.
     pub(crate) is_new: bool,
 }
 
@@ -212,6 +212,17 @@ impl SegmentStore {
         Ok(())
     }
 
+    /// Deletes all spares. No segment may be created concurrently.
+    pub(crate) fn remove_spares(&self) -> Result<()> {
+        while let Some(name) = self.take_spare()? {
+            let path = self.dir.join(name);
+            self.disk
+                .remove(&path)
+                .map_err(self.io_error("removing a spare commit log file", &path))?;
+        }
+        Ok(())
+    }
+
     /// Returns whether encryption is off, or the file has only ever held encrypted records.
     fn is_reusable(&self, path: &Path) -> bool {
         if active_key(self.disk.as_ref()).is_none() {
@@ -236,6 +247,7 @@ impl SegmentStore {
         let open_result =
             if is_new { self.disk.create(&spare) } else { self.disk.open_write(&spare) };
         let file = open_result.map_err(self.io_error("creating a commit log segment", &spare))?;
+        let is_new = is_new || file.len().is_ok_and(|len| len < capacity);
         // Write the last byte to persist the length. After a failed sync, a spare may report a
         // length that is not on disk, and allocating the same size again would not fix that.
         let prepare_result = allocate_exactly(file.as_ref(), capacity)

@@ -95,6 +95,8 @@ pub(crate) enum LogState {
 pub(crate) enum AppendRejection {
     /// The write buffer is full.
     Full,
+    /// The record does not fit the segment that has just become active. The next one is larger.
+    SegmentTooSmall,
     /// The segment is full, and creating the next one failed with this error.
     NoSegment(Arc<Error>),
     Closed,
@@ -207,6 +209,10 @@ impl Tail {
         let required_bytes = (header_bytes + size) as u64 + GROUP_HEADER_LEN;
         if self.position + required_bytes > self.active.limit() {
             self.switch_segment(sealed_segments)?;
+            let required_bytes = (self.group_prefix_bytes() + size) as u64 + GROUP_HEADER_LEN;
+            if self.position + required_bytes > self.active.limit() {
+                return Err(AppendRejection::SegmentTooSmall);
+            }
         }
         if self.open_group.bytes.is_empty() {
             let header_bytes = self.group_prefix_bytes();
@@ -302,6 +308,12 @@ impl Tail {
             self.seal(sealed_segments);
             self.state = LogState::Closed;
         }
+    }
+
+    /// Returns the last segment of a closed log, and gives up the unused one after it.
+    pub(crate) fn take_last_segments(&mut self) -> (Arc<Segment>, Option<Arc<Segment>>) {
+        debug_assert!(!matches!(self.state, LogState::Open));
+        (self.active.clone(), self.next_segment.take())
     }
 
     pub(crate) fn status(&self) -> TailStatus {

@@ -23,6 +23,8 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// The size of a small segment, unless a record needs more.
 const SMALL_SEGMENT_BYTES: u64 = 256 << 10;
+/// In a log that starts small, each segment is this many times as large as its predecessor.
+const SEGMENT_GROWTH_FACTOR: u64 = 4;
 
 /// The next action after [`CommitLog::sync_step`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -258,19 +260,33 @@ impl CommitLog {
     fn leave_outdated_segments(&self, worker: &mut Worker) -> Result<()> {
         let key = active_key(self.store.disk.as_ref());
         while self.tail.lock().active().data_key() != key {
-            self.check_open()?;
-            worker.retry_at = Duration::ZERO;
-            let prepared = self.prepare_next_segment(worker, self.clock.monotonic());
-            prepared.map_err(|error| self.fail(error))?;
-            let switched = self.tail.lock().switch_segment(&self.sealed_segments);
-            if let Err(rejection) = switched {
-                // This succeeds if an append has just taken the next segment.
-                map_rejection::<()>(rejection)?;
-            }
-            let written = self.write(worker).and_then(|()| self.sync_written(worker));
-            written.map_err(|error| self.fail(error))?;
+            self.leave_segment(worker)?;
         }
         Ok(())
+    }
+
+    /// Seals the active segment, so that it can be recycled. Fails like
+    /// [`CommitLog::switch_data_key`].
+    pub(crate) fn switch_segment(&self) -> Result<()> {
+        let mut worker = self.worker.lock();
+        let result = self.leave_segment(&mut worker);
+        self.unlock_and_wake_worker(worker);
+        self.work_signal.notify_all();
+        result
+    }
+
+    fn leave_segment(&self, worker: &mut Worker) -> Result<()> {
+        self.check_open()?;
+        worker.retry_at = Duration::ZERO;
+        let prepared = self.prepare_next_segment(worker, self.clock.monotonic());
+        prepared.map_err(|error| self.fail(error))?;
+        let switched = self.tail.lock().switch_segment(&self.sealed_segments);
+        if let Err(rejection) = switched {
+            // This succeeds if an append has just taken the next segment.
+            map_rejection::<()>(rejection)?;
+        }
+        let written = self.write(worker).and_then(|()| self.sync_written(worker));
+        written.map_err(|error| self.fail(error))
     }
 
     /// Blocks until the write or sync that holds up new records, if there is one, has ended.
@@ -293,7 +309,25 @@ impl CommitLog {
             self.write(worker)?;
             self.sync_written(worker)
         });
-        close_result.map_err(|error| self.fail(error))
+        close_result.map_err(|error| self.fail(error))?;
+        if self.starts_small {
+            self.free_unused_space(worker.written)?;
+        }
+        Ok(())
+    }
+
+    /// Shortens the last segment, whose seal is durable up to `end`, and deletes the unused files.
+    /// Recovery accepts the log with or without each of these changes, so none needs a sync.
+    fn free_unused_space(&self, end: u64) -> Result<()> {
+        let (last, unused) = self.tail.lock().take_last_segments();
+        let result = last.file.set_len(end - last.base());
+        result.map_err(|error| Error::io("shortening a commit log segment", &last.path, error))?;
+        if let Some(path) = unused.map(|segment| segment.path.clone()) {
+            let result = self.store.disk.remove(&path);
+            result
+                .map_err(|error| Error::io("removing an empty commit log segment", &path, error))?;
+        }
+        self.store.remove_spares()
     }
 
     /// Writes the waiting records and advances the written watermark.
@@ -412,7 +446,11 @@ impl CommitLog {
             }
             (tail.active().limit(), tail.active().base())
         };
-        match self.store.create(base, self.segment_bytes, Some(previous)) {
+        let mut capacity = self.segment_bytes;
+        if self.starts_small {
+            capacity = capacity.min(SEGMENT_GROWTH_FACTOR * (base - previous));
+        }
+        match self.store.create(base, capacity, Some(previous)) {
             Ok(segment) => self.tail.lock().set_next_segment(Ok(segment)),
             Err(error) if error.kind().is_shortage() => {
                 worker.retry_at = now + RETRY_AFTER;

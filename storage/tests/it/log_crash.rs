@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use helenus_platform::disk::{
     Advice, Disk, DiskLock, Entry, FaultyDisk, File, LockError, PowerLossOptions,
 };
-use helenus_storage::log::Durability;
+use helenus_storage::log::{AppendOutcome, Durability, LogOptions};
 
 use crate::log_fixture::{LogFixture, dir, disk, files, replay_mutations, small_options};
 use crate::log_script::{CrashKind, DiskWrapper, InjectedFault, MODES, Script, plain_disk};
@@ -334,5 +334,45 @@ impl File for NoSyncFile {
     }
     fn advise(&self, advice: Advice) {
         self.0.advise(advice);
+    }
+}
+
+#[test]
+fn power_loss_at_any_io_op_of_a_growing_log_keeps_durable_records() {
+    for durability in MODES {
+        for seed in 40..44 {
+            let new_script = || script(durability, seed, plain_disk).starting_small();
+            let mut fault_free = new_script();
+            fault_free.run(CrashKind::Kill, STEPS).unwrap();
+            assert!(fault_free.oracle.len() > 10);
+            for crash_point in 1..=fault_free.disk.io_ops() {
+                let options = PowerLossOptions { torn: true, reorder: crash_point % 2 == 0 };
+                let mut script = new_script();
+                script.disk.crash_at_io_op(crash_point);
+                if let Err(error) = crash_and_recover(&mut script, options) {
+                    panic!("{durability:?}, seed {seed}, call {crash_point}, {options:?}: {error}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn growing_log_takes_the_largest_record_and_survives_a_power_loss_while_it_closes() {
+    let options = LogOptions { starts_small: true, segment_bytes: 128 << 10, ..small_options() };
+    let record = vec![7; options.record_bytes_max()];
+    for seed in 0..120 {
+        let disk = disk(seed);
+        let (fixture, _) = LogFixture::open(&disk, &options).unwrap();
+        let is_appended = (0..6).any(|_| {
+            let outcome = fixture.log.append(&[&record], &[], |_| ()).unwrap();
+            fixture.run_until_idle();
+            outcome != AppendOutcome::Full
+        });
+        assert!(is_appended);
+        disk.crash_at_io_op(disk.io_ops() + 1 + seed % 12);
+        drop(fixture.log.close());
+        disk.power_loss(PowerLossOptions { torn: true, reorder: true });
+        assert!(replay_mutations(&disk, &options).unwrap() == [&record[..]], "seed {seed}");
     }
 }

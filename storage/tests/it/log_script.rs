@@ -177,6 +177,13 @@ impl Script {
         }
     }
 
+    /// Makes the segments grow from 1 to 8 KiB in each run.
+    pub(crate) fn starting_small(mut self) -> Self {
+        self.options.starts_small = true;
+        self.options.segment_bytes = 8 << 10;
+        self
+    }
+
     pub(crate) fn with_fault(mut self, fault: InjectedFault) -> Self {
         self.fault = fault;
         self
