@@ -1,6 +1,7 @@
 //! Checks that in-memory sessions open quickly and leak no threads, memory or file descriptors.
 //!
 //! This is a separate test binary because it measures process-wide resources.
+#![cfg(target_os = "linux")]
 #![expect(clippy::unwrap_used, reason = "tests report failure by panicking")]
 #![expect(
     clippy::disallowed_methods,

@@ -1,6 +1,7 @@
 //! Checks that closing a session on a directory stops all its threads and closes all its files.
 //!
 //! This is a separate test binary because it measures process-wide resources.
+#![cfg(target_os = "linux")]
 #![expect(clippy::unwrap_used, reason = "tests report failure by panicking")]
 #![expect(clippy::disallowed_methods, reason = "inspects the process through /proc")]
 
@@ -26,6 +27,32 @@ fn wait_for_counts(expected: (usize, usize)) -> (usize, usize) {
     }
 }
 
+/// Returns how often each thread of the database has gone to sleep.
+fn context_switches() -> Vec<String> {
+    let mut counts = Vec::new();
+    for task in std::fs::read_dir("/proc/self/task").unwrap() {
+        let status =
+            std::fs::read_to_string(task.unwrap().path().join("status")).unwrap_or_default();
+        if status.starts_with("Name:\thelenus") {
+            counts.extend(
+                status.lines().find(|line| line.starts_with("voluntary")).map(str::to_owned),
+            );
+        }
+    }
+    counts
+}
+
+/// Waits for a second in which the process has `threads` threads, and the database does not wake.
+fn wait_until_asleep(threads: usize) {
+    let has_slept = (0..25).any(|_| {
+        let before = context_switches();
+        assert!(!before.is_empty());
+        std::thread::sleep(Duration::from_secs(1));
+        context_switches() == before && count_proc_entries("task") == threads
+    });
+    assert!(has_slept, "an idle database is active: {:?}", context_switches());
+}
+
 #[test]
 fn closing_a_session_releases_threads_and_files() {
     let dir = std::env::temp_dir().join(format!("helenus-threads-{}", std::process::id()));
@@ -35,8 +62,9 @@ fn closing_a_session_releases_threads_and_files() {
     let baseline = (count_proc_entries("task"), count_proc_entries("fd"));
     for round in 0..5 {
         let session = Session::open(&dir).unwrap();
-        assert!(count_proc_entries("task") > baseline.0, "the node should start its own threads");
+        assert!(count_proc_entries("fd") > baseline.1, "the node should open its files");
         session.query("SELECT key FROM system.local", ()).unwrap();
+        wait_until_asleep(baseline.0);
         match round % 2 {
             0 => session.close().unwrap(),
             _ => drop(session),

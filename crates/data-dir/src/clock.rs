@@ -39,6 +39,8 @@ pub struct GuardedClock {
     has_majority: AtomicBool,
     observation: Mutex<Observation>,
     trusted: Signal,
+    /// Notified when a reading finds the system clock suspect.
+    suspected: Signal,
 }
 
 #[derive(Clone, Copy)]
@@ -80,6 +82,7 @@ impl GuardedClock {
             has_majority: AtomicBool::new(false),
             observation: Mutex::new(Observation { origin, settles_at: Duration::ZERO }),
             trusted: Signal::new(),
+            suspected: Signal::new(),
         })
     }
 
@@ -99,7 +102,11 @@ impl GuardedClock {
         }
         // The thread may only have been paused between the two readings.
         let origin = self.system_origin();
-        self.is_trusted(origin).then(|| (self.time_from(origin), self.system.monotonic()))
+        if !self.is_trusted(origin) {
+            self.suspected.notify_all();
+            return None;
+        }
+        Some((self.time_from(origin), self.system.monotonic()))
     }
 
     /// Returns whether the system clock is suspect.
@@ -111,6 +118,14 @@ impl GuardedClock {
     /// Waits until the system clock is not suspect.
     pub async fn wait_until_trusted(&self) {
         self.trusted.wait_until(|| !self.is_suspect()).await;
+    }
+
+    /// Waits until the system clock is found to be suspect, by this call or by any later reading.
+    pub async fn wait_until_suspect(&self) {
+        let version = self.suspected.version();
+        if !self.is_suspect() {
+            self.suspected.changed_since(version).await;
+        }
     }
 
     /// Describes what is wrong with a suspect clock, and the remedy.

@@ -110,15 +110,28 @@ struct DiskMonitor {
 impl DiskMonitor {
     async fn run(mut self, tasks: Supervisor) {
         loop {
+            let position = self.store.engine.acknowledged_position();
             let mut error = self.check_space().and_then(|()| self.probe()).err();
             let shortage = error.take_if(|error| is_descriptor_shortage(error));
             set_condition(&self.store, Condition::TooManyOpenFiles, self.shortage(shortage));
             set_condition(&self.store, Condition::DiskFailed, self.failure(error));
             self.checks.fetch_add(1, Ordering::Relaxed);
-            if tasks.sleep(CHECK_INTERVAL).await.is_err() {
-                return;
+            if self.store.await_next_check(&tasks, CHECK_INTERVAL, position).await.is_err() {
+                break;
             }
         }
+        if self.config.starts_small
+            && let Err(error) = self.fit_reserve()
+        {
+            tracing::warn!(%error, "cannot resize the disk reserve");
+        }
+    }
+
+    /// Returns the part of the reserve that was kept for memtables that have since been flushed.
+    fn fit_reserve(&self) -> io::Result<u64> {
+        let memtable_bytes = self.store.engine.memtable_bytes();
+        self.reserve.limit_by_data(self.store.load_bytes() + memtable_bytes);
+        self.reserve.resize(self.reserve.base_bytes()? + memtable_bytes)
     }
 
     fn probe(&self) -> io::Result<()> {
@@ -161,6 +174,9 @@ impl DiskMonitor {
             self.load_bytes = self.store.load_bytes();
         }
         self.memtable_bytes = memtable_bytes;
+        if self.config.starts_small {
+            self.reserve.limit_by_data(self.load_bytes + memtable_bytes);
+        }
 
         // The reserve grows in steps and shrinks rarely, so that most checks leave it unchanged.
         let base_bytes = self.reserve.base_bytes()?;

@@ -28,6 +28,9 @@ const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval at which a caller that waits for a job checks whether the commit log has failed.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CEILING_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Each run adds a segment. Flushing after every one would create as many tiny SSTables.
+const SMALL_LOG_SEGMENTS: u64 = 16;
+const SMALL_LOG_BYTES: u64 = 256 << 10;
 
 /// The reason an operation that waits for background jobs did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -129,6 +132,21 @@ impl StorageMaintenance {
             is_flushed => Ok(is_flushed),
         })
         .await
+    }
+
+    /// Flushes all tables if the commit log has grown, so that it takes little space and is quick
+    /// to replay. On a failure, the data stays in the log. Blocks on disk I/O.
+    pub async fn shrink_log(&self) {
+        if !self.engine().is_log_larger_than(SMALL_LOG_SEGMENTS, SMALL_LOG_BYTES) {
+            return;
+        }
+        let result = match self.engine().switch_log_segment() {
+            Ok(()) => self.flush(None).await,
+            Err(error) => Err(error.into()),
+        };
+        if let Err(error) = result {
+            tracing::warn!(%error, "cannot shrink the commit log");
+        }
     }
 
     /// Runs a major compaction of `table`, optionally limited to a token range, and waits for it.
@@ -405,6 +423,7 @@ impl StorageMaintenance {
         while !self.tasks.is_stopping() {
             // The budget has no timer of its own, so that it does not wake an idle node.
             self.engine().io_budget().sample();
+            let position = self.engine().acknowledged_position();
             let result = self.store.renew_timestamp_ceiling();
             if let Err(error) = &result
                 && !is_failing
@@ -412,7 +431,12 @@ impl StorageMaintenance {
                 tracing::warn!(%error, "failed to persist the timestamp ceiling");
             }
             is_failing = result.is_err();
-            if self.tasks.sleep(CEILING_CHECK_INTERVAL).await.is_err() {
+            let wait_result = if is_failing {
+                self.tasks.sleep(CEILING_CHECK_INTERVAL).await
+            } else {
+                self.store.await_next_check(&self.tasks, CEILING_CHECK_INTERVAL, position).await
+            };
+            if wait_result.is_err() {
                 return;
             }
         }

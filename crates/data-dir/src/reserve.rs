@@ -14,7 +14,7 @@ use std::cell::Cell;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use helenus_node_config::Config;
 use helenus_platform::Platform;
@@ -28,6 +28,8 @@ pub const FILE_NAME: &str = "RESERVE";
 const OVERHEAD_BYTES: u64 = 16 << 10;
 /// A configured size takes at most this fraction of a small file system.
 const FILE_SYSTEM_DIVISOR: u64 = 16;
+/// The reserve of an empty node that starts small, and the step in which it grows.
+const SMALL_BYTES: u64 = 256 << 10;
 
 thread_local! {
     static IS_FLUSHING: Cell<bool> = const { Cell::new(false) };
@@ -65,6 +67,8 @@ pub struct Reserve {
     dir: PathBuf,
     path: PathBuf,
     configured_bytes: u64,
+    /// Limits `configured_bytes` on a node that starts small.
+    bytes_max: AtomicU64,
     segment_bytes: u64,
     /// The size to grow back to. Held while released space is used, so that it is not taken back.
     target_bytes: Mutex<u64>,
@@ -79,6 +83,7 @@ impl Reserve {
             dir: config.data_dir.clone(),
             path: config.data_dir.join(FILE_NAME),
             configured_bytes: config.disk.reserved_space,
+            bytes_max: AtomicU64::new(if config.starts_small { SMALL_BYTES } else { u64::MAX }),
             segment_bytes: config.commit_log.segment_size,
             target_bytes: Mutex::new(0),
             is_below_target: AtomicBool::new(false),
@@ -94,7 +99,13 @@ impl Reserve {
 
     /// Returns the size of the reserve while the memtables are empty.
     pub(crate) fn base_bytes(&self) -> io::Result<u64> {
-        self.scale_to_file_system(self.configured_bytes)
+        self.scale_to_file_system(self.configured_bytes.min(self.bytes_max.load(Ordering::Relaxed)))
+    }
+
+    /// Limits [`Reserve::base_bytes`] to about an eighth of `data_bytes`.
+    pub(crate) fn limit_by_data(&self, data_bytes: u64) {
+        let bytes_max = (data_bytes / 8 + 1).next_multiple_of(SMALL_BYTES);
+        self.bytes_max.store(bytes_max, Ordering::Relaxed);
     }
 
     /// Returns the free space outside the reserve.

@@ -15,11 +15,12 @@ use helenus_node_config::{Config, DurabilityMode};
 use helenus_platform::Platform;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::DiskLock;
-use helenus_platform::runtime::Runtime;
+use helenus_platform::runtime::{Runtime, Stopped, Supervisor};
 use helenus_replica::Workers;
 use helenus_replica::local_tables::{self, LocalTable};
 use helenus_replica::outbox::Outbox;
 use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
+use helenus_storage::model::LogPosition;
 use helenus_storage::model::counter::CounterId;
 use helenus_storage::{Durability, Engine, ErrorKind, ErrorLocation, Options};
 use helenus_transport::Clients;
@@ -42,6 +43,8 @@ use crate::snapshots::{SnapshotError, Snapshots};
 
 /// Maximum number of tasks queued per worker pool before new ones are rejected.
 pub const POOL_QUEUE_CAPACITY: usize = 4096;
+/// The interval of periodic checks in an idle embedded database.
+pub const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Distance by which the timestamp ceiling is set ahead of the latest timestamp. It is renewed once
 /// less than `CEILING_RENEW_MARGIN_MICROS` remains. A restart after a crash may wait this long.
 const CEILING_AHEAD_MICROS: i64 = 1_000_000;
@@ -65,6 +68,7 @@ pub struct LocalStore {
     /// Generates write timestamps above the previous run's ceiling, which is stored in the identity.
     pub timestamps: Arc<TimestampGenerator>,
     previous_ceiling: i64,
+    starts_small: bool,
     pub snapshots: Arc<Snapshots>,
     pub outbox: Arc<Outbox>,
     pub runs: Arc<RunHistory>,
@@ -155,7 +159,6 @@ impl LocalStore {
             config.disk_threads(),
             POOL_QUEUE_CAPACITY,
         );
-        let workers = Arc::new(workers);
         let counter_id =
             CounterId { host: identity.host_id.0, generation: identity.counter_generation };
         let clock = platform.clock.clone();
@@ -189,10 +192,11 @@ impl LocalStore {
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             timestamps: Arc::new(TimestampGenerator::new(platform.clock.clone(), previous_ceiling)),
             previous_ceiling,
+            starts_small: config.starts_small,
             snapshots,
             outbox,
             runs,
-            workers,
+            workers: Arc::new(workers),
             task_registry: Arc::new(TaskRegistry::new(platform.clock.clone())),
             clock: platform.clock.clone(),
             guarded_clock: guarded_clock.clone(),
@@ -208,6 +212,33 @@ impl LocalStore {
     /// Returns the total size of SSTables and index files in bytes.
     pub fn load_bytes(&self) -> u64 {
         self.engine.disk_bytes()
+    }
+
+    /// Returns whether periodic checks may wait for an event, up to [`IDLE_CHECK_INTERVAL`].
+    pub fn may_pause_checks(&self) -> bool {
+        self.starts_small
+            && self.health.conditions() == Default::default()
+            && self.metadata.borrow_state().members.active().nth(1).is_none()
+    }
+
+    /// Waits `interval` for the next run of a check that follows writes. If the node
+    /// [may pause](Self::may_pause_checks) it, first waits for a write after `checked`, the
+    /// acknowledged position before the previous run.
+    pub(crate) async fn await_next_check(
+        &self,
+        tasks: &Supervisor,
+        interval: Duration,
+        checked: LogPosition,
+    ) -> Result<(), Stopped> {
+        if self.may_pause_checks() {
+            let engine = &self.engine;
+            let has_changed =
+                || engine.acknowledged_position() != checked || engine.failure().is_some();
+            tasks
+                .wait(engine.watermark_signal().wait_until(has_changed), Some(IDLE_CHECK_INTERVAL))
+                .await?;
+        }
+        tasks.sleep(interval).await
     }
 
     /// Switches to a new counter id, because some local counter shards are or will be lost. Blocks
@@ -447,6 +478,7 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
             DurabilityMode::Batch => Durability::Batch,
         },
         segment_bytes: config.commit_log.segment_size,
+        log_starts_small: config.starts_small,
         log_bytes_max: config.commit_log.total_space.min(log_disk_bytes.unwrap_or(u64::MAX) / 2),
         archive_bytes_max: if config.backup.is_archiving() {
             config.backup.archive_backlog

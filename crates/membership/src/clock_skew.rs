@@ -14,7 +14,7 @@ use helenus_config::Live;
 use helenus_coordinator::config::Timeouts;
 use helenus_data_dir::clock::{VOTERS_MIN, origin};
 use helenus_data_dir::purge_delay::{self, PurgeDelayPolicy};
-use helenus_data_dir::store::LocalStore;
+use helenus_data_dir::store::{IDLE_CHECK_INTERVAL, LocalStore};
 use helenus_gossip::HostId;
 use helenus_internode::{Internode, Ping, Target};
 use helenus_platform::clock::Clock;
@@ -116,7 +116,11 @@ impl ClockMonitor {
             let clock = &self.store.guarded_clock;
             let mut next_probe = Duration::ZERO;
             loop {
-                runtime.sleep(CHECK_INTERVAL).await;
+                if self.store.may_pause_checks() {
+                    runtime.timeout(IDLE_CHECK_INTERVAL, clock.wait_until_suspect()).await;
+                } else {
+                    runtime.sleep(CHECK_INTERVAL).await;
+                }
                 self.check_locally();
                 if clock.is_suspect() || !clock.has_majority() || clock.monotonic() >= next_probe {
                     self.compare_with_peers().await;

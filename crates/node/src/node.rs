@@ -525,6 +525,13 @@ impl Node {
         self.managed.drain().await
     }
 
+    /// Flushes all tables if the commit log has grown. An embedded database does this when it opens
+    /// and before it closes, because it may never run long enough to fill a memtable. Blocks on
+    /// disk I/O.
+    pub async fn shrink_log(&self) {
+        self.managed.maintenance.shrink_log().await;
+    }
+
     /// Stops background tasks, syncs the commit log, records a clean shutdown and unlocks the data
     /// directory.
     ///

@@ -5,6 +5,7 @@
 //! runs on the calling thread, without a task, thread switch or wake-up.
 
 mod convert;
+mod listen;
 mod open;
 mod prepared;
 mod request;
@@ -63,12 +64,20 @@ struct OwnedNode {
     supervisor: Supervisor,
     /// The data directory, or `None` for an in-memory node.
     dir: Option<PathBuf>,
+    listeners: Arc<listen::Listeners>,
 }
 
 impl OwnedNode {
     /// Closes the node, and joins its threads.
     fn close(&self) -> Result<()> {
-        match block_on(self.supervisor.run(self.node.close())) {
+        let close = async {
+            self.listeners.stop().await;
+            if self.dir.is_some() {
+                self.node.shrink_log().await;
+            }
+            self.node.close().await
+        };
+        match block_on(self.supervisor.run(close)) {
             Ok(result) => {
                 self.runtime.join_workers();
                 result.map_err(open::storage_error)
@@ -353,5 +362,5 @@ fn into_page(reply: Reply, prepared: Option<(&EmbeddedPrepared, &ResultColumns)>
         )));
     }
     let next = metadata.paging_state.map(PagingState::from_bytes);
-    Ok(Page { body: PageBody::Cells { columns, count, cells }, warnings, paging_state: next })
+    Ok(Page { body: Some(PageBody { columns, count, cells }), warnings, paging_state: next })
 }

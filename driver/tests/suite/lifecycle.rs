@@ -228,6 +228,16 @@ fn backups_are_listed_chosen_and_pruned() {
     assert_eq!(session.backup(&repository).unwrap_err().kind(), ErrorKind::Closed);
 }
 
+/// Searches a file or a directory tree, whose files may be removed meanwhile.
+fn contains_text(path: &std::path::Path, text: &str) -> bool {
+    match std::fs::read_dir(path) {
+        Ok(mut entries) => entries.any(|entry| contains_text(&entry.unwrap().path(), text)),
+        Err(_) => {
+            std::fs::read(path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(text))
+        }
+    }
+}
+
 #[tokio::test]
 async fn master_key_encrypts_an_existing_database() {
     let dir = TempDir::new("encryption");
@@ -236,11 +246,7 @@ async fn master_key_encrypts_an_existing_database() {
     session.query("CREATE TABLE app.t (k text PRIMARY KEY)", ()).await.unwrap();
     session.query("INSERT INTO app.t (k) VALUES ('Zq7xW2pLk9vRt4Ym')", ()).await.unwrap();
     session.close().await.unwrap();
-    let has_plaintext = || {
-        let mut grep = std::process::Command::new("grep");
-        grep.args(["-rqs", "Zq7xW2pLk9vRt4Ym"]).arg(dir.0.join("engine"));
-        grep.status().unwrap().success()
-    };
+    let has_plaintext = || contains_text(&dir.0.join("engine"), "Zq7xW2pLk9vRt4Ym");
     assert!(has_plaintext());
 
     let mut config = Config::default();
@@ -255,4 +261,64 @@ async fn master_key_encrypts_an_existing_database() {
     session.close().await.unwrap();
     let error = Session::open(&dir.0).await.unwrap_err();
     assert!(error.to_string().contains("no master key is configured"), "{error}");
+}
+
+/// Returns the space that a directory takes, in whole pages.
+#[expect(clippy::disallowed_methods, reason = "inspects the real directory")]
+fn directory_bytes(dir: &std::path::Path) -> u64 {
+    let mut bytes = 4096;
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        bytes += if path.is_dir() {
+            directory_bytes(&path)
+        } else {
+            path.metadata().unwrap().len().next_multiple_of(4096)
+        };
+    }
+    bytes
+}
+
+#[test]
+fn directory_stays_small_over_many_runs() {
+    let dir = TempDir::new("small");
+    create_schema(&Blocking::open(&dir.0).unwrap()).unwrap();
+    for run in 0..100 {
+        let session = Blocking::open(&dir.0).unwrap();
+        assert_eq!(session.query("SELECT k FROM app.t", ()).unwrap().len(), run as usize);
+        session.query("INSERT INTO app.t (k, v) VALUES (?, 1)", (run,)).unwrap();
+        session.close().unwrap();
+        let bytes = directory_bytes(&dir.0);
+        assert!(bytes < 1 << 20, "{bytes} bytes after run {run}");
+    }
+}
+
+#[test]
+fn first_write_may_be_large_and_leaves_no_log_behind() {
+    let dir = TempDir::new("large");
+    let session = Blocking::open(&dir.0).unwrap();
+    session.query(KEYSPACE, ()).unwrap();
+    session.query("CREATE TABLE app.t (k int PRIMARY KEY, v blob)", ()).unwrap();
+    let value = vec![7_u8; 6 << 20];
+    session.query("INSERT INTO app.t (k, v) VALUES (1, ?)", (&value,)).unwrap();
+    session.close().unwrap();
+    assert!(directory_bytes(&dir.0) < 1 << 20, "{}", directory_bytes(&dir.0));
+    let rows = Blocking::open(&dir.0).unwrap().query("SELECT v FROM app.t", ()).unwrap();
+    assert!(rows.one::<(Vec<u8>,)>().unwrap().0 == value);
+}
+
+#[test]
+fn listening_database_serves_other_clients_until_it_closes() {
+    let dir = TempDir::new("listen");
+    let session = Blocking::open(&dir.0).unwrap();
+    create_schema(&session).unwrap();
+    let address = session.listen(0).unwrap();
+    let error = session.listen(address.port()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InUse, "{error}");
+
+    let client = Blocking::connect([address.to_string()]).unwrap();
+    client.query("INSERT INTO app.t (k, v) VALUES (1, 2)", ()).unwrap();
+    assert_eq!(session.query("SELECT v FROM app.t", ()).unwrap().one::<(i32,)>().unwrap(), (2,));
+    assert_eq!(client.listen(0).unwrap_err().kind(), ErrorKind::Invalid);
+    session.close().unwrap();
+    assert!(client.query("SELECT v FROM app.t", ()).is_err());
 }

@@ -118,6 +118,8 @@ impl Simulation {
         config.commit_log.sync = self.options.durability;
         config.commit_log.sync_period = Duration::from_millis(50);
         config.commit_log.segment_size = 1 << 16;
+        // As in an embedded database.
+        config.starts_small = self.options.seed % 3 == 2;
         config.memtable.flush_size.bytes = 8 << 10;
         config.memtable.heap_space.bytes = 1 << 20;
         // Small, so that reads wait for the disk and overlap.
