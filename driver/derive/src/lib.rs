@@ -230,7 +230,10 @@ impl Struct {
             parameter.bounds.push(parse_quote!(#codec::SerializeValue));
         }
         let (parameters, arguments, bounds) = generics.split_for_impl();
-        quote!(#[automatically_derived] impl #parameters #codec::#name for #ident #arguments #bounds)
+        quote! {
+            #[automatically_derived]
+            impl #parameters #codec::#name for #ident #arguments #bounds
+        }
     }
 
     /// Declares `'__page`, the lifetime of the serialized data, from which the struct may borrow.
