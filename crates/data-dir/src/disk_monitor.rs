@@ -127,11 +127,14 @@ impl DiskMonitor {
         }
     }
 
-    /// Returns the part of the reserve that was kept for memtables that have since been flushed.
-    fn fit_reserve(&self) -> io::Result<u64> {
-        let memtable_bytes = self.store.engine.memtable_bytes();
-        self.reserve.limit_by_data(self.store.load_bytes() + memtable_bytes);
-        self.reserve.resize(self.reserve.base_bytes()? + memtable_bytes)
+    /// Frees the memtables' part of the reserve. An embedded database flushes all but a few rows
+    /// before it stops, unless its disk is full.
+    fn fit_reserve(&self) -> io::Result<()> {
+        if self.store.engine.disk_full().is_none() {
+            self.reserve.limit_by_data(self.store.load_bytes());
+            self.reserve.resize(self.reserve.base_bytes()?)?;
+        }
+        Ok(())
     }
 
     fn probe(&self) -> io::Result<()> {
