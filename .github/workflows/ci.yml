@@ -1,4 +1,5 @@
-# Runs the same checks as .ci/run does locally, and the guard on instruction counts.
+# Runs the same checks as .ci/run does locally, the tests on other platforms, and the guard
+# on instruction counts.
 name: ci
 
 on:
@@ -35,6 +36,29 @@ jobs:
         with:
           name: logs
           path: target/xtask/
+
+  platforms:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { runner: ubuntu-24.04-arm, packages: --workspace }
+          - { runner: macos-15, packages: --workspace }
+          - { runner: windows-2025, packages: --package helenus-platform --package helenus-driver }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+      # A test reads the dependency tree of every feature, offline.
+      - run: cargo fetch --locked
+      - run: cargo test --locked --no-fail-fast ${{ matrix.packages }}
 
   instructions:
     runs-on: ubuntu-24.04

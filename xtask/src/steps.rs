@@ -238,17 +238,32 @@ pub(crate) const EXTENDED: &[Step] = &[
     },
     Step {
         name: "windows",
-        summary: "Type-checks the driver's remote half for Windows",
+        summary: "The driver's tests for Windows, under Wine",
+        needs: &[],
+        after: &[],
+        commands: &["tests/platforms/run windows"],
+    },
+    Step {
+        name: "arm",
+        summary: "Storage, the driver and three nodes for ARM Linux, under QEMU",
+        needs: &[],
+        after: &[],
+        commands: &["tests/platforms/run arm"],
+    },
+    Step {
+        name: "macos",
+        summary: "Type-checks all targets for macOS, and links the binary",
+        needs: &[],
+        after: &[],
+        commands: &["tests/platforms/run macos"],
+    },
+    Step {
+        name: "loom",
+        summary: "The lock-free code in the model checker loom",
         needs: &[],
         after: &[],
         commands: &[
-            "rustup target add x86_64-pc-windows-gnu",
-            "tests/tools/install-packages --windows",
-            "driver='--package helenus-driver --no-default-features --locked'",
-            "cargo check $driver --target x86_64-pc-windows-gnu --features cluster",
-            // Otherwise the cryptography library of the `scylla` crate needs NASM.
-            "export AWS_LC_SYS_PREBUILT_NASM=1",
-            "cargo check $driver --target x86_64-pc-windows-gnu --features tls",
+            "cargo test --locked --manifest-path tests/loom/Cargo.toml --target-dir target/loom",
         ],
     },
     Step {
