@@ -91,7 +91,9 @@ fn exercise(session: &Session, first_key: i32, levels: &[Consistency]) {
             ),
         ] {
             let statement = Statement::new(&text).consistency(level).serial_consistency(serial);
-            session.query(statement, ()).unwrap_or_else(|error| panic!("{text}, {level:?}: {error}"));
+            session
+                .query(statement, ())
+                .unwrap_or_else(|error| panic!("{text}, {level:?}: {error}"));
         }
         for (source, rows) in [
             (format!("t WHERE v = {key}"), 2),
