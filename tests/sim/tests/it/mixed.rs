@@ -89,6 +89,13 @@ fn jobs_that_wait_for_a_dead_node_are_detected() {
 }
 
 #[test]
+fn clients_wait_for_a_data_center_that_stays_down() {
+    let options = Options::mixed(1_798_776_289);
+    assert!(options.multi_dc && options.mix.unwrap().faults.dead_node == Some(0));
+    assert_eq!(run(&options).violations, [""; 0]);
+}
+
+#[test]
 fn same_mixed_seed_gives_same_run() {
     let options = Options::mixed(1);
     assert_eq!(run(&options), run(&options));

@@ -182,6 +182,11 @@ impl ClientTask {
 
     async fn execute_transaction(&mut self, key: usize, transaction: &Transaction) -> Outcome {
         let (serial, nodes) = self.serial_scope(key);
+        if nodes.is_empty() {
+            // The only node of the partition's data center stays down for now.
+            self.context.runtime.sleep(crate::cluster::CHECK_INTERVAL).await;
+            return Outcome::Rejected;
+        }
         let is_connected = self.connection.as_ref().is_some_and(|(node, _)| nodes.contains(node));
         if !is_connected || self.random.next_bool(0.1) {
             let node = nodes[pick(&self.random, nodes.len())];
