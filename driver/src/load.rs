@@ -3,14 +3,24 @@
 use std::pin::pin;
 
 use futures_util::future::{Either, join_all, select};
+use helenus_platform::backoff::Backoff;
 
 use crate::bound::BoundValues;
 use crate::error::{Error, Result};
+use crate::options::ResolvedOptions;
 use crate::statement::PreparedInner;
 use crate::{Prepared, SerializeRow, Session, Statement};
 
 /// A chunk is a run of rows that are written concurrently, and so share a sync of the commit log.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
+const RETRIES_MAX: u32 = 30;
+
+/// Returns whether a busy node has rejected a request without executing it, so that even a counter
+/// update can be repeated. The protocol's code alone does not promise that.
+fn was_shed(error: &Error) -> bool {
+    const OVERLOADED: i32 = 0x1001;
+    error.code() == Some(OVERLOADED) && error.message().contains("was not executed")
+}
 
 fn chunk_rows_max(prepared: &Prepared) -> usize {
     match prepared.inner {
@@ -31,7 +41,8 @@ impl Session {
     ///
     /// Hundreds of rows are in flight at once and share each disk sync, whereas a loop waits for one
     /// sync per row. They are as durable as any other write. The iterator may be of any length,
-    /// because only the rows in flight are held in memory.
+    /// because only the rows in flight are held in memory. A row that an overloaded node rejects is
+    /// sent again after a pause.
     ///
     /// ```
     /// # helenus_driver::doc(|session| async move {
@@ -66,6 +77,22 @@ impl Session {
         }
     }
 
+    async fn write_row(
+        &self,
+        prepared: &Prepared,
+        values: &BoundValues,
+        options: &ResolvedOptions,
+    ) -> Result<()> {
+        let mut backoff = Backoff::default();
+        loop {
+            match self.fetch_prepared_page(prepared, values, options, None).await {
+                Err(error) if was_shed(&error) && backoff.failures() < RETRIES_MAX => {}
+                result => return result.map(drop),
+            }
+            self.timer()?.sleep(backoff.next_delay()).await;
+        }
+    }
+
     async fn write_chunk(
         &self,
         prepared: &Prepared,
@@ -75,7 +102,7 @@ impl Session {
         let mut options = prepared.options.resolve(&self.options);
         // The rows start together, so one timer serves them all.
         let timeout = options.timeout.take();
-        let write = |values| self.fetch_prepared_page(prepared, values, &options, None);
+        let write = |values| self.write_row(prepared, values, &options);
         let writes = pin!(join_all(chunk.iter().map(write)));
         let results = match timeout {
             None => writes.await,
