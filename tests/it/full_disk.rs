@@ -176,3 +176,16 @@ fn node_restarts_and_drops_a_table_on_a_full_disk() {
     }
     assert_eq!(node.stop().code(), Some(0));
 }
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn commit_log_of_an_embedded_database_does_not_outgrow_a_small_disk() {
+    let dir = TempDir::new();
+    let disk = SmallDisk::mount(&dir, 20);
+    let session = helenus_driver::blocking::Session::open(disk.path().join("data")).unwrap();
+    session.script("CREATE KEYSPACE k; CREATE TABLE k.t (k int PRIMARY KEY, v blob)").unwrap();
+    for _ in 0..400 {
+        session.query("INSERT INTO k.t (k, v) VALUES (1, ?)", (vec![7_u8; 20_000],)).unwrap();
+    }
+    session.close().unwrap();
+}

@@ -19,7 +19,7 @@ use helenus_platform::runtime::{Runtime, Stopped, Supervisor};
 use helenus_replica::Workers;
 use helenus_replica::local_tables::{self, LocalTable};
 use helenus_replica::outbox::Outbox;
-use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
+use helenus_storage::log::{PERIODIC_WRITE_INTERVAL_DEFAULT, SEGMENT_BYTES_MIN};
 use helenus_storage::model::LogPosition;
 use helenus_storage::model::counter::CounterId;
 use helenus_storage::{Durability, Engine, ErrorKind, ErrorLocation, Options};
@@ -462,12 +462,26 @@ fn open_engine(
     Ok(engine)
 }
 
+/// Returns the size of a commit log segment and the limit of the whole log, fitted to their disk.
+fn log_sizes(platform: &Platform, config: &Config) -> (u64, u64) {
+    let log = &config.commit_log;
+    let disk_bytes = |dir| platform.disk.total_bytes(dir).unwrap_or(u64::MAX);
+    match &log.directory {
+        Some(dir) => (log.segment_size, log.total_space.min(disk_bytes(dir) / 2)),
+        // A log that grows must stop at a size that the disk can hold beside the data.
+        None if config.starts_small => {
+            let share = (disk_bytes(&config.data_dir) / 16).max(SEGMENT_BYTES_MIN);
+            (log.segment_size.min(share), log.total_space.min(2 * share))
+        }
+        None => (log.segment_size, log.total_space),
+    }
+}
+
 fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> Options {
     let defaults = Options::new(config.data_dir.join("engine"));
-    let log_dir = config.commit_log.directory.clone();
-    let log_disk_bytes = log_dir.as_ref().and_then(|dir| platform.disk.total_bytes(dir).ok());
+    let (segment_bytes, log_bytes_max) = log_sizes(platform, config);
     Options {
-        log_dir,
+        log_dir: config.commit_log.directory.clone(),
         host_id: identity.host_id.0,
         durability: match config.commit_log.sync {
             DurabilityMode::Group => Durability::GROUP,
@@ -477,9 +491,9 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
             },
             DurabilityMode::Batch => Durability::Batch,
         },
-        segment_bytes: config.commit_log.segment_size,
+        segment_bytes,
         log_starts_small: config.starts_small,
-        log_bytes_max: config.commit_log.total_space.min(log_disk_bytes.unwrap_or(u64::MAX) / 2),
+        log_bytes_max,
         archive_bytes_max: if config.backup.is_archiving() {
             config.backup.archive_backlog
         } else {
