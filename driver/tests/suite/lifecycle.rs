@@ -129,8 +129,9 @@ fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
         let to = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
             copy_dir(&entry.path(), &to);
-        } else {
-            std::fs::copy(entry.path(), to).unwrap();
+        } else if let Err(error) = std::fs::copy(entry.path(), to) {
+            // The running node has renamed a temporary file.
+            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{:?}", entry.path());
         }
     }
 }
