@@ -40,7 +40,10 @@ fn shows_defaults(session: &Session, text: &str, rows: &Page) -> bool {
     // A saved keyspace or schema must not depend on the defaults of the server that loads it.
     let is_dump =
         !session.sink.is_terminal() && rows.column_values("type").any(|kind| kind == "keyspace");
-    let has_internals = matches!(cql_lite::parse(text), Ok(Statement::Describe(describe)) if describe.with_internals);
+    let has_internals = match cql_lite::parse(text) {
+        Ok(Statement::Describe(describe)) => describe.with_internals,
+        _ => false,
+    };
     session.settings.describes_defaults || is_dump || has_internals
 }
 
