@@ -5,11 +5,12 @@
 
 use cql_lite::wire::Consistency;
 use helenus_platform::random::Random;
+use helenus_platform::runtime::Runtime;
 
 use super::{ClientTask, QueryParams};
-use crate::cluster::Simulation;
 use crate::cluster::linearizability::History;
 use crate::cluster::transaction::{Cell, Change, Condition, Outcome, Partition, ROWS, Transaction};
+use crate::cluster::{CHECK_INTERVAL, Simulation};
 use crate::workload::locked;
 
 const HOT_PARTITIONS: usize = 2;
@@ -184,7 +185,7 @@ impl ClientTask {
         let (serial, nodes) = self.serial_scope(key);
         if nodes.is_empty() {
             // The only node of the partition's data center stays down for now.
-            self.context.runtime.sleep(crate::cluster::CHECK_INTERVAL).await;
+            self.context.runtime.sleep(CHECK_INTERVAL).await;
             return Outcome::Rejected;
         }
         let is_connected = self.connection.as_ref().is_some_and(|(node, _)| nodes.contains(node));
