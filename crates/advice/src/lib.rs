@@ -157,6 +157,8 @@ mod tests {
             "ALTER ROLE r WITH PASSWORD = selct",
             "ALTER USER r WITH PASSWORD selct",
             "ALTER ROLE r WITH PASSWORD = 'it'selct'",
+            "ALTER ROLE r WITH PASSWORD = 'a' and selct'",
+            "ALTER ROLE r WITH PASSWORD = 'a' and selct'x'",
         ] {
             assert_eq!(syntax_hint(statement), None, "{statement}");
         }

@@ -59,7 +59,12 @@ fn parse_position(message: &str) -> Option<(u32, u32)> {
 
 /// Returns whether the word at `start` may be part of a password that lacks its quotes.
 fn may_be_password(statement: &str, start: usize) -> bool {
-    let previous = statement.get(..start).unwrap_or_default().split_whitespace().next_back();
+    let before = statement.get(..start).unwrap_or_default();
+    // An unescaped quote ends a password early, so any later word may belong to it.
+    if redact_passwords(before) != before {
+        return true;
+    }
+    let previous = before.split_whitespace().next_back();
     let must_be_keyword = previous.is_none_or(|word| {
         ["create", "alter", "with", "and"].iter().any(|keyword| word.eq_ignore_ascii_case(keyword))
     });

@@ -25,7 +25,7 @@ pub(super) fn report(
     let Diagnosis { span, suggestion, advice } =
         diagnose(&error, statement, schema.unwrap_or(&Schema::default()), keyspace);
     // A newer node may recognize more mistakes.
-    let advice = advice.or(server_hint.filter(|_| suggestion.is_none()));
+    let advice = if suggestion.is_none() { advice.or(server_hint) } else { advice };
     // A statement with a password is not echoed.
     match span.filter(|_| cql_lite::redact_passwords(statement) == statement) {
         Some(span) => push_caret_line(&mut out, statement, span, suggestion.as_deref(), colors),
