@@ -42,7 +42,10 @@ pub enum ErrorKind {
     Authentication,
     /// The role lacks a permission that the statement requires.
     Unauthorized,
-    /// The request was not executed because nodes are down, overloaded or starting. Retry later.
+    /// Nodes are down, overloaded or starting. Retry later.
+    ///
+    /// The request was not executed, unless the [code](Error::code) is 0x1001 (overloaded). Treat
+    /// that like a timeout if the write is not idempotent.
     Unavailable,
     /// The outcome is unknown: no response arrived in time, or the connection was lost. A write may
     /// have been applied, so retry only if it is idempotent. After a conditional statement or a

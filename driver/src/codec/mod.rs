@@ -56,7 +56,7 @@ pub use row::{
 /// The result of a conversion.
 pub type Result<T> = std::result::Result<T, ConversionError>;
 
-/// What [`SerializeValue::serialize_value`] has produced.
+/// The result of [`SerializeValue::serialize_value`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Serialized {
     /// The appended bytes are the value.
