@@ -114,7 +114,7 @@ impl ColumnWriter {
         if !self.prefers_columns && !is_trial {
             return Ok(None);
         }
-        self.text.train_if_due()?;
+        self.text.adapt()?;
         let block = DataBlock::parse(Slice::copy(content))?;
         let shapes_max = if self.is_forced { usize::MAX } else { SHAPES_MAX };
         let sizes = column_block::encode(&block, shapes_max, &mut self.text, &mut self.encoded)?;

@@ -16,7 +16,7 @@ use miniz_oxide::deflate::core::{
 };
 use miniz_oxide::inflate::decompress_slice_iter_to_slice;
 use zstd::bulk;
-use zstd::zstd_safe::{CParameter, DCtx, DDict};
+use zstd::zstd_safe::{CParameter, DCtx, DDict, ResetDirective};
 
 use crate::error::{Error, Result};
 use crate::options::Compression;
@@ -109,6 +109,18 @@ impl Compressor {
         encoder.set_parameter(CParameter::DictIdFlag(false)).map_err(error)
     }
 
+    /// Overrides parameters that a Zstandard compressor would derive from its level.
+    pub(super) fn set_parameters(&mut self, parameters: &[CParameter]) -> Result<()> {
+        let State::Zstd(encoder) = &mut self.state else {
+            return Err(Error::invalid("only Zstandard takes parameters"));
+        };
+        for parameter in parameters {
+            let result = encoder.set_parameter(*parameter);
+            result.map_err(|cause| Error::invalid("configuring Zstandard").caused_by(cause))?;
+        }
+        Ok(())
+    }
+
     /// Appends the compressed content and returns the codec used. Appends nothing and returns
     /// `Compression::None` if the savings are too small.
     pub(crate) fn append_compressed(&mut self, out: &mut Vec<u8>, content: &[u8]) -> Compression {
@@ -152,7 +164,14 @@ impl Compressor {
                 let (status, _, length) = compress(encoder, content, buffer, TDEFLFlush::Finish);
                 (status == TDEFLStatus::Done).then_some(length)
             }
-            State::Zstd(encoder) => encoder.compress_to_buffer(content, buffer).ok(),
+            State::Zstd(encoder) => {
+                let length = encoder.compress_to_buffer(content, buffer).ok();
+                if length.is_none() {
+                    // In an unfinished frame, the encoder rejects dictionaries and parameters.
+                    encoder.context_mut().reset(ResetDirective::SessionOnly).ok()?;
+                }
+                length
+            }
         }
     }
 }
@@ -250,6 +269,15 @@ mod tests {
             assert_eq!(compressor.append_compressed(&mut out, &random_bytes), Compression::None);
             assert!(out.is_empty());
         }
+    }
+
+    #[test]
+    fn dictionary_is_accepted_after_content_that_does_not_compress() {
+        let mut compressor = Compressor::new(Compression::Zstd, 1, 0.0).unwrap();
+        let mut random_bytes = vec![0; 5000];
+        SeededRandom::new(1).fill(&mut random_bytes);
+        assert_eq!(compressor.append_compressed(&mut Vec::new(), &random_bytes), Compression::None);
+        compressor.set_dictionary(1, &text(1, 1000)).unwrap();
     }
 
     #[test]

@@ -31,6 +31,8 @@ const LANES_LEN_MAX: usize = 32;
 const POWERS_OF_TEN: [f64; 8] = [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7];
 /// The search for repeated values ends if this many leading values are all distinct.
 const DISTINCT_PREFIX_MAX: usize = 32;
+/// Longer values are slow to hash, and the general codec finds their repeats just as well.
+const DICTIONARY_MEAN_LEN_MAX: usize = 256;
 
 const TOO_LARGE: &str = "values exceed the size of a column block";
 
@@ -57,6 +59,10 @@ pub(super) fn encode(
         if out.len() - start <= values.len() / 2 {
             return;
         }
+    }
+    let total_len: usize = values.iter().map(|value| value.len()).sum();
+    if total_len > DICTIONARY_MEAN_LEN_MAX * values.len() {
+        return encode_flat(values, kind, compressor, out);
     }
     let flat_end = out.len();
     let Some((distinct, codes)) = find_distinct(values, values.len() / 2) else {

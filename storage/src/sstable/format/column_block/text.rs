@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
-use zstd::zstd_safe::DDict;
+use zstd::zstd_safe::{CParameter, DDict, DictAttachPref, ParamSwitch};
 
 use super::super::codec::{
     Compressor, compression_from_tag, compression_tag, decompress, decompress_with_dictionary,
@@ -23,6 +23,23 @@ const COMPRESSED_BYTES_MIN: usize = 64;
 /// it, only text that fills this part of its block takes it, and other text takes LZ4.
 const DEFAULT_ZSTD_DIVISOR: usize = 4;
 const DEFAULT_ZSTD_LEVEL: i32 = 1;
+/// Text that shrinks this much, such as JSON, has long matches, which a sparse search finds too.
+/// That takes 30% less time and 6% more space. Prose would grow by 20%.
+const SPARSE_SEARCH_RATIO_MIN: usize = 4;
+/// The ratio is measured on this much text.
+const RATIO_PROBE_BYTES: usize = 64 << 10;
+/// Looks for a match at every third byte.
+const SPARSE_SEARCH_LEVEL: i32 = -3;
+const SPARSE_SEARCH_PARAMETERS: [CParameter; 5] = [
+    CParameter::CompressionLevel(SPARSE_SEARCH_LEVEL),
+    // A negative level would turn off Huffman coding, which halves hexadecimal identifiers.
+    CParameter::LiteralCompressionMode(ParamSwitch::Enable),
+    // The dictionary's tables would be copied for each input above 8 KiB.
+    CParameter::ForceAttachDict(DictAttachPref::ForceAttach),
+    // This table fits in the L1 cache.
+    CParameter::HashLog(12),
+    CParameter::MinMatch(7),
+];
 /// The size of a trained dictionary.
 const DICTIONARY_BYTES: usize = 16 << 10;
 /// The largest dictionary that is read.
@@ -69,6 +86,8 @@ pub(crate) struct TextCompressor {
     dictionary: Option<Arc<[u8]>>,
     /// `None` once no dictionary will be trained.
     samples: Option<Samples>,
+    /// `None` once the search has been chosen, or if the table has chosen a codec.
+    probe: Option<RatioProbe>,
     /// Whether the current block needs the dictionary.
     pub(super) has_used_dictionary: bool,
     /// The size of the current block as rows.
@@ -77,6 +96,12 @@ pub(crate) struct TextCompressor {
     pub(crate) default_zstd_bytes: usize,
     text: Vec<u8>,
     compressed: Vec<u8>,
+}
+
+#[derive(Default)]
+struct RatioProbe {
+    input_bytes: usize,
+    output_bytes: usize,
 }
 
 #[derive(Default)]
@@ -100,6 +125,7 @@ impl TextCompressor {
             short_text_compressor: choice.is_none().then_some(lz4),
             dictionary: None,
             samples: (compression == Compression::Zstd).then(Samples::default),
+            probe: choice.is_none().then(RatioProbe::default),
             has_used_dictionary: false,
             block_bytes: 0,
             default_zstd_bytes: 0,
@@ -121,8 +147,28 @@ impl TextCompressor {
         Ok(())
     }
 
-    /// Trains the dictionary if enough text has been seen.
-    pub(crate) fn train_if_due(&mut self) -> Result<()> {
+    /// Chooses the search for matches, and trains the dictionary, once there was enough text.
+    pub(crate) fn adapt(&mut self) -> Result<()> {
+        self.choose_search_if_due()?;
+        self.train_if_due()
+    }
+
+    fn choose_search_if_due(&mut self) -> Result<()> {
+        let is_due = |probe: &mut RatioProbe| probe.input_bytes >= RATIO_PROBE_BYTES;
+        let Some(probe) = self.probe.take_if(is_due) else { return Ok(()) };
+        if probe.input_bytes < SPARSE_SEARCH_RATIO_MIN * probe.output_bytes {
+            return Ok(());
+        }
+        self.level = SPARSE_SEARCH_LEVEL;
+        self.compressor.set_parameters(&SPARSE_SEARCH_PARAMETERS)?;
+        match &self.dictionary {
+            // A loaded dictionary keeps the parameters with which it was first used.
+            Some(dictionary) => self.compressor.set_dictionary(self.level, dictionary),
+            None => Ok(()),
+        }
+    }
+
+    fn train_if_due(&mut self) -> Result<()> {
         let is_due = |samples: &mut Samples| samples.seen_bytes >= TRAINING_START_BYTES;
         let Some(samples) = self.samples.take_if(is_due) else { return Ok(()) };
         match zstd::dict::from_continuous(&samples.bytes, &samples.lengths, DICTIONARY_BYTES) {
@@ -157,6 +203,10 @@ impl TextCompressor {
         if compression == Compression::Zstd {
             if self.short_text_compressor.is_some() {
                 self.default_zstd_bytes += compressed.len();
+            }
+            if let Some(probe) = &mut self.probe {
+                probe.input_bytes += text.len();
+                probe.output_bytes += compressed.len();
             }
             if self.dictionary.is_some() {
                 tag = ZSTD_WITH_DICTIONARY;
@@ -197,4 +247,44 @@ pub(super) fn decode(
         (None, _) => false,
     };
     if is_valid { Ok(text) } else { Err(reader.error("column decompression failed")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use helenus_platform::random::{Random, SeededRandom};
+
+    use super::*;
+
+    /// Compresses 2 MiB of `values` in blocks, checks each, and returns the final level.
+    fn level_after(choice: Option<(Compression, i32)>, value: impl Fn() -> String) -> i32 {
+        let mut compressor = TextCompressor::new(choice, 0.0).unwrap();
+        for _ in 0..256 {
+            let mut block = String::new();
+            while block.len() < 8 << 10 {
+                block.push_str(&value());
+            }
+            compressor.adapt().unwrap();
+            compressor.begin_block(block.len());
+            let mut encoded = Vec::new();
+            compressor.append(&[block.as_bytes()], &mut encoded);
+            let dictionary =
+                compressor.dictionary().map(|bytes| Dictionary::decode(bytes).unwrap());
+            let decoded = decode(&mut Reader::new(&encoded), block.len(), dictionary.as_ref());
+            assert!(decoded.unwrap() == block.as_bytes());
+        }
+        compressor.level
+    }
+
+    #[test]
+    fn only_repetitive_text_without_a_chosen_codec_gets_the_sparse_search() {
+        let random = SeededRandom::new(1);
+        let event = || {
+            let id = random.below(100_000);
+            format!(r#"{{"event": "page_view", "url": "https://shop.example.com/products/{id}"}}"#)
+        };
+        let word = || format!("{:x} ", random.below(5000));
+        assert_eq!(level_after(None, event), SPARSE_SEARCH_LEVEL);
+        assert_eq!(level_after(None, word), DEFAULT_ZSTD_LEVEL);
+        assert_eq!(level_after(Some((Compression::Zstd, 3)), event), 3);
+    }
 }
