@@ -215,6 +215,73 @@ fn served_copy_accepts_peers_after_the_remedy() {
     assert_eq!(error.kind(), ErrorKind::Unavailable);
 }
 
+/// Writes 200 kB that do not compress, so that a throttled join takes minutes.
+fn create_ballast(session: &Session) {
+    run(session, "CREATE TABLE ballast (k bigint PRIMARY KEY, v blob)");
+    for key in 0..50_u64 {
+        let word = |index: u64| (key * 500 + index).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let words: Vec<String> = (0..500).map(|index| format!("{:016x}", word(index))).collect();
+        run(session, &format!("INSERT INTO ballast (k, v) VALUES ({key}, 0x{})", words.concat()));
+    }
+}
+
+fn await_joining_node(dir: &Path) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !helenus_ok(dir, &["status"]).lines().any(|line| line.starts_with("UJ")) {
+        assert!(Instant::now() < deadline, "no node is up and joining");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn quorums_work_during_and_after_a_join_and_after_an_aborted_one() {
+    let levels = [Consistency::Quorum, Consistency::LocalQuorum];
+    let cluster = TestCluster::new(&[]);
+    let dir = cluster.dirs[0].path();
+    let embedded = open(dir);
+    create_schema(&embedded, "app", LOCAL);
+    create_ballast(&embedded);
+    embedded.close().unwrap();
+
+    let seeds = seeds_setting(&cluster.addresses[..1]);
+    let spawn = |node: usize, settings: &[&str]| {
+        let settings = [&[seeds.as_str()], settings].concat();
+        Node::spawn_member(cluster.dirs[node].path(), cluster.addresses[node], &settings)
+    };
+    let mut first = spawn(0, &[]);
+    first.wait_until_ready();
+    let session = connect(&first);
+    session.use_keyspace("app").unwrap();
+
+    let slow = spawn(1, &["cluster.stream_throughput=1KiB/s"]);
+    slow.wait_for_log("streaming pending ranges");
+    await_joining_node(dir);
+    exercise(&session, 0, &levels);
+    let create_wide = "CREATE KEYSPACE wide WITH replication = \
+                       {'class': 'NetworkTopologyStrategy', 'datacenter1': 3, 'west': 3}";
+    assert!(session.query(create_wide, ()).unwrap_err().to_string().contains("{west}"));
+
+    let operations = helenus_ok(dir, &["operations", "--json"]);
+    let operations: serde_json::Value = serde_json::from_str(&operations).unwrap();
+    helenus_ok(dir, &["operations", "abort", &operations[0]["id"].to_string()]);
+    slow.kill();
+    exercise(&session, 100, &levels);
+    run(&session, create_wide);
+
+    let mut second = spawn(2, &[]);
+    second.wait_for_log("could not reach a quorum");
+    run(&session, &format!("ALTER KEYSPACE wide WITH replication = {LOCAL}"));
+    second.wait_until_ready();
+    let session = connect(&second);
+    session.use_keyspace("app").unwrap();
+    await_rows(&session, "by_v", 1 + 4 * levels.len());
+    await_rows(&session, "t WHERE v = -1", 1);
+    exercise(&session, 200, &levels);
+    assert_eq!(count(&session, "t", Consistency::Quorum).unwrap(), 1 + 6 * levels.len());
+    let error = count(&session, "t", Consistency::All).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+}
+
 #[test]
 fn directory_of_a_server_keeps_its_quorums() {
     let dir = TempDir::new();

@@ -257,7 +257,7 @@ impl Planner<'_> {
                 let factors = data_centers.keys().map(|name| ((*name).to_owned(), factor));
                 Strategy::NetworkTopology { factors: factors.collect() }
             }
-            None if self.state.is_single_copy() => return Ok(options),
+            None if self.state.accepts_any_replication() => return Ok(options),
             None => Strategy::parse(&options).map_err(|error| BackupError::corrupt(name, error))?,
         };
         let mut fit = |option: &str, factor: usize, nodes: usize| {

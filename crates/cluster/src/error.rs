@@ -132,6 +132,13 @@ pub enum MembershipError {
     )]
     UnownedSingleCopy { keyspace: String, data_center: String, count: usize },
     #[error(
+        "a node that began as an embedded database has the only copy of keyspace {keyspace}, which \
+         could not reach a quorum on that node and the joining one: run `ALTER KEYSPACE \
+         \"{keyspace}\" WITH replication = {{'class': 'NetworkTopologyStrategy', '{data_center}': \
+         1}}` on it, and raise the factor once the nodes have joined (keyspaces to alter: {count})"
+    )]
+    SingleCopyWouldLoseQuorum { keyspace: String, data_center: String, count: usize },
+    #[error(
         "a node with this host id has left the cluster: to rejoin, move its data directory aside"
     )]
     HostIdRetired,

@@ -32,7 +32,8 @@ pub struct OwnershipTransition {
     /// The previous ring, including the members that have left since.
     #[cbor(n(1), encode_with = "encode_ring", decode_with = "decode_ring")]
     pub ring: Arc<Ring>,
-    /// The previous replication options of the keyspaces whose replication changed.
+    /// The previous replication options of the keyspaces whose replication changed. The end of
+    /// [single-copy mode](crate::single_copy) changes that of all.
     #[cbor(n(2), decode_with = "encoding::bounded_text::<OPTION_BYTES_MAX, _>")]
     pub replications: BTreeMap<KeyspaceId, Replication>,
 }

@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 use crate::members::Member;
 use crate::ownership_transition::Replication;
 use crate::quorums::stale_replicas;
-use crate::ring::{MemberIndex, ReplicaMap, Ring, Strategy};
+use crate::ring::{MemberIndex, ReplicaMap, Ring, Strategy, StrategyError};
 use crate::state::ClusterState;
 use helenus_internode::Target;
 use helenus_schema::{Keyspace, KeyspaceKind};
@@ -140,20 +140,19 @@ pub struct PlacedRange {
 impl Placement {
     /// Computes the keyspace's placement as seen from `local_host`.
     pub fn new(state: &ClusterState, keyspace: &Keyspace, local_host: &HostId) -> Placement {
-        let parse_strategy = |replication: &BTreeMap<String, String>| match keyspace.kind {
+        let resolve = |strategy: Result<Strategy, StrategyError>| match keyspace.kind {
             // Validated at creation. An unparsable strategy yields no replicas.
-            KeyspaceKind::User => {
-                state.strategy(replication).unwrap_or(Strategy::Simple { factor: 0 })
-            }
+            KeyspaceKind::User => strategy.unwrap_or(Strategy::Simple { factor: 0 }),
             KeyspaceKind::System | KeyspaceKind::Virtual => Strategy::Local,
         };
-        let next_strategy = parse_strategy(&keyspace.options.replication);
+        let parse_strategy = |replication: &Replication| resolve(state.strategy(replication));
+        let next_replication = &keyspace.options.replication;
+        let next_strategy = resolve(state.pending_strategy(next_replication));
         // While a replication change is pending, the old strategy still determines the natural
         // replicas.
-        let strategy = state
-            .previous_replication
-            .get(&keyspace.id)
-            .map_or_else(|| next_strategy.clone(), parse_strategy);
+        let strategy = parse_strategy(
+            state.previous_replication.get(&keyspace.id).unwrap_or(next_replication),
+        );
         let nodes = nodes(state, local_host);
         let local_member = state.members.get(local_host);
         let previous = state.transition.as_ref().map(|transition| {

@@ -601,6 +601,12 @@ impl ClusterState {
             (new_state.ownership_epoch, transition.start_epoch) =
                 (new_state.epoch, new_state.epoch);
         }
+        if self.is_single_copy && !new_state.is_single_copy {
+            // Requests that were planned on the old ring use the quorums of factor 1.
+            for keyspace in self.user_keyspaces() {
+                transition.replications.insert(keyspace.id, crate::single_copy::replication());
+            }
+        }
         for (keyspace, replication) in completed_keyspaces {
             transition.replications.entry(keyspace).or_insert(replication);
         }
@@ -656,12 +662,10 @@ impl ClusterState {
 
     fn set_members(&mut self, members: Members) -> Result<(), StateError> {
         members.full_ring()?;
-        if self.is_single_copy && members.all().count() > 1 {
-            self.is_single_copy = false;
-            // The quorums change, even if the ring does not yet.
-            self.ring_epoch = self.epoch;
-        }
         self.ring = Arc::new(members.ring()?);
+        if self.ring.members().len() > 1 {
+            self.is_single_copy = false;
+        }
         self.pending_ring = Arc::new(members.pending_ring()?);
         self.members = Arc::new(members);
         Ok(())

@@ -60,7 +60,7 @@ impl SchemaChange {
                         now: self.now,
                         uuid,
                         datacenters: &datacenters,
-                        is_single_copy: state.is_single_copy(),
+                        is_single_copy: state.accepts_any_replication(),
                         limits,
                         meter: &Meter::new(WorkClass::Exempt, self.account.clone()),
                     };

@@ -100,9 +100,13 @@ pub(super) async fn register(
         let required = cluster_state.required_level();
         required.check(candidate.feature_level).map_err(MetadataError::UnsupportedLevel)?;
         if let Some(existing) = cluster_state.members.get(&host) {
-            return Ok(handle_repeated_join(existing, candidate, liveness.is_up(&host))?);
+            let changes = handle_repeated_join(existing, candidate, liveness.is_up(&host))?;
+            if existing.data_center != candidate.data_center {
+                cluster_state.check_single_copy_can_grow(&candidate.data_center)?;
+            }
+            return Ok(changes);
         }
-        cluster_state.check_single_copy_is_owned()?;
+        cluster_state.check_single_copy_can_grow(&candidate.data_center)?;
         if cluster_state.members.all().count() >= MEMBERS_MAX {
             return Err(MembershipError::TooManyMembers.into());
         }

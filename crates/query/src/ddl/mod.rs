@@ -60,7 +60,8 @@ pub struct DdlContext<'a> {
     pub uuid: [u8; 16],
     /// The node count of each data center.
     pub datacenters: &'a BTreeMap<String, usize>,
-    /// Whether one node [stands in](helenus_cluster::single_copy) for any data centers and replicas.
+    /// Whether one node [stands in](helenus_cluster::single_copy) for any data centers and replicas,
+    /// and no peer is joining it.
     pub is_single_copy: bool,
     /// Guardrails on schema size and permitted changes.
     pub limits: &'a GuardrailConfig,

@@ -50,6 +50,10 @@ pub struct Mix {
     pub auto_snapshot: bool,
     /// Whether a client load makes background work pause, until the faults end.
     pub busy: bool,
+    /// Whether the commit logs and disk reserves grow with use, as in an embedded database.
+    pub starts_small: bool,
+    /// Whether the first node initializes the cluster in single-copy mode.
+    pub single_copy: bool,
     /// The faults beyond [`Options::fault_set`].
     pub faults: RareFaults,
 }
@@ -183,6 +187,8 @@ impl Options {
             dead_node: has_dead_node.then(|| outage.below(nodes as u64) as usize),
         };
         let is_long = faults.long_delay || faults.merging_restore;
+        // With more nodes, the mode ends before the workloads start.
+        let single_copy_share = if nodes == 1 { 0.7 } else { 0.2 };
         let mix = Mix {
             gc_grace,
             record_tables: [(); 2].map(|()| TableFeatures::draw(random)),
@@ -191,6 +197,8 @@ impl Options {
             hints,
             auto_snapshot: random.next_bool(0.5),
             busy: SeededRandom::new(seed ^ 0xb5_5e).next_bool(0.4),
+            starts_small: SeededRandom::new(seed ^ 0x5_3a11).next_bool(0.3),
+            single_copy: SeededRandom::new(seed ^ 0x1_c091).next_bool(single_copy_share),
             faults,
         };
         Self {
@@ -248,6 +256,8 @@ impl Mix {
         config.timeouts.counter_write = config.timeouts.write;
         config.timeouts.range = 2 * config.timeouts.write;
         config.snapshot.auto_snapshot = self.auto_snapshot;
+        config.starts_small = self.starts_small;
+        config.create_single_copy = self.single_copy && number == 0;
         if !self.hints {
             config.cluster.hints.window = Duration::ZERO;
         }

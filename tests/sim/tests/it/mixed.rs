@@ -34,6 +34,18 @@ fn busy_seeds_pace_background_work() {
 }
 
 #[test]
+fn embedded_database_grows_under_mixed_faults() {
+    let is_suitable = |options: &Options| {
+        let Mix { starts_small, single_copy, faults, .. } = options.mix.unwrap();
+        (starts_small && single_copy)
+            && (options.nodes == 1 && options.topology_changes)
+            && !(faults.long_delay || faults.merging_restore)
+    };
+    let options = (0..).map(Options::mixed).find(is_suitable).unwrap();
+    assert_eq!(run(&options).violations, [""; 0], "seed {}", options.seed);
+}
+
+#[test]
 fn mixed_seeds_scan_and_skip_column_blocks() {
     let mut unseen = vec!["column blocks scanned", "column blocks skipped"];
     for options in (0..20).map(Options::mixed) {
@@ -47,6 +59,12 @@ fn mixed_seeds_scan_and_skip_column_blocks() {
     panic!("no seed had {unseen:?}");
 }
 
+/// Turns off the features of an embedded database, which would change the schedule of a chosen run.
+fn without_embedded_features(options: Options) -> Options {
+    let mix = options.mix.map(|mix| Mix { starts_small: false, single_copy: false, ..mix });
+    Options { mix, ..options }
+}
+
 /// Returns a run in which a node stays down, and every kind of job has work that does not need it.
 fn run_with_a_dead_node() -> Options {
     let is_suitable = |options: &Options| {
@@ -58,7 +76,7 @@ fn run_with_a_dead_node() -> Options {
             && !(options.topology_changes || options.replication_changes || options.multi_dc)
             && !(faults.clock_jump || faults.long_delay || faults.merging_restore)
     };
-    (0..).map(Options::mixed).find(is_suitable).unwrap()
+    without_embedded_features((0..).map(Options::mixed).find(is_suitable).unwrap())
 }
 
 #[test]
@@ -90,7 +108,7 @@ fn jobs_that_wait_for_a_dead_node_are_detected() {
 
 #[test]
 fn clients_wait_for_a_data_center_that_stays_down() {
-    let options = Options::mixed(1_798_776_289);
+    let options = without_embedded_features(Options::mixed(1_798_776_289));
     assert!(options.multi_dc && options.mix.unwrap().faults.dead_node == Some(0));
     assert_eq!(run(&options).violations, [""; 0]);
 }

@@ -28,6 +28,7 @@ mod scale;
 mod sick_member;
 mod sick_participant;
 mod sick_replica;
+mod single_copy;
 mod slow_disk;
 mod streaming;
 mod tokens;
