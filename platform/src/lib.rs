@@ -37,7 +37,7 @@ pub mod runtime;
 pub mod shell;
 pub mod signal;
 pub mod stop;
-mod sync;
+pub mod sync;
 
 use std::sync::Arc;
 

@@ -13,6 +13,7 @@ mod shutdown;
 #[cfg(feature = "simulation")]
 pub mod simulated;
 mod supervisor;
+mod wakers;
 
 use std::future::Future;
 use std::pin::{Pin, pin};

@@ -1,6 +1,9 @@
 //! The primitives of the lock-free modules. `tests/loom` compiles those modules with its own
-//! version of this one.
+//! version of this one. All other modules import from the original paths.
 
-pub(crate) use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+pub use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, fence};
+pub use std::sync::{Arc, Weak};
+pub(crate) use std::thread;
 
-pub(crate) use parking_lot::Mutex;
+pub(crate) use futures_util::task::AtomicWaker;
+pub use parking_lot::Mutex;

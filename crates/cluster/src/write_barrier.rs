@@ -6,12 +6,11 @@
 //! seen the new rules, or ended before the wait did.
 
 use std::ops::Deref;
-use std::sync::atomic::{Ordering, fence};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::Ordering;
 
 use arc_swap::ArcSwap;
 use helenus_platform::signal::Signal;
-use parking_lot::Mutex;
+use helenus_platform::sync::{Arc, Mutex, Weak, fence};
 
 /// The rules for the writes that entered a [`WriteBarrier`] between two advances.
 pub struct Generation<T> {

@@ -14,6 +14,7 @@ mod key;
 mod live;
 mod settings;
 pub mod suggest;
+mod sync;
 pub mod text;
 mod tls;
 pub mod units;

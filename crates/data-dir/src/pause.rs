@@ -7,9 +7,10 @@
 //! node therefore closes the connection, and rejects its writes until then.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use helenus_platform::sync::{AtomicU32, AtomicU64};
 use helenus_transport::Clients;
 
 /// The listener has this many ticks to accept the connections that have queued during a pause. A

@@ -7,48 +7,19 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
 use super::BoxFuture;
 use super::real::{Timer, WorkerThread, block_on_until_idle};
+use super::wakers::WakeRelay;
 
 /// Starting a thread takes about a thousandth of this time.
 const IDLE_TIME: Duration = Duration::from_millis(100);
 /// The delay after the system has refused a thread.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Passes a worker's wake-ups on to its current thread, or to the task that waits in its place.
-#[derive(Default)]
-struct WakeRelay {
-    is_woken: AtomicBool,
-    target: AtomicWaker,
-}
-
-impl Wake for WakeRelay {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        if !self.is_woken.swap(true, Ordering::SeqCst) {
-            self.target.wake();
-        }
-    }
-}
-
-impl WakeRelay {
-    /// Returns whether the worker has been woken since the last call, and directs the next wake-up
-    /// to `context`.
-    fn take_wakeup(&self, context: &Context<'_>) -> bool {
-        self.target.register(context.waker());
-        self.is_woken.swap(false, Ordering::SeqCst)
-    }
-}
 
 pub(super) struct OnDemandWorker {
     future: BoxFuture<'static, ()>,
@@ -116,6 +87,8 @@ impl OnDemandWorker {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use futures_util::StreamExt;
     use futures_util::stream::FuturesUnordered;
 

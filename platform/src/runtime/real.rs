@@ -9,15 +9,16 @@ use std::future::Future;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, JoinHandle, Thread};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
 use super::on_demand::OnDemandWorker;
+use super::wakers::Parker;
 use super::{BoxFuture, Runtime};
 use crate::fork_join::{ForkJoin, SteppedJob, ThreadExecutor};
 
@@ -339,23 +340,6 @@ thread_local! {
     static PARKER: Cell<Option<Arc<Parker>>> = const { Cell::new(None) };
 }
 
-struct Parker {
-    thread: Thread,
-    woken: AtomicBool,
-}
-
-impl Wake for Parker {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        if !self.woken.swap(true, Ordering::SeqCst) {
-            self.thread.unpark();
-        }
-    }
-}
-
 /// Runs a future on this thread, parking it while the future waits.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     // Inside a tokio task, the future would use up that task's budget, and then wait forever for
@@ -374,17 +358,15 @@ pub(super) fn block_on_until_idle<F: Future>(
     timers: &mut Vec<Timer>,
     idle_time: Option<Duration>,
 ) -> Option<F::Output> {
-    let new_parker =
-        || Arc::new(Parker { thread: thread::current(), woken: AtomicBool::new(true) });
-    let parker = PARKER.take().unwrap_or_else(new_parker);
-    parker.woken.store(true, Ordering::SeqCst);
+    let parker = PARKER.take().unwrap_or_else(|| Arc::new(Parker::new()));
+    parker.set_woken();
     let waker = Waker::from(parker.clone());
     let mut context = Context::from_waker(&waker);
     let mut future = pin!(future);
     let outer_timers = TIMERS.replace(Some(std::mem::take(timers)));
     let mut idle_at = None;
     let output = loop {
-        if parker.woken.swap(false, Ordering::SeqCst) {
+        if parker.take_wakeup() {
             if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
                 break Some(output);
             }
@@ -411,11 +393,8 @@ fn park(parker: &Parker, limit: Option<Instant>) {
         for timer in due_timers {
             timer.waker.wake();
         }
-    } else if !parker.woken.load(Ordering::SeqCst) {
-        match next_deadline {
-            Some(deadline) => thread::park_timeout(deadline.saturating_duration_since(now)),
-            None => thread::park(),
-        }
+    } else {
+        parker.park(next_deadline.map(|deadline| deadline.saturating_duration_since(now)));
     }
 }
 

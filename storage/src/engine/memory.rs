@@ -1,9 +1,10 @@
 //! Memtable bookkeeping: log position ownership, in-flight writers and memory accounting.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use helenus_platform::signal::Signal;
+use helenus_platform::sync::{AtomicBool, AtomicU64, AtomicUsize};
 
 use crate::memtable::Memtable;
 use crate::model::{LogPosition, TableId};
@@ -136,7 +137,7 @@ impl MemtableHandle {
 
 impl Drop for MemtableHandle {
     fn drop(&mut self) {
-        self.pool.bytes.fetch_sub(*self.accounted_bytes.get_mut(), Ordering::Relaxed);
+        self.pool.bytes.fetch_sub(self.accounted_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
         self.pool.progress_signal.notify_all();
     }
 }

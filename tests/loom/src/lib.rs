@@ -1,22 +1,32 @@
-//! The lock-free modules of `helenus-platform`, compiled from their sources with loom's primitives.
+//! The lock-free modules of the workspace, compiled from their sources with loom's primitives.
 
+// This crate stands in for those that the modules import.
+extern crate self as arc_swap;
+extern crate self as helenus_platform;
+extern crate self as helenus_transport;
+extern crate self as tracing;
+
+#[path = "../../../crates/config/src/live.rs"]
+pub mod live;
 #[path = "../../../platform/src/memory.rs"]
 pub mod memory;
+#[expect(dead_code, reason = "the models use only the registration of writers")]
+#[path = "../../../storage/src/engine/memory.rs"]
+mod memtable_handle;
+#[path = "../../../crates/data-dir/src/pause.rs"]
+mod pause;
 #[path = "../../../platform/src/signal.rs"]
 pub mod signal;
 #[path = "../../../platform/src/stop.rs"]
 pub mod stop;
+#[path = "../../../platform/src/runtime/wakers.rs"]
+mod wakers;
+#[path = "../../../crates/cluster/src/write_barrier.rs"]
+pub mod write_barrier;
 
-mod sync {
-    pub(crate) use loom::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+pub mod scenarios;
+mod stubs;
+mod sync;
 
-    /// Loom's mutex with the interface of parking_lot's.
-    #[derive(Debug, Default)]
-    pub(crate) struct Mutex<T>(loom::sync::Mutex<T>);
-
-    impl<T> Mutex<T> {
-        pub(crate) fn lock(&self) -> loom::sync::MutexGuard<'_, T> {
-            self.0.lock().unwrap()
-        }
-    }
-}
+use stubs::{Clients, memtable, model, options, warning as warn};
+use sync::ArcSwap;

@@ -5,9 +5,12 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
+use helenus_loom::live::Live;
 use helenus_loom::memory::MemoryPool;
+use helenus_loom::scenarios;
 use helenus_loom::signal::{Signal, WaiterSlot};
 use helenus_loom::stop::StopFlag;
+use helenus_loom::write_barrier::WriteBarrier;
 use loom::future::block_on;
 use loom::sync::atomic::{AtomicU64, Ordering};
 use loom::thread::spawn;
@@ -123,4 +126,63 @@ fn last_of_the_memory_goes_to_exactly_one_thread() {
         let permit = pool.try_acquire(1);
         assert_ne!(permit.is_some(), rival.join().unwrap().is_some());
     });
+}
+
+#[test]
+fn write_sees_the_new_rules_or_ends_before_the_wait() {
+    model(|| {
+        let barrier = Arc::new(WriteBarrier::new(0));
+        let old_writes = Arc::new(AtomicU64::new(0));
+        let (entered, written) = (barrier.clone(), old_writes.clone());
+        let write = spawn(move || {
+            let rules = entered.enter_briefly();
+            if ***rules == 0 {
+                written.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        // The second advance must not forget the first generation.
+        barrier.advance(|_| 1);
+        barrier.advance(|_| 2);
+        block_on(barrier.wait_for_earlier());
+        let seen = old_writes.load(Ordering::Relaxed);
+        write.join().unwrap();
+        assert_eq!(seen, old_writes.load(Ordering::Relaxed));
+    });
+}
+
+#[test]
+fn reader_of_a_setting_never_blocks_or_goes_back() {
+    model(|| {
+        let setting = Live::new(0);
+        let (reader, writer) = (setting.clone(), setting.clone());
+        let read = spawn(move || {
+            let first = *reader;
+            assert!(*reader >= first);
+        });
+        // The second value is in another chunk.
+        let write = spawn(move || (1..=2).for_each(|value| writer.set(value)));
+        read.join().unwrap();
+        write.join().unwrap();
+        assert_eq!(*setting, 2);
+    });
+}
+
+#[test]
+fn parked_thread_misses_no_wakeup() {
+    model(scenarios::parked_thread);
+}
+
+#[test]
+fn worker_without_a_thread_misses_no_wakeup() {
+    model(scenarios::worker_without_thread);
+}
+
+#[test]
+fn flush_misses_no_registered_write() {
+    model(scenarios::flush_during_writes);
+}
+
+#[test]
+fn tick_does_not_hide_a_pause_from_a_request() {
+    model(scenarios::request_after_a_pause);
 }

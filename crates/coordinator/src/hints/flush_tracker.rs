@@ -1,42 +1,43 @@
 //! Tracks the progress and outcome of hint flushes.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use parking_lot::Mutex;
 
 /// Assigns sequence numbers to the flushes that a single worker runs one at a time.
 #[derive(Debug, Default)]
-pub(super) struct FlushTracker {
-    last_started: AtomicU64,
-    last_ended: AtomicU64,
-    last_succeeded: AtomicU64,
+pub(super) struct FlushTracker(Mutex<LastFlushes>);
+
+#[derive(Debug, Default)]
+struct LastFlushes {
+    started: u64,
+    ended: u64,
+    succeeded: u64,
 }
 
 impl FlushTracker {
     /// Returns the first flush guaranteed to include all hints accepted so far. A flush in progress
     /// may have missed some.
     pub(super) fn next_flush_number(&self) -> u64 {
-        self.last_started.load(Ordering::SeqCst) + 1
+        self.0.lock().started + 1
     }
 
     pub(super) fn begin(&self) -> u64 {
-        self.last_started.fetch_add(1, Ordering::SeqCst) + 1
+        let mut last = self.0.lock();
+        last.started += 1;
+        last.started
     }
 
     pub(super) fn end(&self, number: u64, has_succeeded: bool) {
+        let mut last = self.0.lock();
+        last.ended = number;
         if has_succeeded {
-            self.last_succeeded.store(number, Ordering::SeqCst);
+            last.succeeded = number;
         }
-        self.last_ended.store(number, Ordering::SeqCst);
     }
 
     /// Returns whether this flush or a later one succeeded, or `None` if it has not ended.
     pub(super) fn has_succeeded(&self, number: u64) -> Option<bool> {
-        // Load `last_ended` first, because `end` stores it after `last_succeeded`.
-        let has_ended = self.last_ended.load(Ordering::SeqCst) >= number;
-        if self.last_succeeded.load(Ordering::SeqCst) >= number {
-            Some(true)
-        } else {
-            has_ended.then_some(false)
-        }
+        let last = self.0.lock();
+        (last.ended >= number).then_some(last.succeeded >= number)
     }
 }
 
