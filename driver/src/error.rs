@@ -59,7 +59,8 @@ pub enum ErrorKind {
     /// The data directory is locked by the process that the message names. Stop it or connect to
     /// it.
     InUse,
-    /// The data directory is corrupt or has a newer format, or an I/O error occurred.
+    /// The data directory is read-only, full, corrupt or from a newer release, or an I/O error
+    /// occurred.
     Storage,
     /// The session has been closed.
     Closed,

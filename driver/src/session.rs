@@ -73,8 +73,8 @@ impl Session {
     ///
     /// # Errors
     /// [`ErrorKind::InUse`](crate::ErrorKind::InUse) if another process has locked the directory,
-    /// or [`ErrorKind::Storage`](crate::ErrorKind::Storage) if a file is corrupt. The message names
-    /// the process or file.
+    /// or [`ErrorKind::Storage`](crate::ErrorKind::Storage) if the directory is read-only, corrupt
+    /// or from a newer release, or if its disk is too full. The message names the process or file.
     pub async fn open(dir: impl AsRef<std::path::Path>) -> Result<Self> {
         Self::builder().open(dir).await
     }

@@ -23,7 +23,7 @@ mod tests;
 
 pub use authenticator::Authenticator;
 pub use clients::{ClientState, Clients};
-pub use connection::{CQL_VERSION, Connection, Services, TurnOutcome};
+pub use connection::{CQL_VERSION, Connection, Services, TurnOutcome, shed_error};
 pub use events::{AddressTranslator, EventHub, Lagged, RETAINED_EVENTS, Subscription};
 pub use handler::{
     Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position, error_code,

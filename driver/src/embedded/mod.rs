@@ -9,6 +9,8 @@ mod listen;
 mod open;
 mod prepared;
 mod request;
+#[cfg(test)]
+mod tests;
 mod wait;
 
 use std::net::SocketAddr;

@@ -78,7 +78,8 @@ impl ExpensiveRequest {
         let waited = services.clock.monotonic().saturating_sub(self.queued_at);
         if waited > (*services.limits.read_timeout).max(*services.limits.write_timeout) {
             services.metrics.shed.increment();
-            self.result = Some(dispatcher.reject(request, &shedding::error(), &mut self.output));
+            self.result =
+                Some(dispatcher.reject(request, &shedding::shed_error(), &mut self.output));
             return;
         }
         // The request yields after each row, since one row may take as long as a turn may.

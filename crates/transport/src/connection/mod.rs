@@ -68,6 +68,7 @@ use input::{Decoded, Framing, Input};
 use login::{LOGIN_FRAME_BYTES_MAX, Login};
 use offload::Offload;
 use output::Output;
+pub use shedding::shed_error;
 use shedding::{ConcurrencyLimit, LoadShedder};
 
 /// Fixed budget cost of every request.
@@ -967,11 +968,11 @@ impl Connection {
             services.metrics.shed.increment();
             // The age of its further requests is unknown too, until the client reconnects.
             self.drain();
-            return Err(shedding::error());
+            return Err(shed_error());
         }
         if !self.shedder.admit(&services.limits, now, delay, is_read) {
             services.metrics.shed.increment();
-            return Err(shedding::error());
+            return Err(shed_error());
         }
         if self.throws_on_overload && self.is_at_memory_limit() {
             return Err(overloaded_error());

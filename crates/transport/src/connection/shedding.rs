@@ -16,8 +16,10 @@ const SHEDDING_DELAY_MAX: Duration = Duration::from_millis(250);
 /// Enough to keep a core busy.
 const CONCURRENCY_MIN: usize = 16;
 
-/// Returns the response to a request that [`LoadShedder`] rejected.
-pub(super) fn error() -> ErrorBody {
+/// Returns the response to a request that has queued for too long.
+///
+/// The Rust driver's `Session::load` repeats such a request, and recognizes it by the message.
+pub fn shed_error() -> ErrorBody {
     let message = "Server is overloaded: the request queued for too long and was not executed";
     ErrorBody::new(ErrorKind::Overloaded, message)
 }
