@@ -202,7 +202,7 @@ fn inspect_file(
     }
 }
 
-/// Maximum number of bytes read from a lock file, which describes the process that last held it.
+/// Maximum number of bytes read from a lock file, which describes the process that holds it.
 const LOCK_FILE_BYTES_MAX: usize = 256;
 
 /// Prints the last holder of a lock file. Only the operating system knows whether it is still held.
@@ -217,8 +217,8 @@ fn inspect_lock(
     let bytes_read = file.read_at(0, &mut contents).map_err(with_path)?;
     contents.truncate(bytes_read);
     match String::from_utf8_lossy(&contents).trim() {
-        "" => emit_line("lock file, never held"),
-        holder => emit_line(&format!("lock file, last held by {}", holder.escape_debug())),
+        "" => emit_line("lock file, not held"),
+        holder => emit_line(&format!("lock file, held or left by {}", holder.escape_debug())),
     }
     Ok(())
 }

@@ -87,7 +87,8 @@ pub trait Disk: Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Takes an exclusive lock on the file at `path`, creating it if needed, and records `owner` in
-    /// it. The lock is held until the guard is dropped or the process dies.
+    /// it if there is space. The lock is held until the guard is dropped, which restores the file's
+    /// contents, or the process dies.
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError>;
 
     /// Returns the free space, in bytes, of the file system that contains `path`.

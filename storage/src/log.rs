@@ -40,6 +40,7 @@ mod segment;
 mod tail;
 mod worker;
 
+pub(crate) use chain::check_segment_header;
 pub use format::is_unencrypted;
 pub use inspect::inspect;
 pub use options::{
@@ -47,6 +48,7 @@ pub use options::{
     PERIODIC_WRITE_INTERVAL_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
 };
 pub use replay::{LogRecord, Records, Replay, ReplaySegment};
+pub(crate) use segment::parse_segment_name;
 pub use worker::SyncStep;
 
 use format::RecordPrefix;

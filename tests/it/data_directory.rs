@@ -55,7 +55,7 @@ fn non_directory_path_is_reported() {
 }
 
 /// Returns the files under `dir` with their contents.
-fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+pub(crate) fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut paths = Vec::new();
     collect_files(dir, &mut paths);
     paths.into_iter().map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
@@ -125,6 +125,8 @@ fn read_only_file_system_is_rejected_with_remedy() {
     assert_eq!(code, 1, "{message}");
     assert!(message.contains(&data.join("LOCK").display().to_string()), "{message}");
     assert!(message.contains("mount its file system read-write"), "{message}");
+    let error = helenus_driver::blocking::Session::open(&data).unwrap_err();
+    assert!(error.message().contains("give this user write access"), "{error}");
     assert!(contents(&data) == contents_before, "the directory was modified");
     drop(mounted);
     let node = Node::start(dir.path(), &[]);
@@ -233,7 +235,8 @@ fn every_data_file_can_be_inspected() {
     let mut snapshot = Command::new(env!("CARGO_BIN_EXE_helenus"));
     snapshot.args(["snapshot", "-t", "kept", "--data-dir"]).arg(dir.path().join("data"));
     assert!(snapshot.status().unwrap().success());
-    let id = node.id();
+    let held = format!("lock file, held or left by helenus (pid {})\n", node.id());
+    assert_eq!(inspect(&dir.path().join("data/LOCK")).1, held);
     assert_eq!(node.stop().code(), Some(0));
     let mut paths = Vec::new();
     collect_files(&dir.path().join("data"), &mut paths);
@@ -245,8 +248,8 @@ fn every_data_file_can_be_inspected() {
     }
     let data = dir.path().join("data");
     let describe = |name: &str| inspect(&data.join(name)).1;
-    assert_eq!(describe("LOCK"), format!("lock file, last held by helenus (pid {id})\n"));
-    assert!(describe("engine/LOCK").contains("storage engine"), "{}", describe("engine/LOCK"));
+    assert_eq!(describe("LOCK"), "lock file, not held\n");
+    assert_eq!(describe("engine/LOCK"), "lock file, not held\n");
     assert_eq!(describe("engine/FORMAT"), "storage directory, format version 1\n");
     let current = describe("engine/CURRENT");
     assert!(current.starts_with("active manifest manifest-"), "{current}");

@@ -189,3 +189,46 @@ fn commit_log_of_an_embedded_database_does_not_outgrow_a_small_disk() {
     }
     session.close().unwrap();
 }
+
+fn assert_open_finds_full_disk(data: &Path) {
+    let error = helenus_driver::blocking::Session::open(data).unwrap_err().to_string();
+    let remedy = format!("the data directory {} is full: free some space", data.display());
+    assert!(error.contains(&remedy) && !error.contains('\n'), "{error}");
+}
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn embedded_database_opens_on_a_full_disk_or_changes_nothing() {
+    use helenus_driver::blocking::Session;
+
+    use crate::data_directory::contents;
+
+    let dir = TempDir::new();
+    let disk = SmallDisk::mount(&dir, 8);
+    let data = disk.path().join("data");
+    let filler = disk.path().join("filler");
+    fill_disk(&filler);
+    assert_open_finds_full_disk(&data);
+    assert!(!data.exists());
+
+    std::fs::remove_file(&filler).unwrap();
+    let session = Session::open(&data).unwrap();
+    session.script("CREATE KEYSPACE k; CREATE TABLE k.t (k int PRIMARY KEY)").unwrap();
+    session.query("INSERT INTO k.t (k) VALUES (1)", ()).unwrap();
+    session.close().unwrap();
+    let assert_opens = || {
+        let session = Session::open(&data).unwrap();
+        assert_eq!(session.query("SELECT k FROM k.t", ()).unwrap().len(), 1);
+        session.close().unwrap();
+    };
+    fill_disk(&filler);
+    assert_opens();
+
+    std::fs::remove_file(data.join("RESERVE")).unwrap();
+    fill_disk(&filler);
+    let contents_before = contents(&data);
+    assert_open_finds_full_disk(&data);
+    assert!(contents(&data) == contents_before, "the directory was modified");
+    std::fs::remove_file(&filler).unwrap();
+    assert_opens();
+}

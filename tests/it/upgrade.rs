@@ -197,14 +197,13 @@ fn identity_manifest_and_joining_files_are_pinned() {
     assert_eq!(pending_join::load(&disk, dir.path()).unwrap(), Some(host));
 }
 
-/// Reads every file but the lock, whose text names the last process that held it.
 fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             files.extend(read_files(&path));
-        } else if path.is_file() && !path.ends_with("LOCK") {
+        } else if path.is_file() {
             files.insert(path.clone(), std::fs::read(path).unwrap());
         }
     }

@@ -230,7 +230,11 @@ impl Identity {
             disk.remove(&temporary).map_err(io_error("removing the temporary file of"))?;
         }
         let file = disk.create(&temporary).map_err(io_error("creating"))?;
-        file.write_all_at(0, &self.encode()).map_err(io_error("writing"))?;
+        if let Err(error) = file.write_all_at(0, &self.encode()) {
+            // If this fails too, the next attempt removes the file.
+            let _ = disk.remove(&temporary);
+            return Err(io_error("writing")(error));
+        }
         file.sync_data().map_err(io_error("syncing"))?;
         disk.rename(&temporary, &path).map_err(io_error("renaming to"))?;
         disk.sync_dir(dir).map_err(io_error("syncing the directory of"))

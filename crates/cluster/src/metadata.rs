@@ -137,7 +137,7 @@ impl Metadata {
         };
         let vote = HardState { term: 1, voted_for: Some(host_id) };
         MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &vote, &[entry])?;
-        Self::open(disk, clock, dir, cluster_id, host_id, 1)
+        Self::open(disk, clock, dir, cluster_id, host_id, 1, level)
     }
 
     /// Creates the empty metadata of a node that was just registered with a cluster. The leader
@@ -154,7 +154,7 @@ impl Metadata {
         host_id: HostId,
     ) -> Result<Self> {
         MetadataLog::create(disk.as_ref(), dir, cluster_id, None, &HardState::default(), &[])?;
-        Self::open(disk, clock, dir, cluster_id, host_id, 0)
+        Self::open(disk, clock, dir, cluster_id, host_id, 0, u32::MAX)
     }
 
     /// Opens the metadata in `dir`, whose log must extend at least to `committed_epoch`.
@@ -162,6 +162,7 @@ impl Metadata {
     /// # Errors
     ///
     /// Fails if a file is corrupt or has an unsupported format version. The error names the file.
+    /// Also fails if the feature level exceeds `supported_level`. No file is changed in these cases.
     pub fn open(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
@@ -169,8 +170,9 @@ impl Metadata {
         cluster_id: ClusterId,
         host_id: HostId,
         committed_epoch: u64,
+        supported_level: u32,
     ) -> Result<Self> {
-        let (log, mut recovered) = MetadataLog::open(disk, dir, cluster_id, committed_epoch)?;
+        let (log, mut recovered) = MetadataLog::read(disk, dir, cluster_id, committed_epoch)?;
         let (log_path, snapshot_path) = log.paths();
         let with_path =
             |path: &Path, source| MetadataError::Replay { path: path.to_owned(), source };
@@ -198,6 +200,8 @@ impl Metadata {
                 unapplied_changes.push((old_state, schema_delta));
             }
         }
+        state.required_level().check(supported_level).map_err(MetadataError::UnsupportedLevel)?;
+        let log = log.recover()?;
         let raft_status = RaftStatus { role: Role::Follower, term: 0, leader: None };
         let state = Arc::new(state);
         Ok(Self {

@@ -139,6 +139,40 @@ pub struct MetadataLog {
     is_install_pending: bool,
 }
 
+/// A log that has been read but not written, so that its contents can still be rejected.
+pub(crate) struct UnrecoveredLog {
+    log: MetadataLog,
+    /// The last marker and everything after it, without a torn record.
+    unsynced_tail: Vec<u8>,
+    /// The commit index, if the log does not end with a marker.
+    unmarked_commit: Option<u64>,
+    file_names: Vec<String>,
+}
+
+impl UnrecoveredLog {
+    /// See [`MetadataLog::paths`].
+    pub(crate) fn paths(&self) -> (PathBuf, PathBuf) {
+        self.log.paths()
+    }
+
+    /// Makes what was read durable, and removes a torn record and obsolete files.
+    pub(crate) fn recover(self) -> Result<MetadataLog> {
+        let UnrecoveredLog { mut log, unsynced_tail, unmarked_commit, file_names } = self;
+        let MetadataLog { file, path, end_offset, .. } = &log;
+        file.set_len(*end_offset).map_err(io_error("truncating the torn tail of", path))?;
+        // The last marker and everything after it may exist only in the page cache. After a failed
+        // sync, another sync would succeed without writing them.
+        file.write_all_at(end_offset - unsynced_tail.len() as u64, &unsynced_tail)
+            .map_err(io_error("rewriting the tail of", path))?;
+        file.sync_data().map_err(io_error("syncing", path))?;
+        if let Some(commit) = unmarked_commit {
+            log.write_marker(commit)?;
+        }
+        log.remove_obsolete_files(&file_names)?;
+        Ok(log)
+    }
+}
+
 /// Writes snapshot files, which may take long, while the log remains in use.
 pub struct SnapshotWriter {
     disk: Arc<dyn Disk>,
@@ -247,6 +281,17 @@ impl MetadataLog {
         cluster_id: ClusterId,
         committed_index: u64,
     ) -> Result<(Self, Recovered)> {
+        let (log, recovered) = Self::read(disk, dir, cluster_id, committed_index)?;
+        Ok((log.recover()?, recovered))
+    }
+
+    /// The part of [`Self::open`] that changes no file.
+    pub(crate) fn read(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        cluster_id: ClusterId,
+        committed_index: u64,
+    ) -> Result<(UnrecoveredLog, Recovered)> {
         let names = list_file_names(disk.as_ref(), dir)?;
         let newest_snapshot = names.iter().filter_map(|name| parse_base(name, "snapshot-")).max();
         let base = newest_snapshot.unwrap_or(0);
@@ -285,14 +330,8 @@ impl MetadataLog {
         }
         let commit = commit.max(committed_index);
         let file = disk.open_write(&path).map_err(io_error("opening", &path))?;
-        file.set_len(end).map_err(io_error("truncating the torn tail of", &path))?;
-        // The last marker and everything after it may exist only in the page cache. After a failed
-        // sync, another sync would succeed without writing them.
         let unsynced_tail = bytes.get(durable_end as usize..end as usize).unwrap_or_default();
-        file.write_all_at(durable_end, unsynced_tail)
-            .map_err(io_error("rewriting the tail of", &path))?;
-        file.sync_data().map_err(io_error("syncing", &path))?;
-        let mut log = Self {
+        let log = Self {
             disk,
             dir: dir.to_path_buf(),
             cluster_id,
@@ -305,10 +344,12 @@ impl MetadataLog {
             failed: false,
             is_install_pending: false,
         };
-        if !is_marked {
-            log.write_marker(commit)?;
-        }
-        log.remove_obsolete_files(&names)?;
+        let log = UnrecoveredLog {
+            log,
+            unsynced_tail: unsynced_tail.to_vec(),
+            unmarked_commit: (!is_marked).then_some(commit),
+            file_names: names,
+        };
         Ok((log, Recovered { snapshot, log: entries, vote, commit_index: commit }))
     }
 

@@ -1,17 +1,19 @@
 //! Opening and initializing a data directory. crates/node/README.md describes the sequence.
 
-use std::error::Error as _;
+use std::error::Error;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-use helenus_cluster::feature_level::{RequiredLevel, UnsupportedLevel};
+use helenus_cluster::error::MetadataError;
+use helenus_cluster::feature_level::UnsupportedLevel;
 use helenus_cluster::identity::{Identity, IdentityError};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::pending_join;
 use helenus_node_config::Config;
 use helenus_platform::Platform;
 use helenus_platform::disk::{Disk, DiskLock, LockError};
+use helenus_storage::Engine;
 
 /// Entries that an interrupted initialization or join may leave in the directory.
 const INIT_LEFTOVERS: &[&str] = &[
@@ -28,6 +30,8 @@ const INIT_LEFTOVERS: &[&str] = &[
 ];
 
 const PASSWORD_FILE_BYTES_MAX: u64 = 4096;
+/// Enough for the files and directories of an empty node, with the smallest commit log.
+const INIT_FREE_BYTES_MIN: u64 = 256 << 10;
 
 /// Marks a directory whose node must abandon its cluster and join another at the next start.
 pub const REJOIN_FILE: &str = "REJOIN";
@@ -65,6 +69,22 @@ pub enum OpenError {
         /// The operation that failed.
         source: Box<OpenError>,
     },
+    /// The disk is full, and the reserve is missing or too small.
+    #[error("{source}; the disk of the data directory {dir} is full: free some space on it")]
+    DiskFull {
+        /// The data directory.
+        dir: String,
+        /// The operation that failed.
+        source: Box<OpenError>,
+    },
+    /// A file of the storage engine has a newer format.
+    #[error("{source}; use the newer release that wrote the data directory {dir}")]
+    NewerFormat {
+        /// The data directory.
+        dir: String,
+        /// The file and its version.
+        source: Box<OpenError>,
+    },
     /// The path, or one of its ancestors, is a file.
     #[error("cannot use {path} as the data directory: it or a parent is not a directory")]
     NotADirectory {
@@ -95,7 +115,7 @@ pub enum OpenError {
     Identity(IdentityError),
     /// The metadata log is corrupt, unreadable or has a newer format.
     #[error("{0}")]
-    Metadata(helenus_cluster::error::MetadataError),
+    Metadata(MetadataError),
     /// An automatic snapshot cannot be deferred, or the record of a deferred one is unreadable.
     #[error(
         "cannot keep the data of a TRUNCATE or DROP for its automatic snapshot: {0}; see \
@@ -116,7 +136,7 @@ pub enum OpenError {
         /// The problem and its remedy.
         reason: String,
     },
-    /// The storage engine's files are corrupt or have a newer format.
+    /// The storage engine's files are corrupt or unreadable.
     #[error("{0}")]
     Engine(helenus_storage::Error),
     /// A master key cannot be read or is malformed.
@@ -132,10 +152,10 @@ pub enum OpenError {
     DataKeys(helenus_platform::encryption::KeyError),
     /// The hint store cannot be opened.
     #[error("hints: {0}")]
-    Hints(Box<dyn std::error::Error + Send + Sync>),
+    Hints(Box<dyn Error + Send + Sync>),
     /// The TLS certificates cannot be loaded, or this build has no TLS.
     #[error("{0}")]
-    Tls(Box<dyn std::error::Error + Send + Sync>),
+    Tls(Box<dyn Error + Send + Sync>),
     /// Authentication is enabled, but no client could log in.
     #[error(
         "authentication is enabled, but the cluster has no roles and there is no default password; \
@@ -155,21 +175,42 @@ pub enum OpenError {
     Cluster(String),
 }
 
-/// Wraps permission and read-only file system errors in [`OpenError::NotWritable`].
-pub fn explain_write_denied(dir: &Path, error: OpenError) -> OpenError {
-    let cause = match &error {
-        OpenError::Locked(LockError { source: Some(source), .. })
-        | OpenError::Io { source, .. }
-        | OpenError::Identity(IdentityError::Io { source, .. }) => Some(source),
-        OpenError::Engine(engine) => engine.source().and_then(|cause| cause.downcast_ref()),
-        _ => None,
-    };
-    let write_denied_kinds = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
-    if cause.is_some_and(|cause: &std::io::Error| write_denied_kinds.contains(&cause.kind())) {
-        let dir = dir.display().to_string();
-        return OpenError::NotWritable { dir, source: Box::new(error) };
+impl OpenError {
+    /// Returns the kind of the I/O error that caused this one, if any.
+    fn io_kind(&self) -> Option<ErrorKind> {
+        let cause: &(dyn Error + 'static) = match self {
+            OpenError::Locked(error) => error,
+            OpenError::Io { source, .. } => source,
+            OpenError::Identity(error) => error,
+            OpenError::Metadata(error) => error,
+            OpenError::Engine(error) if error.kind() == helenus_storage::ErrorKind::DiskFull => {
+                return Some(ErrorKind::StorageFull);
+            }
+            OpenError::Engine(error) => error,
+            _ => return None,
+        };
+        let mut causes = std::iter::successors(Some(cause), |&cause| cause.source());
+        causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()).map(std::io::Error::kind)
     }
-    error
+}
+
+/// Names the data directory and the remedy if it is read-only, full or from a newer release.
+pub fn add_remedy(dir: &Path, error: OpenError) -> OpenError {
+    let dir = dir.display().to_string();
+    if let OpenError::Engine(cause) = &error
+        && cause.kind() == helenus_storage::ErrorKind::NewerFormat
+    {
+        return OpenError::NewerFormat { dir, source: Box::new(error) };
+    }
+    match error.io_kind() {
+        Some(ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
+            OpenError::NotWritable { dir, source: Box::new(error) }
+        }
+        Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            OpenError::DiskFull { dir, source: Box::new(error) }
+        }
+        _ => error,
+    }
 }
 
 /// Returns a function that converts the failure of `operation` on `path` to [`OpenError::Io`].
@@ -225,6 +266,32 @@ fn create_dir_durably(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Fails if `dir` has no identity yet, and its disk has no room to initialize it. Creates nothing.
+pub fn check_space_to_initialize(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
+    // Other failures are left to the operations that follow, which explain them better.
+    if disk.exists(&dir.join("IDENTITY")).unwrap_or(true) {
+        return Ok(());
+    }
+    let exists = |path: &&Path| disk.exists(path).unwrap_or(false);
+    let existing_dir = dir.ancestors().find(exists).unwrap_or(Path::new("."));
+    // Some virtual file systems report no size at all.
+    let has_size = disk.total_bytes(existing_dir).is_ok_and(|bytes| bytes > 0);
+    if has_size && disk.free_bytes(existing_dir).is_ok_and(|bytes| bytes < INIT_FREE_BYTES_MIN) {
+        return Err(io_error("cannot initialize", dir)(ErrorKind::StorageFull.into()));
+    }
+    Ok(())
+}
+
+/// Fails if a file of the storage engine has a newer format. Changes nothing.
+///
+/// A newer release raises the feature level before it writes such a file, so this is a second line
+/// of defense. A server does without it, because it would read a large manifest twice.
+pub fn check_engine_formats(platform: &Platform, config: &Config) -> Result<(), OpenError> {
+    let dir = config.data_dir.join("engine");
+    let log_dir = crate::commit_log_dir::path(config);
+    Engine::check_formats(platform.disk.clone(), &dir, &log_dir).map_err(OpenError::Engine)
+}
+
 /// Creates and locks the data directory, and loads its identity if it has one.
 pub fn lock_directory(
     platform: &Platform,
@@ -242,18 +309,15 @@ pub fn lock_directory(
     let lock = disk.lock(&dir.join("LOCK"), "helenus").map_err(OpenError::Locked)?;
     let identity = Identity::load(disk, dir).map_err(OpenError::Identity)?;
     if let Some(identity) = &identity {
-        check_level(config, &identity.required_level)?;
-        make_private(disk, dir)?;
+        let result = identity.required_level.check(config.supported_level);
+        result.map_err(|cause| level_error(config, cause))?;
     }
     crate::commit_log_dir::check(disk, config, identity.as_ref().map(|identity| identity.host_id))?;
     Ok((LockedDirectory { lock, started_at }, identity))
 }
 
-fn check_level(config: &Config, required: &RequiredLevel) -> Result<(), OpenError> {
-    required.check(config.supported_level).map_err(|cause| OpenError::UnsupportedLevel {
-        dir: config.data_dir.display().to_string(),
-        cause,
-    })
+fn level_error(config: &Config, cause: UnsupportedLevel) -> OpenError {
+    OpenError::UnsupportedLevel { dir: config.data_dir.display().to_string(), cause }
 }
 
 /// Revokes the access of other users to `dir`. It must be known to be a data directory, so that a
@@ -291,10 +355,13 @@ pub fn read_metadata(
         identity.cluster_id,
         identity.host_id,
         identity.metadata_epoch,
+        config.supported_level,
     );
-    let metadata = metadata.map_err(OpenError::Metadata)?;
-    // The identity is behind if the node stopped before it applied a finalization.
-    check_level(config, &metadata.state().required_level())?;
+    let metadata = metadata.map_err(|error| match error {
+        // The identity is behind if the node stopped before it applied a finalization.
+        MetadataError::UnsupportedLevel(cause) => level_error(config, cause),
+        error => OpenError::Metadata(error),
+    })?;
     Ok(DirectoryState { identity, metadata })
 }
 

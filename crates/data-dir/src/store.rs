@@ -33,7 +33,7 @@ use crate::applier::{
 use crate::clock::GuardedClock;
 use crate::commit_log_dir;
 use crate::encryption::unlock;
-use crate::open::{DirectoryState, LockedDirectory, OpenError};
+use crate::open::{DirectoryState, LockedDirectory, OpenError, make_private};
 use crate::pause::PauseDetector;
 use crate::purge_delay::PurgeDelayPolicy;
 use crate::repair_times::RepairTimesApplier;
@@ -113,6 +113,7 @@ impl LocalStore {
         let deferred = defer_unapplied_snapshots(platform, config, &identity, &metadata)
             .map_err(OpenError::Snapshot)?;
         let stopped_cleanly = identity.stopped_cleanly;
+        let has_run_before = identity.gossip_generation > 0;
         let has_unapplied_ring_change = metadata.ring_epoch() > identity.metadata_epoch;
         // Renew the counter id if local shards may have been lost (after a crash or skipped log
         // records), or are about to be removed with regained ranges.
@@ -141,6 +142,11 @@ impl LocalStore {
         }
         let previous_ceiling = identity.timestamp_ceiling;
         identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
+        // This follows the first write, so that a directory that is rejected keeps its mode. A new
+        // one is private already.
+        if has_run_before {
+            make_private(disk.as_ref(), &dir)?;
+        }
 
         let engine = open_engine(platform, config, &identity, &metadata, applied_epoch, &deferred)?;
         runs.begin_run(config, identity.gossip_generation, &engine, &metadata)?;

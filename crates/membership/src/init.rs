@@ -5,8 +5,9 @@ use helenus_cluster::identity::Identity;
 use helenus_cluster::members::{Member, MemberState, SINGLE_COPY_LEVEL};
 use helenus_cluster::metadata::Metadata;
 use helenus_data_dir::open::{
-    DirectoryState, INIT_PROGRESS_FILE, LockedDirectory, OpenError, commit_identity, io_error,
-    lock_directory, prepare_empty_directory, read_metadata,
+    DirectoryState, INIT_PROGRESS_FILE, LockedDirectory, OpenError, check_engine_formats,
+    check_space_to_initialize, commit_identity, io_error, lock_directory, prepare_empty_directory,
+    read_metadata,
 };
 use helenus_gossip::HostId;
 use helenus_node_config::Config;
@@ -20,9 +21,13 @@ pub fn open_standalone(
     config: &Config,
     addresses: &Addresses,
 ) -> Result<(LockedDirectory, DirectoryState), OpenError> {
+    check_space_to_initialize(platform.disk.as_ref(), &config.data_dir)?;
     let (lock, identity) = lock_directory(platform, config)?;
     let directory = match identity {
-        Some(identity) => read_metadata(platform, config, identity)?,
+        Some(identity) => {
+            check_engine_formats(platform, config)?;
+            read_metadata(platform, config, identity)?
+        }
         None => {
             prepare_empty_directory(platform, config)?;
             init_cluster(platform, config, addresses, None)?

@@ -26,7 +26,7 @@ use helenus_data_dir::applier::EngineApplier;
 use helenus_data_dir::clock::GuardedClock;
 use helenus_data_dir::encryption::{EncryptionService, with_keyring};
 use helenus_data_dir::maintenance::{MaintenanceError, StorageMaintenance};
-use helenus_data_dir::open::{OpenError, explain_write_denied};
+use helenus_data_dir::open::{OpenError, add_remedy};
 use helenus_data_dir::purge_delay::PurgeDelayPolicy;
 use helenus_data_dir::repair_times::RepairTimesApplier;
 use helenus_data_dir::reserve::Reserve;
@@ -108,8 +108,11 @@ impl Node {
             .and_then(|(lock, directory)| {
                 LocalStore::open(&platform, &clock, &config, lock, directory)
             })
-            .map_err(|error| explain_write_denied(&config.data_dir, error))?;
-        store.reserve_first_timestamps().inspect_err(|_| store.close_after_failed_start())?;
+            .map_err(|error| add_remedy(&config.data_dir, error))?;
+        store
+            .reserve_first_timestamps()
+            .inspect_err(|_| store.close_after_failed_start())
+            .map_err(|error| add_remedy(&config.data_dir, error))?;
         let password = superuser::first_password(&config.auth, &*platform.disk, &store.metadata)
             .inspect_err(|_| store.close_after_failed_start())?;
         let node = Node::new(platform, config, addresses, store.clone(), None, registry, tls)
@@ -160,7 +163,7 @@ impl Node {
             platform.disk =
                 with_keyring(platform.disk, platform.random.clone(), &config.encryption)?;
             let dir = config.data_dir.clone();
-            let explain_error = |error| explain_write_denied(&dir, error);
+            let explain_error = |error| add_remedy(&dir, error);
             let registry = Arc::<Registry>::default();
             // TLS keeps the system clock: the node needs its peers to learn a better time.
             let tls = tls::start(&platform, &config, &registry)?;

@@ -132,6 +132,14 @@ pub(super) fn storage_error(error: OpenError) -> Error {
             );
             Error::with_source(ErrorKind::InUse, message, error)
         }
+        // The node's own message recommends an option of the server.
+        OpenError::NotWritable { dir, source } => {
+            let message = format!(
+                "{source}; the data directory {dir} must be writable: mount its file system \
+                 read-write, or give this user write access to it and all its contents"
+            );
+            Error::with_source(ErrorKind::Storage, message, error)
+        }
         _ => Error::with_source(ErrorKind::Storage, error.to_string(), error),
     }
 }

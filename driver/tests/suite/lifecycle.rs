@@ -7,10 +7,10 @@ use helenus_driver::blocking::Session as Blocking;
 use helenus_driver::{Config, ErrorKind, Result, Session};
 
 /// A temporary directory that is removed on drop.
-struct TempDir(PathBuf);
+pub(crate) struct TempDir(pub(crate) PathBuf);
 
 impl TempDir {
-    fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         let name = format!("helenus-driver-{name}-{}", std::process::id());
         Self(std::env::temp_dir().join(name))
     }
@@ -25,7 +25,7 @@ impl Drop for TempDir {
 const KEYSPACE: &str = "CREATE KEYSPACE app WITH replication = \
                         {'class': 'SimpleStrategy', 'replication_factor': 1}";
 
-fn create_schema(session: &Blocking) -> Result<()> {
+pub(crate) fn create_schema(session: &Blocking) -> Result<()> {
     session.query(KEYSPACE, ())?;
     session.query("CREATE TABLE app.t (k int PRIMARY KEY, v int)", ()).map(drop)
 }

@@ -12,6 +12,7 @@ mod errors;
 mod examples;
 mod lifecycle;
 mod paging;
+mod rejected_open;
 mod statements;
 mod types;
 

@@ -15,7 +15,7 @@ mod unix;
 mod windows;
 
 use std::fs::{self, OpenOptions, TryLockError};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -139,15 +139,17 @@ impl Disk for RealDisk {
 
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
         let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
-        let mut file = match system::open_locked(path) {
+        let file = match system::open_locked(path) {
             Ok(file) => file,
             Err(TryLockError::WouldBlock) => return Err(lock_error(lock_holder(path), None)),
             Err(TryLockError::Error(error)) => return Err(lock_error(None, Some(error))),
         };
-        let holder = format!("{owner} (pid {})\n", std::process::id());
-        let result = file.set_len(0).and_then(|()| file.write_all(holder.as_bytes()));
+        let mut previous_text = Vec::new();
+        let result = (&file).take(LOCK_OWNER_BYTES_MAX).read_to_end(&mut previous_text);
         result.map_err(|error| lock_error(None, Some(error)))?;
-        Ok(Box::new(RealLock { path: path.to_path_buf(), _file: file }))
+        let lock = RealLock { path: path.to_path_buf(), file, previous_text };
+        lock.set_text(format!("{owner} (pid {})\n", std::process::id()).as_bytes());
+        Ok(Box::new(lock))
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
@@ -162,7 +164,25 @@ impl Disk for RealDisk {
 /// Held while the file is open. The kernel releases it when the process dies.
 struct RealLock {
     path: PathBuf,
-    _file: fs::File,
+    file: fs::File,
+    /// Restored on release, so that a process that gives up leaves the file as it was.
+    previous_text: Vec<u8>,
+}
+
+impl RealLock {
+    /// Ignores failures, such as a full disk, because the text only serves error messages.
+    fn set_text(&self, text: &[u8]) {
+        // Truncating first would give up the file's block, which a full disk may not return.
+        if self.file.write_all_at(text, 0).is_ok() {
+            let _ = self.file.set_len(text.len() as u64);
+        }
+    }
+}
+
+impl Drop for RealLock {
+    fn drop(&mut self) {
+        self.set_text(&self.previous_text);
+    }
 }
 
 impl DiskLock for RealLock {

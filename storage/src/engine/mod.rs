@@ -60,7 +60,7 @@ mod withhold;
 mod write;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -338,6 +338,18 @@ impl Engine {
     ) -> Result<Engine> {
         let inner = open::open(options, disk, clock, random, tables)?;
         Ok(Engine { inner })
+    }
+
+    /// Looks for files of a newer release in `dir` and `log_dir`, without changing any.
+    ///
+    /// It reads the manifest, the headers of the commit log, and as much of each SSTable as
+    /// [`Engine::open`] does. That method also rejects such files, but may have written by then.
+    ///
+    /// # Errors
+    ///
+    /// Only [`ErrorKind::NewerFormat`].
+    pub fn check_formats(disk: Arc<dyn Disk>, dir: &Path, log_dir: &Path) -> Result<()> {
+        open::check_formats(disk, dir, log_dir)
     }
 
     /// Creates a table, or updates its options if it already exists. Blocks on disk I/O.

@@ -35,7 +35,7 @@ use super::table::OpenedSsTables;
 use super::{EngineInner, Table, TrustedClock, fault_injection};
 use crate::compaction::DiskSpace;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{CommitLog, LogOptions, Replay};
+use crate::log::{CommitLog, LogOptions, Replay, check_segment_header, parse_segment_name};
 use crate::manifest::{Directory, Edit, Manifest, ManifestState, SsTableState};
 use crate::metrics::Metrics;
 use crate::model::{KeyspaceId, LogPosition, TableId};
@@ -81,7 +81,7 @@ pub(super) fn open(
     let mut discarded_index_files = Vec::new();
     let mut orphans = BTreeMap::new();
     for (id, keyspace, table_options) in listed_tables {
-        let files = open_files(&manifest, *id, &cache, &mut orphans)
+        let files = open_files(manifest.directory(), &manifest.state(), *id, &cache, &mut orphans)
             .map_err(|error| error.in_table(table_options.display_name(*id)))?;
         let active = memory.new_memtable(*id, LogPosition::START);
         let table_options = table_options.clone();
@@ -136,6 +136,34 @@ pub(super) fn open(
     Ok(inner)
 }
 
+/// See [`Engine::check_formats`](super::Engine::check_formats).
+pub(super) fn check_formats(disk: Arc<dyn Disk>, dir: &Path, log_dir: &Path) -> Result<()> {
+    let directory = Directory::for_reading(disk, dir);
+    let state = match Manifest::read_state(&directory) {
+        Ok(state) => state,
+        Err(error) => return keep_newer_format(Err(error)),
+    };
+    let cache = BlockCache::for_one_pass();
+    for table in state.tables.keys() {
+        let files = open_files(&directory, &state, *table, &cache, &mut BTreeMap::new());
+        keep_newer_format(files.map(drop))?;
+    }
+    for name in list_names(&directory, log_dir).unwrap_or_default() {
+        if parse_segment_name(&name).is_some() {
+            keep_newer_format(check_segment_header(directory.disk.as_ref(), &log_dir.join(name)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Discards all other errors, which [`open`] either reports or recovers from.
+fn keep_newer_format(result: Result<()>) -> Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NewerFormat => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Adds tables that are missing from the manifest.
 fn create_new_tables(
     manifest: &Manifest,
@@ -185,14 +213,13 @@ fn drop_unlisted_tables(
 
 /// Opens all SSTables of a table. If that lists its directory, adds the table to `orphans`.
 fn open_files(
-    manifest: &Manifest,
+    directory: &Directory,
+    state: &ManifestState,
     table: TableId,
     cache: &BlockCache,
     orphans: &mut BTreeMap<TableId, Vec<String>>,
 ) -> Result<OpenedSsTables> {
-    let state = manifest.state();
     let Some(table_state) = state.tables.get(&table) else { return Ok(OpenedSsTables::default()) };
-    let directory = manifest.directory();
     let (mut files, mut unreadable) = OpenedSsTables::default();
     if table_state.sstables.is_empty() {
         return Ok((files, unreadable));
@@ -248,7 +275,7 @@ fn open_files(
         }
     }
     other_names.extend(entries.map(|(name, _)| name));
-    orphans.insert(table, select_orphans(&state, table, other_names));
+    orphans.insert(table, select_orphans(state, table, other_names));
     Ok((files, unreadable))
 }
 

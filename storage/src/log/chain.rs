@@ -2,9 +2,11 @@
 //! hole.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::path::Path;
 use std::sync::Arc;
 
 use helenus_platform::codec::Reader;
+use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{FileCipher, existing_cipher};
 
 use super::format::{
@@ -31,6 +33,13 @@ pub(crate) fn open_segment(store: &SegmentStore, base: u64) -> Result<Arc<Segmen
     let cipher = existing_cipher(store.disk.as_ref(), header.encryption.as_ref())
         .map_err(|error| Error::missing_key(&path, error))?;
     Ok(Arc::new(Segment::new(header, cipher, path, file)))
+}
+
+/// Checks the header of the segment at `path`, without opening it for writing.
+pub(crate) fn check_segment_header(disk: &dyn Disk, path: &Path) -> Result<()> {
+    let bytes = disk.read_file(path, SEGMENT_HEADER_BYTES_MAX as u64);
+    let bytes = bytes.map_err(|error| Error::io("reading a commit log segment", path, error))?;
+    parse_header(&bytes).map(drop).map_err(|error| error.at_file(path, Some(0)))
 }
 
 /// Decodes and checks a segment's header.

@@ -64,6 +64,11 @@ impl Directory {
         Ok(directory)
     }
 
+    /// Returns a handle for reading, without locking or initializing anything.
+    pub(crate) fn for_reading(disk: Arc<dyn Disk>, path: &Path) -> Directory {
+        Directory { disk, path: path.to_owned(), lock: Mutex::new(None) }
+    }
+
     /// Releases the lock, so that the directory can be reopened. Nothing may be written afterwards.
     pub(crate) fn unlock(&self) {
         drop(self.lock.lock().take());
@@ -95,13 +100,17 @@ impl Directory {
     }
 
     fn initialize_or_check(&self) -> Result<()> {
-        let path = self.path.join(FORMAT);
-        if self.exists(&path)? {
-            return check_format(&path, &read_small_file(self.disk.as_ref(), &path)?).map(drop);
+        if self.exists(&self.path.join(FORMAT))? {
+            return self.check_version();
         }
         self.sync_ancestors()?;
         let text = format!("{FORMAT_PREFIX}{FORMAT_VERSION}\n");
         self.replace_file(FORMAT, text.as_bytes())
+    }
+
+    pub(super) fn check_version(&self) -> Result<()> {
+        let path = self.path.join(FORMAT);
+        check_format(&path, &read_small_file(self.disk.as_ref(), &path)?).map(drop)
     }
 
     /// Syncs all ancestors, since they may have been created along with this directory.
@@ -150,7 +159,12 @@ impl Directory {
             self.disk.remove(&temporary).map_err(io_error)?;
         }
         let file = self.disk.create(&temporary).map_err(io_error)?;
-        file.write_all_at(0, bytes).and_then(|()| file.sync_data()).map_err(io_error)
+        let result = file.write_all_at(0, bytes).and_then(|()| file.sync_data());
+        if result.is_err() {
+            // If this fails too, the next attempt removes the file.
+            let _ = self.disk.remove(&temporary);
+        }
+        result.map_err(io_error)
     }
 
     /// The second step of `replace_file`. Until `sync`, either version may survive a power loss.

@@ -122,6 +122,12 @@ impl Manifest {
         Ok(Manifest { directory, random, writer, state: Mutex::new(Arc::new(state)) })
     }
 
+    /// Reads the state of an initialized directory without changing any file.
+    pub(crate) fn read_state(directory: &Directory) -> Result<ManifestState> {
+        directory.check_version()?;
+        Ok(file::load_active_manifest(directory)?.state)
+    }
+
     /// Returns the current state.
     pub(crate) fn state(&self) -> Arc<ManifestState> {
         self.state.lock().clone()

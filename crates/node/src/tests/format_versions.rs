@@ -1,6 +1,9 @@
 //! Forward compatibility: every versioned file with a newer format is rejected, with an error that
 //! gives the file name, its version and the supported versions.
 
+use helenus_cluster::feature_level::RequiredLevel;
+use helenus_cluster::identity::Identity;
+use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_cluster::raft::Entry;
 use helenus_encoding as encoding;
 use helenus_platform::checksum::{crc32, crc32_salted};
@@ -298,18 +301,12 @@ fn newer_format_versions_are_rejected() {
                 ["up to", "reads"].iter().any(|word| message.contains(&format!("{word} {version}")))
             });
             assert!(names_supported_version, "{name}, variant {variant}: {message}");
-            // The directory must be left unchanged for the newer program.
-            for (path, bytes) in &files_before {
-                let rewritten_on_open = ["LOCK", "IDENTITY", "CURRENT"];
-                let is_rewritten =
-                    rewritten_on_open.iter().any(|file_name| path.ends_with(file_name));
-                let is_manifest = path.display().to_string().contains("engine/manifest-");
-                let is_same = is_rewritten || is_manifest || {
-                    let current = read_file(&fixture_copy, path);
-                    current.as_ref() == Some(bytes)
-                };
-                assert!(is_same, "{} was modified while rejecting {name}", path.display());
+            if kind.read_by == ReadOperation::Start {
+                assert!(message.contains(DIR) && message.contains("release"), "{name}: {message}");
             }
+            // The directory must be left unchanged for the newer program.
+            let files_after = read_all_files(&fixture_copy.disk, Path::new(DIR));
+            assert!(files_after == files_before, "rejecting {name} has modified the directory");
         }
     }
     let document = include_str!("../../../../docs/format/data-directory.md");
@@ -321,6 +318,28 @@ fn newer_format_versions_are_rejected() {
             assert!(!reason.is_empty());
         }
     }
+}
+
+/// A newer release has crashed after it committed a finalization, and before it applied it.
+#[test]
+fn newer_level_in_the_metadata_log_is_rejected_before_its_recovery() {
+    let fixture = Fixture::new();
+    fixture.close(fixture.open().unwrap());
+    let dir = Path::new(DIR);
+    let mut identity = Identity::load(&fixture.disk, dir).unwrap().unwrap();
+    identity.required_level = RequiredLevel::new(FEATURE_LEVEL - 1);
+    identity.store(&fixture.disk, dir).unwrap();
+    let log = fixture.disk.open_write(&dir.join("metadata/log-0000000000000000")).unwrap();
+    let torn_entry = [0xe1, 7];
+    log.write_all_at(log.len().unwrap(), &torn_entry).unwrap();
+    fixture.disk.create(&dir.join("metadata/snapshot-0000000000000001.tmp")).unwrap();
+    let files_before = read_all_files(&fixture.disk, dir);
+
+    let config = Config { supported_level: FEATURE_LEVEL - 1, ..Config::default() };
+    let error = fixture.open_with(config).unwrap_err();
+    assert!(matches!(error, OpenError::UnsupportedLevel { .. }), "{error}");
+    assert!(read_all_files(&fixture.disk, dir) == files_before, "the directory was modified");
+    fixture.open().unwrap();
 }
 
 #[test]

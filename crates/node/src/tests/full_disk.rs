@@ -2,6 +2,7 @@
 
 use helenus_platform::disk::PowerLossOptions;
 
+use super::populated_directory::{DIR, read_all_files};
 use super::*;
 use cql_lite::wire::ErrorKind;
 
@@ -55,4 +56,88 @@ fn full_disk_rejects_writes_serves_reads_and_recovers() {
     fixture.disk.power_loss(PowerLossOptions::default());
     let node = fixture.open().unwrap();
     assert_eq!((row_count(&node, "v"), row_count(&node, "t")), (rows_written as usize, 10));
+}
+
+fn assert_disk_full(error: &OpenError) {
+    let remedy = "the disk of the data directory /data is full: free some space on it";
+    assert!(error.to_string().ends_with(remedy), "{error}");
+}
+
+#[test]
+fn new_directory_is_initialized_or_not_created() {
+    let mut opened_count = 0;
+    for free_bytes in (0..=512 << 10).step_by(8 << 10) {
+        let fixture = Fixture::new();
+        fixture.disk.fill_except(free_bytes);
+        match fixture.open() {
+            Ok(_) => opened_count += 1,
+            Err(error) => {
+                assert_disk_full(&error);
+                assert!(!fixture.disk.exists(Path::new(DIR)).unwrap(), "{free_bytes} bytes free");
+            }
+        }
+        fixture.crash();
+    }
+    assert!(opened_count > 0);
+}
+
+/// A quota, or another program, can take the space that was free at first.
+#[test]
+fn initialization_resumes_after_the_disk_fills_at_any_point() {
+    let healthy = Fixture::new();
+    let _node = healthy.open().unwrap();
+    for io_ops in 0..healthy.disk.io_ops() {
+        let fixture = Fixture::new();
+        fixture.disk.fail_after_io_ops(io_ops, std::io::ErrorKind::StorageFull);
+        drop(fixture.open());
+        fixture.crash();
+        fixture.disk.heal();
+        let node = fixture.open().unwrap_or_else(|error| panic!("after {io_ops}: {error}"));
+        create_test_tables(&node);
+        fixture.close(node);
+    }
+}
+
+fn closed_database() -> Fixture {
+    let fixture = Fixture::new();
+    let node = fixture.open().unwrap();
+    create_test_tables(&node);
+    // The disk monitor creates the reserve.
+    fixture.runtime.run_for(Duration::from_secs(1));
+    fixture.close(node);
+    fixture
+}
+
+#[test]
+fn database_opens_on_a_full_disk_with_its_reserve() {
+    let fixture = closed_database();
+    fixture.disk.set_full(true);
+    assert_eq!(row_count(&fixture.open().unwrap(), "t"), 10);
+}
+
+#[test]
+fn database_without_a_reserve_fails_cleanly_on_a_full_disk() {
+    let dir = Path::new(DIR);
+    for free_blocks in 0..8 {
+        let fixture = closed_database();
+        fixture.disk.remove(&dir.join("RESERVE")).unwrap();
+        let files_before = read_all_files(&fixture.disk, dir);
+        // The extra byte allows empty files, as a real file system does.
+        fixture.disk.fill_except(free_blocks * 4096 + 1);
+        let error = fixture.open().err();
+        fixture.crash();
+        let files_after = read_all_files(&fixture.disk, dir);
+        if free_blocks == 0 {
+            assert!(error.is_some());
+            assert!(files_after == files_before, "the directory was modified");
+        }
+        if let Some(error) = error {
+            assert_disk_full(&error);
+            for (path, _) in files_after {
+                assert!(path.extension().is_none_or(|extension| extension != "tmp"), "{path:?}");
+            }
+        }
+        fixture.disk.set_full(false);
+        assert_eq!(row_count(&fixture.open().unwrap(), "t"), 10);
+    }
 }
