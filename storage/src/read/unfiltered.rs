@@ -8,6 +8,7 @@
 //! merge, so they are neither copied nor reference counted. A read of only that partition also
 //! keeps the source on the stack, and allocates a [`Scan`] only if it has to suspend.
 
+use std::mem::ManuallyDrop;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
@@ -105,9 +106,19 @@ pub(crate) struct UnfilteredIterator {
 pub(super) struct ScanState {
     progress: ScanProgress,
     /// Present while the iterator is suspended.
-    scan: Option<Box<Scan>>,
+    scan: ManuallyDrop<Option<Box<Scan>>>,
     /// Present if the scan visits only candidates.
-    candidates: Option<Box<Candidates>>,
+    candidates: ManuallyDrop<Option<Box<Candidates>>>,
+}
+
+/// The compiler would otherwise repeat the large drop code of these fields in every codegen unit
+/// that holds a read, which adds half a megabyte to a program.
+impl Drop for ScanState {
+    #[inline(never)]
+    fn drop(&mut self) {
+        *self.scan = None;
+        *self.candidates = None;
+    }
 }
 
 /// The state that outlives a [`Scan`], and from which the next one starts.
@@ -196,10 +207,10 @@ impl SliceCursor {
 impl UnfilteredIterator {
     /// Creates an iterator that starts after the `consumed` part of the partition `key`.
     pub(crate) fn resume(key: PartitionKey, consumed: PartitionProgress) -> UnfilteredIterator {
-        let progress =
-            ScanProgress { key: Some(key), consumed: Some(consumed), ..ScanProgress::default() };
-        let state = ScanState { progress, ..ScanState::default() };
-        UnfilteredIterator { state, ..UnfilteredIterator::default() }
+        let mut iterator = UnfilteredIterator::default();
+        iterator.state.progress.key = Some(key);
+        iterator.state.progress.consumed = Some(consumed);
+        iterator
     }
 
     /// Sets the part of the current partition that the next run skips. Without this, a run that
@@ -265,7 +276,7 @@ impl UnfilteredIterator {
     /// The current snapshot is borrowed, since all cores contend on its reference count.
     #[inline]
     pub(crate) fn view(&self, current: &ArcSwap<TableView>) -> Guard<Arc<TableView>> {
-        match &self.state.scan {
+        match &*self.state.scan {
             Some(scan) => Guard::from_inner(scan.view.clone()),
             None => current.load(),
         }
@@ -313,12 +324,14 @@ impl UnfilteredIterator {
 impl ScanState {
     /// Creates the state of a scan that visits only `candidates`, if given.
     pub(super) fn with_candidates(candidates: Option<Candidates>) -> ScanState {
-        ScanState { candidates: candidates.map(Box::new), ..ScanState::default() }
+        let mut state = ScanState::default();
+        *state.candidates = candidates.map(Box::new);
+        state
     }
 
     /// Applies the cache policy of scans if the read visits every partition of a range.
     fn detect_scan(&mut self, command: &ReadCommand) {
-        if let (Some(scan), None) = (&mut self.scan, &self.candidates)
+        if let (Some(scan), None) = (&mut *self.scan, &*self.candidates)
             && matches!(command.partitions, Partitions::Range { .. })
             && !matches!(scan.stage, ScanStage::Ranking(_))
         {
@@ -350,12 +363,12 @@ impl ScanState {
             candidates: &mut self.candidates,
             has_advanced: false,
         };
-        let outcome = match &mut self.scan {
+        let outcome = match &mut *self.scan {
             Some(scan) => driver.scan(scan),
             None => driver.start(view, &mut self.scan),
         };
         **has_advanced |= driver.has_advanced;
-        if let Some(scan) = &self.scan {
+        if let Some(scan) = &*self.scan {
             self.progress.observe_log_position(scan.partitions.newest_log_position);
             self.progress.sstable_count = scan.partitions.sstable_count();
             if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
@@ -364,7 +377,8 @@ impl ScanState {
                     metrics.column_blocks_scanned.add(scanned);
                     metrics.column_blocks_skipped.add(skipped);
                 }
-                (self.scan, self.candidates) = (None, None);
+                *self.scan = None;
+                *self.candidates = None;
             }
         }
         outcome
