@@ -395,8 +395,7 @@ impl Transactions<'_> {
         repair: &PaxosRepair,
         keyspaces: &BTreeSet<KeyspaceId>,
     ) -> Result<Option<String>> {
-        // The erased type keeps the callers' futures within the compiler's recursion limit.
-        let attempt: BoxFuture<'_, _> = Box::pin(repair.repair_old_ballots_of(keyspaces));
+        let attempt = repair.repair_old_ballots_of(keyspaces);
         Ok(match self.task.unless_cancelled(attempt).await.ok_or(BackupError::Cancelled)? {
             Ok(true) => None,
             Ok(false) => Some("the ownership of ranges is changing".to_owned()),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use helenus_internode::VerbRegistry;
 use helenus_jobs::task::Task;
+use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
@@ -115,18 +116,20 @@ impl BackupService {
     /// # Errors
     ///
     /// Fails, without creating a backup, if it would lack all tables, or any below feature level 3.
-    pub async fn backup(
-        &self,
-        url: &str,
+    pub fn backup<'a>(
+        &'a self,
+        url: &'a str,
         selection: Option<KeyspaceSelection>,
-        task: &Task,
-    ) -> Result<BackupSummary> {
-        let purpose = selection.map_or(Purpose::Regular, Purpose::Selective);
-        let summary = backup::run(&self.runner, url, &purpose, task).await?;
-        if !summary.backup.missing_tables.is_empty() {
-            self.partial_requests.increment();
-        }
-        Ok(summary)
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<BackupSummary>> {
+        Box::pin(async move {
+            let purpose = selection.map_or(Purpose::Regular, Purpose::Selective);
+            let summary = backup::run(&self.runner, url, &purpose, task).await?;
+            if !summary.backup.missing_tables.is_empty() {
+                self.partial_requests.increment();
+            }
+            Ok(summary)
+        })
     }
 
     /// Loads a backup or a set of snapshots into this cluster.
@@ -137,9 +140,15 @@ impl BackupService {
     /// error, no data has been loaded unless the task was cancelled.
     ///
     /// [`BackupError::Interrupted`]: crate::BackupError::Interrupted
-    pub async fn restore(&self, options: &RestoreOptions, task: &Task) -> Result<RestoreSummary> {
-        let restore = Box::pin(restore::coordinate(&self.runner, options, task));
-        self.runner.context.with_cancellation(task, restore).await
+    pub fn restore<'a>(
+        &'a self,
+        options: &'a RestoreOptions,
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<RestoreSummary>> {
+        Box::pin(async move {
+            let restore = Box::pin(restore::coordinate(&self.runner, options, task));
+            self.runner.context.with_cancellation(task, restore).await
+        })
     }
 
     /// Like [`BackupService::restore`], but reads `snapshots` from the members that hold them.
@@ -150,17 +159,19 @@ impl BackupService {
     /// # Errors
     ///
     /// As for [`BackupService::restore`].
-    pub async fn restore_from_members(
-        &self,
-        snapshots: &[SnapshotPart],
-        options: &RestoreOptions,
-        task: &Task,
-    ) -> Result<RestoreSummary> {
-        let restore = Box::pin(async {
-            let source = member_source::open(&self.runner.context, snapshots).await?;
-            restore::restore_source(&self.runner, &source, options, task).await
-        });
-        self.runner.context.with_cancellation(task, restore).await
+    pub fn restore_from_members<'a>(
+        &'a self,
+        snapshots: &'a [SnapshotPart],
+        options: &'a RestoreOptions,
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<RestoreSummary>> {
+        Box::pin(async move {
+            let restore = Box::pin(async {
+                let source = member_source::open(&self.runner.context, snapshots).await?;
+                restore::restore_source(&self.runner, &source, options, task).await
+            });
+            self.runner.context.with_cancellation(task, restore).await
+        })
     }
 
     /// Undoes a DROP or TRUNCATE from the members' automatic snapshots.
@@ -168,9 +179,15 @@ impl BackupService {
     /// # Errors
     ///
     /// Fails if too few live members have a snapshot, and as [`BackupService::restore`] does.
-    pub async fn undrop(&self, options: &UndropOptions, task: &Task) -> Result<UndropSummary> {
-        let undrop = Box::pin(undrop::run(&self.runner, options, task));
-        self.runner.context.with_cancellation(task, undrop).await
+    pub fn undrop<'a>(
+        &'a self,
+        options: &'a UndropOptions,
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<UndropSummary>> {
+        Box::pin(async move {
+            let undrop = Box::pin(undrop::run(&self.runner, options, task));
+            self.runner.context.with_cancellation(task, undrop).await
+        })
     }
 
     /// Lists the statements that [`BackupService::undrop`] can undo, optionally only those in the
@@ -179,9 +196,15 @@ impl BackupService {
     /// # Errors
     ///
     /// Fails if this node cannot catch up with the schema of the others.
-    pub async fn list_removals(&self, name: Option<&str>, task: &Task) -> Result<RemovalList> {
-        let list = Box::pin(undrop::list(&self.runner.context, name));
-        self.runner.context.with_cancellation(task, list).await
+    pub fn list_removals<'a>(
+        &'a self,
+        name: Option<&'a str>,
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<RemovalList>> {
+        Box::pin(async move {
+            let list = Box::pin(undrop::list(&self.runner.context, name));
+            self.runner.context.with_cancellation(task, list).await
+        })
     }
 
     /// Returns the last known state of the repository at `backup.url`, without blocking. A call
@@ -195,10 +218,16 @@ impl BackupService {
     /// # Errors
     ///
     /// Fails if the repository is unreachable, or is a directory that does not exist.
-    pub async fn list(&self, url: &str, task: &Task) -> Result<Vec<ListedBackup>> {
-        self.runner.context.require_directory(url)?;
-        let store = store::open(&self.runner.context, url)?;
-        self.runner.context.with_cancellation(task, repository::list(&*store)).await
+    pub fn list<'a>(
+        &'a self,
+        url: &'a str,
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<Vec<ListedBackup>>> {
+        Box::pin(async move {
+            self.runner.context.require_directory(url)?;
+            let store = store::open(&self.runner.context, url)?;
+            self.runner.context.with_cancellation(task, repository::list(&*store)).await
+        })
     }
 
     /// Reads and checks every file of the backup `name`, or of the latest one.
@@ -206,14 +235,16 @@ impl BackupService {
     /// # Errors
     ///
     /// Fails with the first file that is missing or corrupt.
-    pub async fn verify(
-        &self,
-        url: &str,
+    pub fn verify<'a>(
+        &'a self,
+        url: &'a str,
         name: Option<String>,
-        task: &Task,
-    ) -> Result<ListedBackup> {
-        let verify = Box::pin(verify::verify_backup(&self.runner, url, name, task));
-        self.runner.context.with_cancellation(task, verify).await
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<ListedBackup>> {
+        Box::pin(async move {
+            let verify = Box::pin(verify::verify_backup(&self.runner, url, name, task));
+            self.runner.context.with_cancellation(task, verify).await
+        })
     }
 
     /// Wraps this cluster's data keys at `url` with its current master key. Returns `false` if there
@@ -222,10 +253,12 @@ impl BackupService {
     /// # Errors
     ///
     /// Fails if the repository is unreachable.
-    pub async fn rewrap(&self, url: &str, task: &Task) -> Result<bool> {
-        let context = &self.runner.context;
-        let store = store::open(context, url)?;
-        context.with_cancellation(task, crate::keys::rewrap(&*context.disk, &*store)).await
+    pub fn rewrap<'a>(&'a self, url: &'a str, task: &'a Task) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let context = &self.runner.context;
+            let store = store::open(context, url)?;
+            context.with_cancellation(task, crate::keys::rewrap(&*context.disk, &*store)).await
+        })
     }
 
     /// Deletes all but the newest `keep` backups of each cluster and of each table, and the files
@@ -234,9 +267,16 @@ impl BackupService {
     /// # Errors
     ///
     /// Fails, before deleting anything, if the manifest of a retained backup is unreadable.
-    pub async fn prune(&self, url: &str, keep: usize, task: &Task) -> Result<PruneSummary> {
-        self.runner.context.require_directory(url)?;
-        repository::prune_cluster(&self.runner.context, url, keep, None, task).await
+    pub fn prune<'a>(
+        &'a self,
+        url: &'a str,
+        keep: usize,
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<PruneSummary>> {
+        Box::pin(async move {
+            self.runner.context.require_directory(url)?;
+            repository::prune_cluster(&self.runner.context, url, keep, None, task).await
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use helenus_coordinator::Coordinator;
 use helenus_internode::{Failure, VerbRegistry};
 use helenus_jobs::task::TaskRegistry;
 use helenus_platform::backoff::Backoff;
+use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::{Outbox, QueueId, Watermark};
 use helenus_replica::{ReplicaError, failure};
@@ -121,9 +122,11 @@ impl CdcService {
 
     /// Processes the outbox. Never completes; drop the future to stop. Entries that remain are
     /// published after the next start.
-    pub async fn run(self: Arc<Self>, task_registry: Arc<TaskRegistry>) {
-        let report = self.stalls.report(&task_registry, &*self.coordinator.runtime);
-        join(self.process_queues(), report).await;
+    pub fn run(self: Arc<Self>, task_registry: Arc<TaskRegistry>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let report = self.stalls.report(&task_registry, &*self.coordinator.runtime);
+            join(self.process_queues(), report).await;
+        })
     }
 
     async fn process_queues(self: &Arc<Self>) {

@@ -311,7 +311,7 @@ impl Metadata {
     ///
     /// Returns errors from `plan`, and [`MetadataError`]s converted to the same type. After
     /// [`MetadataError::CommitTimeout`] the change may still take effect.
-    pub async fn change<E: From<MetadataError>>(
+    pub async fn change<E: From<MetadataError> + Send>(
         &self,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
     ) -> Result<ChangeOutcome, E> {
@@ -324,7 +324,7 @@ impl Metadata {
     /// # Errors
     ///
     /// See [`Metadata::change`].
-    pub async fn commit<E: From<MetadataError>>(
+    pub async fn commit<E: From<MetadataError> + Send>(
         &self,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
     ) -> Result<(), E> {
@@ -337,7 +337,7 @@ impl Metadata {
     /// # Errors
     ///
     /// See [`Metadata::change`].
-    pub async fn change_with_timeout<E: From<MetadataError>>(
+    pub async fn change_with_timeout<E: From<MetadataError> + Send>(
         &self,
         timeout: Duration,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
@@ -378,7 +378,7 @@ impl Metadata {
     ///
     /// Fails if the member is unknown or the transition is invalid, or as [`Metadata::change`]
     /// does.
-    pub async fn set_member_state_if<E: From<MetadataError>>(
+    pub async fn set_member_state_if<E: From<MetadataError> + Send>(
         &self,
         host: HostId,
         state: MemberState,

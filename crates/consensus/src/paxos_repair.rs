@@ -39,6 +39,7 @@ use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_jobs::{Job, Next};
 use helenus_platform::backoff::Backoff;
+use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::wait_for;
 use helenus_replica::{ClusterContext, ReplicaError, failure, paxos_table};
 use helenus_request::error::ErrorKind;
@@ -750,28 +751,33 @@ impl PaxosRepair {
     /// # Errors
     ///
     /// Fails if such a range has too few live replicas, or the metadata has no majority.
-    pub async fn repair_before_transition_ends(&self, state: &Arc<ClusterState>) -> Result<()> {
-        let mut session = Session::begin(self, state).await;
-        session.ends_transition = true;
-        session.is_forced = state.operations.active().any(|operation| operation.is_forced);
-        session.check_all_covered(true)?;
-        let mut bounds = session.ceilings();
-        bounds.retain(|keyspace, _| {
-            let placement = self.cluster.locator.placement(state, *keyspace);
-            // A lock that is abandoned may have its decision in any keyspace.
-            session.is_forced
-                || placement.is_ok_and(|placement| !moved_ranges(&placement).is_empty())
-        });
-        let now = self.cluster.clock.wall_micros();
-        let lead = bounds.values().map(|bound| bound.0.saturating_sub(now) / 1_000_000).max();
-        if let Some(seconds) = lead.filter(|seconds| *seconds > SKEW_WARNING_SECONDS) {
-            tracing::warn!(
-                seconds,
-                "Paxos ballots are in the future because a clock was ahead: plain writes \
+    pub fn repair_before_transition_ends<'a>(
+        &'a self,
+        state: &'a Arc<ClusterState>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut session = Session::begin(self, state).await;
+            session.ends_transition = true;
+            session.is_forced = state.operations.active().any(|operation| operation.is_forced);
+            session.check_all_covered(true)?;
+            let mut bounds = session.ceilings();
+            bounds.retain(|keyspace, _| {
+                let placement = self.cluster.locator.placement(state, *keyspace);
+                // A lock that is abandoned may have its decision in any keyspace.
+                session.is_forced
+                    || placement.is_ok_and(|placement| !moved_ranges(&placement).is_empty())
+            });
+            let now = self.cluster.clock.wall_micros();
+            let lead = bounds.values().map(|bound| bound.0.saturating_sub(now) / 1_000_000).max();
+            if let Some(seconds) = lead.filter(|seconds| *seconds > SKEW_WARNING_SECONDS) {
+                tracing::warn!(
+                    seconds,
+                    "Paxos ballots are in the future because a clock was ahead: plain writes \
                  cannot overwrite conditional ones until then; see docs/clocks.md"
-            );
-        }
-        session.repair(bounds).await
+                );
+            }
+            session.repair(bounds).await
+        })
     }
 
     /// Repairs every ballot of `keyspace` that was used before the fences in `state`. Returns
@@ -799,16 +805,18 @@ impl PaxosRepair {
     ///
     /// Fails if the metadata has no majority, or if a keyspace has too few live replicas, even if
     /// only the absent ones may have unrepaired ballots.
-    pub async fn repair_old_ballots(&self) -> Result<bool> {
-        let metadata = self.cluster.metadata();
-        let state = metadata.state();
-        if state.transition.is_some() {
-            return Ok(false);
-        }
-        let session = Session::begin(self, &state).await;
-        session.check_all_covered(false)?;
-        repair_old_ballots_in(session).await?;
-        Ok(metadata.state().ring_epoch == state.ring_epoch)
+    pub fn repair_old_ballots(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let metadata = self.cluster.metadata();
+            let state = metadata.state();
+            if state.transition.is_some() {
+                return Ok(false);
+            }
+            let session = Session::begin(self, &state).await;
+            session.check_all_covered(false)?;
+            repair_old_ballots_in(session).await?;
+            Ok(metadata.state().ring_epoch == state.ring_epoch)
+        })
     }
 
     /// Like [`PaxosRepair::repair_old_ballots`], but only for `keyspaces`.
@@ -816,16 +824,21 @@ impl PaxosRepair {
     /// # Errors
     ///
     /// Fails if the metadata has no majority, or if one of `keyspaces` has too few live replicas.
-    pub async fn repair_old_ballots_of(&self, keyspaces: &BTreeSet<KeyspaceId>) -> Result<bool> {
-        let metadata = self.cluster.metadata();
-        let state = metadata.state();
-        let session = Session::begin(self, &state).await;
-        if keyspaces.iter().any(|id| !session.left_to_transition(*id).is_empty()) {
-            return Ok(false);
-        }
-        session.check(keyspaces.iter().copied().find(|id| !session.covers(*id, false)))?;
-        repair_old_ballots_where(session, |id| keyspaces.contains(id)).await?;
-        Ok(metadata.state().ring_epoch == state.ring_epoch)
+    pub fn repair_old_ballots_of<'a>(
+        &'a self,
+        keyspaces: &'a BTreeSet<KeyspaceId>,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let metadata = self.cluster.metadata();
+            let state = metadata.state();
+            let session = Session::begin(self, &state).await;
+            if keyspaces.iter().any(|id| !session.left_to_transition(*id).is_empty()) {
+                return Ok(false);
+            }
+            session.check(keyspaces.iter().copied().find(|id| !session.covers(*id, false)))?;
+            repair_old_ballots_where(session, |id| keyspaces.contains(id)).await?;
+            Ok(metadata.state().ring_epoch == state.ring_epoch)
+        })
     }
 }
 

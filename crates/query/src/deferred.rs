@@ -184,7 +184,7 @@ impl Deferred {
                 return Ok(None);
             }
             RemainingWork::SchemaChange(change) => {
-                if Box::pin(change.commit(services, output.response())).await? {
+                if change.commit(services, output.response()).await? {
                     output.on_metadata_change();
                 }
                 return Ok(None);

@@ -10,6 +10,7 @@ use helenus_cluster::members::EXTENDED_CQL_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::Truncation;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
+use helenus_platform::runtime::BoxFuture;
 use helenus_request::error::{Error, Result};
 use helenus_request::identity::Identity;
 use helenus_schema::Table;
@@ -37,77 +38,85 @@ pub(crate) struct SchemaChange {
 
 impl SchemaChange {
     /// Commits the change and writes the response. Returns `false` if it was a no-op.
-    pub(crate) async fn commit(
+    pub(crate) fn commit<'a>(
         self,
-        services: &Services,
-        response: &mut DetachedResponse,
-    ) -> Result<bool> {
-        let limits = &services.guardrails.limits;
-        let uuid = services.coordinator.random.uuid_v4();
-        let mut ddl_plan = DdlPlan::default();
-        let plan = |state: &ClusterState| {
-            // A permission may have been revoked, or a name reused, since the statement started.
-            let authorizer = Authorizer::new(services, &state.roles, &self.identity)?;
-            authorizer.authorize(&state.schema, self.keyspace.as_deref(), &self.prepared.plan)?;
-            ddl_plan = match &self.prepared.plan {
-                Plan::Truncate(table) => plan_truncation(state, table)?,
-                Plan::Ddl(statement) => {
-                    let to_owned_entry = |(name, nodes): (&str, usize)| (name.to_owned(), nodes);
-                    let datacenters: BTreeMap<String, usize> =
-                        state.ring.data_centers().into_iter().map(to_owned_entry).collect();
-                    let context = DdlContext {
-                        keyspace: self.keyspace.as_deref(),
-                        now: self.now,
-                        uuid,
-                        datacenters: &datacenters,
-                        is_single_copy: state.accepts_any_replication(),
-                        limits,
-                        meter: &Meter::new(WorkClass::Exempt, self.account.clone()),
-                    };
-                    let plan = ddl::plan(&state.schema, &context, statement)?;
-                    if let Some(feature) = &plan.extended_cql {
-                        state.require_level(EXTENDED_CQL_LEVEL, feature)?;
+        services: &'a Services,
+        response: &'a mut DetachedResponse,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let limits = &services.guardrails.limits;
+            let uuid = services.coordinator.random.uuid_v4();
+            let mut ddl_plan = DdlPlan::default();
+            let plan = |state: &ClusterState| {
+                // A permission may have been revoked, or a name reused, since the statement started.
+                let authorizer = Authorizer::new(services, &state.roles, &self.identity)?;
+                authorizer.authorize(
+                    &state.schema,
+                    self.keyspace.as_deref(),
+                    &self.prepared.plan,
+                )?;
+                ddl_plan = match &self.prepared.plan {
+                    Plan::Truncate(table) => plan_truncation(state, table)?,
+                    Plan::Ddl(statement) => {
+                        let to_owned_entry =
+                            |(name, nodes): (&str, usize)| (name.to_owned(), nodes);
+                        let datacenters: BTreeMap<String, usize> =
+                            state.ring.data_centers().into_iter().map(to_owned_entry).collect();
+                        let context = DdlContext {
+                            keyspace: self.keyspace.as_deref(),
+                            now: self.now,
+                            uuid,
+                            datacenters: &datacenters,
+                            is_single_copy: state.accepts_any_replication(),
+                            limits,
+                            meter: &Meter::new(WorkClass::Exempt, self.account.clone()),
+                        };
+                        let plan = ddl::plan(&state.schema, &context, statement)?;
+                        if let Some(feature) = &plan.extended_cql {
+                            state.require_level(EXTENDED_CQL_LEVEL, feature)?;
+                        }
+                        let changes = state
+                            .with_derived_changes(plan.changes, &*services.coordinator.random)?;
+                        DdlPlan { changes, ..plan }
                     }
-                    let changes =
-                        state.with_derived_changes(plan.changes, &*services.coordinator.random)?;
-                    DdlPlan { changes, ..plan }
-                }
-                _ => DdlPlan::default(),
+                    _ => DdlPlan::default(),
+                };
+                let grants = creator_grants(state, &self.identity, &ddl_plan.changes);
+                Ok(ddl_plan.changes.iter().cloned().map(Change::from).chain(grants).collect())
             };
-            let grants = creator_grants(state, &self.identity, &ddl_plan.changes);
-            Ok(ddl_plan.changes.iter().cloned().map(Change::from).chain(grants).collect())
-        };
-        let commit_result = match &self.prepared.plan {
-            Plan::Truncate(table) => {
-                check_drop_table(limits)?;
-                let coordinator = &services.coordinator;
-                Truncation { coordinator, table, timeout: self.timeout }.run(plan).await?
+            let commit_result = match &self.prepared.plan {
+                Plan::Truncate(table) => {
+                    check_drop_table(limits)?;
+                    let coordinator = &services.coordinator;
+                    Truncation { coordinator, table, timeout: self.timeout }.run(plan).await?
+                }
+                _ => services.coordinator.metadata.change_with_drops(plan).await?,
+            };
+            if let Some(table) = ddl_plan.enables_transactions {
+                ddl_plan
+                    .warnings
+                    .extend(services.coordinator.metadata.wait_for_transactions(&[table]).await);
             }
-            _ => services.coordinator.metadata.change_with_drops(plan).await?,
-        };
-        if let Some(table) = ddl_plan.enables_transactions {
-            ddl_plan
-                .warnings
-                .extend(services.coordinator.metadata.wait_for_transactions(&[table]).await);
-        }
-        response.with_writer(|writer| {
-            match &ddl_plan.event {
-                Some(change) => writer.schema_change(change),
-                None => writer.void(),
-            }
-            for warning in ddl_plan.warnings {
-                writer.warn(warning);
-            }
-            for host in &commit_result.lagging {
-                let member = commit_result.state.members.get(host);
-                let node = member.map_or(host.to_string(), |member| member.cql_address.to_string());
-                writer.warn(format!(
+            response.with_writer(|writer| {
+                match &ddl_plan.event {
+                    Some(change) => writer.schema_change(change),
+                    None => writer.void(),
+                }
+                for warning in ddl_plan.warnings {
+                    writer.warn(warning);
+                }
+                for host in &commit_result.lagging {
+                    let member = commit_result.state.members.get(host);
+                    let node =
+                        member.map_or(host.to_string(), |member| member.cql_address.to_string());
+                    writer.warn(format!(
                     "The schema change is committed, but node {node} has not acknowledged it yet; \
                      see `helenus status`"
                 ));
-            }
-        });
-        Ok(!ddl_plan.changes.is_empty())
+                }
+            });
+            Ok(!ddl_plan.changes.is_empty())
+        })
     }
 }
 

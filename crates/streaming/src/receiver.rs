@@ -11,6 +11,7 @@ use helenus_gossip::HostId;
 use helenus_internode::{Call, Encoded, Internode, RequestError, Target};
 use helenus_jobs::task::Task;
 use helenus_platform::io_budget::Work;
+use helenus_platform::runtime::BoxFuture;
 use helenus_replica::outbox::QueueId;
 use helenus_replica::{Outdated, ReplicaError, failure};
 use helenus_storage::model::{KeyspaceId, SsTableId, TableId, Token};
@@ -200,40 +201,47 @@ impl StreamService {
         self.engine().io_budget().cap(Work::Streaming).rate()
     }
 
-    pub(super) async fn fetch_with_purpose(
-        &self,
+    pub(super) fn fetch_with_purpose<'a>(
+        &'a self,
         source: HostId,
         table: TableId,
-        spans: &[TableSpan],
+        spans: &'a [TableSpan],
         purpose: Purpose,
-        task: &Task,
-    ) -> Result<u64> {
-        let spans = TableSpan::normalize(spans.iter().cloned());
-        let disk_headroom_bytes = AtomicU64::new(0);
-        let fetch =
-            Fetch { receiver: self, source, table, purpose, spans, task, disk_headroom_bytes };
-        let outcome =
-            self.context.tasks.unless_stopped(task.unless_cancelled(Box::pin(fetch.run()))).await;
-        outcome.map_err(|_| StreamError::Stopping)?.ok_or(StreamError::Cancelled)?
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let spans = TableSpan::normalize(spans.iter().cloned());
+            let disk_headroom_bytes = AtomicU64::new(0);
+            let fetch =
+                Fetch { receiver: self, source, table, purpose, spans, task, disk_headroom_bytes };
+            let outcome = self
+                .context
+                .tasks
+                .unless_stopped(task.unless_cancelled(Box::pin(fetch.run())))
+                .await;
+            outcome.map_err(|_| StreamError::Stopping)?.ok_or(StreamError::Cancelled)?
+        })
     }
 
     /// Returns the estimated bytes of each table that `source`, a natural replica, has in ascending,
     /// disjoint token ranges. A fetch of any other table of the keyspace would find nothing.
-    pub async fn estimate(
-        &self,
+    pub fn estimate<'a>(
+        &'a self,
         source: HostId,
         keyspace: KeyspaceId,
-        tokens: &[(Token, Token)],
-    ) -> Result<BTreeMap<TableId, u64>> {
-        let (internode, target) = self.resolve(source)?;
-        let epoch = self.context.metadata().state().epoch;
-        let request = EstimateRequest { epoch, keyspace, tokens: tokens.to_vec() };
-        let call = internode.call(&target, request, internode.deadline(REQUEST_TIMEOUT), None);
-        match self.context.tasks.unless_stopped(call).await {
-            Ok(Ok(estimates)) => Ok(estimates.tables.into_iter().collect()),
-            Ok(Err(source)) => Err(StreamError::Request { peer: target.address, source }),
-            Err(_) => Err(StreamError::Stopping),
-        }
+        tokens: &'a [(Token, Token)],
+    ) -> BoxFuture<'a, Result<BTreeMap<TableId, u64>>> {
+        Box::pin(async move {
+            let (internode, target) = self.resolve(source)?;
+            let epoch = self.context.metadata().state().epoch;
+            let request = EstimateRequest { epoch, keyspace, tokens: tokens.to_vec() };
+            let call = internode.call(&target, request, internode.deadline(REQUEST_TIMEOUT), None);
+            match self.context.tasks.unless_stopped(call).await {
+                Ok(Ok(estimates)) => Ok(estimates.tables.into_iter().collect()),
+                Ok(Err(source)) => Err(StreamError::Request { peer: target.address, source }),
+                Err(_) => Err(StreamError::Stopping),
+            }
+        })
     }
 
     /// Returns the usual size of a session under the current limit, in bytes.

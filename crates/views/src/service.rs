@@ -128,30 +128,32 @@ impl ViewService {
 
     /// Maintains the views. Never completes; drop the future to stop. May block on the engine's
     /// locks, so it must run on a worker thread.
-    pub async fn run(self: Arc<Self>) {
-        let context = &self.context;
-        let signal = context.metadata.signal();
-        let interval = SAMPLE_INTERVAL.min(context.config.sweep_delay);
-        let mut jobs = RunningJobs::default();
-        let mut sample_at = Duration::ZERO;
-        let mut clock_origin = i64::MAX;
-        loop {
-            let changed = signal.changed_since(signal.version());
-            let state = context.metadata.state();
-            self.start_scan_jobs(&state, &mut jobs);
-            if !state.schema.has_views() {
-                jobs.run_until(changed).await;
-                continue;
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let context = &self.context;
+            let signal = context.metadata.signal();
+            let interval = SAMPLE_INTERVAL.min(context.config.sweep_delay);
+            let mut jobs = RunningJobs::default();
+            let mut sample_at = Duration::ZERO;
+            let mut clock_origin = i64::MAX;
+            loop {
+                let changed = signal.changed_since(signal.version());
+                let state = context.metadata.state();
+                self.start_scan_jobs(&state, &mut jobs);
+                if !state.schema.has_views() {
+                    jobs.run_until(changed).await;
+                    continue;
+                }
+                let now = context.clock.monotonic();
+                if now >= sample_at {
+                    sample_at = now + interval;
+                    self.schedule.lock().observe(&context.coordinator, &state, now);
+                    self.refill_if_clock_went_back(&state, &mut clock_origin);
+                    self.start_due_jobs(&state, &mut jobs);
+                }
+                jobs.run_until(context.tasks.runtime().timeout(sample_at - now, changed)).await;
             }
-            let now = context.clock.monotonic();
-            if now >= sample_at {
-                sample_at = now + interval;
-                self.schedule.lock().observe(&context.coordinator, &state, now);
-                self.refill_if_clock_went_back(&state, &mut clock_origin);
-                self.start_due_jobs(&state, &mut jobs);
-            }
-            jobs.run_until(context.tasks.runtime().timeout(sample_at - now, changed)).await;
-        }
+        })
     }
 
     /// Requests a fill if the clock has gone back to before a scan, or has started there.

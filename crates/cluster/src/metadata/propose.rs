@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, join_all, select};
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
+use helenus_platform::runtime::{BoxFuture, block_in_place};
 
 use super::relay;
 use super::shared::{ApplyTask, Inner, Input, Lane, MetadataContext, Result};
@@ -37,6 +38,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 /// More than one, because a pause of this process also lets a probe time out.
 const MISSED_PROBES_MAX: u32 = 2;
+
+/// Returns the changes to make to a state. None end the proposal.
+type Plan<'a> = dyn FnMut(&ClusterState) -> Vec<Change> + Send + 'a;
 
 /// The members that a committed change waits for.
 #[derive(Clone, Copy)]
@@ -172,7 +176,7 @@ impl<'a> Proposer<'a> {
         Ok(Proposer { inner, context: &inner.context()?.0 })
     }
 
-    pub(super) async fn change<E: From<MetadataError>>(
+    pub(super) async fn change<E: From<MetadataError> + Send>(
         &self,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
         commit_timeout: Duration,
@@ -183,104 +187,124 @@ impl<'a> Proposer<'a> {
     }
 
     /// Waits until every live member has applied `commit_epoch`, if anything was committed.
-    pub(super) async fn await_agreement(
+    pub(super) fn await_agreement(
         &self,
         commit_epoch: Option<u64>,
         agreement: Agreement,
-    ) -> ChangeOutcome {
-        let members = match commit_epoch {
-            Some(epoch) => self.await_members(epoch, agreement).await,
-            None => Vec::new(),
-        };
-        let hosts_with = |expected| {
-            let matching = members.iter().filter(|(_, status)| *status == expected);
-            matching.map(|(host, _)| *host).collect()
-        };
-        let lagging = hosts_with(AckStatus::Lagging);
-        let down = hosts_with(AckStatus::Down);
-        ChangeOutcome { state: self.inner.state.load_full(), lagging, down }
+    ) -> BoxFuture<'_, ChangeOutcome> {
+        Box::pin(async move {
+            let members = match commit_epoch {
+                Some(epoch) => self.await_members(epoch, agreement).await,
+                None => Vec::new(),
+            };
+            let hosts_with = |expected| {
+                let matching = members.iter().filter(|(_, status)| *status == expected);
+                matching.map(|(host, _)| *host).collect()
+            };
+            let lagging = hosts_with(AckStatus::Lagging);
+            let down = hosts_with(AckStatus::Down);
+            ChangeOutcome { state: self.inner.state.load_full(), lagging, down }
+        })
     }
 
     /// Returns the epoch at which the change committed, once this node has applied it, or `None` if
     /// the plan is empty.
-    pub(super) async fn commit<E: From<MetadataError>>(
+    pub(super) async fn commit<E: From<MetadataError> + Send>(
         &self,
         timeout: Duration,
         mut plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
     ) -> Result<Option<u64>, E> {
-        let inner = self.inner;
-        let runtime = &self.context.runtime;
-        let deadline = inner.clock.monotonic() + timeout;
-        // The priority is unknown until the plan has run. Background work then leaves this lane.
-        let Some(mut lane) = self.enter_lane(Priority::Ddl, timeout).await else {
-            return Err(self.commit_timeout_error(false, timeout).into());
+        let mut plan_error = None;
+        let mut plan_or_stop = |state: &ClusterState| match plan(state) {
+            Ok(changes) => changes,
+            Err(error) => {
+                plan_error = Some(error);
+                Vec::new()
+            }
         };
-        let id = ProposalId(self.context.random.uuid_v4());
-        let mut prepared_changes: Option<Vec<helenus_schema::Change>> = None;
-        let mut proposed = false;
-        let mut backoff = BACKOFF;
-        loop {
-            inner.check_failure()?;
-            let old_state = inner.state.load_full();
-            if let Some(epoch) = old_state.commit_epoch_of(&id) {
-                return Ok(Some(epoch));
-            }
-            if inner.has_left() {
-                return Err(MetadataError::Left.into());
-            }
-            let remaining = deadline.saturating_sub(inner.clock.monotonic());
-            if remaining.is_zero() || inner.is_stopping() {
-                return Err(self.commit_timeout_error(proposed, timeout).into());
-            }
-            // A large change takes long to plan. Each lane admits one at a time.
-            let validated = helenus_platform::runtime::block_in_place(|| -> Result<_, E> {
-                let changes = plan(&old_state)?;
-                Ok(validate(&old_state, id, changes)?)
-            })?;
-            let Some(ValidatedChanges { schema_delta, payload, new_state, priority }) = validated
-            else {
-                return Ok(None);
+        let epoch = self.commit_plan(timeout, &mut plan_or_stop).await?;
+        plan_error.map_or(Ok(epoch), Err)
+    }
+
+    /// Not generic, so that it is compiled once rather than for each plan.
+    fn commit_plan<'f>(
+        &'f self,
+        timeout: Duration,
+        plan: &'f mut Plan<'f>,
+    ) -> BoxFuture<'f, Result<Option<u64>>> {
+        Box::pin(async move {
+            let inner = self.inner;
+            let runtime = &self.context.runtime;
+            let deadline = inner.clock.monotonic() + timeout;
+            // The priority is unknown until the plan has run. Background work then leaves this lane.
+            let Some(mut lane) = self.enter_lane(Priority::Ddl, timeout).await else {
+                return Err(self.commit_timeout_error(false, timeout));
             };
-            let base = old_state.epoch;
-            if priority != lane.priority {
-                drop(lane);
-                let Some(next_lane) = self.enter_lane(priority, remaining).await else {
-                    return Err(self.commit_timeout_error(proposed, timeout).into());
+            let id = ProposalId(self.context.random.uuid_v4());
+            let mut prepared_changes: Option<Vec<helenus_schema::Change>> = None;
+            let mut proposed = false;
+            let mut backoff = BACKOFF;
+            loop {
+                inner.check_failure()?;
+                let old_state = inner.state.load_full();
+                if let Some(epoch) = old_state.commit_epoch_of(&id) {
+                    return Ok(Some(epoch));
+                }
+                if inner.has_left() {
+                    return Err(MetadataError::Left);
+                }
+                let remaining = deadline.saturating_sub(inner.clock.monotonic());
+                if remaining.is_zero() || inner.is_stopping() {
+                    return Err(self.commit_timeout_error(proposed, timeout));
+                }
+                // A large change takes long to plan. Each lane admits one at a time.
+                let validated = block_in_place(|| validate(&old_state, id, plan(&old_state)))?;
+                let Some(ValidatedChanges { schema_delta, payload, new_state, priority }) =
+                    validated
+                else {
+                    return Ok(None);
                 };
-                lane = next_lane;
-                if inner.state.load().epoch != base {
-                    continue;
+                let base = old_state.epoch;
+                if priority != lane.priority {
+                    drop(lane);
+                    let Some(next_lane) = self.enter_lane(priority, remaining).await else {
+                        return Err(self.commit_timeout_error(proposed, timeout));
+                    };
+                    lane = next_lane;
+                    if inner.state.load().epoch != base {
+                        continue;
+                    }
                 }
+                let remaining = deadline.saturating_sub(inner.clock.monotonic());
+                if prepared_changes.as_ref() != Some(&schema_delta) && !schema_delta.is_empty() {
+                    let prepare = self.prepare(old_state.clone(), schema_delta.clone());
+                    match runtime.timeout(remaining, prepare).await {
+                        Some(result) => result?,
+                        None => return Err(self.commit_timeout_error(proposed, timeout)),
+                    }
+                    prepared_changes = Some(schema_delta);
+                }
+                let config = new_state.members.raft_config();
+                let config = (config != old_state.members.raft_config()).then_some(config);
+                let outcome = self.propose(base, config, payload, Ticket { id, priority }).await;
+                proposed |= matches!(outcome, ProposalOutcome::Accepted | ProposalOutcome::Unknown);
+                let wait_timeout = match outcome {
+                    // This node never receives the entry that removes it; it learns of it from the
+                    // reply to a retry.
+                    ProposalOutcome::Accepted if new_state.members.has_left(&inner.host_id) => {
+                        remaining.min(backoff.next_delay())
+                    }
+                    ProposalOutcome::Accepted => remaining,
+                    ProposalOutcome::Conflict | ProposalOutcome::Unknown => {
+                        remaining.min(backoff.next_delay())
+                    }
+                    ProposalOutcome::Rejected(reason) => {
+                        return Err(MetadataError::Rejected(reason));
+                    }
+                };
+                inner.wait_for_epoch(base + 1, wait_timeout).await;
             }
-            let remaining = deadline.saturating_sub(inner.clock.monotonic());
-            if prepared_changes.as_ref() != Some(&schema_delta) && !schema_delta.is_empty() {
-                let prepare = self.prepare(old_state.clone(), schema_delta.clone());
-                match runtime.timeout(remaining, prepare).await {
-                    Some(result) => result?,
-                    None => return Err(self.commit_timeout_error(proposed, timeout).into()),
-                }
-                prepared_changes = Some(schema_delta);
-            }
-            let config = new_state.members.raft_config();
-            let config = (config != old_state.members.raft_config()).then_some(config);
-            let outcome = self.propose(base, config, payload, Ticket { id, priority }).await;
-            proposed |= matches!(outcome, ProposalOutcome::Accepted | ProposalOutcome::Unknown);
-            let wait_timeout = match outcome {
-                // This node never receives the entry that removes it; it learns of it from the
-                // reply to a retry.
-                ProposalOutcome::Accepted if new_state.members.has_left(&inner.host_id) => {
-                    remaining.min(backoff.next_delay())
-                }
-                ProposalOutcome::Accepted => remaining,
-                ProposalOutcome::Conflict | ProposalOutcome::Unknown => {
-                    remaining.min(backoff.next_delay())
-                }
-                ProposalOutcome::Rejected(reason) => {
-                    return Err(MetadataError::Rejected(reason).into());
-                }
-            };
-            inner.wait_for_epoch(base + 1, wait_timeout).await;
-        }
+        })
     }
 
     async fn enter_lane(&self, priority: Priority, timeout: Duration) -> Option<LaneGuard<'a>> {
@@ -361,21 +385,23 @@ impl<'a> Proposer<'a> {
         matches!(reply, Some(Response::Applied(applied)) if applied >= epoch)
     }
 
-    pub(super) async fn applied_by(
-        &self,
+    pub(super) fn applied_by<'f>(
+        &'f self,
         epoch: u64,
-        hosts: &BTreeSet<HostId>,
-    ) -> BTreeSet<HostId> {
-        let query = |host: HostId| async move {
-            let has_applied = if host == self.inner.host_id {
-                self.inner.state.load().epoch >= epoch
-            } else {
-                self.has_applied(host, epoch, FORWARD_TIMEOUT).await
+        hosts: &'f BTreeSet<HostId>,
+    ) -> BoxFuture<'f, BTreeSet<HostId>> {
+        Box::pin(async move {
+            let query = |host: HostId| async move {
+                let has_applied = if host == self.inner.host_id {
+                    self.inner.state.load().epoch >= epoch
+                } else {
+                    self.has_applied(host, epoch, FORWARD_TIMEOUT).await
+                };
+                has_applied.then_some(host)
             };
-            has_applied.then_some(host)
-        };
-        let queries = join_all(hosts.iter().copied().map(query));
-        queries.await.into_iter().flatten().collect()
+            let queries = join_all(hosts.iter().copied().map(query));
+            queries.await.into_iter().flatten().collect()
+        })
     }
 
     /// Waits until every live member has applied `epoch`, and returns each member's status.

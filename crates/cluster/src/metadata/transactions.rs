@@ -48,7 +48,7 @@ impl Metadata {
     /// # Errors
     ///
     /// Also fails with [`MetadataError::UnresolvedTransactions`], in which case nothing is dropped.
-    pub async fn change_with_drops<E: From<MetadataError>>(
+    pub async fn change_with_drops<E: From<MetadataError> + Send>(
         &self,
         mut plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
     ) -> Result<ChangeOutcome, E> {
