@@ -31,6 +31,7 @@ pub mod provenance;
 pub mod quorums;
 pub mod raft;
 pub mod range_ballots;
+pub mod regained_ranges;
 pub mod repair_history;
 mod replica_node;
 pub mod replica_repairs;

@@ -68,7 +68,7 @@ pub use paxos_repair::{PaxosRepair, PaxosRepairError};
 pub use serial_read::remove_filter_for_paxos;
 pub use store::{AcceptedProposal, Bounds, PaxosStore, Scope, StoredPartition, accepted_proposal};
 pub use transaction::{TransactionAccess, TransactionRequest, transaction_commit_level};
-pub use transaction_mode::TransactionModeService;
+pub use transaction_mode::{RepairTable, TransactionModeService};
 
 use self::reservations::Reservations;
 

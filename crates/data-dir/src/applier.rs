@@ -23,12 +23,12 @@ use crate::snapshots::{Snapshots, deferred};
 use helenus_cluster::feature_level::RequiredLevel;
 use helenus_cluster::identity::{IdentityError, IdentityFile};
 use helenus_cluster::metadata::Applier;
+use helenus_cluster::regained_ranges::regained_ranges;
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::LocalCounterId;
 use helenus_replica::local_tables;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, KeyspaceKind, Schema, Table, TableSource};
-use helenus_topology::regained_ranges;
 use helenus_transport::EventHub;
 use helenus_workload_stats::TableLatencies;
 

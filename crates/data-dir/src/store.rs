@@ -130,16 +130,7 @@ impl LocalStore {
         if has_pending_cleanup {
             identity.metadata_epoch = applied_epoch;
         }
-        let now = platform.clock.wall_micros();
-        identity.next_generation(now);
-        if config.cluster.seeds.is_empty() && metadata.state().members.active().count() == 1 {
-            // No peer can have seen a later generation. A node with peers records the announced
-            // generation after the shadow round instead.
-            identity.announced_generation = identity.gossip_generation;
-        }
-        if config.clock.reset_timestamps {
-            identity.timestamp_ceiling = identity.timestamp_ceiling.min(now);
-        }
+        begin_generation(&mut identity, config, &metadata, platform.clock.wall_micros());
         let previous_ceiling = identity.timestamp_ceiling;
         identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
         // This follows the first write, so that a directory that is rejected keeps its mode. A new
@@ -331,6 +322,19 @@ impl LocalStore {
             tracing::warn!(%error, "clean shutdown failed");
         }
         self.unlock();
+    }
+}
+
+/// Advances `identity` to a run that starts at `now`, in microseconds since the Unix epoch.
+fn begin_generation(identity: &mut Identity, config: &Config, metadata: &Metadata, now: i64) {
+    identity.next_generation(now);
+    if config.cluster.seeds.is_empty() && metadata.state().members.active().count() == 1 {
+        // No peer can have seen a later generation. A node with peers records the announced
+        // generation after the shadow round instead.
+        identity.announced_generation = identity.gossip_generation;
+    }
+    if config.clock.reset_timestamps {
+        identity.timestamp_ceiling = identity.timestamp_ceiling.min(now);
     }
 }
 

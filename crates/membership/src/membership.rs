@@ -8,7 +8,7 @@ use helenus_cluster::fence::Fence;
 use helenus_cluster::gossip_service::{Announcement, GossipService};
 use helenus_cluster::identity::IdentityFile;
 use helenus_cluster::internode_transport::register_metadata_verbs;
-use helenus_cluster::members::{MemberState, VOTERS_MAX};
+use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::{ChangeOutcome, Metadata};
 use helenus_cluster::transport::{AlwaysUp, Liveness, MetadataTransport, NoTransport};
 use helenus_data_dir::open::OpenError;
@@ -16,26 +16,14 @@ use helenus_gossip::state::{Status, encode_address, encode_u64};
 use helenus_gossip::{HostId, StateKey, Value};
 use helenus_internode::{Admission, BASE_LEVEL, Internode, RejectReason};
 use helenus_node_config::Config;
-use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, wait_for};
 use helenus_request::error::Error;
-use helenus_topology::RangeMovementDriver;
 
 use crate::{Addresses, Messaging};
 
-/// Time to wait for the latest metadata before serving with the local copy.
-const METADATA_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time to wait for peers to be marked up before serving.
-const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
-const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3);
-const GOSSIP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// A starting node contacts up to this many missing peers again as soon as its view changes. Each
-/// response changes the view, so the number of messages is quadratic in this.
-const EAGER_GOSSIP_PEERS_MAX: usize = 8;
 /// Time for which a decommissioned node keeps serving admin commands.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
-const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The reason a node must shut down.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +78,11 @@ impl Membership {
             None => Arc::new(AlwaysUp),
         };
         Membership { metadata, addresses, liveness, messaging, tasks }
+    }
+
+    /// Returns the supervisor of the node's background tasks.
+    pub fn tasks(&self) -> &Supervisor {
+        &self.tasks
     }
 
     /// Returns internode messaging and gossip, or `None` on a standalone node.
@@ -200,117 +193,6 @@ impl Membership {
         ]
     }
 
-    /// Waits until the node can serve requests, bootstrapping it if it owns no ranges yet.
-    pub async fn join(&self, range_movements: &RangeMovementDriver) {
-        if needs_bootstrap(self.local_state()) {
-            self.bootstrap(range_movements).await;
-        } else if !peer_addresses(&self.metadata).is_empty() {
-            self.await_metadata_catch_up().await;
-        }
-        self.await_peers().await;
-    }
-
-    /// Waits until the node has the cluster metadata, and the range movement driver has streamed
-    /// the ranges of its first step and moved it to the normal state.
-    async fn bootstrap(&self, range_movements: &RangeMovementDriver) {
-        let metadata = &self.metadata;
-        let runtime = self.tasks.runtime();
-        tracing::info!("JOINING: starting bootstrap");
-        let mut backoff = Backoff::default();
-        loop {
-            let epoch = metadata.signal().version();
-            let state = self.local_state();
-            if !needs_bootstrap(state) {
-                return;
-            }
-            if state == Some(MemberState::Registered) {
-                // Writes wait for a joining node, so all coordinators must see it as up first.
-                self.await_peers().await;
-                if let Err(error) = range_movements.start_join().await {
-                    tracing::info!(%error, "JOINING: cannot claim ranges yet, retrying");
-                    runtime.sleep(backoff.next_delay()).await;
-                }
-                continue;
-            }
-            let changed = metadata.signal().changed_since(epoch);
-            if runtime.timeout(PROGRESS_LOG_INTERVAL, changed).await.is_some() {
-                continue;
-            }
-            match (state, range_movements.progress()) {
-                (None, _) => tracing::info!("JOINING: waiting for the schema and the ring"),
-                // The job of the range movement logs what it is waiting for.
-                (_, Some(progress)) if progress.blocked_on.is_some() => {}
-                (_, Some(progress)) => tracing::info!(
-                    table = progress.table,
-                    bytes = progress.bytes_received,
-                    "JOINING: streamed {} of {} ranges",
-                    progress.ranges_completed,
-                    progress.ranges_total
-                ),
-                (_, None) => tracing::info!("JOINING: waiting for the cluster to commit the join"),
-            }
-        }
-    }
-
-    /// Waits, with a timeout, until this node and its peers see each other as up, so that no
-    /// coordinator reports replicas as unavailable merely because gossip has not converged.
-    async fn await_peers(&self) {
-        let Some(gossip) = self.gossip() else { return };
-        let local_id = self.metadata.host_id();
-        let runtime = self.tasks.runtime();
-        let wait = async {
-            loop {
-                let epoch = gossip.changed().version();
-                let state = self.metadata.state();
-                // A newly registered node contacts this one itself.
-                let has_joined = |state| state != MemberState::Registered;
-                let peers =
-                    state.members.active().filter(|m| m.host_id != local_id && has_joined(m.state));
-                let fenced = state.fenced_members();
-                let down = peers.filter(|member| {
-                    !self.liveness.is_up(&member.host_id) && !fenced.contains_key(&member.host_id)
-                });
-                let down: Vec<SocketAddr> = down.map(|member| member.internode_address).collect();
-                if down.is_empty() {
-                    return;
-                }
-                let down_count = down.len();
-                gossip.gossip_with(down);
-                if down_count > EAGER_GOSSIP_PEERS_MAX {
-                    runtime.sleep(GOSSIP_RETRY_INTERVAL).await;
-                    continue;
-                }
-                runtime.timeout(GOSSIP_RETRY_INTERVAL, gossip.changed().changed_since(epoch)).await;
-            }
-        };
-        // Peers that are not up by the timeout are probably down.
-        runtime.timeout(PEER_WAIT_TIMEOUT, wait).await;
-    }
-
-    /// Waits, with a timeout, until this node's metadata is as recent as its peers'. The local copy is
-    /// sufficient for reads and writes, and the peers may be down.
-    async fn await_metadata_catch_up(&self) {
-        let metadata = &self.metadata;
-        let runtime = self.tasks.runtime();
-        let Some(gossip) = self.gossip() else { return };
-        let local_id = self.metadata.host_id();
-        let is_current = || {
-            let view = gossip.view();
-            let peers = view.nodes().filter(|peer| peer.up && peer.host != local_id);
-            let epochs: Vec<u64> = peers.filter_map(|peer| peer.metadata_epoch).collect();
-            let newest = epochs.iter().max();
-            metadata.raft_status().leader.is_some()
-                && newest.is_some_and(|newest| metadata.state().epoch >= *newest)
-        };
-        let wait = wait_for([metadata.signal(), gossip.changed()], || is_current().then_some(()));
-        if runtime.timeout(METADATA_CATCH_UP_TIMEOUT, wait).await.is_none() {
-            tracing::warn!(
-                "no metadata quorum is reachable; serving with the local schema, schema \
-             changes will fail"
-            );
-        }
-    }
-
     /// Publishes the native protocol address, so that peers announce this node to their drivers.
     pub fn publish_client_address(&self) {
         if let Some(gossip) = self.gossip() {
@@ -323,20 +205,6 @@ impl Membership {
         if let Some(gossip) = self.gossip() {
             gossip.set_state(StateKey::CLIENT_ADDRESS, Value::from(&b""[..]));
         }
-    }
-
-    /// Waits, with a timeout, until a node that is due to become a voter is one. Until then, the
-    /// loss of another node could cost the Raft group its majority.
-    pub async fn await_promotion(&self) {
-        let metadata = &self.metadata;
-        let local_id = self.metadata.host_id();
-        let wait = metadata.signal().wait_until(|| {
-            let voters = metadata.state().members.raft_config().voters;
-            voters.contains(&local_id)
-                || voters.len() >= VOTERS_MAX
-                || self.local_state() != Some(MemberState::Normal)
-        });
-        self.tasks.runtime().timeout(PROMOTION_TIMEOUT, wait).await;
     }
 
     /// Restores the Raft group after the loss of its majority; see [`Metadata::recover`].
@@ -432,9 +300,4 @@ pub(crate) fn peer_addresses(metadata: &Metadata) -> Vec<SocketAddr> {
     let state = metadata.state();
     let peers = state.members.active().filter(|member| member.host_id != metadata.host_id());
     peers.map(|member| member.internode_address).collect()
-}
-
-/// Returns whether a member in `state` has yet to own ranges.
-fn needs_bootstrap(state: Option<MemberState>) -> bool {
-    matches!(state, None | Some(MemberState::Registered | MemberState::Joining))
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use helenus_cluster::config::{MetadataConfig, TokenConfig};
+use helenus_cluster::config::{MetadataConfig, RangeMovementConfig, StreamConfig, TokenConfig};
 use helenus_config::config_section;
 use helenus_config::format::{
     Auto, Choice, Custom, Number, OPTIONAL_PATH, SECRET, Size, Switch, Time, format_optional,
@@ -13,8 +13,6 @@ use helenus_config::format::{
 use helenus_config::units::{HOUR, SECOND, TIB};
 use helenus_config::{AutoSize, Nested, Secret, key};
 use helenus_coordinator::config::HintConfig;
-use helenus_streaming::config::StreamConfig;
-use helenus_topology::config::RangeMovementConfig;
 use ipnet::IpNet;
 
 use super::memory::SEND_QUEUE_BYTES_MIN;

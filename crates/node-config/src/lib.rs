@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use helenus_auth::config::{AuditConfig, AuthConfig};
 use helenus_backup::config::BackupConfig;
+use helenus_cluster::config::RepairConfig;
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_config::config_section;
 use helenus_config::format::{Auto, NAME, Number, OPTIONAL_PATH, PATH, Size, Time};
@@ -29,7 +30,6 @@ use helenus_coordinator::config::Timeouts;
 use helenus_platform::runtime::{Runtime, SHUTDOWN_TIMEOUT_DEFAULT};
 use helenus_query::InternalClients;
 use helenus_query::config::GuardrailConfig;
-use helenus_repair::config::RepairConfig;
 use helenus_storage::BlockLayout;
 use helenus_transport::config::LimitsConfig;
 use helenus_views::config::ViewConfig;

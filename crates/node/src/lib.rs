@@ -15,13 +15,19 @@
 
 mod failure_policy;
 pub mod managed;
+#[cfg(feature = "server")]
 mod metrics;
 mod native_transport;
 mod node;
+#[cfg(feature = "server")]
 mod pools;
+#[cfg(feature = "server")]
 mod queues;
 mod readiness;
+#[cfg(feature = "server")]
 mod replication;
+#[cfg(feature = "server")]
+mod server;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -35,10 +41,13 @@ pub use helenus_node_config as config;
 pub use helenus_platform::Platform;
 pub use helenus_transport::Server;
 
+#[cfg(feature = "server")]
 pub use metrics::{MemoryUsage, ResourceUsage};
 pub use native_transport::NativeTransportError;
 pub use node::Node;
+#[cfg(feature = "server")]
 pub use pools::{PoolRow, pool_rows};
+#[cfg(feature = "server")]
 pub use queues::QueueUsage;
 pub use readiness::NotReady;
 pub use settings::ServerProcess;

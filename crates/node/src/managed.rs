@@ -3,32 +3,28 @@
 //! The commands are in `helenus-admin`, which depends on this crate, so that an embedded database
 //! does not compile them.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
 use helenus_backup::BackupService;
 use helenus_config::Settings;
-use helenus_coordinator::hints::Hints;
 use helenus_data_dir::encryption::EncryptionService;
 use helenus_data_dir::failure_state::FailureState;
 use helenus_data_dir::maintenance::{MaintenanceError, StorageMaintenance};
 use helenus_data_dir::store::LocalStore;
 use helenus_frontend::handler::RequestState;
 use helenus_frontend::request_history::RequestSamples;
-use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
 use helenus_membership::{ClockSkews, Membership};
 use helenus_platform::runtime::Supervisor;
 use helenus_query::Services;
-use helenus_repair::RepairAge;
 use helenus_storage::model::LogPosition;
 use helenus_telemetry::Counter;
-use helenus_topology::StreamingProgress;
 use helenus_transport::{Server, ServerMetrics};
 use helenus_views::ViewService;
 
 use crate::config::Config;
 pub use crate::readiness::Readiness;
+#[cfg(feature = "server")]
 pub use crate::replication::Replication;
 use crate::settings::ServerProcess;
 use crate::tls::NodeTls;
@@ -50,6 +46,7 @@ pub struct ManagedServices {
     /// Also provides Paxos and the coordinator.
     pub query: Arc<Services>,
     /// `None` on a standalone node.
+    #[cfg(feature = "server")]
     pub replication: Option<Arc<Replication>>,
     pub backups: Arc<BackupService>,
     pub views: Arc<ViewService>,
@@ -72,17 +69,6 @@ pub struct ManagedServices {
 }
 
 impl ManagedServices {
-    /// Returns the hint service, or `None` on a standalone node.
-    pub fn hints(&self) -> Option<&Arc<Hints>> {
-        Some(&self.replication.as_ref()?.hints)
-    }
-
-    /// Returns the repair age of every member, or only that of `member`.
-    pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
-        let replication = self.replication.as_ref();
-        replication.map(|replication| replication.repair.repair_ages(member)).unwrap_or_default()
-    }
-
     /// Rejects all further requests and flushes every memtable.
     ///
     /// # Errors
@@ -98,11 +84,6 @@ impl ManagedServices {
         }
         tracing::info!("drained; all memtables flushed");
         Ok(())
-    }
-
-    /// Returns the progress of inbound streaming, if any is in progress.
-    pub(crate) fn stream_progress(&self) -> Option<StreamingProgress> {
-        self.replication.as_ref()?.range_movements.progress()
     }
 
     /// Returns the handlers of internode requests, or `None` on a standalone node.

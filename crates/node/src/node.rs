@@ -3,12 +3,10 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Once, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::future::{Either, join, select};
 use helenus_auth::HashPool;
 use helenus_backup::{BackupContext, BackupService};
 use helenus_cdc::{CdcService, Recovery};
@@ -18,9 +16,8 @@ use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
 use helenus_config::{Live, Settings};
-use helenus_consensus::{Paxos, TransactionModeService};
+use helenus_consensus::{Paxos, PaxosRepair, RepairTable, TransactionModeService};
 use helenus_coordinator::hints::Hints;
-use helenus_coordinator::read::ReadMetrics;
 use helenus_coordinator::{Coordinator, CoordinatorServices, TimestampGenerator};
 use helenus_data_dir::applier::EngineApplier;
 use helenus_data_dir::clock::GuardedClock;
@@ -40,12 +37,11 @@ use helenus_frontend::virtual_tables::NodeVirtualTables;
 use helenus_internode::Internode;
 use helenus_jobs::task::TaskRegistry;
 use helenus_membership::{
-    Addresses, ClockMonitor, ClockSkews, ClusterWatcher, InternalAddresses, Membership, Messaging,
-    ShutdownReason, fencing, follow_seed_names, local_member, open_member, open_standalone,
+    Addresses, ClockMonitor, ClockSkews, InternalAddresses, Membership, Messaging, local_member,
+    open_standalone,
 };
 use helenus_platform::net::{MemoryNetwork, Network};
-use helenus_platform::runtime::{BoxFuture, Supervisor};
-use helenus_platform::signal::wait_for;
+use helenus_platform::runtime::Supervisor;
 use helenus_query::{Guardrails, Services};
 use helenus_replica::{ClusterContext, LocalReplica, WriteWaitQueue};
 use helenus_storage::Engine;
@@ -54,11 +50,10 @@ use helenus_transport::{EventHub, Limits, Server, ServerMetrics};
 use helenus_workload_stats::PartitionSampler;
 
 use crate::Platform;
-use crate::config::{Config, Seed};
+use crate::config::Config;
 use crate::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
-use crate::metrics;
-use crate::queues::{QueueUsage, queue_usage};
 use crate::readiness::{NotReady, Readiness};
+#[cfg(feature = "server")]
 use crate::replication::Replication;
 use crate::settings::{ServerProcess, SettingTargets};
 use crate::tls::{self, NodeTls};
@@ -68,17 +63,18 @@ use crate::tls::{self, NodeTls};
 pub struct Node {
     pub(crate) shared: Arc<NodeServices>,
     /// Declared last, because dropping it unlocks the data directory.
-    managed: Arc<ManagedServices>,
+    pub(crate) managed: Arc<ManagedServices>,
 }
 
 /// The services that admin commands do not use. No service refers back to the node.
 pub(crate) struct NodeServices {
     platform: Platform,
     is_closing: AtomicBool,
-    cdc: Arc<CdcService>,
-    transaction_mode: Arc<TransactionModeService>,
+    pub(crate) cdc: Arc<CdcService>,
+    pub(crate) transaction_mode: Arc<TransactionModeService>,
     pub(crate) server: ClientServer,
-    register_metrics: Once,
+    #[cfg(feature = "server")]
+    pub(crate) register_metrics: std::sync::Once,
 }
 
 impl std::fmt::Debug for Node {
@@ -90,7 +86,7 @@ impl std::fmt::Debug for Node {
 impl Node {
     /// Opens the data directory as a standalone node and starts its background tasks.
     ///
-    /// An empty directory is initialized as a single-node cluster. Use [`Node::start`] for a node
+    /// An empty directory is initialized as a single-node cluster. Use `Node::start` for a node
     /// that communicates with peers. Blocks on disk I/O.
     ///
     /// # Errors
@@ -127,122 +123,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Opens the data directory like [`Node::open`] and joins the cluster.
-    ///
-    /// With an empty directory, the seeds determine whether the node initializes a cluster or joins
-    /// one. Completes when the node can serve requests. Waits for seeds indefinitely; drop the
-    /// future to cancel. Polling blocks on disk I/O, so do not run it on an executor thread.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] that names the file or address and the remedy.
-    pub fn start(
-        platform: Platform,
-        network: Arc<dyn Network>,
-        config: Config,
-    ) -> BoxFuture<'static, Result<Node, OpenError>> {
-        Node::start_with_callbacks(platform, network, config, |_| {}, |_| {})
-    }
-
-    /// Like [`Node::start`], but calls `on_open` as soon as the node can accept admin commands.
-    /// During bootstrap, that is long before it serves clients. Before that, once it has locked
-    /// the data directory, it calls `on_wait` with each new reason for which it cannot.
-    ///
-    /// # Errors
-    ///
-    /// See [`Node::start`].
-    pub fn start_with_callbacks(
-        mut platform: Platform,
-        network: Arc<dyn Network>,
-        config: Config,
-        mut on_wait: impl FnMut(&str) + Send + 'static,
-        on_open: impl FnOnce(&Node) + Send + 'static,
-    ) -> BoxFuture<'static, Result<Node, OpenError>> {
-        Box::pin(async move {
-            let reserve = Reserve::install(&mut platform, &config);
-            platform.disk =
-                with_keyring(platform.disk, platform.random.clone(), &config.encryption)?;
-            let dir = config.data_dir.clone();
-            let explain_error = |error| add_remedy(&dir, error);
-            let registry = Arc::<Registry>::default();
-            // TLS keeps the system clock: the node needs its peers to learn a better time.
-            let tls = tls::start(&platform, &config, &registry)?;
-            let clock = GuardedClock::new(platform.clock.clone(), config.clock.max_offset);
-            let platform = Platform { clock: clock.clone(), ..platform };
-            let internode_network = tls.internode_network(network.clone());
-            let open_result = open_member(
-                &platform,
-                &clock,
-                &internode_network,
-                &config,
-                &registry,
-                &mut on_wait,
-            )
-            .await;
-            let (store, addresses, cluster) = open_result.map_err(explain_error)?;
-            store.wait_for_timestamp_ceiling(platform.runtime.as_ref()).await;
-            store.reserve_first_timestamps().inspect_err(|_| store.close_after_failed_start())?;
-            let (messaging, seeds) = cluster.unzip();
-            let node =
-                Node::new(platform, config, addresses, store.clone(), messaging, registry, tls)
-                    .inspect_err(|_| store.close_after_failed_start())
-                    .map_err(explain_error)?;
-            node.start_disk_monitor(reserve);
-            if let Err(error) = node.start_services(seeds.unwrap_or_default()).await {
-                node.close_after_failed_start().await;
-                return Err(explain_error(error));
-            }
-            let managed = &node.managed;
-            on_open(&node);
-            if let Some(replication) = &managed.replication {
-                let join = async {
-                    managed.membership.join(&replication.range_movements).await;
-                    managed.membership.await_promotion().await;
-                    replication.rollback.await_catch_up().await;
-                    node.clock_monitor().compare_with_peers().await;
-                };
-                let failure = match select(pin!(node.await_join_failure()), pin!(join)).await {
-                    Either::Left((message, _)) => Some(message),
-                    Either::Right(_) => None,
-                };
-                if let Some(message) = failure {
-                    node.close_after_failed_start().await;
-                    return Err(OpenError::Cluster(message));
-                }
-            }
-            let disk = node.platform().disk.as_ref();
-            if let Err(error) = superuser::ensure(node.services(), &managed.supervisor, disk).await
-            {
-                node.close_after_failed_start().await;
-                return Err(error);
-            }
-            managed.encryption.await_activation().await;
-            managed.readiness.finish_starting();
-            Ok(node)
-        })
-    }
-
-    async fn close_after_failed_start(&self) {
-        if let Err(error) = self.close().await {
-            tracing::warn!(%error, "clean shutdown failed");
-        }
-    }
-
-    /// Completes with the reason once the node is fenced, or cannot follow the metadata log.
-    async fn await_join_failure(&self) -> String {
-        let platform = self.platform();
-        let ManagedServices { membership, failure_state, config, .. } = &*self.managed;
-        let fatal = wait_for([failure_state.changed()], || failure_state.fatal_reason());
-        match select(pin!(membership.await_fence()), pin!(fatal)).await {
-            Either::Left((reason, _)) => {
-                fencing::record_fence(&*platform.disk, &config.data_dir, self.internode(), &reason)
-            }
-            Either::Right((reason, _)) => reason.to_owned(),
-        }
-    }
-
     /// Constructs the services. No task runs until they are started.
-    fn new(
+    pub(crate) fn new(
         platform: Platform,
         config: Config,
         addresses: Addresses,
@@ -258,13 +140,13 @@ impl Node {
             Arc::new(Membership::new(store.metadata.clone(), addresses, messaging, tasks.clone()));
         let tracer =
             Arc::new(Tracer::new(platform.clock.clone(), platform.random.clone(), &registry));
-        let (paxos, replication) =
-            open_data_path(&platform, &config, &store, &membership, &registry, &tasks)?;
+        let data_path = open_data_path(&platform, &config, &store, &membership, &registry)?;
+        data_path.paxos.coordinator.pointer_metrics.register(&registry);
         let requests = RequestState {
             statements: Arc::new(StatementCache::new(config.cache.prepared_statements_cache_size)),
             running: Arc::default(),
             rejections: Arc::default(),
-            write_queue: paxos.coordinator.write_queue.clone(),
+            write_queue: data_path.paxos.coordinator.write_queue.clone(),
             tracer,
             statement_stats: Arc::default(),
             latencies: Arc::default(),
@@ -280,8 +162,7 @@ impl Node {
             tasks,
             maintenance,
             membership,
-            paxos,
-            replication,
+            data_path,
             requests,
             store,
         };
@@ -296,66 +177,14 @@ impl Node {
             is_closing: AtomicBool::new(false),
             cdc,
             transaction_mode,
-            register_metrics: Once::new(),
+            #[cfg(feature = "server")]
+            register_metrics: std::sync::Once::new(),
         };
         Ok(Node { shared: Arc::new(services), managed })
     }
 
-    /// Announces the node to `seeds`, if it has internode messaging, and starts all services.
-    async fn start_services(&self, seeds: Vec<SocketAddr>) -> Result<(), OpenError> {
-        let ManagedServices { supervisor: tasks, membership, store, .. } = &*self.managed;
-        let Some((messaging, replication)) =
-            membership.messaging().zip(self.managed.replication.as_ref())
-        else {
-            self.start_local_services();
-            return Ok(());
-        };
-        let repair = &replication.repair;
-        repair.register_verbs(&messaging.verbs);
-        let rollback = &replication.rollback;
-        rollback.register_verbs(&messaging.verbs);
-        let is_current = async {
-            let (result, ()) =
-                join(repair.check_directory(), rollback.check_with_peers(|_| true)).await;
-            result.map_err(|error| OpenError::Cluster(error.to_string()))?;
-            rollback.prepare().map_err(|error| OpenError::Cluster(error.to_string()))
-        };
-        membership.announce(messaging, &store.identity, self.config(), seeds, is_current).await?;
-        self.start_local_services();
-        let watcher = ClusterWatcher {
-            membership: membership.clone(),
-            store: store.clone(),
-            events: self.events().clone(),
-            tasks: tasks.clone(),
-        };
-        tasks.spawn("cluster watch", watcher.run());
-        if self.config().parsed_seeds().any(|seed| matches!(seed, Seed::Name(..))) {
-            let config = self.managed.config.clone();
-            let membership = membership.clone();
-            let task = follow_seed_names(config, membership, store.clone(), tasks.clone());
-            tasks.spawn("seed names", task);
-        }
-        messaging.verbs.set_tracer(self.tracer().clone());
-        replication.start(tasks, &messaging.verbs);
-        helenus_query::register_verbs(self.services(), &messaging.verbs);
-        self.shared.cdc.register_verbs(&messaging.verbs);
-        self.shared.transaction_mode.register_verbs(&messaging.verbs);
-        self.managed.backups.register_verbs(&messaging.verbs);
-        self.managed.views.register_verbs(&messaging.verbs);
-        let failure_state = self.managed.failure_state.clone();
-        tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
-        let virtual_tables = self.services().virtual_tables.clone();
-        helenus_frontend::remote_traces::register_verbs(
-            &messaging.verbs,
-            virtual_tables,
-            store.metadata.clone(),
-        );
-        messaging.verbs.finish_registration();
-        Ok(())
-    }
-
     /// Starts the metadata service, storage maintenance and the disk failure policies.
-    fn start_local_services(&self) {
+    pub(crate) fn start_local_services(&self) {
         let ManagedServices { supervisor: tasks, config, store, membership, .. } = &*self.managed;
         let platform = self.platform();
         let applier = Arc::new(EngineApplier {
@@ -409,13 +238,13 @@ impl Node {
         self.managed.watch_disk_failures();
     }
 
-    fn start_disk_monitor(&self, reserve: Arc<Reserve>) {
+    pub(crate) fn start_disk_monitor(&self, reserve: Arc<Reserve>) {
         let ManagedServices { supervisor: tasks, store, config, .. } = &*self.managed;
         let guardrails = self.services().guardrails.clone();
         helenus_data_dir::disk_monitor::start(store, config, guardrails, reserve, tasks);
     }
 
-    fn clock_monitor(&self) -> ClockMonitor {
+    pub(crate) fn clock_monitor(&self) -> ClockMonitor {
         ClockMonitor {
             store: self.managed.store.clone(),
             membership: self.managed.membership.clone(),
@@ -464,14 +293,6 @@ impl Node {
         shared.server.start_internal(&shared.platform, network, address).await
     }
 
-    /// Completes once another node serves clients, or at once for a standalone node.
-    pub async fn await_serving_peer(&self) {
-        let Some(gossip) = self.managed.membership.gossip() else { return };
-        let has_serving_peer =
-            || gossip.view().nodes().any(|node| node.up && node.client_address.is_some());
-        gossip.changed().wait_until(has_serving_peer).await;
-    }
-
     /// Returns the tracer, from which an exporter takes the node's spans.
     #[must_use]
     pub fn tracer(&self) -> &Arc<Tracer> {
@@ -482,35 +303,6 @@ impl Node {
     #[must_use]
     pub fn internode_address(&self) -> SocketAddr {
         self.managed.membership.addresses.internode
-    }
-
-    /// Completes when the node must shut down: it is no longer part of its cluster, or its disk
-    /// failed. A fenced node rejects all requests from then on.
-    pub async fn await_shutdown_reason(&self) -> ShutdownReason {
-        let failure_state = &self.managed.failure_state;
-        let reason = (self.managed.membership)
-            .await_shutdown_reason(failure_state.changed(), || failure_state.fatal_reason())
-            .await;
-        let disk = self.platform().disk.as_ref();
-        let dir = &self.config().data_dir;
-        match reason {
-            ShutdownReason::Fenced(reason) => {
-                self.engine().drain();
-                ShutdownReason::Fenced(fencing::record_fence(disk, dir, self.internode(), &reason))
-            }
-            ShutdownReason::Rejoin(peer) => {
-                self.engine().drain();
-                tracing::warn!(%peer, "another cluster has a member at this node's address");
-                match fencing::request_rejoin(disk, dir, self.metadata().cluster_id(), peer) {
-                    Ok(()) => reason,
-                    Err(error) => ShutdownReason::Failed(format!(
-                        "cannot prepare {} to rejoin the cluster of {peer}: {error}",
-                        dir.display()
-                    )),
-                }
-            }
-            ShutdownReason::Left | ShutdownReason::Failed(_) => reason,
-        }
     }
 
     /// Announces shutdown through gossip and closes all internode connections. Call this after
@@ -560,6 +352,7 @@ impl Node {
         self.services().hash_pool.close();
         managed.supervisor.stop();
         managed.maintenance.wake_workers();
+        #[cfg(feature = "server")]
         if let Some(replication) = &managed.replication {
             replication.close();
         }
@@ -601,40 +394,12 @@ impl Node {
         self.managed.check_readiness()
     }
 
-    /// Returns the registry of all metrics. The first call registers the node-level ones.
-    #[must_use]
-    pub fn metrics_registry(&self) -> Arc<Registry> {
-        let registry = &self.shared.server.registry;
-        self.shared.register_metrics.call_once(|| metrics::register(registry, &self.managed));
-        registry.clone()
-    }
-
-    /// Starts recording the samples that the `requesthistory` admin command returns. Call it once.
-    pub fn start_request_history(&self) {
-        let ManagedServices { supervisor: tasks, request_history, server_metrics, store, .. } =
-            &*self.managed;
-        let record = request_history.clone().record(
-            server_metrics.clone(),
-            store.clock.clone(),
-            tasks.clone(),
-        );
-        tasks.spawn("request history", record);
-    }
-
     /// Wraps `network` for the HTTP listener, as `tls.http` requires.
     pub fn http_network<'a>(
         &self,
         network: &'a dyn Network,
     ) -> impl std::ops::Deref<Target = dyn Network + 'a> + use<'a> {
         self.managed.tls.http_network(network)
-    }
-
-    /// Returns the usage of the memory, worker and internode queues.
-    #[must_use]
-    pub fn queues(&self) -> Vec<QueueUsage> {
-        let workers = &self.managed.store.workers;
-        let internode = self.managed.membership.internode();
-        queue_usage(&self.managed.requests.write_queue, workers, internode)
     }
 
     /// Returns the configuration with which the node started. Mutable keys may have changed since.
@@ -665,12 +430,6 @@ impl Node {
     #[must_use]
     pub fn task_registry(&self) -> &Arc<TaskRegistry> {
         &self.managed.store.task_registry
-    }
-
-    /// Returns the stream transport, or `None` if internode messaging is disabled.
-    #[must_use]
-    pub fn stream_service(&self) -> Option<&Arc<helenus_streaming::StreamService>> {
-        Some(&self.managed.replication.as_ref()?.streams)
     }
 
     /// Returns the storage engine.
@@ -720,18 +479,6 @@ impl Node {
     pub fn paxos(&self) -> &Paxos {
         &self.managed.query.paxos
     }
-
-    /// Returns the metrics of replicated reads, or `None` on a standalone node.
-    #[must_use]
-    pub fn read_metrics(&self) -> Option<&ReadMetrics> {
-        self.managed.replication.as_ref().map(|replication| &*replication.read_metrics)
-    }
-
-    /// Returns the hint service, or `None` on a standalone node.
-    #[must_use]
-    pub fn hints(&self) -> Option<&Arc<Hints>> {
-        self.managed.replication.as_ref().map(|replication| &replication.hints)
-    }
 }
 
 /// The services that all others are built on. Its methods are the steps of [`Node::new`].
@@ -743,8 +490,7 @@ struct NodeBuilder {
     maintenance: Arc<StorageMaintenance>,
     membership: Arc<Membership>,
     internode: Option<Arc<Internode>>,
-    paxos: Arc<Paxos>,
-    replication: Option<Arc<Replication>>,
+    data_path: DataPath,
     requests: RequestState,
     process: Arc<OnceLock<Arc<dyn ServerProcess>>>,
     client_limits: Arc<Limits>,
@@ -752,15 +498,25 @@ struct NodeBuilder {
     store: Arc<LocalStore>,
 }
 
-/// Constructs the services that read and write data, on this node and on other replicas.
+/// The services that read and write data, on this node and on other replicas.
+pub(crate) struct DataPath {
+    pub(crate) paxos: Arc<Paxos>,
+    /// This and the following are `None` on a standalone node.
+    pub(crate) paxos_repair: Option<Arc<PaxosRepair>>,
+    pub(crate) repair_table: Option<RepairTable>,
+    pub(crate) hints: Option<Arc<Hints>>,
+    pub(crate) counter_tombstones_max: Option<Live<u64>>,
+    #[cfg(feature = "server")]
+    pub(crate) replication: Option<Arc<Replication>>,
+}
+
 fn open_data_path(
     platform: &Platform,
     config: &Config,
     store: &Arc<LocalStore>,
     membership: &Membership,
     registry: &Registry,
-    tasks: &Supervisor,
-) -> Result<(Arc<Paxos>, Option<Arc<Replication>>), OpenError> {
+) -> Result<DataPath, OpenError> {
     let liveness = membership.gossip().map(|gossip| gossip.liveness());
     let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
         .with_outbox(store.outbox.clone());
@@ -783,31 +539,29 @@ fn open_data_path(
         address: membership.addresses.internode,
         view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(registry),
     };
-    let (paxos, replication) = match membership.messaging() {
-        None => {
-            let coordinator = Coordinator::new(coordinator_services, config.timeouts, None);
-            (Arc::new(Paxos::open(Arc::new(coordinator), registry)), None)
-        }
-        Some(messaging) => {
-            let replication = Replication::new(
-                platform,
-                config,
-                store,
-                messaging,
-                registry,
-                tasks,
-                coordinator_services,
-            )?;
-            (replication.paxos.clone(), Some(Arc::new(replication)))
-        }
-    };
-    paxos.coordinator.pointer_metrics.register(registry);
-    Ok((paxos, replication))
+    #[cfg(feature = "server")]
+    if let Some(messaging) = membership.messaging() {
+        let tasks = membership.tasks();
+        let services = coordinator_services;
+        let replication =
+            Replication::new(platform, config, store, messaging, registry, tasks, services)?;
+        return Ok(replication.into_data_path());
+    }
+    let coordinator = Coordinator::new(coordinator_services, config.timeouts, None);
+    Ok(DataPath {
+        paxos: Arc::new(Paxos::open(Arc::new(coordinator), registry)),
+        paxos_repair: None,
+        repair_table: None,
+        hints: None,
+        counter_tombstones_max: None,
+        #[cfg(feature = "server")]
+        replication: None,
+    })
 }
 
 impl NodeBuilder {
     fn cluster_context(&self) -> ClusterContext {
-        let Coordinator { replica, locator, .. } = &*self.paxos.coordinator;
+        let Coordinator { replica, locator, .. } = &*self.data_path.paxos.coordinator;
         ClusterContext {
             replica: replica.clone(),
             locator: locator.clone(),
@@ -820,15 +574,15 @@ impl NodeBuilder {
     fn transaction_mode(&self) -> Arc<TransactionModeService> {
         TransactionModeService::new(
             self.cluster_context(),
-            self.paxos.clone(),
-            self.replication.as_ref().map(|replication| replication.repair.clone()),
+            self.data_path.paxos.clone(),
+            self.data_path.repair_table.clone(),
             self.store.task_registry.clone(),
         )
     }
 
     fn cdc(&self) -> Arc<CdcService> {
         let NodeBuilder { registry, store, .. } = self;
-        let coordinator = &self.paxos.coordinator;
+        let coordinator = &self.data_path.paxos.coordinator;
         let recovery = if store.may_have_lost_writes.load(Ordering::SeqCst) {
             Recovery::LostWrites
         } else if store.may_have_lost_hints {
@@ -841,8 +595,8 @@ impl NodeBuilder {
 
     /// Constructs the services that execute statements, and the settings that adjust them.
     fn query_services(&self) -> Result<(Arc<Services>, Arc<Settings<Config>>), OpenError> {
-        let NodeBuilder { platform, config, registry, membership, replication, store, .. } = self;
-        let coordinator = &self.paxos.coordinator;
+        let NodeBuilder { platform, config, registry, membership, data_path, store, .. } = self;
+        let coordinator = &self.data_path.paxos.coordinator;
         let audit = helenus_frontend::audit::start(platform, config, registry)?;
         let guardrails = Live::new(Guardrails::new(config.guardrails.clone()));
         let setting_targets = SettingTargets {
@@ -855,10 +609,8 @@ impl NodeBuilder {
             guardrails: guardrails.clone(),
             client_limits: self.client_limits.clone(),
             slow_query_threshold: self.slow_query_threshold.clone(),
-            hints: replication.as_ref().map(|replication| replication.hints.clone()),
-            counter_tombstones_max: replication
-                .as_ref()
-                .map(|replication| replication.counter_tombstones_max.clone()),
+            hints: data_path.hints.clone(),
+            counter_tombstones_max: data_path.counter_tombstones_max.clone(),
         };
         let settings = setting_targets.connect(config);
         let virtual_tables = NodeVirtualTables {
@@ -874,7 +626,7 @@ impl NodeBuilder {
         };
         let services = Services {
             coordinator: coordinator.clone(),
-            paxos: self.paxos.clone(),
+            paxos: self.data_path.paxos.clone(),
             guardrails,
             data_center: config.data_center.clone(),
             internal_clients: config.internal_clients(),
@@ -897,7 +649,7 @@ impl NodeBuilder {
 
     fn backups(&self) -> Arc<BackupService> {
         let NodeBuilder { platform, config, registry, store, .. } = self;
-        let coordinator = self.paxos.coordinator.clone();
+        let coordinator = self.data_path.paxos.coordinator.clone();
         let counter_store = store.clone();
         let run_store = store.clone();
         let available_bytes = store.available_bytes.clone();
@@ -911,7 +663,7 @@ impl NodeBuilder {
             random: platform.random.clone(),
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
-            paxos_repair: self.replication.as_ref().map(|r| r.paxos_repair.clone()),
+            paxos_repair: self.data_path.paxos_repair.clone(),
             task_registry: store.task_registry.clone(),
             available_bytes: Box::new(move || available_bytes.load(Ordering::Relaxed)),
             renew_counter_id: Box::new(move || {
@@ -962,7 +714,8 @@ impl NodeBuilder {
             membership: membership.clone(),
             clock_skews: Arc::<ClockSkews>::default(),
             query,
-            replication: self.replication.clone(),
+            #[cfg(feature = "server")]
+            replication: self.data_path.replication.clone(),
             readiness: Readiness::default(),
             failure_state: Arc::default(),
             server_metrics,

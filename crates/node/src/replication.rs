@@ -15,13 +15,15 @@ use helenus_coordinator::{BatchlogReplayer, Coordinator, CoordinatorServices, Pe
 use helenus_data_dir::failure_state::FailureState;
 use helenus_data_dir::store::LocalStore;
 use helenus_internode::VerbRegistry;
+use helenus_jobs::task::Task;
 use helenus_membership::Messaging;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::wait_for;
 use helenus_recovery::corruption::CorruptionRecovery;
 use helenus_recovery::rollback::RollbackRecovery;
-use helenus_repair::{RepairContext, RepairService};
+use helenus_repair::{RepairContext, RepairScope, RepairService};
 use helenus_replica::{ClusterContext, ReplicaVerbHandler};
+use helenus_schema::Table;
 use helenus_storage::Engine;
 use helenus_streaming::StreamService;
 use helenus_telemetry::Registry;
@@ -29,6 +31,7 @@ use helenus_topology::RangeMovementDriver;
 use parking_lot::Mutex;
 
 use crate::config::Config;
+use crate::node::DataPath;
 use crate::{OpenError, Platform};
 
 /// The services of a node that replicates data with peers.
@@ -46,8 +49,8 @@ pub struct Replication {
     reads: Arc<ReadServices>,
     engine: Engine,
     replica: Arc<ReplicaVerbHandler>,
-    pub(crate) counter_tombstones_max: Live<u64>,
-    pub(crate) paxos: Arc<Paxos>,
+    counter_tombstones_max: Live<u64>,
+    paxos: Arc<Paxos>,
     batchlog_replayer: BatchlogReplayer,
     corruption_recovery: Arc<CorruptionRecovery>,
 }
@@ -162,6 +165,21 @@ impl Replication {
         })
     }
 
+    /// Returns the parts that the services of every node use.
+    pub(crate) fn into_data_path(self) -> DataPath {
+        let repair = self.repair.clone();
+        DataPath {
+            paxos: self.paxos.clone(),
+            paxos_repair: Some(self.paxos_repair.clone()),
+            repair_table: Some(Arc::new(move |table, task| {
+                Box::pin(repair_primary_ranges(repair.clone(), table, task))
+            })),
+            hints: Some(self.hints.clone()),
+            counter_tombstones_max: Some(self.counter_tombstones_max.clone()),
+            replication: Some(Arc::new(self)),
+        }
+    }
+
     /// Starts serving the replica verbs and spawns the background tasks. Called once.
     pub(crate) fn start(self: &Arc<Self>, tasks: &Supervisor, verbs: &VerbRegistry) {
         self.replica.register_verbs(verbs);
@@ -209,6 +227,21 @@ impl Replication {
             }
         }
     }
+}
+
+/// See [`helenus_consensus::RepairTable`].
+async fn repair_primary_ranges(
+    repair: Arc<RepairService>,
+    table: Arc<Table>,
+    task: Task,
+) -> Result<(), String> {
+    let scope = RepairScope { tables: vec![table], primary_only: true, ..Default::default() };
+    let summary = repair.repair(&scope, &task).await.map_err(|error| error.to_string())?;
+    // Only a recorded repair is known to be durable on every replica.
+    if summary.ranges_skipped > 0 || summary.ranges_recorded < summary.ranges_compared {
+        return Err(format!("the repair was incomplete: {}", summary.warnings.join("; ")));
+    }
+    Ok(())
 }
 
 fn rollback_recovery(

@@ -53,6 +53,7 @@ mod unavailable {
             Err(io::Error::other(UNAVAILABLE))
         }
 
+        #[cfg(feature = "server")]
         pub(crate) fn internode_network(&self, inner: Arc<dyn Network>) -> Arc<dyn Network> {
             inner
         }

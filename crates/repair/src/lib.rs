@@ -20,7 +20,6 @@
 
 mod availability;
 mod comparison;
-pub mod config;
 mod error;
 mod job;
 mod message;
@@ -39,6 +38,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join_all, join3};
+use helenus_cluster::config::RepairConfig;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
@@ -50,6 +50,7 @@ use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
+use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::{Signal, wait_for};
 use helenus_replica::ClusterContext;
 use helenus_schema::{Schema, Table};
@@ -70,7 +71,6 @@ pub use self::message::{RepairRequest, RepairResponse};
 use self::requested::RequestedRepair;
 use self::scheduler::Scheduler;
 use self::state_file::RepairStateFile;
-use crate::config::RepairConfig;
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
 pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
@@ -271,17 +271,19 @@ impl RepairService {
     }
 
     /// Reports missed writes and runs the scheduler, until stopped. Blocks on disk I/O.
-    pub async fn run(self: Arc<Self>) {
-        let scheduler = async {
-            if self.config.enabled {
-                self.cluster.run_job(Scheduler::new(&self)).await;
-            }
-        };
-        let probes = self.cluster.tasks.unless_stopped(self.probe_unresponsive_peers());
-        // The probes fail only on shutdown.
-        let _ = join3(missed_writes::run(&self), scheduler, probes).await;
-        // No job starts after this, so nothing writes to the directory once it is unlocked.
-        drop(self.running_work.write());
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let scheduler = async {
+                if self.config.enabled {
+                    self.cluster.run_job(Scheduler::new(&self)).await;
+                }
+            };
+            let probes = self.cluster.tasks.unless_stopped(self.probe_unresponsive_peers());
+            // The probes fail only on shutdown.
+            let _ = join3(missed_writes::run(&self), scheduler, probes).await;
+            // No job starts after this, so nothing writes to the directory once it is unlocked.
+            drop(self.running_work.write());
+        })
     }
 
     /// Lets the worker threads exit. Call it once the supervisor is stopping.
@@ -296,16 +298,20 @@ impl RepairService {
     ///
     /// Fails after the other ranges if a replica is down, unless `scope` omits it. Any other failure
     /// ends the repair. The work completed until then is still recorded.
-    pub async fn repair(
-        self: &Arc<Self>,
-        scope: &RepairScope,
-        task: &Task,
-    ) -> Result<RepairSummary> {
-        let mut repair = RequestedRepair::new(self, scope, task);
-        let outcome = helenus_jobs::run(&mut repair, task, &self.cluster.tasks, self.clock()).await;
-        let is_stopping = self.cluster.tasks.is_stopping();
-        let interruption = if is_stopping { RepairError::Stopping } else { RepairError::Cancelled };
-        repair.finish(outcome.unwrap_or(Err(interruption)))
+    pub fn repair<'a>(
+        self: &'a Arc<Self>,
+        scope: &'a RepairScope,
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<RepairSummary>> {
+        Box::pin(async move {
+            let mut repair = RequestedRepair::new(self, scope, task);
+            let outcome =
+                helenus_jobs::run(&mut repair, task, &self.cluster.tasks, self.clock()).await;
+            let is_stopping = self.cluster.tasks.is_stopping();
+            let interruption =
+                if is_stopping { RepairError::Stopping } else { RepairError::Cancelled };
+            repair.finish(outcome.unwrap_or(Err(interruption)))
+        })
     }
 
     /// Compares all local data with each source and fetches the spans that differ.
@@ -317,41 +323,43 @@ impl RepairService {
     /// # Errors
     ///
     /// Fails if a source is down or lacks part of the ranges, or if `task` is cancelled.
-    pub async fn pull(
-        self: &Arc<Self>,
+    pub fn pull<'a>(
+        self: &'a Arc<Self>,
         table: TableId,
-        tokens: &[(Token, Token)],
-        sources: &[HostId],
-        task: &Task,
-    ) -> Result<RepairSummary> {
-        let schema = self.metadata().schema();
-        let table = schema.table_by_id(table).ok_or(RepairError::TableDropped)?;
-        let peers: Vec<HostId> =
-            sources.iter().copied().filter(|host| *host != self.host_id()).collect();
-        let summary = Mutex::default();
-        if !peers.is_empty() {
-            let comparison = Comparison {
-                service: self,
-                task,
-                table,
-                peers: &peers,
-                mode: Mode::Pull,
-                kind: None,
-                will_record: false,
-                options: self.scan_options(table, tokens),
-                ring_epoch: None,
-                throughput: None,
-                summary: &summary,
-            };
-            comparison.run(tokens, drop).await?;
-            // Matching local data may not be durable yet.
-            self.run_blocking(|service| Ok(service.engine().sync_log()?)).await?;
-        }
-        Ok(RepairSummary {
-            tables: 1,
-            ranges_compared: tokens.len() as u64,
-            ranges_full: tokens.len() as u64,
-            ..summary.into_inner()
+        tokens: &'a [(Token, Token)],
+        sources: &'a [HostId],
+        task: &'a Task,
+    ) -> BoxFuture<'a, Result<RepairSummary>> {
+        Box::pin(async move {
+            let schema = self.metadata().schema();
+            let table = schema.table_by_id(table).ok_or(RepairError::TableDropped)?;
+            let peers: Vec<HostId> =
+                sources.iter().copied().filter(|host| *host != self.host_id()).collect();
+            let summary = Mutex::default();
+            if !peers.is_empty() {
+                let comparison = Comparison {
+                    service: self,
+                    task,
+                    table,
+                    peers: &peers,
+                    mode: Mode::Pull,
+                    kind: None,
+                    will_record: false,
+                    options: self.scan_options(table, tokens),
+                    ring_epoch: None,
+                    throughput: None,
+                    summary: &summary,
+                };
+                comparison.run(tokens, drop).await?;
+                // Matching local data may not be durable yet.
+                self.run_blocking(|service| Ok(service.engine().sync_log()?)).await?;
+            }
+            Ok(RepairSummary {
+                tables: 1,
+                ranges_compared: tokens.len() as u64,
+                ranges_full: tokens.len() as u64,
+                ..summary.into_inner()
+            })
         })
     }
 
@@ -426,16 +434,18 @@ impl RepairService {
     /// # Errors
     ///
     /// Fails if this node's data directory is stale.
-    pub async fn check_directory(self: &Arc<Self>) -> Result<()> {
-        let state = self.metadata().state();
-        let local_host = self.host_id();
-        let has_data = |state| !matches!(state, MemberState::Registered | MemberState::Left);
-        if state.members.get(&local_host).is_some_and(|member| has_data(member.state)) {
-            let peers = state.members.active().filter(|member| member.host_id != local_host);
-            // An unreachable peer makes the same exchange when it starts.
-            join_all(peers.map(|peer| self.exchange_sequences_with(&peer.host_id))).await;
-        }
-        self.verify_directory()
+    pub fn check_directory(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let state = self.metadata().state();
+            let local_host = self.host_id();
+            let has_data = |state| !matches!(state, MemberState::Registered | MemberState::Left);
+            if state.members.get(&local_host).is_some_and(|member| has_data(member.state)) {
+                let peers = state.members.active().filter(|member| member.host_id != local_host);
+                // An unreachable peer makes the same exchange when it starts.
+                join_all(peers.map(|peer| self.exchange_sequences_with(&peer.host_id))).await;
+            }
+            self.verify_directory()
+        })
     }
 
     /// Completes with the reason once this node learns that its data directory is stale, or with

@@ -15,7 +15,6 @@
 //!
 //! The messages are specified in `docs/format/stream.md`.
 
-pub mod config;
 mod ingest_guard;
 mod message;
 mod receiver;

@@ -3,7 +3,6 @@
 
 mod cleanup;
 mod completion;
-pub mod config;
 mod coverage;
 mod disk_usage;
 mod driver;
@@ -19,7 +18,6 @@ mod sources;
 mod tests;
 mod weight;
 
-pub use coverage::regained_ranges;
 pub use error::TopologyError;
 pub use operations::{OperationProgress, plan_rebuild, plan_removal, subject};
 pub use range_movement::{RangeMovementDriver, StreamStatus};

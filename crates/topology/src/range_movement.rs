@@ -2,7 +2,7 @@
 //!
 //! When the ring or a keyspace's replication changes, some nodes become *pending* replicas of some
 //! ranges (`Placement`) and receive all new writes. Each first removes any data left from an
-//! earlier ownership ([`regained_ranges`](crate::regained_ranges)), then streams existing data from
+//! earlier ownership (see [`helenus_cluster::regained_ranges`]), then streams existing data from
 //! the current replicas (`receiver.rs`), and finally commits [`Change::StreamingComplete`]. A
 //! leaving node commits the same change after transferring its batchlog. Once all have done so, the
 //! metadata leader changes ownership (`driver.rs`):
@@ -34,6 +34,7 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use futures_util::future::{Either, join_all, select};
 use helenus_cluster::change::Change;
+use helenus_cluster::config::RangeMovementConfig;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperation};
@@ -56,7 +57,6 @@ use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
 use crate::cleanup::{AutomaticCleanup, Cleanup};
-use crate::config::RangeMovementConfig;
 use crate::disk_usage::{ClusterUsage, GetDiskUsage, NodeUsage};
 use crate::driver::Leader;
 use crate::error::{Result, TopologyError};

@@ -9,13 +9,12 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
 use helenus_internode::{Failure, Rpc, Verb, VerbRegistry};
 use helenus_jobs::task::{Task, TaskStatus};
-use helenus_repair::{RepairScope, RepairService};
 use helenus_replica::failure;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
 use minicbor::{Decode, Encode};
 
-use super::{Progress, TransactionModeService};
+use super::{Progress, RepairTable, TransactionModeService};
 
 /// The longest wait within one request, so that a slow table hardly delays the others.
 const WAIT_MAX: Duration = Duration::from_millis(500);
@@ -141,22 +140,15 @@ impl TransactionModeService {
 
     async fn run_repair(
         self: Arc<Self>,
-        repair: Arc<RepairService>,
+        repair: RepairTable,
         table: Arc<Table>,
         version: RepairVersion,
         task: Task,
     ) -> Progress {
         let metadata = self.context.metadata();
         let id = table.id;
-        let scope = RepairScope { tables: vec![table], primary_only: true, ..Default::default() };
         let is_obsolete = || repair_version(&metadata.state(), id) != Some(version);
         let obsolete = metadata.signal().wait_until(is_obsolete);
-        let result = task.cancel_on(obsolete, repair.repair(&scope, &task)).await;
-        let summary = result.map_err(|error| error.to_string())?;
-        // Only a recorded repair is known to be durable on every replica.
-        if summary.ranges_skipped > 0 || summary.ranges_recorded < summary.ranges_compared {
-            return Err(format!("the repair was incomplete: {}", summary.warnings.join("; ")));
-        }
-        Ok(())
+        task.cancel_on(obsolete, repair(table, task.clone())).await
     }
 }

@@ -33,8 +33,9 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_jobs::{Job, Next, PolledJobs, Wait};
 use helenus_platform::backoff::Backoff;
-use helenus_repair::RepairService;
+use helenus_platform::runtime::BoxFuture;
 use helenus_replica::ClusterContext;
+use helenus_schema::Table;
 use helenus_storage::model::{KeyspaceId, TableId};
 
 use self::member::{ModeChangeStep, RepairVersion, StepRequest};
@@ -54,11 +55,14 @@ const TRANSITION_REASON: &str = "token ranges are changing owners; see `helenus 
 /// The result of some work, or what it is waiting for, in words for an operator.
 type Progress<T = ()> = Result<T, String>;
 
+/// Repairs the primary ranges of a table. Fails unless the repair is durable on every replica.
+pub type RepairTable = Arc<dyn Fn(Arc<Table>, Task) -> BoxFuture<'static, Progress> + Send + Sync>;
+
 /// Enables and disables transactions on tables, and resolves them before a table is dropped.
 pub struct TransactionModeService {
     context: ClusterContext,
     paxos_repair: PaxosRepair,
-    repair: Option<Arc<RepairService>>,
+    repair: Option<RepairTable>,
     task_registry: Arc<TaskRegistry>,
     /// The repairs that this member has started for the leader.
     repairs: PolledJobs<(TableId, RepairVersion), ()>,
@@ -149,7 +153,7 @@ impl TransactionModeService {
     pub fn new(
         context: ClusterContext,
         paxos: Arc<Paxos>,
-        repair: Option<Arc<RepairService>>,
+        repair: Option<RepairTable>,
         task_registry: Arc<TaskRegistry>,
     ) -> Arc<TransactionModeService> {
         let tasks = context.tasks.clone();
@@ -168,9 +172,12 @@ impl TransactionModeService {
 
     /// Drives all tables while this node is the metadata leader, and reports those that are
     /// waiting. Never completes.
-    pub async fn run(self: Arc<Self>) {
-        let job = ModeChanges { service: &self, attempted: None, waiting_since: BTreeMap::new() };
-        join(self.context.run_job(job), self.report()).await;
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let job =
+                ModeChanges { service: &self, attempted: None, waiting_since: BTreeMap::new() };
+            join(self.context.run_job(job), self.report()).await;
+        })
     }
 
     /// Makes one attempt for each pending table, and returns the changes that record the results.

@@ -1,0 +1,299 @@
+//! What only a server does: joining a cluster, serving its peers and reporting metrics. An embedded
+//! database is built without this module, and so without streaming, repair and topology operations.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::future::{Either, join, select};
+use helenus_coordinator::hints::Hints;
+use helenus_coordinator::read::ReadMetrics;
+use helenus_data_dir::clock::GuardedClock;
+use helenus_data_dir::encryption::with_keyring;
+use helenus_data_dir::open::{OpenError, add_remedy};
+use helenus_data_dir::reserve::Reserve;
+use helenus_frontend::login::superuser;
+use helenus_gossip::HostId;
+use helenus_membership::{ClusterWatcher, ShutdownReason, fencing, follow_seed_names, open_member};
+use helenus_platform::net::Network;
+use helenus_platform::runtime::BoxFuture;
+use helenus_platform::signal::wait_for;
+use helenus_repair::RepairAge;
+use helenus_telemetry::Registry;
+use helenus_topology::StreamingProgress;
+
+use crate::config::{Config, Seed};
+use crate::managed::ManagedServices;
+use crate::queues::{QueueUsage, queue_usage};
+use crate::{Node, Platform, metrics, tls};
+
+impl Node {
+    /// Opens the data directory like [`Node::open`] and joins the cluster.
+    ///
+    /// With an empty directory, the seeds determine whether the node initializes a cluster or joins
+    /// one. Completes when the node can serve requests. Waits for seeds indefinitely; drop the
+    /// future to cancel. Polling blocks on disk I/O, so do not run it on an executor thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`OpenError`] that names the file or address and the remedy.
+    pub fn start(
+        platform: Platform,
+        network: Arc<dyn Network>,
+        config: Config,
+    ) -> BoxFuture<'static, Result<Node, OpenError>> {
+        Node::start_with_callbacks(platform, network, config, |_| {}, |_| {})
+    }
+
+    /// Like [`Node::start`], but calls `on_open` as soon as the node can accept admin commands.
+    /// During bootstrap, that is long before it serves clients. Before that, once it has locked
+    /// the data directory, it calls `on_wait` with each new reason for which it cannot.
+    ///
+    /// # Errors
+    ///
+    /// See [`Node::start`].
+    pub fn start_with_callbacks(
+        mut platform: Platform,
+        network: Arc<dyn Network>,
+        config: Config,
+        mut on_wait: impl FnMut(&str) + Send + 'static,
+        on_open: impl FnOnce(&Node) + Send + 'static,
+    ) -> BoxFuture<'static, Result<Node, OpenError>> {
+        Box::pin(async move {
+            let reserve = Reserve::install(&mut platform, &config);
+            platform.disk =
+                with_keyring(platform.disk, platform.random.clone(), &config.encryption)?;
+            let dir = config.data_dir.clone();
+            let explain_error = |error| add_remedy(&dir, error);
+            let registry = Arc::<Registry>::default();
+            // TLS keeps the system clock: the node needs its peers to learn a better time.
+            let tls = tls::start(&platform, &config, &registry)?;
+            let clock = GuardedClock::new(platform.clock.clone(), config.clock.max_offset);
+            let platform = Platform { clock: clock.clone(), ..platform };
+            let internode_network = tls.internode_network(network.clone());
+            let open_result = open_member(
+                &platform,
+                &clock,
+                &internode_network,
+                &config,
+                &registry,
+                &mut on_wait,
+            )
+            .await;
+            let (store, addresses, cluster) = open_result.map_err(explain_error)?;
+            store.wait_for_timestamp_ceiling(platform.runtime.as_ref()).await;
+            store.reserve_first_timestamps().inspect_err(|_| store.close_after_failed_start())?;
+            let (messaging, seeds) = cluster.unzip();
+            let node =
+                Node::new(platform, config, addresses, store.clone(), messaging, registry, tls)
+                    .inspect_err(|_| store.close_after_failed_start())
+                    .map_err(explain_error)?;
+            node.start_disk_monitor(reserve);
+            if let Err(error) = node.start_services(seeds.unwrap_or_default()).await {
+                node.close_after_failed_start().await;
+                return Err(explain_error(error));
+            }
+            let managed = &node.managed;
+            on_open(&node);
+            if let Some(replication) = &managed.replication {
+                let join = async {
+                    managed.membership.join(&replication.range_movements).await;
+                    managed.membership.await_promotion().await;
+                    replication.rollback.await_catch_up().await;
+                    node.clock_monitor().compare_with_peers().await;
+                };
+                let failure = match select(pin!(node.await_join_failure()), pin!(join)).await {
+                    Either::Left((message, _)) => Some(message),
+                    Either::Right(_) => None,
+                };
+                if let Some(message) = failure {
+                    node.close_after_failed_start().await;
+                    return Err(OpenError::Cluster(message));
+                }
+            }
+            let disk = node.platform().disk.as_ref();
+            if let Err(error) = superuser::ensure(node.services(), &managed.supervisor, disk).await
+            {
+                node.close_after_failed_start().await;
+                return Err(error);
+            }
+            managed.encryption.await_activation().await;
+            managed.readiness.finish_starting();
+            Ok(node)
+        })
+    }
+
+    async fn close_after_failed_start(&self) {
+        if let Err(error) = self.close().await {
+            tracing::warn!(%error, "clean shutdown failed");
+        }
+    }
+
+    /// Completes with the reason once the node is fenced, or cannot follow the metadata log.
+    async fn await_join_failure(&self) -> String {
+        let platform = self.platform();
+        let ManagedServices { membership, failure_state, config, .. } = &*self.managed;
+        let fatal = wait_for([failure_state.changed()], || failure_state.fatal_reason());
+        match select(pin!(membership.await_fence()), pin!(fatal)).await {
+            Either::Left((reason, _)) => {
+                fencing::record_fence(&*platform.disk, &config.data_dir, self.internode(), &reason)
+            }
+            Either::Right((reason, _)) => reason.to_owned(),
+        }
+    }
+
+    /// Announces the node to `seeds`, if it has internode messaging, and starts all services.
+    async fn start_services(&self, seeds: Vec<SocketAddr>) -> Result<(), OpenError> {
+        let ManagedServices { supervisor: tasks, membership, store, .. } = &*self.managed;
+        let Some((messaging, replication)) =
+            membership.messaging().zip(self.managed.replication.as_ref())
+        else {
+            self.start_local_services();
+            return Ok(());
+        };
+        let repair = &replication.repair;
+        repair.register_verbs(&messaging.verbs);
+        let rollback = &replication.rollback;
+        rollback.register_verbs(&messaging.verbs);
+        let is_current = async {
+            let (result, ()) =
+                join(repair.check_directory(), rollback.check_with_peers(|_| true)).await;
+            result.map_err(|error| OpenError::Cluster(error.to_string()))?;
+            rollback.prepare().map_err(|error| OpenError::Cluster(error.to_string()))
+        };
+        membership.announce(messaging, &store.identity, self.config(), seeds, is_current).await?;
+        self.start_local_services();
+        let watcher = ClusterWatcher {
+            membership: membership.clone(),
+            store: store.clone(),
+            events: self.events().clone(),
+            tasks: tasks.clone(),
+        };
+        tasks.spawn("cluster watch", watcher.run());
+        if self.config().parsed_seeds().any(|seed| matches!(seed, Seed::Name(..))) {
+            let config = self.managed.config.clone();
+            let membership = membership.clone();
+            let task = follow_seed_names(config, membership, store.clone(), tasks.clone());
+            tasks.spawn("seed names", task);
+        }
+        messaging.verbs.set_tracer(self.tracer().clone());
+        replication.start(tasks, &messaging.verbs);
+        helenus_query::register_verbs(self.services(), &messaging.verbs);
+        self.shared.cdc.register_verbs(&messaging.verbs);
+        self.shared.transaction_mode.register_verbs(&messaging.verbs);
+        self.managed.backups.register_verbs(&messaging.verbs);
+        self.managed.views.register_verbs(&messaging.verbs);
+        let failure_state = self.managed.failure_state.clone();
+        tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
+        let virtual_tables = self.services().virtual_tables.clone();
+        helenus_frontend::remote_traces::register_verbs(
+            &messaging.verbs,
+            virtual_tables,
+            store.metadata.clone(),
+        );
+        messaging.verbs.finish_registration();
+        Ok(())
+    }
+
+    /// Completes once another node serves clients, or at once for a standalone node.
+    pub async fn await_serving_peer(&self) {
+        let Some(gossip) = self.managed.membership.gossip() else { return };
+        let has_serving_peer =
+            || gossip.view().nodes().any(|node| node.up && node.client_address.is_some());
+        gossip.changed().wait_until(has_serving_peer).await;
+    }
+
+    /// Completes when the node must shut down: it is no longer part of its cluster, or its disk
+    /// failed. A fenced node rejects all requests from then on.
+    pub async fn await_shutdown_reason(&self) -> ShutdownReason {
+        let failure_state = &self.managed.failure_state;
+        let reason = (self.managed.membership)
+            .await_shutdown_reason(failure_state.changed(), || failure_state.fatal_reason())
+            .await;
+        let disk = self.platform().disk.as_ref();
+        let dir = &self.config().data_dir;
+        match reason {
+            ShutdownReason::Fenced(reason) => {
+                self.engine().drain();
+                ShutdownReason::Fenced(fencing::record_fence(disk, dir, self.internode(), &reason))
+            }
+            ShutdownReason::Rejoin(peer) => {
+                self.engine().drain();
+                tracing::warn!(%peer, "another cluster has a member at this node's address");
+                match fencing::request_rejoin(disk, dir, self.metadata().cluster_id(), peer) {
+                    Ok(()) => reason,
+                    Err(error) => ShutdownReason::Failed(format!(
+                        "cannot prepare {} to rejoin the cluster of {peer}: {error}",
+                        dir.display()
+                    )),
+                }
+            }
+            ShutdownReason::Left | ShutdownReason::Failed(_) => reason,
+        }
+    }
+
+    /// Returns the registry of all metrics. The first call registers the node-level ones.
+    #[must_use]
+    pub fn metrics_registry(&self) -> Arc<Registry> {
+        let registry = &self.shared.server.registry;
+        self.shared.register_metrics.call_once(|| metrics::register(registry, &self.managed));
+        registry.clone()
+    }
+
+    /// Starts recording the samples that the `requesthistory` admin command returns. Call it once.
+    pub fn start_request_history(&self) {
+        let ManagedServices { supervisor: tasks, request_history, server_metrics, store, .. } =
+            &*self.managed;
+        let record = request_history.clone().record(
+            server_metrics.clone(),
+            store.clock.clone(),
+            tasks.clone(),
+        );
+        tasks.spawn("request history", record);
+    }
+
+    /// Returns the usage of the memory, worker and internode queues.
+    #[must_use]
+    pub fn queues(&self) -> Vec<QueueUsage> {
+        let workers = &self.managed.store.workers;
+        let internode = self.managed.membership.internode();
+        queue_usage(&self.managed.requests.write_queue, workers, internode)
+    }
+
+    /// Returns the stream transport, or `None` if internode messaging is disabled.
+    #[must_use]
+    pub fn stream_service(&self) -> Option<&Arc<helenus_streaming::StreamService>> {
+        Some(&self.managed.replication.as_ref()?.streams)
+    }
+
+    /// Returns the metrics of replicated reads, or `None` on a standalone node.
+    #[must_use]
+    pub fn read_metrics(&self) -> Option<&ReadMetrics> {
+        self.managed.replication.as_ref().map(|replication| &*replication.read_metrics)
+    }
+
+    /// Returns the hint service, or `None` on a standalone node.
+    #[must_use]
+    pub fn hints(&self) -> Option<&Arc<Hints>> {
+        self.managed.replication.as_ref().map(|replication| &replication.hints)
+    }
+}
+
+impl ManagedServices {
+    /// Returns the hint service, or `None` on a standalone node.
+    pub fn hints(&self) -> Option<&Arc<Hints>> {
+        Some(&self.replication.as_ref()?.hints)
+    }
+
+    /// Returns the repair age of every member, or only that of `member`.
+    pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
+        let replication = self.replication.as_ref();
+        replication.map(|replication| replication.repair.repair_ages(member)).unwrap_or_default()
+    }
+
+    /// Returns the progress of inbound streaming, if any is in progress.
+    pub(crate) fn stream_progress(&self) -> Option<StreamingProgress> {
+        self.replication.as_ref()?.range_movements.progress()
+    }
+}
