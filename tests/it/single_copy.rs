@@ -225,6 +225,12 @@ fn create_ballast(session: &Session) {
     }
 }
 
+fn abort_join(dir: &Path) {
+    let operations = helenus_ok(dir, &["operations", "--json"]);
+    let operations: serde_json::Value = serde_json::from_str(&operations).unwrap();
+    helenus_ok(dir, &["operations", "abort", &operations[0]["id"].to_string()]);
+}
+
 fn await_joining_node(dir: &Path) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !helenus_ok(dir, &["status"]).lines().any(|line| line.starts_with("UJ")) {
@@ -261,9 +267,7 @@ fn quorums_work_during_and_after_a_join_and_after_an_aborted_one() {
                        {'class': 'NetworkTopologyStrategy', 'datacenter1': 3, 'west': 3}";
     assert!(session.query(create_wide, ()).unwrap_err().to_string().contains("{west}"));
 
-    let operations = helenus_ok(dir, &["operations", "--json"]);
-    let operations: serde_json::Value = serde_json::from_str(&operations).unwrap();
-    helenus_ok(dir, &["operations", "abort", &operations[0]["id"].to_string()]);
+    abort_join(dir);
     slow.kill();
     exercise(&session, 100, &levels);
     run(&session, create_wide);
@@ -280,6 +284,39 @@ fn quorums_work_during_and_after_a_join_and_after_an_aborted_one() {
     assert_eq!(count(&session, "t", Consistency::Quorum).unwrap(), 1 + 6 * levels.len());
     let error = count(&session, "t", Consistency::All).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
+}
+
+#[test]
+fn interrupted_join_must_be_aborted_before_an_embedded_open() {
+    let cluster = TestCluster::new(&[]);
+    let dir = cluster.dirs[0].path();
+    let embedded = open(dir);
+    create_schema(&embedded, "app", LOCAL);
+    create_ballast(&embedded);
+    embedded.close().unwrap();
+
+    let seeds = seeds_setting(&cluster.addresses[..1]);
+    let settings = [&seeds, "cluster.pending_replica_timeout=1h"];
+    let serve = || {
+        let mut node = Node::spawn_member(dir, cluster.addresses[0], &settings);
+        node.wait_until_ready();
+        node
+    };
+    let first = serve();
+    let settings = [&seeds, "cluster.stream_throughput=1KiB/s"];
+    let slow = Node::spawn_member(cluster.dirs[1].path(), cluster.addresses[1], &settings);
+    slow.wait_for_log("streaming pending ranges");
+    slow.kill();
+    first.stop();
+    let error = Session::open(dir.join("data")).unwrap_err().to_string();
+    assert!(error.contains("helenus operations abort"), "{error}");
+
+    let first = serve();
+    abort_join(dir);
+    first.stop();
+    let embedded = open(dir);
+    embedded.use_keyspace("app").unwrap();
+    exercise(&embedded, 0, &[Consistency::Quorum]);
 }
 
 #[test]
