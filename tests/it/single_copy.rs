@@ -266,6 +266,15 @@ fn quorums_work_during_and_after_a_join_and_after_an_aborted_one() {
     let create_wide = "CREATE KEYSPACE wide WITH replication = \
                        {'class': 'NetworkTopologyStrategy', 'datacenter1': 3, 'west': 3}";
     assert!(session.query(create_wide, ()).unwrap_err().to_string().contains("{west}"));
+    for statement in ["CREATE KEYSPACE late", "ALTER KEYSPACE app"] {
+        for factor in [0, 4] {
+            let replication = LOCAL.replace('3', &factor.to_string());
+            let text = format!("{statement} WITH replication = {replication}");
+            let error = session.query(text.as_str(), ()).unwrap_err().to_string();
+            assert!(error.contains("could not serve a quorum"), "{text}: {error}");
+        }
+    }
+    run(&session, &format!("CREATE KEYSPACE late WITH replication = {LOCAL}"));
 
     abort_join(dir);
     slow.kill();

@@ -127,8 +127,8 @@ pub enum MembershipError {
     #[error(
         "a node that began as an embedded database has the only copy of keyspace {keyspace}, whose \
          replication does not name its data center: run `ALTER KEYSPACE \"{keyspace}\" WITH \
-         replication = {{'class': 'NetworkTopologyStrategy', '{data_center}': 1}}` on it \
-         (keyspaces to alter: {count})"
+         replication = {{'class': 'NetworkTopologyStrategy', '{data_center}': 1}}` on it, and \
+         raise the factor once other nodes have joined (keyspaces to alter: {count})"
     )]
     UnownedSingleCopy { keyspace: String, data_center: String, count: usize },
     #[error(
@@ -138,6 +138,12 @@ pub enum MembershipError {
          1}}` on it, and raise the factor once the nodes have joined (keyspaces to alter: {count})"
     )]
     SingleCopyWouldLoseQuorum { keyspace: String, data_center: String, count: usize },
+    #[error(
+        "the node at {peer} is joining a node that began as an embedded database, and those two \
+         could not serve a quorum of keyspace {keyspace} with this replication: use a factor of 1 \
+         and change it once the nodes have joined, or end the join with `helenus operations abort`"
+    )]
+    ReplicationDuringFirstJoin { keyspace: String, peer: SocketAddr },
     #[error(
         "a node with this host id has left the cluster: to rejoin, move its data directory aside"
     )]

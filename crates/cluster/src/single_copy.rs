@@ -12,7 +12,7 @@
 //! factor 1 as the previous replication, so its quorums include the node until no request can use
 //! the old ring. An aborted join has changed no ownership, and leaves the mode as it was.
 
-use helenus_schema::Keyspace;
+use helenus_schema::{Keyspace, KeyspaceKind};
 
 use crate::error::MembershipError;
 use crate::ownership_transition::Replication;
@@ -122,6 +122,38 @@ impl ClusterState {
         };
         let data_center = data_center.to_owned();
         Err(MembershipError::SingleCopyWouldLoseQuorum { keyspace, data_center, count })
+    }
+
+    /// Checks that a schema change keeps the promise on which each joining peer was admitted.
+    ///
+    /// `self` is the state after `changes`. Only the keyspaces that they define are checked, so
+    /// nothing stands in the way of a correction.
+    pub(crate) fn check_keyspaces_survive_first_join(
+        &self,
+        changes: &[helenus_schema::Change],
+    ) -> Result<(), MembershipError> {
+        let Some(data_center) = self.single_copy_data_center() else { return Ok(()) };
+        let owner = self.ring.members()[0].host_id;
+        for change in changes {
+            let helenus_schema::Change::PutKeyspace(keyspace) = change else { continue };
+            if keyspace.kind != KeyspaceKind::User {
+                continue;
+            }
+            for peer in self.members.active().filter(|member| member.host_id != owner) {
+                let strategy = Strategy::parse(&keyspace.options.replication);
+                let survives = strategy.is_ok_and(|strategy| {
+                    strategy.replica_count(&self.ring) > 0
+                        && pair_reaches_quorums(&strategy, [data_center, &peer.data_center])
+                });
+                if !survives {
+                    return Err(MembershipError::ReplicationDuringFirstJoin {
+                        keyspace: keyspace.name.clone(),
+                        peer: peer.internode_address,
+                    });
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the name of the first keyspace whose replication is not suitable, and the number of

@@ -160,6 +160,7 @@ fn validate(
         new_state = state.with_changes(state.epoch + 1, id, &changes)?;
     }
     check_size(state, &new_state)?;
+    new_state.check_keyspaces_survive_first_join(&schema_delta)?;
     let priority = Priority::of(&changes);
     Ok(Some(ValidatedChanges { schema_delta, payload, new_state, priority }))
 }

@@ -170,6 +170,11 @@ impl<'a> Workload<'a> {
             cluster.node(0).metadata().state().pending_ring.members().len() > 1
         });
         self.assert_progress("during the join", 1);
+        // No node would own the rows that this keyspace accepts until the join completes.
+        let unowned = "CREATE KEYSPACE unowned \
+                       WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 0}";
+        let error = cluster.execute(0, unowned, Consistency::One).map(drop).unwrap_err();
+        assert!(error.message.contains("could not serve a quorum"), "{}", error.message);
     }
 
     /// Checks that `nodes` hold every acknowledged row without the first node.
