@@ -74,7 +74,8 @@ impl Session {
     /// # Errors
     /// [`ErrorKind::InUse`](crate::ErrorKind::InUse) if another process has locked the directory,
     /// or [`ErrorKind::Storage`](crate::ErrorKind::Storage) if the directory is read-only, corrupt
-    /// or from a newer release, or if its disk is too full. The message names the process or file.
+    /// or from a newer release, if its disk is too full, or if it belongs to a cluster of several
+    /// nodes. The message names the process or file.
     pub async fn open(dir: impl AsRef<std::path::Path>) -> Result<Self> {
         Self::builder().open(dir).await
     }

@@ -1,6 +1,7 @@
 //! Production schemas on one copy of the data, as docs/single-copy.md describes.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use cql_lite::wire::ProtocolVersion;
@@ -8,7 +9,7 @@ use helenus_client::raw::RawClient;
 use helenus_driver::backup::Restore;
 use helenus_driver::blocking::Session;
 use helenus_driver::{Consistency, ErrorKind, SerialConsistency, Statement};
-use helenus_launcher::{Node, TempDir, seeds_setting};
+use helenus_launcher::{Node, TempDir, binary, free_address, seeds_setting};
 
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::TestCluster;
@@ -345,6 +346,77 @@ fn directory_of_a_server_keeps_its_quorums() {
     embedded.close().unwrap();
     let node = Node::start(dir.path(), &[]);
     assert_strict(&connect(&node));
+}
+
+/// Runs `cql` in the shell's embedded database, and returns its output or its error.
+fn run_embedded_shell(dir: &Path, cql: &str) -> Result<String, String> {
+    let mut shell = Command::new(binary());
+    shell.args(["shell", "--embedded"]).arg(dir.join("data")).args(["-e", cql]);
+    let output = shell.output().unwrap();
+    if !output.status.success() {
+        return Err(String::from_utf8(output.stderr).unwrap());
+    }
+    Ok(String::from_utf8(output.stdout).unwrap())
+}
+
+#[test]
+fn directory_of_a_cluster_member_is_not_embedded() {
+    let cluster = TestCluster::new(&[]);
+    let seeds = seeds_setting(&cluster.addresses[..1]);
+    let nodes = [0, 1].map(|index| {
+        let dir = cluster.dirs[index].path();
+        let mut node = Node::spawn_member(dir, cluster.addresses[index], &[&seeds]);
+        node.wait_until_ready();
+        node
+    });
+    for (node, dir) in nodes.into_iter().zip(&cluster.dirs) {
+        node.stop();
+        let read_identity = || std::fs::read(dir.path().join("data/IDENTITY")).unwrap();
+        let identity = read_identity();
+        let error = run_embedded_shell(dir.path(), "SELECT key FROM system.local").unwrap_err();
+        assert!(error.contains("belongs to a cluster"), "{error}");
+        assert_eq!(read_identity(), identity);
+    }
+}
+
+/// Returns the directory of a stopped server, with a keyspace in its data center `east`.
+fn eastern_server_directory() -> TempDir {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &["data_center=east", "rack=top"]);
+    let session = connect(&node);
+    run(&session, "CREATE KEYSPACE app");
+    run(&session, "CREATE TABLE app.t (k text PRIMARY KEY)");
+    run(&session, "INSERT INTO app.t (k) VALUES ('kept')");
+    node.stop();
+    dir
+}
+
+#[test]
+fn embedded_open_keeps_the_data_center_of_a_server() {
+    let dir = eastern_server_directory();
+    // A change of location would be committed in the background, so look twice.
+    for _ in 0..2 {
+        let cql = "SELECT k FROM app.t; SELECT data_center, rack FROM system.local";
+        let output = run_embedded_shell(dir.path(), cql).unwrap();
+        assert!(["kept", "east", "top"].iter().all(|word| output.contains(word)), "{output}");
+    }
+}
+
+#[test]
+fn data_center_is_renamed_only_if_every_keyspace_keeps_its_replica() {
+    let dir = eastern_server_directory();
+    let address = free_address();
+    let mut renamed = Node::spawn(dir.path(), address, &["data_center=west"]);
+    renamed.wait_for_log("set data_center to east");
+    assert!(!renamed.wait_for_exit().success());
+    let log = renamed.log();
+    let remedy = log.split('`').find(|text| text.starts_with("ALTER")).unwrap();
+
+    let node = Node::start(dir.path(), &["data_center=east"]);
+    run(&connect(&node), remedy);
+    node.stop();
+    let node = Node::start(dir.path(), &["data_center=west"]);
+    assert_eq!(count(&connect(&node), "app.t", Consistency::Quorum).unwrap(), 1);
 }
 
 #[test]

@@ -14,11 +14,18 @@ use helenus_node_config::Config;
 use helenus_platform::Platform;
 
 use crate::Addresses;
+use crate::location::{check_location, inherit_location};
 
 /// Locks and reads the directory of a standalone node, initializing it if it is empty.
+///
+/// If `config` has the default data center or rack, it receives that of the directory.
+///
+/// # Errors
+///
+/// Fails if the directory cannot be used, or its node needs other nodes to serve requests.
 pub fn open_standalone(
     platform: &Platform,
-    config: &Config,
+    config: &mut Config,
     addresses: &Addresses,
 ) -> Result<(LockedDirectory, DirectoryState), OpenError> {
     check_space_to_initialize(platform.disk.as_ref(), &config.data_dir)?;
@@ -26,7 +33,11 @@ pub fn open_standalone(
     let directory = match identity {
         Some(identity) => {
             check_engine_formats(platform, config)?;
-            read_metadata(platform, config, identity)?
+            let directory = read_metadata(platform, config, identity)?;
+            check_no_peer_is_needed(config, &directory.metadata)?;
+            inherit_location(config, &directory.metadata);
+            check_location(config, &directory.metadata)?;
+            directory
         }
         None => {
             prepare_empty_directory(platform, config)?;
@@ -34,6 +45,35 @@ pub fn open_standalone(
         }
     };
     Ok((lock, directory))
+}
+
+/// Fails if requests need another node. Without a network, this one could not reach that peer, stop
+/// waiting for it, or learn that the cluster has since removed it.
+fn check_no_peer_is_needed(config: &Config, metadata: &Metadata) -> Result<(), OpenError> {
+    let state = metadata.state();
+    let dir = config.data_dir.display();
+    let previous_ring = state.transition.as_ref().map_or(&state.ring, |change| &change.ring);
+    for owner in state.ring.members().iter().chain(previous_ring.members()) {
+        if owner.host_id != metadata.host_id() {
+            return Err(OpenError::Cluster(format!(
+                "the data directory {dir} belongs to a cluster with the node at {}, which an \
+                 embedded database cannot reach: start it with `helenus serve`, and connect to \
+                 that node",
+                state.address_of(&owner.host_id),
+            )));
+        }
+    }
+    for member in state.pending_ring.members() {
+        if member.host_id != metadata.host_id() && !state.suspended.contains(&member.host_id) {
+            return Err(OpenError::Cluster(format!(
+                "the node at {} is joining the database in {dir}, so writes need a network: run \
+                 `helenus serve --data-dir {dir}`, and let the join finish or end it with `helenus \
+                 operations abort`",
+                state.address_of(&member.host_id),
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Initializes a single-node cluster in a directory prepared by `prepare_empty_directory`.

@@ -27,6 +27,7 @@ mod discovery;
 pub mod fencing;
 pub mod gossip_states;
 mod init;
+mod location;
 mod membership;
 mod messaging;
 #[cfg(feature = "server")]

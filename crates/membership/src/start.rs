@@ -23,6 +23,7 @@ use crate::addresses::Seeds;
 use crate::clock_skew::probe_addresses;
 use crate::discovery::Discovery;
 use crate::init::init_cluster;
+use crate::location::check_location;
 use crate::membership::peer_addresses;
 use crate::{Addresses, Messaging, authentication, discovery, fencing};
 
@@ -187,7 +188,7 @@ async fn connect(
 ) -> Result<Option<ClusterConnection>, OpenError> {
     let has_peers = !peer_addresses(metadata).is_empty();
     let is_standalone = config.cluster.seeds.is_empty() && !has_peers;
-    check_location(config, metadata, !has_peers)?;
+    check_location(config, metadata)?;
     if config.listen.storage_port == 0 {
         if !is_standalone {
             return Err(OpenError::Cluster(
@@ -282,28 +283,6 @@ fn log_weight(config: &Config, metadata: &Metadata) {
              `helenus setweight 1` applies that number"
         );
     }
-}
-
-/// Rejects a change of data center or rack in a multi-node cluster, since replica placement depends
-/// on them.
-fn check_location(
-    config: &Config,
-    metadata: &Metadata,
-    is_standalone: bool,
-) -> Result<(), OpenError> {
-    let state = metadata.state();
-    let Some(member) = state.members.get(&metadata.host_id()) else { return Ok(()) };
-    let registered_location = (&member.data_center, &member.rack);
-    let configured_location = (&config.data_center, &config.rack);
-    if is_standalone || registered_location == configured_location {
-        return Ok(());
-    }
-    Err(OpenError::Cluster(format!(
-        "this node is registered in data center {}, rack {}, but configured for data \
-         center {}, rack {}: restore data_center and rack, and then decommission the node \
-         if it is to join elsewhere",
-        registered_location.0, registered_location.1, configured_location.0, configured_location.1
-    )))
 }
 
 /// Fails if the shadow round shows that the node must not rejoin.

@@ -34,7 +34,6 @@ use helenus_frontend::login::{LoginService, superuser};
 use helenus_frontend::serve::ClientServer;
 use helenus_frontend::serving::ServingStatus;
 use helenus_frontend::virtual_tables::NodeVirtualTables;
-use helenus_gossip::HostId;
 use helenus_internode::Internode;
 use helenus_jobs::task::TaskRegistry;
 use helenus_membership::{
@@ -93,7 +92,7 @@ impl Node {
     /// # Errors
     ///
     /// Returns an [`OpenError`] that names the file and the remedy.
-    pub fn open(mut platform: Platform, config: Config) -> Result<Node, OpenError> {
+    pub fn open(mut platform: Platform, mut config: Config) -> Result<Node, OpenError> {
         let reserve = Reserve::install(&mut platform, &config);
         platform.disk = with_keyring(platform.disk, platform.random.clone(), &config.encryption)?;
         let registry = Arc::<Registry>::default();
@@ -101,9 +100,8 @@ impl Node {
         let clock = GuardedClock::new(platform.clock.clone(), config.clock.max_offset);
         let platform = Platform { clock: clock.clone(), ..platform };
         let addresses = Addresses::from_config(&config, None);
-        let store = open_standalone(&platform, &config, &addresses)
+        let store = open_standalone(&platform, &mut config, &addresses)
             .and_then(|(lock, directory)| {
-                check_no_peer_is_joining(&directory.metadata, &config)?;
                 LocalStore::open(&platform, &clock, &config, lock, directory)
             })
             .map_err(|error| add_remedy(&config.data_dir, error))?;
@@ -498,24 +496,6 @@ struct NodeBuilder {
     client_limits: Arc<Limits>,
     slow_query_threshold: Live<Duration>,
     store: Arc<LocalStore>,
-}
-
-/// Fails if the writes of a single copy need a joining peer. Without a network, the node could
-/// neither reach that peer nor stop waiting for it.
-fn check_no_peer_is_joining(metadata: &Metadata, config: &Config) -> Result<(), OpenError> {
-    let state = metadata.state();
-    if !state.is_single_copy() {
-        return Ok(());
-    }
-    let is_awaited = |host: &HostId| *host != metadata.host_id() && !state.suspended.contains(host);
-    let mut hosts = state.pending_ring.members().iter().map(|member| member.host_id);
-    let Some(peer) = hosts.find(is_awaited) else { return Ok(()) };
-    Err(OpenError::Cluster(format!(
-        "the node at {} is joining the database in {dir}, so writes need a network: run `helenus \
-         serve --data-dir {dir}`, and let the join finish or end it with `helenus operations abort`",
-        state.address_of(&peer),
-        dir = config.data_dir.display(),
-    )))
 }
 
 /// The services that read and write data, on this node and on other replicas.
