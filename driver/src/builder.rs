@@ -56,6 +56,10 @@ impl SessionBuilder {
 impl SessionBuilder {
     /// Sets the embedded node's configuration, such as memory limits and durability. Network
     /// settings are ignored.
+    ///
+    /// An [in-memory](Self::memory) database also ignores the settings of its storage: the commit
+    /// log, the disk, backups, encryption, automatic snapshots, and the sizes of memtables and the
+    /// block cache. It cannot read the files that other settings name.
     #[must_use]
     pub fn config(mut self, config: helenus_node::config::Config) -> Self {
         self.config = config;
@@ -81,7 +85,8 @@ impl SessionBuilder {
     ///
     /// Fails like [`Session::memory`], or if the default keyspace does not exist.
     pub async fn memory(self) -> Result<Session> {
-        let session = Session::embedded(crate::embedded::open_memory()?, self.options);
+        let embedded = crate::embedded::open_memory(self.config.clone())?;
+        let session = Session::embedded(embedded, self.options);
         self.apply_keyspace(session).await
     }
 }

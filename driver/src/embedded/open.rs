@@ -64,10 +64,13 @@ pub(crate) async fn open(mut config: Config) -> Result<Embedded> {
 }
 
 /// Opens an in-memory node on the calling thread. This is fast and starts no threads.
-pub(crate) fn open_memory() -> Result<Embedded> {
+pub(crate) fn open_memory(config: Config) -> Result<Embedded> {
     let runtime = Arc::new(shared_runtime()?.child());
     let node_runtime = Arc::new(TaskRuntime(runtime.clone()));
-    let mut config = Config { data_dir: PathBuf::from("/memory"), ..Config::default() };
+    // These sections describe files, which this database does not have.
+    let Config { commit_log, disk, backup, encryption, .. } = Config::default();
+    let data_dir = PathBuf::from("/memory");
+    let mut config = Config { data_dir, commit_log, disk, backup, encryption, ..config };
     config.commit_log.sync = DurabilityMode::Periodic;
     config.commit_log.sync_period = Duration::from_secs(3600);
     config.commit_log.segment_size = MEMORY_SEGMENT_BYTES;

@@ -85,7 +85,7 @@ impl Handler for RejectingHandler {
 
 /// Increments a counter with a load of ten rows, and returns its value.
 async fn count_with_rejections(error: ErrorBody, rejections: u32) -> Result<i64> {
-    let mut embedded = super::open_memory()?;
+    let mut embedded = super::open_memory(Default::default())?;
     let node = embedded.handler.clone();
     let executions = AtomicU32::new(0);
     embedded.handler = Arc::new(RejectingHandler { node, error, rejections, executions });

@@ -264,6 +264,20 @@ async fn master_key_encrypts_an_existing_database() {
     assert!(error.to_string().contains("no master key is configured"), "{error}");
 }
 
+#[tokio::test]
+async fn in_memory_database_uses_its_configuration() {
+    let mut config = Config::default();
+    config.set("auth.authenticator", "password").unwrap();
+    config.set("auth.superuser_password", "not-for-everyone").unwrap();
+    config.set("guardrails.drop_keyspace_enabled", "false").unwrap();
+    let session = Session::builder().config(config).memory().await.unwrap();
+    let address = session.listen(0).await.unwrap().to_string();
+    Session::connect([&address]).await.unwrap_err();
+    Session::builder().user("cassandra", "not-for-everyone").connect([&address]).await.unwrap();
+    session.query("CREATE KEYSPACE app", ()).await.unwrap();
+    session.query("DROP KEYSPACE app", ()).await.unwrap_err();
+}
+
 /// Returns the space that a directory takes, in whole pages.
 #[expect(clippy::disallowed_methods, reason = "inspects the real directory")]
 fn directory_bytes(dir: &std::path::Path) -> u64 {
