@@ -277,8 +277,8 @@ impl Planner<'_> {
                     let Some(nodes) = data_centers.get(data_center.as_str()) else {
                         return rejected(format!(
                             "keyspace {} is replicated to data center {data_center}, which this \
-                             cluster lacks: pass --replication-factor, or create keyspace {name} \
-                             first",
+                             cluster lacks: create keyspace {name} first or, in a restore or an \
+                             import, pass --replication-factor",
                             source.name
                         ));
                     };
