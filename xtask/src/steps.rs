@@ -164,6 +164,9 @@ pub(crate) const CI: &[Step] = &[
         after: &[],
         commands: &[
             "cargo test --workspace --locked --test it -- --ignored --skip backup::s3_ --skip mixed::",
+            // Root ignores permissions, so the step `tests` may not have seen the rejection.
+            "runner=\"target.'cfg(unix)'.runner='setpriv --bounding-set -dac_override'\"",
+            "cargo test --workspace --locked --config \"$runner\" --test suite read_only_directory",
         ],
     },
     // These hold the lock of the target directory, for which `cargo test` would wait.

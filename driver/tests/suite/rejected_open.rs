@@ -103,6 +103,8 @@ fn read_only_directory_is_unchanged() {
         let is_enforced = fs::write(&lock, "").is_err() || fs::write(&probe, "").is_err();
         if is_enforced {
             assert_rejected(&dir.0, ErrorKind::Storage, "give this user write access");
+        } else {
+            eprintln!("skipped {path:?}: this user can write to it although it is read-only");
         }
         fs::set_permissions(path, writable).unwrap();
     }
