@@ -83,6 +83,14 @@
 //! # Ok(()) });
 //! ```
 //!
+//! - To bind a struct, every field needs a marker, and every marker a field. To read one, the result
+//!   may have more columns than the struct has fields.
+//! - Markers of the same name get the same field. So write a range as `day >= :first AND day <= :last`:
+//!   two `?` would both be named `day`. A tuple needs a value for each occurrence of a marker.
+//! - `SELECT *` returns the primary key, and then the other columns in alphabetical order. List the
+//!   columns if you read a tuple.
+//! - [`value::Row`] reads a row whose columns you do not know in advance.
+//!
 //! If you have renamed this crate in `Cargo.toml`, add `#[helenus(crate = new_name)]` to the struct.
 //!
 //! # Types
@@ -125,7 +133,9 @@
 //! | `embedded` (default) | [`Session::open`] and [`Session::memory`]: the embedded database with its [`backup`]s, without the CLI |
 //! | `cluster` (default) | [`Session::connect`]: the network driver (the `scylla` crate) |
 //! | `tls` | `SessionBuilder::tls` and `SessionBuilder::client_certificate`: TLS for a cluster, with rustls |
-//! | `chrono`, `time`, `jiff`, `rust_decimal` | The [types](#types) of that crate |
+//! | `chrono`, `time`, `jiff`, `rust_decimal` | The [types](#types) of that crate, which you also add to your own dependencies |
+//!
+//! To generate a [`Uuid`] in Rust, run `cargo add uuid --features v4`. In CQL, call `uuid()`.
 //!
 //! The first build is shorter with only one backend: `--no-default-features --features embedded`.
 //!

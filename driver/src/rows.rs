@@ -198,7 +198,8 @@ impl Rows {
     }
 
     /// Returns whether a conditional statement was applied. If it was not, the row also contains
-    /// the current values of the columns in the condition.
+    /// the current values of the columns in the condition. A transaction returns only the values
+    /// that it selects.
     ///
     /// ```
     /// # helenus_driver::doc(|session| async move {
