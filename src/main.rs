@@ -9,6 +9,7 @@ mod aliases;
 mod allocator;
 mod bench;
 mod cert;
+mod cluster_formation;
 mod demo;
 mod embedded;
 mod ephemeral;

@@ -293,9 +293,14 @@ impl RunningNode {
         let init_scripts = InitScripts::find(platform.disk.as_ref(), &config)?;
         let collector = Collector::new(&config.tracing.otlp_endpoint)?;
         let is_initializing = init_scripts.delay_readiness();
+        // Opening the node reports an unreadable data directory.
+        let is_new = !platform.disk.exists(&config.data_dir.join("IDENTITY")).unwrap_or(false);
         let (node, http) =
             open_node(platform, network.as_ref(), config, process, &admin, is_initializing).await?;
         let serve = async {
+            if is_new || is_initializing {
+                crate::cluster_formation::await_seeds(&node).await;
+            }
             init_scripts.run(&node).await?;
             if is_initializing {
                 admin.open(&node, false)?;

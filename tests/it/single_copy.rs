@@ -429,3 +429,20 @@ fn keyspace_without_options_fits_one_server() {
     client.run("CREATE KEYSPACE IF NOT EXISTS app");
     assert_described(&connect(&node), "{'class': 'NetworkTopologyStrategy', 'datacenter1': '1'}");
 }
+
+#[test]
+fn keyspace_without_options_counts_every_seed_of_a_new_cluster() {
+    let scripts = TempDir::new();
+    std::fs::write(scripts.path().join("schema.cql"), "CREATE KEYSPACE app;").unwrap();
+    let init_dir = format!("init_dir={}", scripts.path().display());
+    let cluster = TestCluster::new(&[]);
+    let seeds = seeds_setting(&cluster.addresses);
+    let mut nodes = [0, 1, 2].map(|index| {
+        let dir = cluster.dirs[index].path();
+        Node::spawn_member(dir, cluster.addresses[index], &[&seeds, &init_dir])
+    });
+    for node in &mut nodes {
+        node.wait_until_ready();
+    }
+    assert_described(&connect(&nodes[0]), "'datacenter1': '3'");
+}

@@ -1,0 +1,45 @@
+//! Keeps clients and init scripts away from a new cluster until its seeds have joined.
+//!
+//! `CREATE KEYSPACE` without options counts the nodes of the ring. The node that initializes a
+//! cluster is briefly the only one, so an application that starts with it would get one replica.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use helenus_cluster::members::MemberState;
+use helenus_node::Node;
+
+/// Empty nodes join within seconds. A seed that takes longer has probably stopped.
+const SEED_JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Waits, with a timeout, until as many nodes have joined as `cluster.seeds` lists. Returns at once
+/// if the cluster has a keyspace, and so is already in use.
+pub(super) async fn await_seeds(node: &Node) {
+    let config = &node.config().cluster;
+    // With this setting, the other seeds may be started only once this node is ready.
+    if !config.seed_timeout.is_zero() {
+        return;
+    }
+    let seeds = BTreeSet::from_iter(&config.seeds).len();
+    let metadata = node.metadata();
+    let is_formed = || {
+        let state = metadata.state();
+        let members = state.members.all();
+        let joined = members.filter(|member| {
+            !matches!(member.state, MemberState::Registered | MemberState::Joining)
+        });
+        joined.count() >= seeds || state.user_keyspaces().next().is_some()
+    };
+    if is_formed() {
+        return;
+    }
+    tracing::info!(seeds, "waiting for the other seeds to join the new cluster");
+    let formed = metadata.signal().wait_until(is_formed);
+    if node.platform().runtime.timeout(SEED_JOIN_TIMEOUT, formed).await.is_none() {
+        tracing::warn!(
+            seeds,
+            "not every seed has joined the new cluster, so a keyspace that is created without \
+             options may get fewer replicas; see `helenus status`"
+        );
+    }
+}
