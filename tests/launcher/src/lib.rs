@@ -205,6 +205,10 @@ impl Node {
         let mut line = String::new();
         BufReader::new(self.child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         if !line.contains(&self.address.to_string()) {
+            // Without a line, the node is already exiting.
+            if !line.is_empty() {
+                self.child.kill().unwrap();
+            }
             self.child.wait().unwrap();
             // Let the reader thread collect the remaining output.
             std::thread::sleep(Duration::from_millis(100));
