@@ -12,7 +12,8 @@ impl Session {
     /// Executes statements that are separated by semicolons, such as a schema file, in order.
     ///
     /// The script may contain comments, batches, transactions and `USE`, but no bind markers. Rows
-    /// and warnings are discarded. The options of a [`Statement`] apply to each statement in it.
+    /// are discarded, and warnings are logged through `tracing`. The options of a [`Statement`]
+    /// apply to each statement in it.
     ///
     /// ```
     /// # helenus_driver::doc(|session| async move {
@@ -31,9 +32,14 @@ impl Session {
         let text = text.trim_start_matches('\u{feff}');
         for range in split(text) {
             let statement = Statement { text: text[range.clone()].to_owned(), options };
-            if let Err(error) = self.query(statement, ()).await {
+            let location = || {
                 let line = 1 + text[..range.start].matches('\n').count();
-                return Err(error.context(format!("the statement at line {line} of the script")));
+                format!("the statement at line {line} of the script")
+            };
+            let result = self.query(statement, ()).await;
+            let rows = result.map_err(|error| error.context(location()))?;
+            for warning in rows.warnings() {
+                tracing::warn!("{}: {warning}", location());
             }
         }
         Ok(())
