@@ -227,7 +227,7 @@ impl Planner<'_> {
         };
         if replica_count(&keyspace) == 0 && !source.tables.is_empty() {
             return rejected(format!(
-                "keyspace {name} has no replicas: alter its replication first"
+                "keyspace {name} has no replicas: first create or alter it with a factor above 0"
             ));
         }
         Ok(keyspace)
