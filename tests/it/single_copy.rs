@@ -403,6 +403,26 @@ fn embedded_open_keeps_the_data_center_of_a_server() {
 }
 
 #[test]
+fn embedded_open_does_not_interrupt_an_archive() {
+    let dir = eastern_server_directory();
+    let repository = TempDir::new();
+    let url = format!("backup.url={}", repository.path().display());
+    let node = Node::start(dir.path(), &["data_center=east", &url, "backup.archive_interval=1s"]);
+    let archive_file = dir.path().join("ARCHIVE");
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !archive_file.exists() {
+        assert!(Instant::now() < deadline, "{}", node.log());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    node.stop();
+
+    let error = run_embedded_shell(dir.path(), "SELECT k FROM app.t").unwrap_err();
+    assert!(error.contains(&format!("delete {}", archive_file.display())), "{error}");
+    std::fs::remove_file(archive_file).unwrap();
+    assert!(run_embedded_shell(dir.path(), "SELECT k FROM app.t").unwrap().contains("kept"));
+}
+
+#[test]
 fn data_center_is_renamed_only_if_every_keyspace_keeps_its_replica() {
     let dir = eastern_server_directory();
     let address = free_address();

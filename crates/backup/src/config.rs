@@ -7,6 +7,9 @@ use helenus_config::format::{Custom, Number, Rate, Size, Switch, Time};
 use helenus_config::key;
 use helenus_config::units::{DAY, GIB, MIB, SECOND, TIB};
 
+/// The file in a data directory that records how far the commit log is archived.
+pub const ARCHIVE_FILE: &str = "ARCHIVE";
+
 config_section! {
     /// Backup settings.
     pub struct BackupConfig {

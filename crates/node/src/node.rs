@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use helenus_auth::HashPool;
+use helenus_backup::config::ARCHIVE_FILE;
 use helenus_backup::{BackupContext, BackupService};
 use helenus_cdc::{CdcService, Recovery};
 use helenus_cluster::identity::Identity;
@@ -23,7 +24,7 @@ use helenus_data_dir::applier::EngineApplier;
 use helenus_data_dir::clock::GuardedClock;
 use helenus_data_dir::encryption::{EncryptionService, with_keyring};
 use helenus_data_dir::maintenance::{MaintenanceError, StorageMaintenance};
-use helenus_data_dir::open::{OpenError, add_remedy};
+use helenus_data_dir::open::{OpenError, add_remedy, io_error};
 use helenus_data_dir::purge_delay::PurgeDelayPolicy;
 use helenus_data_dir::repair_times::RepairTimesApplier;
 use helenus_data_dir::reserve::Reserve;
@@ -102,6 +103,7 @@ impl Node {
         let addresses = Addresses::from_config(&config, None);
         let store = open_standalone(&platform, &mut config, &addresses)
             .and_then(|(lock, directory)| {
+                check_archive_continues(&platform, &config)?;
                 LocalStore::open(&platform, &clock, &config, lock, directory)
             })
             .map_err(|error| add_remedy(&config.data_dir, error))?;
@@ -479,6 +481,22 @@ impl Node {
     pub fn paxos(&self) -> &Paxos {
         &self.managed.query.paxos
     }
+}
+
+/// Fails if this run would leave a gap in the directory's commit log archive. A program that embeds
+/// a server's directory does not have the server's configuration.
+fn check_archive_continues(platform: &Platform, config: &Config) -> Result<(), OpenError> {
+    let path = config.data_dir.join(ARCHIVE_FILE);
+    let has_archive = platform.disk.exists(&path).map_err(io_error("cannot read", &path))?;
+    if !has_archive || config.backup.is_archiving() {
+        return Ok(());
+    }
+    Err(OpenError::Cluster(format!(
+        "this database archives its commit log, and a run without backup.url would leave a gap in \
+         the moments that can be restored: open it with its own configuration, or delete {} to \
+         accept the gap",
+        path.display()
+    )))
 }
 
 /// The services that all others are built on. Its methods are the steps of [`Node::new`].

@@ -36,12 +36,12 @@ use super::chunk::{ChunkKind, ChunkName, HistoryName, RoundEnd};
 use super::object::{self, ChunkFormat};
 use super::proposal::ArchivedProposal;
 use super::record_buffer::{BufferedChunk, RecordBuffer};
+use crate::config::ARCHIVE_FILE;
 use crate::context::{BackupContext, micros};
 use crate::error::{BackupError, Result};
 use crate::manifest::{cluster_tag, lookback_micros};
 use crate::store::{self, Store};
 
-const FILE_NAME: &str = "ARCHIVE";
 /// No more of the file is read, so a longer one fails its checksum.
 const FILE_BYTES_MAX: u64 = 4096;
 /// The feature level from which chunks are compressed, and have their scope in their name.
@@ -258,7 +258,7 @@ impl Archiver {
             point.gap_until = Some(UNTIL_NEXT_ROUND);
         }
         if let Err(error) = store_point(context, &point).await {
-            tracing::warn!(%error, "cannot write {FILE_NAME}; a restart may leave a gap");
+            tracing::warn!(%error, "cannot write {ARCHIVE_FILE}; a restart may leave a gap");
         }
     }
 
@@ -658,7 +658,7 @@ impl ChunkBuilder {
 
 /// Reads the `ARCHIVE` file. Returns `None` if no file descriptor is free, so that a retry is due.
 fn load_point(disk: &dyn Disk, data_dir: &Path) -> Result<Option<ArchivedPoint>> {
-    let path = data_dir.join(FILE_NAME);
+    let path = data_dir.join(ARCHIVE_FILE);
     let location = path.display().to_string();
     let bytes = match disk.read_file(&path, FILE_BYTES_MAX) {
         Ok(bytes) => Bytes::from(bytes),
@@ -668,13 +668,13 @@ fn load_point(disk: &dyn Disk, data_dir: &Path) -> Result<Option<ArchivedPoint>>
         }
         Err(error) => return Err(BackupError::store("read", location, error)),
     };
-    let body = object::decode(None, FILE_NAME, &bytes, &location)?;
+    let body = object::decode(None, ARCHIVE_FILE, &bytes, &location)?;
     encoding::decode(&body).map(Some).map_err(|error| BackupError::corrupt(location, error))
 }
 
 async fn store_point(context: &BackupContext, point: &ArchivedPoint) -> Result<()> {
-    let bytes = object::encode(FILE_NAME, &encoding::encode(point));
-    store::directory(context, &context.data_dir).put_all(FILE_NAME, bytes).await
+    let bytes = object::encode(ARCHIVE_FILE, &encoding::encode(point));
+    store::directory(context, &context.data_dir).put_all(ARCHIVE_FILE, bytes).await
 }
 
 #[cfg(test)]
@@ -690,8 +690,8 @@ mod tests {
         assert!(matches!(load_point(&disk, dir), Err(BackupError::Missing(_))));
         let point =
             ArchivedPoint { position: 7, micros: 1, epoch: 2, last_round: 3, gap_until: None };
-        let bytes = object::encode(FILE_NAME, &encoding::encode(&point));
-        disk.create(&dir.join(FILE_NAME)).unwrap().write_all_at(0, &bytes).unwrap();
+        let bytes = object::encode(ARCHIVE_FILE, &encoding::encode(&point));
+        disk.create(&dir.join(ARCHIVE_FILE)).unwrap().write_all_at(0, &bytes).unwrap();
         disk.set_descriptors_exhausted(true);
         assert!(load_point(&disk, dir).unwrap().is_none());
         disk.set_descriptors_exhausted(false);
