@@ -3,7 +3,6 @@
 //! `CREATE KEYSPACE` without options counts the nodes of the ring. The node that initializes a
 //! cluster is briefly the only one, so an application that starts with it would get one replica.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
@@ -12,15 +11,16 @@ use helenus_node::Node;
 /// Empty nodes join within seconds. A seed that takes longer has probably stopped.
 const SEED_JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Waits, with a timeout, until as many nodes have joined as `cluster.seeds` lists. Returns at once
-/// if the cluster has a keyspace, and so is already in use.
+/// Waits, with a timeout, until as many nodes have joined as `cluster.seeds` stands for, and no
+/// other is joining. Returns at once if the cluster has a keyspace, and so is already in use.
 pub(super) async fn await_seeds(node: &Node) {
-    let config = &node.config().cluster;
-    // With this setting, the other seeds may be started only once this node is ready.
-    if !config.seed_timeout.is_zero() {
-        return;
-    }
-    let seeds = BTreeSet::from_iter(&config.seeds).len();
+    let config = node.config();
+    // With a seed timeout, the other seeds may be started only once this node is ready.
+    let seeds = if config.cluster.seed_timeout.is_zero() {
+        node.managed().membership.count_seeds(config).await
+    } else {
+        1
+    };
     let metadata = node.metadata();
     let is_formed = || {
         let state = metadata.state();
@@ -28,7 +28,8 @@ pub(super) async fn await_seeds(node: &Node) {
         let joined = members.filter(|member| {
             !matches!(member.state, MemberState::Registered | MemberState::Joining)
         });
-        joined.count() >= seeds || state.user_keyspaces().next().is_some()
+        let expected = seeds.max(state.members.all().count());
+        joined.count() >= expected || state.user_keyspaces().next().is_some()
     };
     if is_formed() {
         return;

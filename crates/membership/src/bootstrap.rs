@@ -4,10 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use helenus_cluster::members::{MemberState, VOTERS_MAX};
+use helenus_node_config::Config;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
 use helenus_topology::RangeMovementDriver;
 
+use crate::addresses::Seeds;
 use crate::membership::{Membership, peer_addresses};
 
 /// Time to wait for the latest metadata before serving with the local copy.
@@ -30,6 +32,14 @@ impl Membership {
             self.await_metadata_catch_up().await;
         }
         self.await_peers().await;
+    }
+
+    /// Returns the number of nodes that `cluster.seeds` stands for. One name may resolve to several.
+    pub async fn count_seeds(&self, config: &Config) -> usize {
+        let Some(messaging) = self.messaging() else { return 0 };
+        let runtime = self.tasks().runtime();
+        let seeds = Seeds::resolve(config, &self.addresses, &*messaging.network, runtime).await;
+        seeds.addresses.len() + seeds.unresolved.len()
     }
 
     /// Waits until the node has the cluster metadata, and the range movement driver has streamed
