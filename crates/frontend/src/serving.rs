@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::metadata::Metadata;
+use helenus_coordinator::Coordinator;
 use helenus_data_dir::clock::{GuardedClock, VOTERS_MIN};
 use helenus_data_dir::failure_state::FailureState;
 use helenus_data_dir::pause::PauseDetector;
@@ -19,6 +20,7 @@ pub struct ServingStatus {
     pub clock: Arc<GuardedClock>,
     pub pauses: Arc<PauseDetector>,
     pub engine: Engine,
+    pub coordinator: Arc<Coordinator>,
     pub runs: Arc<RunHistory>,
     pub metadata: Arc<Metadata>,
     pub gossip: Option<GossipReader>,
@@ -59,7 +61,10 @@ impl ServingStatus {
 
     /// Returns whether the node accepts client statements.
     pub(crate) fn is_serving(&self) -> bool {
-        !self.engine.is_drained() && !self.runs.is_catching_up() && !self.has_stale_schema()
+        !self.engine.is_drained()
+            && !self.coordinator.is_closed()
+            && !self.runs.is_catching_up()
+            && !self.has_stale_schema()
     }
 
     /// Returns whether its disk prevents this node from applying a schema change that its peers
@@ -90,6 +95,9 @@ impl ServingStatus {
 
     /// Returns the error for a node that is not serving. Its kind makes drivers try another node.
     pub(crate) fn not_serving_error(&self) -> Error {
+        if let Err(error) = self.coordinator.check_open() {
+            return error;
+        }
         if self.runs.is_catching_up() {
             return Error::new(ErrorKind::Bootstrapping, CATCHING_UP);
         }

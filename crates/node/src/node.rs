@@ -757,6 +757,7 @@ impl NodeBuilder {
         let status = ServingStatus {
             runs: store.runs.clone(),
             clock: store.guarded_clock.clone(),
+            coordinator: managed.query.coordinator.clone(),
             pauses: store.pauses.clone(),
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),

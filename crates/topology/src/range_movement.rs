@@ -66,6 +66,8 @@ const FORCED_OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that a leaving node gives its peers to ask whether it has published the changes that
 /// they copied from it. They publish the unconfirmed ones again.
 const CHANGE_CONFIRMATION_TIME: Duration = Duration::from_secs(6);
+/// The time that a leaving node gives the reads in flight. Its peers reject it once it has left.
+const READ_DRAIN_TIME: Duration = Duration::from_secs(1);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// An estimate queries every member, so short transfers do without one.
 const ESTIMATE_DELAY: Duration = Duration::from_millis(200);
@@ -413,6 +415,7 @@ impl RangeMovementDriver {
         // The node owns no ranges, and no peer still treats it as a replica.
         self.drain_outbox().await?;
         drain_writes(context, &self.coordinator).await?;
+        context.tasks.sleep(READ_DRAIN_TIME).await?;
         if state.schema.tables().values().any(|table| table.has_change_log()) {
             context.tasks.sleep(CHANGE_CONFIRMATION_TIME).await?;
         }
