@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use helenus_cluster::members::MemberState;
 use helenus_node::Node;
 
 /// Empty nodes join within seconds. A seed that takes longer has probably stopped.
@@ -24,10 +23,7 @@ pub(super) async fn await_seeds(node: &Node) {
     let metadata = node.metadata();
     let is_formed = || {
         let state = metadata.state();
-        let members = state.members.all();
-        let joined = members.filter(|member| {
-            !matches!(member.state, MemberState::Registered | MemberState::Joining)
-        });
+        let joined = state.members.all().filter(|member| !member.is_joining());
         let expected = seeds.max(state.members.all().count());
         joined.count() >= expected || state.user_keyspaces().next().is_some()
     };

@@ -20,6 +20,7 @@ mod manual;
 mod options;
 mod otlp;
 mod reload;
+mod scale_down;
 mod serve;
 #[cfg(test)]
 mod tests;
@@ -82,6 +83,9 @@ enum Command {
     Demo(demo::DemoOptions),
     #[command(flatten)]
     Admin(Box<helenus_admin::AdminCommand>),
+    /// Decommission the highest of a group of numbered nodes, such as the pods of a StatefulSet
+    #[command(name = "scaledown", after_help = scale_down::HELP)]
+    ScaleDown(scale_down::ScaleDownOptions),
     /// Run a load test against a node and report throughput and latency
     #[command(after_help = BENCH_HELP)]
     Bench(bench::BenchOptions),
@@ -189,6 +193,10 @@ fn main() -> ExitCode {
             Err(error) => report(Err(error)),
         },
         Command::Admin(admin_command) => report(admin_command.run()),
+        Command::ScaleDown(options) => match options.node.config() {
+            Ok((config, _)) => report(scale_down::run(options, config)),
+            Err(message) => usage_error(&message),
+        },
         Command::Bench(options) => report(bench::run(&options)),
         Command::Migrate(options) => report(helenus_migrate::run(&options)),
         Command::Cdc(command) => {

@@ -30,7 +30,7 @@ const COMMAND_GROUPS: &[(&str, &[Entry])] = &[
             Named("help"),
         ],
     ),
-    ("Cluster", &[Admin]),
+    ("Cluster", &[Admin, Named("scaledown")]),
     ("Storage and compaction", &[Admin]),
     ("Materialized views", &[Admin]),
     ("Security", &[Named("cert"), Admin]),

@@ -27,7 +27,7 @@ use helenus_admin::AdminSocket;
 use helenus_admin::protocol::socket_path;
 use helenus_console::HttpServer;
 use helenus_node::config::Config;
-use helenus_node::{Node, OpenError, Platform, Server, ShutdownReason};
+use helenus_node::{Node, OpenError, Platform, REJOIN_NOTICE, Server, ShutdownReason};
 
 use crate::allocator;
 use crate::ephemeral::{BoundPorts, Ephemeral, EphemeralDisk, EphemeralError};
@@ -147,7 +147,7 @@ fn stop_signal() -> Result<impl Future<Output = ()>, ServeError> {
     shutdown_signal().map_err(ServeError::Signals)
 }
 
-fn new_runtime(threads: usize) -> Result<TokioRuntime, ServeError> {
+pub(super) fn new_runtime(threads: usize) -> Result<TokioRuntime, ServeError> {
     TokioRuntime::new(threads).map_err(ServeError::Threads)
 }
 
@@ -259,10 +259,21 @@ async fn start_and_serve(
         None => announce_ready(&node.server.address().to_string(), config),
     }
 
-    let reason = match select(pin!(node.node.await_shutdown_reason()), stop).await {
+    let reason = match select(pin!(node.node.await_shutdown_reason()), stop.as_mut()).await {
         Either::Left((reason, _)) => Some(reason),
         Either::Right(_) => None,
     };
+    if reason == Some(ShutdownReason::Left) && config.node_name.is_some() {
+        // If the process exited, its supervisor would start it again, and undo the decommission.
+        let notice =
+            format!("the node was decommissioned, and waits to be stopped. {REJOIN_NOTICE}");
+        admin.open_waiting(node.node.platform(), config, &notice)?;
+        node.stop(reason.as_ref()).await?;
+        tracing::info!("{notice}");
+        stop.await;
+        admin.close();
+        return Ok(Stop::Closed(reason));
+    }
     if !matches!(reason, Some(ShutdownReason::Rejoin(_))) {
         // The deadline also applies to a node that stops by itself, whose disk may have stalled.
         request_shutdown();

@@ -62,6 +62,8 @@ pub enum WaitReason {
     UnresolvedSeeds,
     /// Two seed names have this address, so the DNS record of one may be outdated.
     SharedAddress(SocketAddr),
+    /// `cluster.allow_initialization` is false.
+    Forbidden,
 }
 
 const SEED_REMEDY: &str = "Only if no cluster has existed yet, you can instead remove the missing \
@@ -104,6 +106,12 @@ impl std::fmt::Display for WaitReason {
                 formatter,
                 "no seed belongs to a cluster yet; waiting for {seed}, the seed with the \
                  lowest address, to initialize one"
+            ),
+            WaitReason::Forbidden => formatter.write_str(
+                "this node has no data, no reachable seed belongs to a cluster, and \
+                 cluster.allow_initialization is false. Start a node that has its data, and list \
+                 it in cluster.seeds. Only if the data of every node is lost, allow initialization \
+                 and restore a backup",
             ),
             WaitReason::NoCluster => formatter.write_str(
                 "no reachable seed belongs to a cluster yet; waiting for a seed to initialize one",

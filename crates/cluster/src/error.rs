@@ -81,6 +81,38 @@ pub enum MembershipError {
          of the one to replace"
     )]
     AmbiguousPredecessor(HostId, HostId),
+    #[error(
+        "node_name {name} belongs to the member at {address}: give each node a name of its own, or \
+         stop that member permanently and start this node with an empty data directory to replace it"
+    )]
+    NameInUse { name: String, address: SocketAddr },
+    #[error(
+        "member {0} is down and has no name, so it may be this node's former self. Start it or, if \
+         its data is lost, run `helenus removenode {0}` on another node, after which this node \
+         joins as a new member. Members adopt their node_name after `helenus finalizeupgrade`"
+    )]
+    UnnamedMemberIsDown(HostId),
+    #[error(
+        "the member at {0} has no name: give it a node_name that no other member has and, after \
+         an upgrade, run `helenus finalizeupgrade`"
+    )]
+    UnnamedMember(SocketAddr),
+    #[error(
+        "no name in data center {data_center} consists of '{prefix}' and a number: `helenus status` \
+         lists the names"
+    )]
+    UnknownPrefix { prefix: String, data_center: String },
+    #[error("{0} is down: start it, or remove it with `helenus removenode`, and try again")]
+    MemberIsDown(String),
+    #[error("{0} is joining: try again once `helenus operations` shows that it has finished")]
+    MemberIsJoining(String),
+    #[error(
+        "keyspace {keyspace} has replication factor {factor}, but only {remaining} nodes would \
+         remain: lower the replication factor"
+    )]
+    TooFewNodes { keyspace: String, factor: usize, remaining: usize },
+    #[error("{subject} would have no quorum without this node: wait for {absent}")]
+    NeededForQuorum { subject: String, absent: String },
     #[error("member {0} is being removed; this node joins as a new member afterwards")]
     BeingRemoved(HostId),
     #[error(
@@ -208,7 +240,7 @@ pub enum MetadataError {
     /// The join may proceed once it is confirmed that this member has stayed unreachable.
     #[error("member {0} is unreachable, but may be restarting")]
     PredecessorSuspected(HostId),
-    /// `cluster.replace_address` names no member that can be replaced.
+    /// `cluster.replace_address` or `node_name` names no member that can be replaced.
     #[error("{0}")]
     InvalidReplacement(String),
     #[error("the cluster {0}")]

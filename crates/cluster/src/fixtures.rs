@@ -41,6 +41,7 @@ pub fn member(number: u8, data_center: &str, state: MemberState) -> Member {
         voter: true,
         replaces: None,
         token_steps: Vec::new(),
+        name: None,
     }
 }
 

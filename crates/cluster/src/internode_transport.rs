@@ -20,7 +20,7 @@ use helenus_internode::{
 /// Longer than any caller's own timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A join request, under the verb that a node outside the cluster may send.
+/// A join or scale-down request, under the verb that a node outside the cluster may send.
 #[derive(Encode, Decode)]
 #[cbor(transparent)]
 struct Join(Request);
@@ -42,7 +42,7 @@ impl MetadataTransport for InternodeTransport {
         request: Request,
     ) -> BoxFuture<'static, Result<Response, TransportError>> {
         let deadline = self.0.deadline(REQUEST_TIMEOUT);
-        let response = if request.is_join() {
+        let response = if request.is_external() {
             self.0.call(&target, Join(request), deadline, None)
         } else {
             self.0.call(&target, request, deadline, None)
@@ -90,7 +90,7 @@ fn serve(
     let verb = caller.verb;
     responder.defer(async move {
         match Request::from_payload(payload) {
-            Ok(request) if request.is_join() == (verb == Verb::Join) => {
+            Ok(request) if request.is_external() == (verb == Verb::Join) => {
                 Ok(metadata.handle(Some(peer), request).await)
             }
             Ok(_) => {

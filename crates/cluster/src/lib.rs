@@ -36,6 +36,7 @@ pub mod repair_history;
 mod replica_node;
 pub mod replica_repairs;
 pub mod ring;
+pub mod scale_down;
 pub mod single_copy;
 pub mod speculative_retry;
 pub mod state;

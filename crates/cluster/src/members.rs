@@ -35,6 +35,8 @@ pub const PARTIAL_BACKUP_LEVEL: u32 = 3;
 pub const DISK_RESERVE_LEVEL: u32 = 3;
 /// The feature level from which a cluster can start in [single-copy mode](crate::single_copy).
 pub const SINGLE_COPY_LEVEL: u32 = 3;
+/// The feature level from which members have [names](Member::name).
+pub const NAMES_LEVEL: u32 = 3;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 
@@ -122,9 +124,23 @@ pub struct Member {
     /// change. While the member is normal, the first step is a pending range movement.
     #[cbor(n(10), default)]
     pub token_steps: Vec<Vec<i64>>,
+    /// The node's `node_name`, which outlives its address and its disk. Among the members that have
+    /// not left, only a replacement shares a name, with the member that it replaces.
+    #[cbor(n(11), decode_with = "encoding::bounded::<NAME_BYTES_MAX, _>")]
+    pub name: Option<String>,
 }
 
 impl Member {
+    /// Returns the member's name for a message, or its address if it has none.
+    pub fn label(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.internode_address.to_string())
+    }
+
+    /// Returns whether the member has yet to own ranges.
+    pub fn is_joining(&self) -> bool {
+        matches!(self.state, MemberState::Registered | MemberState::Joining)
+    }
+
     /// Returns the member's tokens after its last step.
     pub fn target_tokens(&self) -> &[i64] {
         self.token_steps.last().unwrap_or(&self.tokens)
@@ -152,13 +168,15 @@ impl Member {
         if self.is_growing() { self.target_tokens() } else { &self.tokens }
     }
 
-    /// Returns whether `name` is the member's host id, or its internode address with or without
-    /// the port.
-    pub fn is_named(&self, name: &str) -> bool {
+    /// Returns whether `id` is the member's host id, its internode address with or without the
+    /// port, or its name with or without the part up to the last slash.
+    pub fn is_identified_by(&self, id: &str) -> bool {
         let address = self.internode_address;
-        name == self.host_id.to_string()
-            || name == address.to_string()
-            || name == address.ip().to_string()
+        let is_name = |name: &str| id == name || name.rsplit('/').next() == Some(id);
+        id == self.host_id.to_string()
+            || id == address.to_string()
+            || id == address.ip().to_string()
+            || self.name.as_deref().is_some_and(is_name)
     }
 
     /// Returns the member's representation in a ring.
@@ -200,6 +218,18 @@ impl Members {
     /// member has left.
     pub fn replacement_of(&self, host: &HostId) -> Option<&Arc<Member>> {
         self.active().find(|member| member.replaces == Some(*host))
+    }
+
+    /// Returns the member that has `name`. During a replacement, that is the new member.
+    pub fn named(&self, name: &str) -> Option<&Arc<Member>> {
+        let namesakes = self.active().filter(|member| member.name.as_deref() == Some(name));
+        namesakes.min_by_key(|member| self.replacement_of(&member.host_id).is_some())
+    }
+
+    /// Iterates over the members of a data center that have no name, and have not left.
+    pub fn unnamed(&self, data_center: &str) -> impl Iterator<Item = &Arc<Member>> {
+        self.active()
+            .filter(move |member| member.name.is_none() && member.data_center == data_center)
     }
 
     /// Returns whether a replacement is streaming the ranges of `host`.

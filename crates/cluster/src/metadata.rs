@@ -29,6 +29,7 @@ mod recovery;
 mod relay;
 mod replace;
 mod rollback;
+mod scale_down;
 mod shared;
 mod survey;
 mod transactions;
@@ -72,6 +73,7 @@ use super::write_barrier::{Generation, WriteBarrier};
 pub use self::finalize::Finalization;
 pub use self::join::{JoinResponse, join};
 pub use self::propose::ChangeOutcome;
+pub use self::scale_down::request_scale_down;
 pub use self::shared::{Applier, MetadataContext, RaftStatus, UnappliedChanges};
 pub use super::transport::JoinRequest;
 
@@ -512,6 +514,13 @@ impl Metadata {
         self.inner.host_id
     }
 
+    /// Returns this node's rack, once it knows its own record. For a node with a name, that may
+    /// differ from the configured one.
+    #[must_use]
+    pub fn local_rack(&self) -> Option<String> {
+        self.state().members.get(&self.host_id()).map(|member| member.rack.clone())
+    }
+
     /// Records that peers have removed this node at the end of its decommission.
     pub fn mark_left(&self) {
         self.inner.check_for_removal(&Response::Left);
@@ -616,7 +625,7 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
     if peer.is_some_and(|peer| peer != previous_hop) {
         return reject("the sender's host id does not match its connection");
     }
-    if request.cluster_id != inner.cluster_id && !request.is_join() {
+    if request.cluster_id != inner.cluster_id && !request.is_external() {
         return reject("the sender belongs to another cluster");
     }
     let from = request.from;
@@ -628,7 +637,7 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
     if request.relay.is_some() && inner.state.load().is_fenced(&from) {
         return reject("the sender is fenced");
     }
-    if !request.is_join()
+    if !request.is_external()
         && let Some(required) = &request.required_level
         && let Err(error) = inner.check_level(required)
     {
@@ -644,7 +653,12 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
         })
     };
     match request.body {
-        RequestBody::Join(join) => or_reject(join::register(inner, request.cluster_id, join).await),
+        RequestBody::Join(join) => {
+            or_reject(join::register(inner, request.cluster_id, *join).await)
+        }
+        RequestBody::ScaleDown { target, has_started } => {
+            or_reject(scale_down::handle(inner, &target, has_started).await)
+        }
         RequestBody::Survey { suspects } => survey::local_report(inner, &suspects).await,
         RequestBody::Recover { lost } => or_reject(recovery::handle_forwarded(inner, &lost).await),
         RequestBody::Raft(message) => handle_raft_message(inner, from, message).await,
@@ -708,6 +722,7 @@ mod tests {
             voter: true,
             replaces: None,
             token_steps: Vec::new(),
+            name: None,
         };
         let clock = Arc::new(ManualClock::new(0));
         let metadata = Metadata::create(disk, clock, dir, ClusterId([1; 16]), member, &[]).unwrap();

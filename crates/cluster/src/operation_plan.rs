@@ -39,10 +39,9 @@ pub fn transition_member(
         return Err(MembershipError::InvalidTransition { from: existing.state, to: state });
     }
     let mut member = Member { state, ..Member::clone(existing) };
-    let is_joining = matches!(existing.state, MemberState::Registered | MemberState::Joining);
     let is_departure =
         matches!(state, MemberState::LeftRing | MemberState::Removing | MemberState::Left);
-    if is_departure && !is_joining {
+    if is_departure && !existing.is_joining() {
         let is_normal_peer = |other: &&Arc<Member>| {
             other.host_id != existing.host_id && other.state == MemberState::Normal
         };

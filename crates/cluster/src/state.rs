@@ -198,10 +198,10 @@ impl ClusterState {
         }
     }
 
-    /// Returns a member's address for a message, or its host id if it is unknown.
+    /// Returns a member's name or address for a message, or its host id if it is unknown.
     pub fn address_of(&self, host: &HostId) -> String {
         let member = self.members.get(host);
-        member.map_or_else(|| host.to_string(), |member| member.internode_address.to_string())
+        member.map_or_else(|| host.to_string(), |member| member.label())
     }
 
     /// Returns the keyspaces that users have created.

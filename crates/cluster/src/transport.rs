@@ -18,7 +18,8 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 use super::feature_level::{RequiredLevel, UnsupportedLevel};
 use super::members::Member;
 use super::raft::{Config, ENTRY_BYTES_MAX, Message};
-use super::ring::{MEMBERS_MAX, TokenRequest};
+use super::ring::{MEMBERS_MAX, NAME_BYTES_MAX, TokenRequest};
+use super::scale_down::ScaleDown;
 
 /// Maximum length of a rejection reason, in bytes.
 const REASON_BYTES_MAX: usize = 4096;
@@ -98,7 +99,8 @@ pub struct JoinRequest {
     /// The tokens to allocate.
     #[n(1)]
     pub tokens: TokenRequest,
-    /// The address or host id of the member to replace. By default, that at the node's address.
+    /// The address or host id of the member to replace. By default, that with the node's name or,
+    /// if it has none, at its address.
     #[cbor(n(2), decode_with = "decode_replace_address")]
     pub replace_address: Option<String>,
     /// The member that [`MetadataError::PredecessorSuspected`] has named for long enough.
@@ -106,6 +108,16 @@ pub struct JoinRequest {
     /// [`MetadataError::PredecessorSuspected`]: crate::error::MetadataError::PredecessorSuspected
     #[n(3)]
     pub confirmed_dead: Option<HostId>,
+    /// The rack that the node prefers to that in `member`, unless its whole data center is there.
+    #[cbor(n(4), decode_with = "encoding::bounded::<NAME_BYTES_MAX, _>")]
+    pub zone: Option<String>,
+}
+
+impl JoinRequest {
+    /// Returns whether the node succeeds only a member that has its name.
+    pub(crate) fn replaces_by_name(&self) -> bool {
+        self.member.name.is_some() && self.replace_address.is_none()
+    }
 }
 
 /// A request with its sender and receiver.
@@ -139,9 +151,9 @@ impl Rpc for Request {
 }
 
 impl Request {
-    /// Returns whether this is the only kind of request that a node outside the cluster may send.
-    pub(super) fn is_join(&self) -> bool {
-        matches!(self.body, RequestBody::Join(_))
+    /// Returns whether a process outside the cluster may send this request.
+    pub(super) fn is_external(&self) -> bool {
+        matches!(self.body, RequestBody::Join(_) | RequestBody::ScaleDown { .. })
     }
 }
 
@@ -178,7 +190,7 @@ pub(super) enum RequestBody {
         epoch: u64,
     },
     #[n(3)]
-    Join(#[n(0)] JoinRequest),
+    Join(#[n(0)] Box<JoinRequest>),
     #[n(4)]
     Survey {
         #[cbor(n(0), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
@@ -192,6 +204,14 @@ pub(super) enum RequestBody {
     /// Asks whether the receiver can apply changes. The response needs no disk I/O.
     #[n(6)]
     Probe,
+    #[n(7)]
+    ScaleDown {
+        #[n(0)]
+        target: ScaleDown,
+        /// Whether an earlier request of this sender was accepted.
+        #[n(1)]
+        has_started: bool,
+    },
 }
 
 /// A member's response to a survey.
@@ -246,7 +266,7 @@ pub enum Response {
         epoch: u64,
         /// Its record, with tokens.
         #[n(2)]
-        member: Member,
+        member: Box<Member>,
     },
     /// The sender has left the cluster.
     #[n(7)]
@@ -272,6 +292,30 @@ pub enum Response {
     /// The binary of a joining node is too old for the cluster.
     #[n(14)]
     UnsupportedLevel(#[n(0)] UnsupportedLevel),
+    /// Like [`Response::Suspect`], for a member that has the sender's name.
+    #[n(15)]
+    SuspectNamesake(#[n(0)] HostId),
+    /// The response to a [`ScaleDown`].
+    #[n(16)]
+    ScaleDown(#[n(0)] ScaleDownStatus),
+}
+
+/// The progress of a [`ScaleDown`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
+pub enum ScaleDownStatus {
+    /// No surplus member remains.
+    #[n(0)]
+    Complete,
+    /// The members with these names, separated by commas, are being decommissioned.
+    #[n(1)]
+    Leaving(#[cbor(n(0), with = "reason")] String),
+    /// The request has started no decommission, for this reason.
+    #[n(2)]
+    Refused(#[cbor(n(0), with = "reason")] String),
+    /// An operator has aborted one of the decommissions.
+    #[n(3)]
+    Aborted,
 }
 
 /// Encodes a reason, truncated to the length that the receiver accepts.

@@ -27,7 +27,10 @@ const INIT_LEFTOVERS: &[&str] = &[
     pending_join::TEMP_FILE_NAME,
     REJOIN_FILE,
     ABANDONED_DIR,
+    AUDIT_DIR,
 ];
+/// The default directory of the audit log, which outlasts a rejoin.
+pub const AUDIT_DIR: &str = "audit";
 
 const PASSWORD_FILE_BYTES_MAX: u64 = 4096;
 /// Enough for the files and directories of an empty node, with the smallest commit log.

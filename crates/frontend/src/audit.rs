@@ -46,7 +46,11 @@ pub fn configure(
     config: &Config,
 ) -> Result<(), OpenError> {
     let Platform { disk, clock, runtime, .. } = platform;
-    let directory = config.audit.directory.clone().unwrap_or_else(|| config.data_dir.join("audit"));
+    let directory = config
+        .audit
+        .directory
+        .clone()
+        .unwrap_or_else(|| config.data_dir.join(helenus_data_dir::open::AUDIT_DIR));
     let open = || AuditLog::open(&config.audit, &directory, disk, clock.clone(), runtime.clone());
     audit
         .configure(&config.audit, open)

@@ -161,7 +161,7 @@ impl NodeVirtualTables {
             int(i32::from(internode.port())),
             text(NATIVE_PROTOCOL_VERSION),
             text(PARTITIONER),
-            text(&config.rack),
+            text(member.map_or(&config.rack, |member| &member.rack)),
             text(RELEASE_VERSION),
             inet(clients.ip()),
             int(i32::from(clients.port())),

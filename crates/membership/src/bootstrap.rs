@@ -10,6 +10,7 @@ use helenus_platform::signal::wait_for;
 use helenus_topology::RangeMovementDriver;
 
 use crate::addresses::Seeds;
+use crate::location::{check_name, log_kept_rack};
 use crate::membership::{Membership, peer_addresses};
 
 /// Time to wait for the latest metadata before serving with the local copy.
@@ -25,12 +26,17 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Membership {
     /// Waits until the node can serve requests, bootstrapping it if it owns no ranges yet.
-    pub async fn join(&self, range_movements: &RangeMovementDriver) {
+    pub async fn join(&self, config: &Config, range_movements: &RangeMovementDriver) {
         if needs_bootstrap(self.local_state()) {
             self.bootstrap(range_movements).await;
         } else if !peer_addresses(&self.metadata).is_empty() {
             self.await_metadata_catch_up().await;
         }
+        // Another member may have taken the name while this one was down.
+        if let Err(error) = check_name(config, &self.metadata) {
+            tracing::warn!("the next start will fail: {error}");
+        }
+        log_kept_rack(config, &self.metadata);
         self.await_peers().await;
     }
 

@@ -170,6 +170,12 @@ impl Discovery<'_> {
     ) -> Result<InitDecision, OpenError> {
         let gossip = &self.messaging.gossip;
         let local = self.addresses.internode;
+        if !self.config.cluster.allow_initialization {
+            // This node knows that a cluster has existed, so it is no evidence to the contrary.
+            gossip.set_reported_seeds(None);
+            let (report, _) = self.query_own_seeds(seeds).await?;
+            return Ok(decide_join(&report).unwrap_or(InitDecision::Wait(WaitReason::Forbidden)));
+        }
         gossip.set_reported_seeds(Some(reported_seeds(seeds)));
         if !timer.timeout.is_zero() {
             let (report, _) = self.query_own_seeds(seeds).await?;
@@ -299,12 +305,14 @@ impl Discovery<'_> {
             voter: false,
             replaces: None,
             token_steps: Vec::new(),
+            name: config.node_name.clone(),
         };
         let request = JoinRequest {
             member,
             tokens: (&config.cluster.tokens).into(),
             replace_address: config.cluster.replace_address.clone(),
             confirmed_dead,
+            zone: config.zone.clone(),
         };
         let transport = messaging.transport();
         let mut rejection = None;

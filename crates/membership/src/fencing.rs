@@ -4,8 +4,9 @@
 //!
 //! ```text
 //! FENCED  the reason that peers gave when they fenced the node
-//! REJOIN  the id of a cluster that this node initialized by mistake, a space, and the address of
-//!         a node of the cluster that it belonged to before it lost its data
+//! REJOIN  what the next start abandons, a space, and the address of a node through which it joins.
+//!         That is either the id of a cluster that this node initialized by mistake, or the host
+//!         id of a named node that has left its cluster while it owned no ranges
 //! ```
 
 use std::collections::BTreeSet;
@@ -15,10 +16,12 @@ use std::path::Path;
 
 use helenus_cluster::fence::Fence;
 use helenus_cluster::identity::Identity;
+use helenus_cluster::members::MemberState;
+use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_data_dir::commit_log_dir;
 use helenus_data_dir::open::{
-    ABANDONED_DIR, OpenError, REJOIN_FILE, io_error, read_file, read_metadata,
+    ABANDONED_DIR, AUDIT_DIR, OpenError, REJOIN_FILE, io_error, read_file, read_metadata,
 };
 use helenus_gossip::{ClusterId, GossipView};
 use helenus_internode::{Internode, RejectReason, Rejection};
@@ -26,6 +29,9 @@ use helenus_node_config::Config;
 use helenus_platform::Platform;
 use helenus_platform::disk::Disk;
 use helenus_schema::KeyspaceKind;
+
+use crate::Addresses;
+use crate::membership::peer_addresses;
 
 const FENCED_FILE: &str = "FENCED";
 /// Ends the reason for a fence that is not permanent.
@@ -60,11 +66,17 @@ pub(crate) fn fence_peers(internode: &Internode, state: &ClusterState, view: &Go
 /// Records that the node is fenced, and returns the message for the operator.
 pub fn record_fence(
     disk: &dyn Disk,
-    dir: &Path,
+    config: &Config,
+    metadata: &Metadata,
     internode: Option<&Internode>,
     reason: &str,
 ) -> String {
+    let dir = &config.data_dir;
     let rejection = internode.and_then(|internode| internode.admission().local_fence());
+    let has_left = rejection.as_ref().is_none_or(|fence| fence.reason == Some(RejectReason::Left));
+    if has_left && record_departure(disk, config, metadata) {
+        return format!("{reason}. {REJOIN_NOTICE}");
+    }
     let is_provisional = rejection.is_some_and(|rejection| {
         rejection.reason == Some(RejectReason::Fenced) && rejection.epoch != u64::MAX
     });
@@ -73,6 +85,31 @@ pub fn record_fence(
         tracing::warn!(%error, "cannot write {FENCED_FILE}; the next start relies on the peers");
     }
     fenced_message(dir, &marker)
+}
+
+/// Tells the operator what follows from [`record_departure`].
+pub const REJOIN_NOTICE: &str = "If it is started again, it moves its files to `abandoned` in its \
+    data directory, and joins as a new member";
+
+/// Makes a named node join as a new member at its next start, if it was decommissioned or its join
+/// was aborted. Returns whether it will. A node that was removed as dead stays fenced instead.
+pub fn record_departure(disk: &dyn Disk, config: &Config, metadata: &Metadata) -> bool {
+    let host_id = metadata.host_id();
+    let state = metadata.state().members.get(&host_id).map(|member| member.state);
+    // A decommission passes through `LeftRing`, so a node that was still leaving has been removed.
+    let was_owner =
+        matches!(state, Some(MemberState::Normal | MemberState::Leaving | MemberState::Removing));
+    if config.node_name.is_none() || was_owner {
+        return false;
+    }
+    // A node that never received the metadata knows only its seeds.
+    let own_address = Addresses::from_config(config, None).internode;
+    let peer = peer_addresses(metadata).pop().unwrap_or(own_address);
+    let result = write_marker(disk, &config.data_dir, REJOIN_FILE, &format!("{host_id} {peer}"));
+    if let Err(error) = &result {
+        tracing::warn!(%error, "cannot write {REJOIN_FILE}");
+    }
+    result.is_ok()
 }
 
 fn fenced_message(dir: &Path, marker: &str) -> String {
@@ -115,8 +152,8 @@ pub fn request_rejoin(
     write_marker(disk, dir, REJOIN_FILE, &format!("{local_cluster} {peer}"))
 }
 
-/// Carries out a [`request_rejoin`]: moves the local cluster's files to [`ABANDONED_DIR`], and
-/// returns the peer through which to rejoin. Resumes after an interruption.
+/// Carries out a [`request_rejoin`] or a [`record_departure`]: moves the files to [`ABANDONED_DIR`],
+/// and returns the peer through which to rejoin. Resumes after an interruption.
 ///
 /// # Errors
 ///
@@ -132,12 +169,19 @@ pub(crate) fn prepare_rejoin(
     let path = dir.join(REJOIN_FILE);
     let is_id = |id: &str| id.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
     let fields = marker.split_once(' ').filter(|(id, _)| is_id(id));
-    let Some((cluster, peer)) = fields.and_then(|(id, peer)| Some((id, peer.parse().ok()?))) else {
+    let Some((id, peer)) = fields.and_then(|(id, peer)| Some((id, peer.parse().ok()?))) else {
         return Err(OpenError::Cluster(format!("{} is corrupt: delete it", path.display())));
     };
-    let target = dir.join(ABANDONED_DIR).join(cluster);
+    let target = dir.join(ABANDONED_DIR).join(id);
     match identity {
-        Some(identity) if identity.cluster_id.to_string() != cluster => {
+        Some(identity) if identity.host_id.to_string() == id => {
+            tracing::warn!(
+                "this node has left its cluster, and joins as a new member; its old files take up \
+                 space in {} until you delete them",
+                target.display()
+            );
+        }
+        Some(identity) if identity.cluster_id.to_string() != id => {
             finish_rejoin(disk, dir)?;
             return Ok(None);
         }
@@ -148,7 +192,7 @@ pub(crate) fn prepare_rejoin(
                 || state.members.all().count() > 1
             {
                 return Err(OpenError::Cluster(format!(
-                    "this node initialized cluster {cluster}, but the cluster of {peer} has the \
+                    "this node initialized cluster {id}, but the cluster of {peer} has the \
                      same name and a member at this address: the node probably lost its data and \
                      was its own only seed, or reached no other within cluster.seed_timeout. It \
                      has been used since, so it keeps its files and does not serve. To rejoin, \
@@ -159,10 +203,12 @@ pub(crate) fn prepare_rejoin(
                 )));
             }
             tracing::warn!(%peer, moved_to = %target.display(), "abandoning the unused cluster");
-            // The node gets a new host id, which must find the log's directory empty.
-            commit_log_dir::move_into_data_dir(platform, config, identity.host_id)?;
         }
         None => {}
+    }
+    if let Some(identity) = identity {
+        // The node gets a new host id, which must find the log's directory empty.
+        commit_log_dir::move_into_data_dir(platform, config, identity.host_id)?;
     }
     abandon(disk, dir, &target).map_err(io_error("cannot move files to", &target))?;
     Ok(Some(peer))
@@ -175,8 +221,8 @@ pub(crate) fn finish_rejoin(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError
 }
 
 fn abandon(disk: &dyn Disk, dir: &Path, target: &Path) -> io::Result<()> {
-    const RETAINED: [&str; 4] =
-        ["LOCK", helenus_data_dir::reserve::FILE_NAME, REJOIN_FILE, ABANDONED_DIR];
+    const RETAINED: [&str; 5] =
+        ["LOCK", helenus_data_dir::reserve::FILE_NAME, REJOIN_FILE, ABANDONED_DIR, AUDIT_DIR];
     // The file exists only after the move, and what lies beside it belongs to the join.
     if disk.exists(&dir.join(helenus_cluster::pending_join::FILE_NAME))?
         && !disk.exists(&dir.join("IDENTITY"))?

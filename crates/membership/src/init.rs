@@ -1,8 +1,9 @@
 //! Initialization of a single-node cluster.
 
 use helenus_cluster::change::Change;
+use helenus_cluster::cluster_init::WaitReason;
 use helenus_cluster::identity::Identity;
-use helenus_cluster::members::{Member, MemberState, SINGLE_COPY_LEVEL};
+use helenus_cluster::members::{Member, MemberState, NAMES_LEVEL, SINGLE_COPY_LEVEL};
 use helenus_cluster::metadata::Metadata;
 use helenus_data_dir::open::{
     DirectoryState, INIT_PROGRESS_FILE, LockedDirectory, OpenError, check_engine_formats,
@@ -83,6 +84,9 @@ pub(crate) fn init_cluster(
     addresses: &Addresses,
     host_id: Option<HostId>,
 ) -> Result<DirectoryState, OpenError> {
+    if !config.cluster.allow_initialization {
+        return Err(OpenError::Cluster(WaitReason::Forbidden.to_string()));
+    }
     if config.init_dir.is_some() {
         let path = config.data_dir.join(INIT_PROGRESS_FILE);
         let created = platform.disk.create(&path).and_then(|file| file.sync_data());
@@ -94,12 +98,16 @@ pub(crate) fn init_cluster(
     if config.create_single_copy && config.supported_level >= SINGLE_COPY_LEVEL {
         changes.push(Change::SingleCopy);
     }
+    let mut member = local_member(config, &identity, addresses);
+    if config.supported_level < NAMES_LEVEL {
+        member.name = None;
+    }
     let metadata = Metadata::create(
         platform.disk.clone(),
         platform.clock.clone(),
         &config.data_dir.join("metadata"),
         identity.cluster_id,
-        local_member(config, &identity, addresses),
+        member,
         &changes,
     );
     commit_identity(platform, config, identity, metadata.map_err(OpenError::Metadata)?)
@@ -112,12 +120,13 @@ pub fn local_member(config: &Config, identity: &Identity, addresses: &Addresses)
         internode_address: addresses.internode,
         cql_address: addresses.clients,
         data_center: config.data_center.clone(),
-        rack: config.rack.clone(),
+        rack: config.preferred_rack().to_owned(),
         tokens: identity.tokens.clone(),
         state: MemberState::Normal,
         feature_level: config.supported_level,
         voter: true,
         replaces: None,
         token_steps: Vec::new(),
+        name: config.node_name.clone(),
     }
 }

@@ -31,6 +31,8 @@ mod location;
 mod membership;
 mod messaging;
 #[cfg(feature = "server")]
+mod scale_down;
+#[cfg(feature = "server")]
 mod start;
 mod topology_events;
 #[cfg(feature = "server")]
@@ -42,6 +44,8 @@ pub use clock_skew::ClockSkews;
 pub use init::{local_member, open_standalone};
 pub use membership::{Membership, MembershipCommandError, ShutdownReason};
 pub use messaging::Messaging;
+#[cfg(feature = "server")]
+pub use scale_down::scale_down;
 #[cfg(feature = "server")]
 pub use start::open_member;
 pub use topology_events::{InternalAddresses, visible_members};

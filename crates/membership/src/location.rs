@@ -1,4 +1,4 @@
-//! Compares a node's configured data center and rack with those that it has registered.
+//! Compares a node's configured name, data center and rack with those that it has registered.
 
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::ring::Strategy;
@@ -21,13 +21,47 @@ pub(crate) fn inherit_location(config: &mut Config, metadata: &Metadata) {
     }
 }
 
+/// Rejects a member that is configured with the name of another.
+pub(crate) fn check_name(config: &Config, metadata: &Metadata) -> Result<(), OpenError> {
+    let state = metadata.state();
+    let Some(member) = state.members.get(&metadata.host_id()) else { return Ok(()) };
+    if member.name != config.node_name
+        && let Some(name) = &config.node_name
+        && let Some(owner) = state.members.named(name)
+    {
+        return Err(OpenError::Cluster(format!(
+            "this data directory belongs to {}, but node_name {name} belongs to the member at {}: \
+             correct node_name, or give each node its own directory",
+            member.label(),
+            owner.internode_address
+        )));
+    }
+    Ok(())
+}
+
+/// Warns if a node with a name runs outside the rack by which its replicas are placed.
+pub(crate) fn log_kept_rack(config: &Config, metadata: &Metadata) {
+    let preferred = config.preferred_rack();
+    if config.node_name.is_some()
+        && let Some(rack) = metadata.local_rack()
+        && rack != preferred
+    {
+        tracing::warn!(
+            "this node keeps its rack {rack}, although it runs in {preferred}, so the loss of one \
+             zone may take several replicas of a range; see docs/topology.md#name-your-nodes"
+        );
+    }
+}
+
 /// Rejects a change of data center or rack that would move replicas without their data.
 pub(crate) fn check_location(config: &Config, metadata: &Metadata) -> Result<(), OpenError> {
     let state = metadata.state();
     let Some(member) = state.members.get(&metadata.host_id()) else { return Ok(()) };
     let registered = &member.data_center;
     let configured = &config.data_center;
-    if registered == configured && member.rack == config.rack {
+    // A node with a name keeps its rack wherever it runs.
+    let keeps_rack = member.rack == config.rack || config.node_name.is_some();
+    if registered == configured && keeps_rack {
         return Ok(());
     }
     if !peer_addresses(metadata).is_empty() {

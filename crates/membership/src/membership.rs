@@ -45,7 +45,7 @@ pub enum ShutdownReason {
 pub enum MembershipCommandError {
     #[error("no member has the address or host id {0}; `helenus status` lists them")]
     UnknownMember(String),
-    #[error("several members have the address {0}: add the port or use the host id")]
+    #[error("several members have the address or name {0}: use the host id")]
     AmbiguousAddress(String),
     /// The metadata log rejected the change or could not commit it.
     #[error(transparent)]
@@ -129,10 +129,10 @@ impl Membership {
         }
     }
 
-    /// Resolves an address or host id to a member's host id.
+    /// Resolves an address, name or host id to a member's host id.
     pub fn resolve_member(&self, name: &str) -> Result<HostId, MembershipCommandError> {
         let state = self.metadata.state();
-        let mut matches = state.members.active().filter(|member| member.is_named(name));
+        let mut matches = state.members.active().filter(|member| member.is_identified_by(name));
         match (matches.next(), matches.next()) {
             (Some(member), None) => Ok(member.host_id),
             (None, _) => Err(MembershipCommandError::UnknownMember(name.to_owned())),
@@ -182,10 +182,11 @@ impl Membership {
 
     fn initial_application_states(&self, config: &Config) -> Vec<(StateKey, Value)> {
         let text = |text: &str| Value::from(text.as_bytes());
+        let rack = self.metadata.local_rack().unwrap_or_else(|| config.rack.clone());
         vec![
             (StateKey::STATUS, self.gossip_status().to_value()),
             (StateKey::DATA_CENTER, text(&config.data_center)),
-            (StateKey::RACK, text(&config.rack)),
+            (StateKey::RACK, text(&rack)),
             (StateKey::FEATURE_LEVEL, encode_u64(u64::from(config.supported_level))),
             (StateKey::METADATA_EPOCH, encode_u64(self.metadata.state().epoch)),
             (StateKey::REQUIRED_EPOCH, encode_u64(self.metadata.state().required_epoch())),

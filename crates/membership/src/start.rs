@@ -23,7 +23,7 @@ use crate::addresses::Seeds;
 use crate::clock_skew::probe_addresses;
 use crate::discovery::Discovery;
 use crate::init::init_cluster;
-use crate::location::check_location;
+use crate::location::{check_location, check_name};
 use crate::membership::peer_addresses;
 use crate::{Addresses, Messaging, authentication, discovery, fencing};
 
@@ -52,8 +52,8 @@ pub async fn open_member(
     let (lock, identity) = lock_directory(platform, config)?;
     let disk = platform.disk.as_ref();
     let dir = &config.data_dir;
-    let provisional_fence = fencing::check_recorded_fence(disk, dir)?;
     let former_peer = fencing::prepare_rejoin(platform, config, identity.as_ref())?;
+    let provisional_fence = fencing::check_recorded_fence(disk, dir)?;
     // Only now may the caller create the admin socket: the directory is locked and stays in place.
     on_wait("the node is starting");
     let needs_peers = former_peer.is_some()
@@ -188,6 +188,7 @@ async fn connect(
 ) -> Result<Option<ClusterConnection>, OpenError> {
     let has_peers = !peer_addresses(metadata).is_empty();
     let is_standalone = config.cluster.seeds.is_empty() && !has_peers;
+    check_name(config, metadata)?;
     check_location(config, metadata)?;
     if config.listen.storage_port == 0 {
         if !is_standalone {
@@ -208,7 +209,7 @@ async fn connect(
     // A seed may be another address of a member, which must not vote twice.
     let peers = peer_addresses(metadata);
     clock.count_votes(peers.iter().filter_map(|peer| origins.get(peer).copied()));
-    check_fence(platform, config, &messaging)?;
+    check_fence(platform, config, metadata, &messaging)?;
     // A node with the wrong secret must not become ready, or a rolling restart would continue.
     messaging.check_authenticated(contacts.len() / 2 + 1)?;
     Ok(Some((messaging, contacts)))
@@ -228,12 +229,13 @@ async fn is_accepted_by_member(messaging: &Messaging, metadata: &Metadata) -> bo
 fn check_fence(
     platform: &Platform,
     config: &Config,
+    metadata: &Metadata,
     messaging: &Messaging,
 ) -> Result<(), OpenError> {
     let Some(fence) = messaging.internode.admission().local_fence() else { return Ok(()) };
     let disk = platform.disk.as_ref();
     let internode = Some(&*messaging.internode);
-    let message = fencing::record_fence(disk, &config.data_dir, internode, &fence.text);
+    let message = fencing::record_fence(disk, config, metadata, internode, &fence.text);
     Err(OpenError::Cluster(message))
 }
 
@@ -253,7 +255,7 @@ async fn check_with_peers(
     for round in 1.. {
         let gossip = &messaging.gossip;
         let report = gossip.shadow_round(contacts.to_vec(), generation, REJOIN_ROUND_TIMEOUT).await;
-        check_fence(platform, config, messaging)?;
+        check_fence(platform, config, &store.metadata, messaging)?;
         if let Some((report, _)) = report {
             check_conflicts(store, addresses, messaging, &report).await?;
             renew_counter_id_if_stale(store, &report)?;

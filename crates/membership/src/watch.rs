@@ -95,6 +95,9 @@ impl ClusterWatcher {
                         next_load_publish = Duration::ZERO;
                     }
                 }
+                if !has_same_members && let Some(member) = state.members.get(&local_id) {
+                    gossip.set_state(StateKey::RACK, member.rack.as_bytes().into());
+                }
                 gossip.set_state(StateKey::STATUS, self.membership.gossip_status().to_value());
                 gossip.set_state(StateKey::METADATA_EPOCH, encode_u64(state.epoch));
                 gossip.set_state(StateKey::REQUIRED_EPOCH, encode_u64(state.required_epoch()));

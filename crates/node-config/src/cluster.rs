@@ -37,6 +37,10 @@ config_section! {
         /// are down or unreachable for that long.
         seed_timeout: Duration = Duration::ZERO
             => key("cluster.seed_timeout", Time(Duration::ZERO, HOUR)),
+        /// With false, a node with an empty data directory waits for an existing cluster, and never
+        /// initializes one. Set it once the cluster has formed, so that the loss of every seed's
+        /// data cannot lead to an empty database.
+        allow_initialization: bool = true => key("cluster.allow_initialization", Switch),
         /// Address advertised to other nodes and drivers. Required behind NAT. A node that listens
         /// on 0.0.0.0 defaults to the address of its default route.
         broadcast_address: Option<String> = None => key("cluster.broadcast_address", HOST),
@@ -51,8 +55,8 @@ config_section! {
             => key("cluster.internal_client_networks", NETWORKS),
         /// Topology operations.
         range_movement: RangeMovementConfig => Nested,
-        /// The dead member that this node replaces if its data directory is empty. Not needed at
-        /// that member's own address, and ignored once the node has joined.
+        /// The dead member that this node replaces if its data directory is empty. Not needed with
+        /// that member's node_name or, without names, at its address, and ignored once the node has joined.
         replace_address: Option<String> = None => key("cluster.replace_address", MEMBER),
         /// Time for which no member must be able to reach a node before this node replaces it. Set
         /// it above the time that a node needs to restart at another address.

@@ -23,7 +23,9 @@ use helenus_backup::config::BackupConfig;
 use helenus_cluster::config::RepairConfig;
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_config::config_section;
-use helenus_config::format::{Auto, NAME, Number, OPTIONAL_PATH, PATH, Size, Time};
+use helenus_config::format::{
+    Auto, Custom, NAME, Number, OPTIONAL_PATH, PATH, Size, Time, format_optional, parse_optional,
+};
 use helenus_config::units::{HOUR, MIB, MILLISECOND, TIB};
 use helenus_config::{AutoSize, Keys, MutableNested, Nested, Section, TlsConfig, key};
 use helenus_coordinator::config::Timeouts;
@@ -50,6 +52,10 @@ config_section! {
     pub struct Config {
         /// Name of the cluster. Must be the same on every node; drivers verify it.
         cluster_name: String = "Helenus".into() => key("cluster_name", NAME),
+        /// Name of this node, unique in its cluster. A node with an empty data directory replaces
+        /// the dead member of the same name, at any address. Without a name, it replaces the dead
+        /// member at its own address, unless that has a name.
+        node_name: Option<String> = None => key("node_name", OPTIONAL_NAME),
         /// Directory for this node's data, commit log and snapshots. Must not be shared.
         /// Initialized if empty.
         data_dir: PathBuf = "./helenus-data".into() => key("data_dir", PATH),
@@ -60,6 +66,9 @@ config_section! {
         data_center: String = "datacenter1".into() => key("data_center", NAME),
         /// Rack of this node.
         rack: String = "rack1".into() => key("rack", NAME),
+        /// Availability zone in which this node runs; requires node_name. A new member takes it as
+        /// its rack, unless every member of its data center is in the rack set above.
+        zone: Option<String> = None => key("zone", OPTIONAL_NAME),
         /// Number of request threads; 0 means one per core.
         worker_threads: usize = 0 => key("worker_threads", Number(0, 1024)),
         /// Memory for the node, including the page cache of its files, from which the other auto
@@ -140,6 +149,12 @@ config_section! {
     }
 }
 
+const OPTIONAL_NAME: Custom<Option<String>> = Custom {
+    valid_values: "1 to 255 printable characters, or empty",
+    parse: |text| parse_optional(text, NAME.parse),
+    show: format_optional,
+};
+
 /// Declares a field that no file, option or table shows or sets.
 struct NoKey;
 
@@ -171,6 +186,9 @@ impl Config {
         if self.commit_log.directory.as_ref().is_some_and(|dir| dir.starts_with(&self.data_dir)) {
             return Err("commit_log.directory must be outside data_dir".to_owned());
         }
+        if self.zone.is_some() && self.node_name.is_none() {
+            return Err("zone requires node_name: set that too, or use rack".to_owned());
+        }
         self.memtable.validate()?;
         self.limits.validate()?;
         if !self.cluster.seeds.is_empty() {
@@ -196,6 +214,11 @@ impl Config {
             0 => runtime.parallelism(),
             threads => threads,
         }
+    }
+
+    /// Returns the rack that the node would have in a new cluster.
+    pub fn preferred_rack(&self) -> &str {
+        self.zone.as_ref().unwrap_or(&self.rack)
     }
 
     /// Returns the clients selected by `cluster.internal_client_networks`.

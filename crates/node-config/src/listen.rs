@@ -52,6 +52,10 @@ config_section! {
         /// Names under which browsers may open the console, besides IP addresses, localhost and the
         /// node's advertised name. A name may start with `*.`.
         allowed_hosts: Vec<String> = Vec::new() => key("http.allowed_hosts", HOST_PATTERNS),
+        /// Whether a browser that opens the console as localhost counts as local from any address,
+        /// as behind a port that Docker publishes. Without authentication, everyone who can reach
+        /// the HTTP port can then run CQL.
+        trust_forwarded_port: bool = false => key("http.trust_forwarded_port", Switch),
     }
 }
 

@@ -37,6 +37,7 @@ mod views;
 // What a program needs to open, serve and stop a `Node`.
 pub use helenus_data_dir::open::OpenError;
 pub use helenus_membership::ShutdownReason;
+pub use helenus_membership::fencing::REJOIN_NOTICE;
 pub use helenus_node_config as config;
 pub use helenus_platform::Platform;
 pub use helenus_transport::Server;
@@ -50,4 +51,6 @@ pub use pools::{PoolRow, pool_rows};
 #[cfg(feature = "server")]
 pub use queues::QueueUsage;
 pub use readiness::NotReady;
+#[cfg(feature = "server")]
+pub use server::scale_down;
 pub use settings::ServerProcess;

@@ -7,6 +7,8 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::{Either, join, select};
+use helenus_cluster::fence::Fence;
+use helenus_cluster::scale_down::ScaleDown;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::read::ReadMetrics;
 use helenus_data_dir::clock::GuardedClock;
@@ -27,6 +29,26 @@ use crate::config::{Config, Seed};
 use crate::managed::ManagedServices;
 use crate::queues::{QueueUsage, queue_usage};
 use crate::{Node, Platform, metrics, tls};
+
+/// Runs [`helenus_membership::scale_down`], with the certificates that `config` names. Polling
+/// blocks on disk I/O.
+///
+/// # Errors
+///
+/// Fails if the cluster is unreachable or refuses.
+pub fn scale_down(
+    platform: Platform,
+    network: Arc<dyn Network>,
+    config: Config,
+    target: ScaleDown,
+    mut on_progress: impl FnMut(&str) + Send + 'static,
+) -> BoxFuture<'static, Result<(), OpenError>> {
+    Box::pin(async move {
+        let tls = tls::start(&platform, &config, &Registry::default())?;
+        let network = tls.internode_network(network);
+        helenus_membership::scale_down(&platform, network, &config, &target, &mut on_progress).await
+    })
+}
 
 impl Node {
     /// Opens the data directory like [`Node::open`] and joins the cluster.
@@ -98,7 +120,7 @@ impl Node {
             on_open(&node);
             if let Some(replication) = &managed.replication {
                 let join = async {
-                    managed.membership.join(&replication.range_movements).await;
+                    managed.membership.join(node.config(), &replication.range_movements).await;
                     managed.membership.await_promotion().await;
                     replication.rollback.await_catch_up().await;
                     node.clock_monitor().compare_with_peers().await;
@@ -132,15 +154,17 @@ impl Node {
 
     /// Completes with the reason once the node is fenced, or cannot follow the metadata log.
     async fn await_join_failure(&self) -> String {
-        let platform = self.platform();
-        let ManagedServices { membership, failure_state, config, .. } = &*self.managed;
+        let ManagedServices { membership, failure_state, .. } = &*self.managed;
         let fatal = wait_for([failure_state.changed()], || failure_state.fatal_reason());
         match select(pin!(membership.await_fence()), pin!(fatal)).await {
-            Either::Left((reason, _)) => {
-                fencing::record_fence(&*platform.disk, &config.data_dir, self.internode(), &reason)
-            }
+            Either::Left((reason, _)) => self.record_fence(&reason),
             Either::Right((reason, _)) => reason.to_owned(),
         }
+    }
+
+    fn record_fence(&self, reason: &str) -> String {
+        let disk = self.platform().disk.as_ref();
+        fencing::record_fence(disk, self.config(), self.metadata(), self.internode(), reason)
     }
 
     /// Announces the node to `seeds`, if it has internode messaging, and starts all services.
@@ -216,7 +240,7 @@ impl Node {
         match reason {
             ShutdownReason::Fenced(reason) => {
                 self.engine().drain();
-                ShutdownReason::Fenced(fencing::record_fence(disk, dir, self.internode(), &reason))
+                ShutdownReason::Fenced(self.record_fence(&reason))
             }
             ShutdownReason::Rejoin(peer) => {
                 self.engine().drain();
@@ -229,7 +253,16 @@ impl Node {
                     )),
                 }
             }
-            ShutdownReason::Left | ShutdownReason::Failed(_) => reason,
+            ShutdownReason::Left => {
+                let will_rejoin = fencing::record_departure(disk, self.config(), self.metadata());
+                if self.config().node_name.is_some() && !will_rejoin {
+                    self.engine().drain();
+                    let cause = Fence::Left.describe(self.metadata().host_id());
+                    return ShutdownReason::Fenced(self.record_fence(&cause));
+                }
+                reason
+            }
+            ShutdownReason::Failed(_) => reason,
         }
     }
 

@@ -16,11 +16,11 @@ use super::shared::{Inner, Result};
 use super::survey::Survey;
 use crate::change::Change;
 use crate::error::{MembershipError, MetadataError, StateError};
-use crate::members::{Member, MemberState};
+use crate::members::{Member, MemberState, NAMES_LEVEL};
 use crate::ring::{MEMBERS_MAX, allocate_tokens};
 use crate::state::ClusterState;
 use crate::transport::{
-    JoinRequest, MemberReport, MetadataTransport, Request, RequestBody, Response,
+    JoinRequest, MemberReport, MetadataTransport, Request, RequestBody, Response, TransportError,
 };
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -48,33 +48,78 @@ pub async fn join(
     seed: SocketAddr,
     request: &JoinRequest,
 ) -> Result<JoinResponse> {
-    let request = Request {
-        relay: None,
-        required_level: None,
-        cluster_id: ClusterId::NIL,
-        from: request.member.host_id,
-        from_address: request.member.internode_address,
-        to: HostId::NIL,
-        body: RequestBody::Join(request.clone()),
-    };
-    let to = Target { host_id: None, address: seed };
+    let sender = (request.member.host_id, request.member.internode_address);
     let join_error =
         |reason: &dyn std::fmt::Display| MetadataError::Join { seed, reason: reason.to_string() };
-    let call = transport.call(to, request);
-    let reply = runtime.timeout(JOIN_TIMEOUT, call).await;
     let reply =
-        reply.ok_or_else(|| join_error(&"request timed out"))?.map_err(|e| join_error(&e))?;
+        call_seed(runtime, transport, sender, seed, RequestBody::Join(Box::new(request.clone())));
+    let reply = reply.await.map_err(|error| join_error(&error))?;
     match reply {
         Response::Joined { cluster_id, epoch, member } => {
-            Ok(JoinResponse { cluster_id, epoch, member })
+            Ok(JoinResponse { cluster_id, epoch, member: *member })
         }
         Response::Rejected(reason) => Err(MetadataError::Rejected(reason)),
-        Response::Suspect(host) => Err(MetadataError::PredecessorSuspected(host)),
+        // Release 0.9.0 ignores the name, and offers the member that last had this address.
+        Response::Suspect(host) if request.replaces_by_name() => {
+            Err(MetadataError::Rejected(MembershipError::UnnamedMemberIsDown(host).to_string()))
+        }
+        Response::Suspect(host) | Response::SuspectNamesake(host) => {
+            Err(MetadataError::PredecessorSuspected(host))
+        }
         Response::InvalidReplacement(reason) => Err(MetadataError::InvalidReplacement(reason)),
         Response::UnsupportedLevel(error) => Err(MetadataError::UnsupportedLevel(error)),
         Response::Left => Err(join_error(&MembershipError::HostIdRetired)),
         _ => Err(join_error(&"unexpected response")),
     }
+}
+
+/// Sends a request from outside the cluster to whichever member is at `seed`.
+pub(super) async fn call_seed(
+    runtime: &Arc<dyn Runtime>,
+    transport: &dyn MetadataTransport,
+    (from, from_address): (HostId, SocketAddr),
+    seed: SocketAddr,
+    body: RequestBody,
+) -> Result<Response, TransportError> {
+    let request = Request {
+        relay: None,
+        required_level: None,
+        cluster_id: ClusterId::NIL,
+        from,
+        from_address,
+        to: HostId::NIL,
+        body,
+    };
+    let call = transport.call(Target { host_id: None, address: seed }, request);
+    let reply = runtime.timeout(JOIN_TIMEOUT, call).await;
+    reply.ok_or_else(|| TransportError("request timed out".to_owned()))?
+}
+
+/// Returns the record for which `request` applies, with the name and the rack that it would get.
+fn candidate_record(
+    state: &ClusterState,
+    request: &JoinRequest,
+) -> Result<Member, MembershipError> {
+    let mut candidate = request.member.clone();
+    if candidate.name.is_none() {
+        return Ok(candidate);
+    }
+    let registered = state.members.get(&candidate.host_id);
+    if let Some(former) = registered.or(replace::find_predecessor(state, request)?) {
+        // In another rack, the same tokens would replicate other ranges.
+        candidate.rack.clone_from(&former.rack);
+    } else if let Some(zone) = &request.zone {
+        let local = state.members.active().filter(|m| m.data_center == candidate.data_center);
+        let racks: BTreeSet<&String> = local.map(|member| &member.rack).collect();
+        // Beside one rack that predates the zones, a single node would get a replica of every range.
+        if racks != BTreeSet::from([&candidate.rack]) {
+            candidate.rack.clone_from(zone);
+        }
+    }
+    if state.feature_level < NAMES_LEVEL {
+        candidate.name = None;
+    }
+    Ok(candidate)
 }
 
 /// Registers a joining node, or fails with the reason for rejecting it.
@@ -87,7 +132,6 @@ pub(super) async fn register(
     if cluster_id.non_nil().is_some_and(|id| id != inner.cluster_id) {
         return Err(MembershipError::ForeignCluster.into());
     }
-    let candidate = &request.member;
     let host = request.member.host_id;
     let dead = match check_predecessor(inner, &proposer, &request).await? {
         Predecessor::None => None,
@@ -97,6 +141,7 @@ pub(super) async fn register(
     let token_seed = proposer.context.random.next_u64();
     let liveness = &proposer.context.liveness;
     let plan = |cluster_state: &ClusterState| -> Result<Vec<Change>> {
+        let candidate = &candidate_record(cluster_state, &request)?;
         let required = cluster_state.required_level();
         required.check(candidate.feature_level).map_err(MetadataError::UnsupportedLevel)?;
         if let Some(existing) = cluster_state.members.get(&host) {
@@ -137,7 +182,11 @@ pub(super) async fn register(
     }
     let state = inner.state.load_full();
     let member = Member::clone(state.members.get(&host).ok_or(MembershipError::UnknownMember)?);
-    Ok(Response::Joined { cluster_id: inner.cluster_id, epoch: state.epoch, member })
+    Ok(Response::Joined {
+        cluster_id: inner.cluster_id,
+        epoch: state.epoch,
+        member: Box::new(member),
+    })
 }
 
 /// The cluster's finding about the member that a joining node would succeed.
@@ -164,8 +213,11 @@ async fn check_predecessor(
     let state = inner.state.load_full();
     let predecessor = match replace::find_predecessor(&state, request) {
         Ok(Some(predecessor)) => predecessor,
-        Ok(None) => return Ok(Predecessor::None),
-        Err(error @ MembershipError::NothingToReplace(_)) => {
+        Ok(None) => {
+            check_unnamed_members(inner, proposer, &state, request).await?;
+            return Ok(Predecessor::None);
+        }
+        Err(error @ (MembershipError::NothingToReplace(_) | MembershipError::NameInUse { .. })) => {
             // The node gives up on this response, so it must not rest on outdated metadata.
             let survey = Survey::run(inner, proposer, &[]).await;
             survey.check_majority(inner)?;
@@ -182,20 +234,48 @@ async fn check_predecessor(
     let address = predecessor.internode_address;
     let survey = Survey::run(inner, proposer, &[host]).await;
     if survey.has_reached(&host) {
-        return match request.replace_address {
-            Some(_) => invalid(MembershipError::ReplacingLiveMember(inner.describe_peer(&host))),
-            None => Err(MembershipError::AddressInUse { host, address }.into()),
+        return match (&request.replace_address, request.member.name.clone()) {
+            (Some(_), _) => {
+                invalid(MembershipError::ReplacingLiveMember(inner.describe_peer(&host)))
+            }
+            (None, Some(name)) => invalid(MembershipError::NameInUse { name, address }),
+            (None, None) => Err(MembershipError::AddressInUse { host, address }.into()),
         };
     }
     survey.check_majority(inner)?;
     let live = survey.responders();
     // Report obstacles at once rather than after the delay.
-    replace::plan(&state, predecessor, &request.member, &live)?;
+    replace::plan(&state, predecessor, &candidate_record(&state, request)?, &live)?;
     Ok(if request.confirmed_dead == Some(host) {
         Predecessor::Dead { host, live }
+    } else if request.replaces_by_name() {
+        Predecessor::Respond(Response::SuspectNamesake(host))
     } else {
         Predecessor::Respond(Response::Suspect(host))
     })
+}
+
+/// Keeps a node with a new name from joining while it may be a member that lost its data before it
+/// could adopt that name.
+async fn check_unnamed_members(
+    inner: &Inner,
+    proposer: &Proposer<'_>,
+    state: &ClusterState,
+    request: &JoinRequest,
+) -> Result<(), MembershipError> {
+    let candidate = &request.member;
+    let unnamed = state.members.unnamed(&candidate.data_center);
+    let unnamed: Vec<HostId> = unnamed.map(|member| member.host_id).collect();
+    let is_new = state.members.get(&candidate.host_id).is_none();
+    if !(request.replaces_by_name() && is_new) || unnamed.is_empty() {
+        return Ok(());
+    }
+    let survey = Survey::run(inner, proposer, &unnamed).await;
+    survey.check_majority(inner)?;
+    match unnamed.into_iter().find(|host| !survey.has_reached(host)) {
+        Some(host) => Err(MembershipError::UnnamedMemberIsDown(host)),
+        None => Ok(()),
+    }
 }
 
 /// Plans the changes for a join request from a host id that is already registered.
@@ -221,9 +301,9 @@ fn handle_repeated_join(
             if existing.replaces.is_some() {
                 replace::check_location(existing, candidate)?;
             }
-            let Member { tokens, state, voter, replaces, token_steps, .. } = existing.clone();
+            let Member { tokens, state, voter, replaces, token_steps, name, .. } = existing.clone();
             let member =
-                Member { tokens, state, voter, replaces, token_steps, ..candidate.clone() };
+                Member { tokens, state, voter, replaces, token_steps, name, ..candidate.clone() };
             Ok(vec![Change::PutMember(member)])
         }
         _ => Err(MembershipError::DataDirectoryLost),
@@ -248,6 +328,7 @@ mod tests {
             voter: false,
             replaces: None,
             token_steps: Vec::new(),
+            name: None,
         }
     }
 

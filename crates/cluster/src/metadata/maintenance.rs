@@ -12,7 +12,7 @@ use helenus_platform::backoff::Backoff;
 use super::propose::{AckStatus, COMMIT_TIMEOUT, Proposer};
 use super::shared::{Inner, MetadataContext, Result};
 use crate::change::Change;
-use crate::members::{Member, MemberState, VOTERS_MAX};
+use crate::members::{Member, MemberState, NAMES_LEVEL, VOTERS_MAX};
 use crate::raft::Role;
 use crate::state::ClusterState;
 use crate::transport::Liveness;
@@ -123,8 +123,14 @@ fn local_member_update(
 ) -> Option<Member> {
     let recorded =
         state.members.get(&host).filter(|recorded| recorded.state != MemberState::Left)?;
-    let desired =
-        desired_record(recorded, &context.local_member, state.members.active().count() == 1);
+    let local = &context.local_member;
+    let mut desired = desired_record(recorded, local, state.members.active().count() == 1);
+    if let Some(name) = &local.name
+        && state.feature_level >= NAMES_LEVEL
+        && state.members.named(name).is_none()
+    {
+        desired.name = Some(name.clone());
+    }
     (desired != **recorded).then_some(desired)
 }
 
@@ -171,15 +177,16 @@ async fn next_voter_change(
 }
 
 /// Returns `recorded` updated with the local configuration. Data center and rack affect replica
-/// placement, so they change only in a single-node cluster.
+/// placement, so they change only in a single-node cluster. A node with a name always keeps its rack.
 fn desired_record(recorded: &Member, local: &Member, is_only_member: bool) -> Member {
     let location = if is_only_member { local } else { recorded };
+    let rack = if local.name.is_some() { &recorded.rack } else { &location.rack };
     Member {
         internode_address: local.internode_address,
         cql_address: local.cql_address,
         feature_level: local.feature_level,
         data_center: location.data_center.clone(),
-        rack: location.rack.clone(),
+        rack: rack.clone(),
         ..recorded.clone()
     }
 }

@@ -1,20 +1,22 @@
 //! Decides which member an empty node succeeds, and whether it may.
 //!
-//! The *predecessor* is the member at the node's address, or the one that `cluster.replace_address`
-//! names. If it owns ranges, the node takes over its tokens. If it was an unfinished replacement,
-//! the node takes its place. Otherwise it is removed, and the node joins with new tokens.
+//! The *predecessor* is the member that `cluster.replace_address` identifies, or else the one with
+//! the node's name. An address decides only if neither the node nor the member has a name, because
+//! addresses are reused where names are needed (design decision D35).
+//!
+//! If the predecessor owns ranges, the node takes over its tokens. If it was an unfinished
+//! replacement, the node takes its place. Otherwise it is removed, and the node joins with new tokens.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
-use helenus_schema::KeyspaceKind;
 
 use crate::change::Change;
 use crate::error::MembershipError;
 use crate::members::{Member, MemberState};
 use crate::operation_plan::transition_member;
-use crate::ring::{ReplicaMap, Strategy};
+use crate::scale_down::ReplicaHosts;
 use crate::state::ClusterState;
 use crate::transport::JoinRequest;
 
@@ -28,11 +30,21 @@ pub(super) fn find_predecessor<'a>(
         return Ok(None);
     }
     let address = request.member.internode_address;
+    let namesake = request.member.name.as_ref().and_then(|name| members.named(name));
+    if request.replaces_by_name() {
+        return match namesake {
+            Some(member) if members.replacement_of(&member.host_id).is_some() => {
+                Err(MembershipError::BeingRemoved(member.host_id))
+            }
+            namesake => Ok(namesake),
+        };
+    }
     let mut matches: Vec<&Arc<Member>> = match &request.replace_address {
-        Some(name) => (members.active().filter(|member| member.is_named(name)))
+        Some(name) => (members.active().filter(|member| member.is_identified_by(name)))
             .map(|member| members.replacement_of(&member.host_id).unwrap_or(member))
             .collect(),
         None => (members.active().filter(|member| member.internode_address == address))
+            .filter(|member| member.name.is_none())
             .filter(|member| members.replacement_of(&member.host_id).is_none())
             .collect(),
     };
@@ -41,7 +53,17 @@ pub(super) fn find_predecessor<'a>(
     match (matches.as_slice(), &request.replace_address) {
         ([], None) => Ok(None),
         ([], Some(name)) => Err(MembershipError::NothingToReplace(name.clone())),
-        ([member], _) => Ok(Some(*member)),
+        ([member], _) => match namesake {
+            Some(other)
+                if other.host_id != member.host_id && member.replaces != Some(other.host_id) =>
+            {
+                Err(MembershipError::NameInUse {
+                    name: other.label(),
+                    address: other.internode_address,
+                })
+            }
+            _ => Ok(Some(*member)),
+        },
         ([first, second, ..], _) => {
             Err(MembershipError::AmbiguousPredecessor(first.host_id, second.host_id))
         }
@@ -118,23 +140,10 @@ fn check_live_replicas(
     };
     let mut keyspaces = Vec::new();
     let mut down = BTreeSet::new();
-    for keyspace in state.schema.keyspaces().values() {
-        if keyspace.kind != KeyspaceKind::User || keyspace.tables.is_empty() {
-            continue;
-        }
-        let replication = state.previous_replication.get(&keyspace.id);
-        let strategy = Strategy::parse(replication.unwrap_or(&keyspace.options.replication));
-        let Ok(strategy) = strategy else { continue };
-        let map = ReplicaMap::new(state.ring.clone(), &strategy, None);
+    for keyspace in state.user_keyspaces() {
         let mut is_affected = false;
-        for range in state.ring.ranges() {
-            let replicas = map.replicas(range.end).iter().filter_map(|at| state.ring.member(*at));
-            let all: Vec<HostId> = replicas.clone().map(|replica| replica.host_id).collect();
-            let local = replicas.filter(|replica| replica.data_center == owner.data_center);
-            let local: Vec<HostId> = local.map(|replica| replica.host_id).collect();
-            if all.contains(&owner.host_id)
-                && !(all.len() > 1 && has_quorum(&all) && has_quorum(&local))
-            {
+        for ReplicaHosts { all, local } in state.replica_sets(keyspace, owner) {
+            if !(all.len() > 1 && has_quorum(&all) && has_quorum(&local)) {
                 is_affected = true;
                 down.extend(all.into_iter().filter(|host| !live.contains(host)));
             }
@@ -147,7 +156,7 @@ fn check_live_replicas(
         return Ok(());
     }
     let down = down.iter().filter_map(|host| state.members.get(host));
-    let down: Vec<String> = down.map(|member| member.internode_address.to_string()).collect();
+    let down: Vec<String> = down.map(|member| member.label()).collect();
     let keyspaces = keyspaces.join(", ");
     let down = down.join(", ");
     Err(MembershipError::NoLiveQuorum { host: owner.host_id, keyspaces, down })

@@ -393,8 +393,11 @@ impl Inner {
         }
     }
 
-    /// Returns the member's address for log messages, or its host id if the address is unknown.
+    /// Returns the member's name for a message, or else its address or its host id.
     pub(super) fn describe_peer(&self, host: &HostId) -> String {
+        if let Some(name) = self.state.load().members.get(host).and_then(|m| m.name.clone()) {
+            return name;
+        }
         self.address_of(host).map_or_else(|| host.to_string(), |to| to.address.to_string())
     }
 

@@ -10,8 +10,15 @@ use serde::{Deserialize, Serialize};
 /// Covers the field of each format that tells whether the file is encrypted.
 const FILE_START_BYTES: u64 = 128;
 /// The directories that hold user data.
-const DATA_DIRS: [&str; 6] =
-    ["engine/log", "engine/obsolete", "engine/quarantine", "engine/tables", "hints", "snapshots"];
+const DATA_DIRS: [&str; 7] = [
+    "abandoned",
+    "engine/log",
+    "engine/obsolete",
+    "engine/quarantine",
+    "engine/tables",
+    "hints",
+    "snapshots",
+];
 
 /// The state of encryption at rest, as one node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

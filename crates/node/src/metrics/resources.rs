@@ -134,7 +134,6 @@ pub(super) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
     let help =
         "The contents of the block cache: Bloom filters, SSTable indexes, and all other blocks.";
     registry.callback("helenus_block_cache_bytes", help, MetricKind::Gauge, cache_usage);
-    let config = &managed.config;
     let store = &managed.store;
     let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
     registry
@@ -142,13 +141,19 @@ pub(super) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
         .set((store.clock.wall_micros() - uptime.as_micros() as i64) / 1_000_000);
     let version = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
     registry.gauge("helenus_build_info", "Always 1; the label is the version.", version).set(1);
-    let identity = vec![
-        ("cluster_name", config.cluster_name.clone()),
-        ("data_center", config.data_center.clone()),
-        ("rack", config.rack.clone()),
-        ("host_id", store.metadata.host_id().to_string()),
-    ];
-    registry.gauge("helenus_node_info", "Always 1; the labels identify the node.", identity).set(1);
+    let config = managed.config.clone();
+    let metadata = store.metadata.clone();
+    let identity = move || {
+        let labels = vec![
+            ("cluster_name", config.cluster_name.clone()),
+            ("data_center", config.data_center.clone()),
+            ("rack", metadata.local_rack().unwrap_or_else(|| config.rack.clone())),
+            ("host_id", metadata.host_id().to_string()),
+        ];
+        vec![(labels, 1.0)]
+    };
+    let help = "Always 1; the labels identify the node.";
+    registry.callback("helenus_node_info", help, MetricKind::Gauge, identity);
 }
 
 fn disk_free_bytes(managed: &ManagedServices) -> Option<u64> {

@@ -82,6 +82,7 @@ fn initial_member() -> Member {
         voter: true,
         replaces: None,
         token_steps: Vec::new(),
+        name: None,
     }
 }
 

@@ -133,6 +133,7 @@ fn join_rejection(cluster: &SimCluster, candidate: Member) -> String {
         tokens: TokenRequest::default(),
         replace_address: None,
         confirmed_dead: None,
+        zone: None,
     };
     let request = async move { join(&runtime, &transport, seed, &request).await };
     cluster.block_on(request).unwrap_err().to_string()

@@ -1,0 +1,89 @@
+//! Both ends of a [`ScaleDown`] request.
+//!
+//! Its sender is not a member. Like a joining node, it is trusted because it has the cluster's
+//! secret or certificate.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use helenus_gossip::HostId;
+use helenus_platform::runtime::Runtime;
+
+use super::join::call_seed;
+use super::propose::{COMMIT_TIMEOUT, Proposer};
+use super::shared::{Inner, Result};
+use super::survey::Survey;
+use crate::error::MetadataError;
+use crate::members::Member;
+use crate::scale_down::ScaleDown;
+use crate::state::ClusterState;
+use crate::transport::{MetadataTransport, RequestBody, Response, ScaleDownStatus};
+
+/// Asks the member at `seed` to decommission the surplus members. The request is idempotent.
+/// With `has_started`, it does not start an aborted decommission again.
+///
+/// # Errors
+///
+/// Fails if that member is unreachable, or cannot decide. A retry may succeed.
+pub async fn request_scale_down(
+    runtime: &Arc<dyn Runtime>,
+    transport: &dyn MetadataTransport,
+    sender: (HostId, SocketAddr),
+    seed: SocketAddr,
+    target: &ScaleDown,
+    has_started: bool,
+) -> Result<ScaleDownStatus> {
+    let body = RequestBody::ScaleDown { target: target.clone(), has_started };
+    let reason = match call_seed(runtime, transport, sender, seed, body).await {
+        Ok(Response::ScaleDown(status)) => return Ok(status),
+        Ok(Response::Rejected(reason)) => reason,
+        Ok(_) => "unexpected response".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(MetadataError::Rejected(format!("{seed}: {reason}")))
+}
+
+pub(super) async fn handle(
+    inner: &Inner,
+    target: &ScaleDown,
+    has_started: bool,
+) -> Result<Response> {
+    let proposer = Proposer::new(inner)?;
+    // The sender stops the nodes once none is listed, so the list must not be outdated.
+    let survey = Survey::run(inner, &proposer, &[]).await;
+    let live = survey.responders();
+    if survey.check_majority(inner).is_err() {
+        // This is no refusal: the member may be cut off or have left, so the sender asks another.
+        target.plan(&inner.state.load(), &live)?;
+        return Err(MetadataError::Rejected("it reaches too few other members".to_owned()));
+    }
+    let latest = survey.most_up_to_date().map_or(0, |(_, report)| report.last_entry.1);
+    if inner.wait_for_epoch(latest, COMMIT_TIMEOUT).await < latest {
+        return Err(MetadataError::Rejected("its metadata is out of date".to_owned()));
+    }
+    let is_aborted = |state: &ClusterState| has_started && target.is_aborted(state);
+    let plan = |state: &ClusterState| {
+        if is_aborted(state) {
+            return Ok(Vec::new());
+        }
+        target.plan(state, &live).map_err(MetadataError::from)
+    };
+    match proposer.commit(COMMIT_TIMEOUT, plan).await {
+        Ok(None) => {}
+        Ok(Some(_)) => tracing::warn!("scaling {}* down to {}", target.prefix, target.replicas),
+        Err(MetadataError::Membership(reason)) => {
+            return Ok(Response::ScaleDown(ScaleDownStatus::Refused(reason.to_string())));
+        }
+        Err(error) => return Err(error),
+    }
+    let state = inner.state.load_full();
+    if is_aborted(&state) {
+        return Ok(Response::ScaleDown(ScaleDownStatus::Aborted));
+    }
+    let mut names = Vec::from_iter(target.surplus(&state).into_iter().map(Member::label));
+    names.sort();
+    if names.is_empty() {
+        return Ok(Response::ScaleDown(ScaleDownStatus::Complete));
+    }
+    Ok(Response::ScaleDown(ScaleDownStatus::Leaving(names.join(", "))))
+}
