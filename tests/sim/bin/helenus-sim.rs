@@ -16,9 +16,10 @@ use helenus_sim::cluster::{
 
 const USAGE: &str = "usage: helenus-sim SEED [--seeds N] \
                      [--mixed|--self-healing|--paxos|--indexes|--views|--token-moves|\
-                     --transactions] \
+                     --transactions|--names] \
                      [--nodes N] [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
-                     [--upgrades] [--only-dead-node] [--inject hints] [--shrink] [--quiet]";
+                     [--upgrades] [--only-dead-node] [--only-named] [--inject hints] \
+                     [--shrink] [--quiet]";
 
 fn main() -> ExitCode {
     match run() {
@@ -81,6 +82,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
     let mut options = Options::new(seed);
     let (mut seeds, mut should_shrink, mut quiet) = (1, false, false);
     let mut needs_dead_node = false;
+    let mut needs_names = false;
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
             "--seeds" => seeds = arguments.next()?.parse().ok()?,
@@ -91,6 +93,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
             "--indexes" => options = Options::indexes(seed),
             "--views" => options = Options::views(seed),
             "--token-moves" => options = Options::token_moves(seed),
+            "--names" => options = Options::names(seed),
             "--nodes" => options.nodes = arguments.next()?.parse().ok()?,
             "--upgrades" => options.upgrades = true,
             "--disks" => options.disk_faults = true,
@@ -105,13 +108,14 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
                 }
             }
             "--only-dead-node" => needs_dead_node = true,
+            "--only-named" => needs_names = true,
             "--shrink" => should_shrink = true,
             "--quiet" => quiet = true,
             _ => return None,
         }
     }
     let has_dead_node = options.mix.is_some_and(|mix| mix.faults.dead_node.is_some());
-    let is_skipped = needs_dead_node && !has_dead_node;
+    let is_skipped = (needs_dead_node && !has_dead_node) || (needs_names && !options.named_nodes);
     Some(Arguments { options, seeds, should_shrink, quiet, is_skipped })
 }
 

@@ -36,6 +36,9 @@ pub enum IncidentKind {
     /// The node is destroyed, and an empty one starts elsewhere with `replace_address`. The old
     /// node then returns with its data, and must be fenced.
     ReplaceAtNewAddress,
+    /// The node becomes unreachable, and an empty one starts with its name. Requires
+    /// [`Options::named_nodes`].
+    ReplaceByName(FormerOwner),
     /// The node is destroyed and removed. It then returns with its data, and must be fenced.
     RemoveNode,
     /// A new node joins.
@@ -50,6 +53,30 @@ pub enum IncidentKind {
     Repair,
     /// The replication factor changes to this value, and then back.
     ReplicationFactor(usize),
+}
+
+/// How a member that is replaced by name disappears and returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FormerOwner {
+    /// The reason that it is unreachable.
+    pub absence: Absence,
+    /// Whether `delay` counts from the registration of its successor, instead of from its start.
+    pub awaits_registration: bool,
+    /// Time until it returns, unless the replacement completes earlier.
+    pub delay: Duration,
+}
+
+/// The reason that a [`FormerOwner`] is unreachable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// Its process was killed.
+    Down,
+    /// It lost power and returns at another address. Its successor has the previous one.
+    Moved,
+    /// It is cut off from the other nodes, but not from the clients.
+    Partitioned,
+    /// Its process is paused.
+    Paused,
 }
 
 /// A fault that occurs once, shortly after its trigger is first observed.
@@ -119,6 +146,7 @@ pub(crate) fn plan(seed: u64, options: &Options) -> Vec<Fault> {
             _ => random.below(125),
         };
         let kind = match roll {
+            _ if options.named_nodes => IncidentKind::ReplaceByName(former_owner(&random)),
             0..18 => IncidentKind::Outage,
             18..28 => IncidentKind::Corruption,
             28..42 => IncidentKind::Replace,
@@ -149,9 +177,18 @@ pub(crate) fn plan(seed: u64, options: &Options) -> Vec<Fault> {
     (0..count).map(incident).collect()
 }
 
+fn former_owner(random: &SeededRandom) -> FormerOwner {
+    let absences = [Absence::Down, Absence::Moved, Absence::Partitioned, Absence::Paused];
+    let absence = absences[random.below(4) as usize];
+    let awaits_registration = random.next_bool(0.5);
+    let delay_max = if awaits_registration && random.next_bool(0.7) { 100 } else { 6_000 };
+    FormerOwner { absence, awaits_registration, delay: random_millis(random, 0, delay_max) }
+}
+
 fn disruption(random: &SeededRandom, kind: IncidentKind) -> Disruption {
     use IncidentKind as K;
-    let is_join = matches!(kind, K::Replace | K::ReplaceAtNewAddress | K::Bootstrap);
+    let is_join =
+        matches!(kind, K::Replace | K::ReplaceAtNewAddress | K::ReplaceByName(_) | K::Bootstrap);
     let trigger = match random.below(10) {
         _ if matches!(kind, K::Outage | K::Corruption | K::Repair) => Trigger::Repair,
         0 => Trigger::Repair,

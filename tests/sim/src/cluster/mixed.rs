@@ -218,6 +218,7 @@ impl Options {
             disk_faults: random.next_bool(0.2),
             multi_dc,
             incidents: u32::from(has_incident),
+            named_nodes: has_incident && SeededRandom::new(seed ^ 0x4a_3e5).next_bool(0.4),
             repair_scheduler: random.next_bool(0.8),
             ..Self::new(seed)
         }

@@ -19,6 +19,7 @@ pub mod indexed_table;
 mod linearizability;
 mod members;
 mod mixed;
+mod names;
 mod operator;
 mod oracle;
 mod private_table;
@@ -51,7 +52,9 @@ use parking_lot::Mutex;
 pub use crate::harness::InjectedBug;
 pub use faults::{Fault, FaultKind, FaultSet};
 pub use hints::HintCoverage;
-pub use incidents::{Disruption, Effect, Incident, IncidentKind, Role, Trigger};
+pub use incidents::{
+    Absence, Disruption, Effect, FormerOwner, Incident, IncidentKind, Role, Trigger,
+};
 pub use linearizability::History;
 pub use mixed::{Mix, RareFaults, TableFeatures, TransactionalMode};
 pub use progress::Progress;
@@ -133,6 +136,8 @@ pub struct Options {
     pub token_moves: bool,
     /// Whether the first incident destroys a node's disk.
     pub starts_with_loss: bool,
+    /// Whether the nodes have names, and every incident is a replacement by name.
+    pub named_nodes: bool,
     /// Whether the nodes schedule repairs, which can hide gaps left by hints or streaming.
     pub repair_scheduler: bool,
     /// Whether the cluster starts at the previous feature level, and is upgraded, partly rolled back
@@ -258,6 +263,7 @@ impl Options {
             incidents: 0,
             token_moves: false,
             starts_with_loss: false,
+            named_nodes: false,
             repair_scheduler: random.next_bool(0.5),
             upgrades: false,
             injected_bug: None,
@@ -278,6 +284,27 @@ impl Options {
             incidents: 4,
             repair_scheduler: seed % 3 != 2,
             ..Self::new(seed)
+        }
+    }
+
+    /// Returns a run of replacements by name, with deletions or, for every third seed, lightweight
+    /// transactions.
+    #[must_use]
+    pub fn names(seed: u64) -> Self {
+        let random = SeededRandom::new(seed ^ 0x4a_3e5);
+        let workload = if seed % 3 == 1 { Workload::Transactions } else { Workload::Deletions };
+        Self {
+            nodes: [3, 3, 3, 4][random.below(4) as usize],
+            // Slow links make the former owner's return overlap with the steps of the replacement.
+            latency_max: Duration::from_millis([1, 5, 20][random.below(3) as usize]),
+            clients: 3,
+            duration: Duration::from_secs(20),
+            workloads: workload.into(),
+            disk_faults: false,
+            // The second one reuses the address that the first has freed.
+            incidents: 2,
+            named_nodes: true,
+            ..Self::self_healing(seed)
         }
     }
 
@@ -486,6 +513,7 @@ impl Options {
         config.cluster.seeds.truncate(self.nodes);
         config.data_center = data_center.to_owned();
         config.rack = format!("rack{}", number % 3);
+        config.node_name = self.named_nodes.then(|| format!("db-{number}"));
         config.commit_log.sync = self.durability;
         config.commit_log.segment_size = 1 << 17;
         config.memtable.flush_size.bytes = 8 << 10;
@@ -532,7 +560,7 @@ impl Options {
             config.cluster.replace_delay = Duration::from_secs(2);
             config.views.sweep_delay = Duration::from_secs(1);
         }
-        if self.runs(Workload::MultiPartition) {
+        if self.runs(Workload::MultiPartition) || self.named_nodes {
             // Few ranges keep repairs and range movements cheap.
             config.cluster.tokens.num_tokens = 3;
             config.cluster.replace_delay = Duration::from_secs(2);
@@ -853,7 +881,13 @@ impl Simulation {
         for machine in &self.cluster.machines {
             let number = machine.number;
             let is_evicted = self.inventory.evicted.contains(&number);
-            match machine.failure() {
+            let failure = machine.failure();
+            if let Some(succession) = self.inventory.succession
+                && succession.allows_stop(number, failure.as_deref())
+            {
+                continue;
+            }
+            match failure {
                 Some(reason) if is_evicted && reason.contains(DECOMMISSIONED_ERROR) => {}
                 Some(reason) => return Err(format!("node {number}: {reason}")),
                 None if machine.has_left() && !machine.should_leave() && !is_evicted => {

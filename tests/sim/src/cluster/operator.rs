@@ -20,7 +20,8 @@ use helenus_schema::Table;
 use helenus_storage::model::TableId;
 use serde_json::Value;
 
-use super::incidents::{Disruption, Effect, Incident, IncidentKind, Role, Trigger};
+use super::incidents::{Disruption, Effect, FormerOwner, Incident, IncidentKind, Role, Trigger};
+use super::names::Succession;
 use super::workload::PRIVATE_TABLE_PREFIX;
 use super::{CHECK_INTERVAL, Fault, FaultKind, Simulation};
 use crate::workload::locked;
@@ -41,6 +42,8 @@ pub(super) struct Inventory {
     pub(super) evicted: BTreeSet<usize>,
     /// Whether a replica is lost, or the replication factor is too low to lose one.
     pub(super) is_degraded: bool,
+    /// The replacement by name whose former owner has yet to be fenced.
+    pub(super) succession: Option<Succession>,
     /// The corrupt SSTable that has yet to leave its node's table.
     corrupt_file: Option<(usize, TableId, String)>,
 }
@@ -118,6 +121,9 @@ impl Simulation {
             K::ReplaceAtNewAddress | K::RemoveNode => {
                 return self.run_eviction(recovery, host, spare, downtime);
             }
+            K::ReplaceByName(former_owner) => {
+                return self.run_succession(recovery, former_owner, spare, downtime);
+            }
             K::Bootstrap => {
                 self.inventory.members.insert(spare);
                 (recovery.subject, recovery.empty_start) = (spare, Some((self.now(), spare)));
@@ -170,14 +176,18 @@ impl Simulation {
         })
     }
 
+    /// Kills a node. It stays down until it is powered on, even if an overlapping fault ends.
+    pub(super) fn keep_down(&self, node: usize) {
+        self.cluster.kill(node);
+        self.cluster.machines[node].set_absent();
+    }
+
     fn run_outage(&mut self, recovery: &mut Recovery, downtime: Duration) -> Result<(), String> {
         let node = recovery.subject;
         recovery.untriggered.retain(|fault| {
             matches!(fault.effect, Effect::Kill | Effect::PowerLoss(_) | Effect::Restart)
         });
-        // An absent machine stays down when an overlapping fault ends.
-        self.cluster.kill(node);
-        self.cluster.machines[node].set_absent();
+        self.keep_down(node);
         let end = self.now() + downtime;
         while self.now() < end {
             self.disrupt(recovery)?;
@@ -238,14 +248,50 @@ impl Simulation {
         Ok(())
     }
 
+    /// Replaces the subject by name, and waits until it has returned and has been fenced.
+    fn run_succession(
+        &mut self,
+        mut recovery: Recovery,
+        former_owner: FormerOwner,
+        spare: usize,
+        downtime: Duration,
+    ) -> Result<(), String> {
+        let (node, start_time) = (recovery.subject, self.now() + downtime);
+        let (host, previous) = (self.host_id(node)?, self.newest_state()?);
+        let successor = self.begin_succession(node, spare, former_owner, start_time)?;
+        self.inventory.members.remove(&node);
+        self.inventory.members.insert(successor);
+        (recovery.subject, recovery.empty_start) = (successor, Some((start_time, successor)));
+        // A spare machine may have a member's name from an earlier incident.
+        recovery.untriggered.retain(|disruption| disruption.effect != Effect::Join);
+        self.await_recovery_from(&mut recovery)?;
+
+        let (new_host, state) = (self.host_id(successor)?, self.newest_state()?);
+        let expected = previous.members.get(&host).map(|member| (&member.name, &member.rack));
+        let actual = state.members.get(&new_host).map(|member| (&member.name, &member.rack));
+        if actual != expected {
+            return Err(format!("node {successor} is {actual:?} instead of {expected:?}"));
+        }
+        let deadline = self.now() + INCIDENT_TIMEOUT;
+        while self.inventory.succession.is_some() {
+            if self.now() > deadline {
+                return Err(format!("the former owner {host} was not fenced"));
+            }
+            self.advance_succession(true)?;
+            self.run_for(CHECK_INTERVAL)?;
+        }
+        self.end_loss();
+        Ok(())
+    }
+
     /// Returns whether an evicted node has stopped.
-    fn has_stopped(&self, node: usize) -> bool {
+    pub(super) fn has_stopped(&self, node: usize) -> bool {
         let machine = &self.cluster.machines[node];
         machine.has_left() || machine.failure().is_some()
     }
 
     /// Takes a machine that is no longer a member out of service. Its address may be reused.
-    fn retire(&mut self, node: usize) {
+    pub(super) fn retire(&mut self, node: usize) {
         self.cluster.destroy(node);
         self.inventory.members.remove(&node);
         self.inventory.evicted.remove(&node);
@@ -304,6 +350,7 @@ impl Simulation {
         let deadline = self.now() + INCIDENT_TIMEOUT;
         let mut next_action = self.now();
         loop {
+            self.advance_succession(false)?;
             self.disrupt(recovery)?;
             if let Some((_, node)) = recovery.empty_start.take_if(|(time, _)| *time <= self.now()) {
                 self.start_empty(node);
@@ -489,7 +536,12 @@ impl Simulation {
         self.cluster.log.append(&format!("--- node {victim}: {disruption:?}"));
         let can_lose = !self.inventory.is_degraded && self.cluster.machines[victim].is_member();
         let is_joining = victim == recovery.subject
-            && matches!(recovery.kind, IncidentKind::Replace | IncidentKind::ReplaceAtNewAddress)
+            && matches!(
+                recovery.kind,
+                IncidentKind::Replace
+                    | IncidentKind::ReplaceAtNewAddress
+                    | IncidentKind::ReplaceByName(_)
+            )
             && recovery.empty_start.is_none();
         let kind = match effect {
             Effect::Abort => return self.abort_newest_operation(recovery),

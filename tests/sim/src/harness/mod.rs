@@ -326,6 +326,20 @@ impl SimCluster {
         reason
     }
 
+    /// Waits until a node stops because it is no longer a member, and cuts its power. It can then
+    /// be started again.
+    #[track_caller]
+    pub fn await_left(&self, node: usize) {
+        let machine = &self.machines[node];
+        self.run_until(&format!("node {node} has left"), || {
+            machine.has_left() || machine.failure().is_some()
+        });
+        if let Some(reason) = machine.failure() {
+            assert!(reason.contains("has left"), "node {node}: {reason}");
+        }
+        self.restore_disk(node, &self.save_disk(node));
+    }
+
     /// Returns the messages that a node has logged.
     #[must_use]
     pub fn logged_by(&self, node: usize) -> Vec<String> {

@@ -110,6 +110,25 @@ fn cluster_heals_after_permanent_losses() {
 }
 
 #[test]
+fn replacement_by_name_fences_the_former_owner() {
+    const SEEDS: u64 = 4;
+    let events = run_seeds(SEEDS, |options| Options::names(options.seed));
+    println!("{events:#?}");
+    assert_eq!(events["former owners fenced"], 2 * seeds(SEEDS).count() as u64);
+    // A replay of a single seed need not contain everything.
+    if seeds(SEEDS).count() as u64 >= SEEDS {
+        for event in [
+            "bytes streamed",
+            "returns before the replacement",
+            "returns during the replacement",
+            "returns after the replacement",
+        ] {
+            assert!(events.get(event).is_some_and(|count| *count > 0), "no {event} on any seed");
+        }
+    }
+}
+
+#[test]
 fn invariants_hold_under_random_faults() {
     run_seeds(4, |options| options);
 }

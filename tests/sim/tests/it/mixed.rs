@@ -46,6 +46,18 @@ fn embedded_database_grows_under_mixed_faults() {
 }
 
 #[test]
+fn mixed_seeds_replace_nodes_by_name() {
+    let is_suitable = |options: &Options| {
+        let faults = options.mix.unwrap().faults;
+        options.named_nodes && !(faults.long_delay || faults.merging_restore)
+    };
+    let options = (0..).map(Options::mixed).find(is_suitable).unwrap();
+    let report = run(&options);
+    assert_eq!(report.violations, [""; 0], "seed {}", options.seed);
+    assert_eq!(report.events["former owners fenced"], 1);
+}
+
+#[test]
 fn mixed_seeds_scan_and_skip_column_blocks() {
     let mut unseen = vec!["column blocks scanned", "column blocks skipped"];
     for options in (0..20).map(Options::mixed) {

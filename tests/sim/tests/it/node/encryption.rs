@@ -28,7 +28,7 @@ const MARKER: &str = "Zq7xW2pLk9vRt4Ym";
 const URL: &str = "/shared/backups";
 
 /// Returns a shared disk with the master keys `/shared/a` and `/shared/b`.
-fn shared_disk() -> Arc<dyn Disk> {
+pub(super) fn shared_disk() -> Arc<dyn Disk> {
     let disk = MemoryDisk::new();
     disk.create_dir_all(Path::new("/shared")).unwrap();
     for name in ["a", "b"] {
@@ -39,7 +39,7 @@ fn shared_disk() -> Arc<dyn Disk> {
 }
 
 /// Configures the current master key, followed by the previous one.
-fn set_keys(config: &mut Config, keys: &[&str]) {
+pub(super) fn set_keys(config: &mut Config, keys: &[&str]) {
     let path = |index: usize| keys.get(index).map(|name| Path::new("/shared").join(name));
     config.encryption.key_file = path(0);
     config.encryption.previous_key_file = path(1);

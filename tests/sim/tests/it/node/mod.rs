@@ -16,6 +16,7 @@ mod full_disk;
 mod member_snapshots;
 mod membership;
 mod metadata_recovery;
+mod names;
 mod operations;
 mod range_movement;
 mod read_repair;

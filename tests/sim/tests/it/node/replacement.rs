@@ -27,7 +27,7 @@ pub(super) fn populated_cluster(seed: u64, nodes: usize, factor: usize) -> SimCl
     cluster
 }
 
-fn populate(cluster: &SimCluster, factor: usize) {
+pub(super) fn populate(cluster: &SimCluster, factor: usize) {
     cluster.create_keyspace("k", factor);
     cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
     for row in 0..ROWS {
@@ -75,7 +75,7 @@ fn replaced_by(cluster: &SimCluster, node: usize) -> Option<HostId> {
 }
 
 /// Slows `node` down, and runs until node 0 records a member in `state`.
-fn run_until_member_is(cluster: &SimCluster, node: usize, state: MemberState) -> HostId {
+pub(super) fn run_until_member_is(cluster: &SimCluster, node: usize, state: MemberState) -> HostId {
     let set_delay = |delay| {
         let latency = Latency { min: delay, max: delay, ..Latency::default() };
         let peers = cluster.nodes().filter(|peer| *peer != node);
