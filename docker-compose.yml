@@ -24,6 +24,8 @@ x-environment: &environment
   HELENUS_CLUSTER_SEEDS: 172.30.77.11,172.30.77.12,172.30.77.13
   # Drivers in containers discover the nodes' own addresses, and all others the published ports.
   HELENUS_CLUSTER_INTERNAL_CLIENT_NETWORKS: 172.30.77.8/29,172.30.77.128/25
+  # Enables the console's editor. Whoever can reach the HTTP ports can also reach the CQL ports.
+  HELENUS_HTTP_TRUST_FORWARDED_PORT: "true"
   HELENUS_BACKUP_URL: /backups
   HELENUS_BACKUP_ARCHIVE_INTERVAL: 10s
 

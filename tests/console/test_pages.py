@@ -86,7 +86,7 @@ def test_overview_shows_resources_only_of_responding_nodes(page, nodes):
 
 def test_overview_does_not_wait_for_other_nodes(page, nodes):
     def hold_requests_to_all_nodes(route):
-        if route.request.post_data_json["command"] != "allnodes":
+        if route.request.post_data_json["command"] not in ("allnodes", "problems"):
             route.continue_()
 
     page.route("**/api/admin", hold_requests_to_all_nodes)

@@ -15,6 +15,8 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.error
+import urllib.request
 
 import pytest
 from cassandra import ConsistencyLevel
@@ -100,6 +102,24 @@ def test_cluster_starts_in_any_order(clean_project, order):
     client = session()
     assert len(client.cluster.metadata.all_hosts()) == 3
     client.cluster.shutdown()
+
+
+def test_console_runs_cql_only_for_its_own_page(clean_project):
+    compose("up", "-d", "--no-build")
+    wait_ready(*map(container, ADDRESSES))
+    browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
+
+    def post(path, body, **headers):
+        headers |= {"Content-Type": "application/json", "X-Helenus-Console": "1"}
+        request = urllib.request.Request(f"http://127.0.0.1:9180/api/{path}", json.dumps(body).encode(), headers)
+        return json.load(browser.open(request, timeout=DEADLINE_SECONDS))
+
+    assert post("session", {})["may_read_data"]
+    query = {"statement": "SELECT key FROM system.local", "consistency": "ONE"}
+    assert post("cql", query)["result"]["rows"] == [["local"]]
+    for headers in [{"Host": "attacker.test:9180"}, {"Origin": "http://attacker.test"}]:
+        with pytest.raises(urllib.error.HTTPError, match="403"):
+            post("cql", query, **headers)
 
 
 def test_drivers_discover_reachable_addresses(clean_project):
@@ -321,7 +341,7 @@ def test_wiped_volumes_are_replaced_under_load(clean_project):
 
     def members(node):
         status = run("docker", "exec", container(node), "/usr/local/bin/helenus", "status")
-        rows = [line.split() for line in status.splitlines() if "172.30.77." in line]
+        rows = [line.split() for line in status.splitlines() if re.match("[UD][A-Z] ", line)]
         return sorted((row[0], row[1]) for row in rows), {row[-2] for row in rows}
 
     _, original_ids = members("node1")

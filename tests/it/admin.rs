@@ -339,7 +339,7 @@ async fn corrupt_sstable_is_reported_and_quarantined() {
     assert!(error.contains(&file), "{error}");
     write_orders(&shop, 60..70, "second").await;
     for (command, expected) in [
-        (&["status"][..], "Corrupt SSTables: 1".to_string()),
+        (&["status"][..], "has corrupt SSTables in shop.orders".to_string()),
         (&["info"], format!("{file} of shop.orders (unreadable): ")),
         (&["tablestats", "shop.orders"], format!("Corrupt SSTable: {file}")),
     ] {
@@ -367,7 +367,7 @@ async fn corrupt_sstable_is_reported_and_quarantined() {
     assert_eq!(std::fs::read(quarantined).unwrap(), bytes);
     assert!(!corrupted_path.exists());
     assert_eq!(read_orders(&shop).await.len(), 10);
-    assert!(!helenus_ok(dir.path(), &["status"]).contains("Corrupt"));
+    assert!(!helenus_ok(dir.path(), &["status"]).contains("has corrupt"));
     drop(shop);
     node.kill();
     let node = Node::start(dir.path(), &[]);

@@ -215,11 +215,26 @@ fn only_read_only_admin_commands_are_exposed() {
     root.admin("drain").fails(403, "does not run");
     let nested = json!({"command": "allnodes", "inner": {"command": "drain"}});
     root.post("admin", nested).fails(403, "does not run");
+    let reload = json!({"command": "allnodes", "inner": {"command": "reloadconfig"}});
+    root.post("admin", reload).fails(403, "does not run");
     let ambiguous = r#"{"command": "drain", "command": "info"}"#;
     assert_eq!(root.send("POST", "/api/admin", ambiguous).json()["state"], "normal");
     root.cql("HELENUS ADMIN ?").fails(400, "must be one value");
     let injection = json!({"keyspace": "system\".\"local\" --", "table": "x"});
     root.post("describe", injection).fails(400, "not found");
+}
+
+#[test]
+fn trusted_forwarded_port_has_the_editor_but_not_for_other_pages() {
+    let dir = TempDir::new();
+    let (_node, browser) = start(&dir, &["http.address=0.0.0.0", "http.trust_forwarded_port=true"]);
+    let source = TokioNetwork.local_ip().unwrap_or(browser.source);
+    let browser = Browser { source, ..browser }.anonymous();
+    browser.cql(SELECT).json();
+    browser.with("Host", "evil.com").cql(SELECT).fails(403, "http.allowed_hosts");
+    browser.with("Origin", "http://evil.com").cql(SELECT).fails(403, "own page");
+    browser.with("X-Helenus-Console", "").cql(SELECT).fails(403, "own page");
+    browser.with("X-Forwarded-For", "10.0.0.9").cql(SELECT).fails(403, "loopback_only");
 }
 
 #[test]
@@ -237,8 +252,9 @@ fn anonymous_clients_read_data_only_over_loopback() {
         let top = json!({"command": "toppartitions", "names": [], "count": 5, "cluster": true});
         eventually(|| {
             local.cql("INSERT INTO k.t (k) VALUES ('private')").json();
-            local.post("admin", top.clone()).body.contains("private")
+            local.admin("problems").body.contains("private")
         });
+        assert!(local.post("admin", top.clone()).body.contains("private"));
 
         let mut remotes = vec![
             local.with("X-Forwarded-For", "127.0.0.1"),
@@ -256,6 +272,7 @@ fn anonymous_clients_read_data_only_over_loopback() {
             let partitions = remote.post("admin", top.clone()).json();
             assert_eq!(partitions["writes"][0]["table"], "t");
             assert!(!partitions.to_string().contains("private"), "{partitions}");
+            assert!(!remote.admin("problems").json().to_string().contains("private"));
             let statements = json!({"command": "statementstats", "cluster": true});
             let statements = remote.post("admin", statements).json().to_string();
             assert!(statements.contains("INSERT") && !statements.contains("private"));

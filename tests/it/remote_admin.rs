@@ -214,6 +214,30 @@ fn commands_need_mbean_permissions_and_are_audited() {
 }
 
 #[test]
+fn all_nodes_needs_the_commands_own_access_and_is_audited() {
+    let node = SecuredNode::start(&["ann"], &[]);
+    node.cql("GRANT SELECT ON ALL MBEANS TO ann");
+    node.admin("ann", "settimeout read 9000 --all-nodes").fails_with("no EXECUTE permission");
+    node.cql("GRANT EXECUTE ON ALL MBEANS TO ann");
+    node.admin("ann", "settimeout read 9000 --all-nodes").succeeds();
+    node.admin("ann", "disableauditlog --all-nodes").fails_with("Only superusers");
+    helenus_ok(node.dir.path(), &["alive"]);
+    let records: Vec<String> = node.stop().iter().map(Value::to_string).collect();
+    let count = |word: &str| records.iter().filter(|line| line.contains(word)).count();
+    assert_eq!([count("settimeout"), count("\"ready\"")], [2, 0], "{records:#?}");
+}
+
+#[test]
+fn status_lists_only_the_problems_of_readable_tables() {
+    let node = SecuredNode::start(&["viewer"], &[]);
+    node.cql("GRANT SELECT ON ALL MBEANS TO viewer");
+    node.cql(&"INSERT INTO shop.orders (k, v) VALUES (1, 'tea');".repeat(100));
+    let status = node.admin("cassandra", "status").succeeds();
+    assert!(status.contains("Hot partition in shop.orders"), "{status}");
+    assert!(!node.admin("viewer", "status").succeeds().contains("Hot partition"));
+}
+
+#[test]
 fn statistics_hot_keys_and_traces_respect_table_permissions_and_masks() {
     let node = SecuredNode::start(&["viewer", "app"], &["tracing.probability=1"]);
     node.cql(
@@ -323,7 +347,7 @@ fn connection_errors_name_the_remedy() {
             run(&[command, &[host.as_str()], options].concat()).fails_with(expected);
         }
     }
-    run(&["status", "--ca-file", &ca]).fails_with("require --host");
+    run(&["status", "--data-dir", "/nowhere", "--ca-file", &ca]).fails_with("require --host");
     let file = node.file("password");
     std::fs::write(&file, format!("{ROOT_PASSWORD}\n")).unwrap();
     let login = ["--ca-file", &ca, "-u", "cassandra", "--password-file", &file];

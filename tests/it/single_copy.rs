@@ -408,7 +408,7 @@ fn embedded_open_does_not_interrupt_an_archive() {
     let repository = TempDir::new();
     let url = format!("backup.url={}", repository.path().display());
     let node = Node::start(dir.path(), &["data_center=east", &url, "backup.archive_interval=1s"]);
-    let archive_file = dir.path().join("ARCHIVE");
+    let archive_file = dir.path().join("data/ARCHIVE");
     let deadline = Instant::now() + Duration::from_secs(60);
     while !archive_file.exists() {
         assert!(Instant::now() < deadline, "{}", node.log());

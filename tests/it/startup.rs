@@ -116,6 +116,7 @@ fn starting_node_tells_admin_commands() {
     assert!(Command::new("mkfifo").arg(&current).status().unwrap().success());
     let _node = Node::spawn(dir.path(), free_address(), &[]);
     wait_until(|| helenus(dir.path(), &["status"]).2.contains("the node is starting"));
+    assert_eq!(helenus(dir.path(), &["alive"]).0, 0);
 }
 
 #[test]

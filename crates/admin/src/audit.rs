@@ -85,5 +85,7 @@ fn append(
     error: Option<String>,
 ) {
     let event = AuditEvent::new(command.category(), command.to_request().describe(), outcome);
-    log.record(AuditEvent { error, ..event.by(&caller.identity, caller.address) });
+    // A peer has no role, but it has an address.
+    let address = caller.address;
+    log.record(AuditEvent { error, address, ..event.by(&caller.identity, address) });
 }

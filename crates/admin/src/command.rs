@@ -34,7 +34,8 @@ pub trait Command: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Removes from the output what a remote client other than a superuser may not see. A command
     /// that reveals keys or statements needs one, and must not run as a task.
     const FILTER: Option<Filter<Self>> = None;
-    /// How a read-only command runs on other members. Any other command never does.
+    /// How the command runs on other members. One that is not read-only does so only with
+    /// [`Scope::Setting`].
     const SCOPE: Scope<Self> = Scope::Node;
     /// Whether the command may run while the node joins its cluster, which lasts as long as the
     /// node's own topology operation.
@@ -51,13 +52,19 @@ pub trait Command: Serialize + DeserializeOwned + Send + Sync + 'static {
         node: &Arc<ManagedServices>,
     ) -> impl Future<Output = Result<Reply<Self::Output>>> + Send;
 
+    /// Returns the access that these arguments need, which tells the audit log whether the command
+    /// changes anything.
+    fn access(&self) -> Access {
+        Self::ACCESS
+    }
+
     /// Checks that a remote client may run the command with these arguments.
     ///
     /// # Errors
     ///
     /// Returns the error that the client receives.
     fn authorize(&self, _node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {
-        client.require(Self::ACCESS)
+        client.require(self.access())
     }
 
     /// Returns the category of the command's audit record.
@@ -109,7 +116,12 @@ impl NodeArgs {
     }
 
     /// Runs a command and prints its output, or with `--detach` the task that it started.
-    pub(crate) fn execute(&self, command: impl Command) -> Result<(), String> {
+    pub(crate) fn execute<C: Command>(&self, command: C) -> Result<(), String> {
+        if const { matches!(C::SCOPE, Scope::Setting) } && self.all_nodes {
+            return self.execute_on_all_nodes(command.to_request(), &|out, output| {
+                command.print(out, serde_json::from_value(output)?)
+            });
+        }
         self.complete_and_print(command.to_request(), |out, output| command.print(out, output))
     }
 
@@ -138,12 +150,15 @@ pub enum Reply<T> {
 /// A future of an output in its wire format.
 pub(crate) type EncodedOutput<'a> = BoxFuture<'a, Result<Value>>;
 
-/// How a read-only command runs on other members.
+/// How a command runs on other members.
 pub enum Scope<C> {
     /// It reports on one node, and [`crate::AllNodes`] can run it on each.
     Node,
     /// It merges a part from every member, which this function computes.
     Cluster(for<'a> fn(&'a C, &'a ManagedServices) -> EncodedOutput<'a>),
+    /// It changes a setting of one node, and `--all-nodes` runs it on each. It must be idempotent,
+    /// and must not run as a task.
+    Setting,
     /// It runs only on the node that the client is connected to.
     Direct,
 }
@@ -175,6 +190,7 @@ impl<C> Scope<C> {
 /// The constants of a [`Command`].
 pub(crate) struct Properties {
     pub(crate) access: Access,
+    pub(crate) changes_setting: bool,
     pub(crate) is_filtered: bool,
     pub(crate) is_polled: bool,
     pub(crate) is_allowed_from_peer: bool,
@@ -197,11 +213,14 @@ pub(crate) trait AnyCommand: Any + Send + Sync {
 impl<C: Command> AnyCommand for C {
     fn properties(&self) -> Properties {
         let is_read_only = C::ACCESS == Access::Read;
+        let changes_setting = matches!(C::SCOPE, Scope::Setting);
         Properties {
-            access: C::ACCESS,
+            access: self.access(),
+            changes_setting,
             is_filtered: C::FILTER.is_some(),
             is_polled: C::IS_POLLED,
-            is_allowed_from_peer: is_read_only && !matches!(C::SCOPE, Scope::Direct),
+            is_allowed_from_peer: changes_setting
+                || (is_read_only && !matches!(C::SCOPE, Scope::Direct)),
             reports_on_one_node: is_read_only && matches!(C::SCOPE, Scope::Node),
             is_allowed_while_starting: C::IS_ALLOWED_WHILE_STARTING,
         }
@@ -226,7 +245,7 @@ impl<C: Command> AnyCommand for C {
     fn start_part<'a>(&'a self, node: &'a Arc<ManagedServices>) -> EncodedOutput<'a> {
         match C::SCOPE {
             Scope::Cluster(part) => part(self, node),
-            Scope::Node | Scope::Direct => self.start(node),
+            Scope::Node | Scope::Setting | Scope::Direct => self.start(node),
         }
     }
 

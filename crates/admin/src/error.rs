@@ -23,6 +23,10 @@ pub enum AdminError {
          `helenus ready` to check readiness"
     )]
     Starting,
+    #[error("no repository was given, and backup.url is not set on the node: pass a URL or set it")]
+    NoBackupUrl,
+    #[error(transparent)]
+    CannotStop(helenus_cluster::error::MembershipError),
     #[error("the node is shutting down")]
     Stopping,
     #[error("stopped before all tables were processed")]

@@ -6,7 +6,7 @@
 //! | --- | --- | --- | --- |
 //! | The user that runs the node | [`AdminSocket`] | no | yes |
 //! | A native protocol client | [`serve_remote`] | yes | yes |
-//! | A peer, for a cluster-wide command | [`serve_remote`] | by that peer | by that peer |
+//! | A peer, for a cluster-wide command | [`serve_remote`] | by that peer | if it changes a setting |
 //! | The same process | [`execute`] | no | no |
 //!
 //! The same type holds the command's side of the command line, which [`AdminCommand`] parses and runs.
@@ -45,9 +45,8 @@ pub use helenus_node::ResourceUsage;
 pub use helenus_repair::RepairSummary;
 pub use in_process::execute;
 pub use nodetool::translate_arguments;
-pub use peers::NodeResult;
 pub use percentiles::Percentiles;
-pub use protocol::WaitTask;
+pub use protocol::{NodeResult, WaitTask};
 pub use registry::AllNodes;
 pub use remote::serve_remote;
 pub use selection::TableSelection;

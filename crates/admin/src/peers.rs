@@ -1,4 +1,4 @@
-//! Runs a read-only admin command on every member.
+//! Runs an admin command on every member.
 //!
 //! The node that receives the command authorizes it, audits it and filters its result. Peers trust
 //! that node, as replicas trust a coordinator.
@@ -8,18 +8,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use helenus_cluster::members::Member;
-use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb};
+use helenus_internode::{BASE_LEVEL, Failure, RequestError, Rpc, Target, Verb};
 use helenus_node::managed::ManagedServices;
 use minicbor::{Decode, Encode};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-use crate::command::{AnyCommand, Gather, Scope};
+use crate::command::{AnyCommand, Gather, Scope, run_command};
 use crate::error::Result;
-use crate::protocol::{Response, to_response};
+use crate::protocol::{NodeResult, Response, to_response};
 
 /// Time allowed for a peer to respond, in addition to any sampling period.
-const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request in the JSON admin protocol, forwarded to a peer.
 #[derive(Encode, Decode)]
@@ -40,23 +38,6 @@ pub(crate) struct PeerResponse {
     pub(crate) json: Vec<u8>,
 }
 
-/// One member's outcome of an [`crate::AllNodes`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct NodeResult {
-    /// The member's internode IP address.
-    pub address: String,
-    /// The member's internode port.
-    pub port: u16,
-    /// The member's host id.
-    pub host_id: String,
-    /// The result, on success.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub result: Option<Value>,
-    /// The error message, on failure.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
-}
-
 /// Returns the parts of the output of `command`, and the addresses of the members that failed.
 /// Unless `is_cluster_wide` is set, there is only this node's part.
 pub(crate) async fn gather<C: Gather>(
@@ -69,15 +50,24 @@ pub(crate) async fn gather<C: Gather>(
     if !is_cluster_wide {
         return Ok((vec![command.part(node).await?], Vec::new()));
     }
+    Ok(gather_within(node, command, command.sampling_period() + PEER_TIMEOUT).await)
+}
+
+/// Like [`gather`] for the whole cluster, with `timeout` for each peer.
+pub(crate) async fn gather_within<C: Gather>(
+    node: &Arc<ManagedServices>,
+    command: &C,
+    timeout: Duration,
+) -> (Vec<C::Part>, Vec<String>) {
     let mut parts = Vec::new();
     let mut unreachable = Vec::new();
-    for member in execute_on_members(node, command, command.sampling_period()).await {
+    for member in execute_on_members(node, command, timeout).await {
         match member.result.map(serde_json::from_value) {
             Some(Ok(part)) => parts.push(part),
             _ => unreachable.push(node_name(node, &member.address, member.port)),
         }
     }
-    Ok((parts, unreachable))
+    (parts, unreachable)
 }
 
 /// Returns a member's IP address, with its internode port if another member shares the address.
@@ -92,12 +82,12 @@ pub(crate) fn node_name(node: &ManagedServices, ip: &str, port: u16) -> String {
 pub(crate) async fn execute_on_members(
     node: &Arc<ManagedServices>,
     command: &dyn AnyCommand,
-    period: Duration,
+    timeout: Duration,
 ) -> Vec<NodeResult> {
     let state = node.store.metadata.state();
     let mut members: Vec<&Member> = state.members.active().map(|member| &**member).collect();
     members.sort_by_key(|member| member.internode_address);
-    let execute = |member| execute_on(node, member, command, period);
+    let execute = |member| execute_on(node, member, command, timeout);
     join_all(members.into_iter().map(execute)).await
 }
 
@@ -105,13 +95,18 @@ async fn execute_on(
     node: &Arc<ManagedServices>,
     member: &Member,
     command: &dyn AnyCommand,
-    period: Duration,
+    timeout: Duration,
 ) -> NodeResult {
     let (result, error) = if member.host_id == node.store.metadata.host_id() {
-        let response = to_response(command.start_part(node).await);
+        let outcome = if command.properties().changes_setting {
+            run_command(node, command).await
+        } else {
+            command.start_part(node).await
+        };
+        let response = to_response(outcome);
         (response.result, response.error)
     } else {
-        match send_to_peer(node, member, command, period).await {
+        match send_to_peer(node, member, command, timeout).await {
             Ok(response) => (response.result, response.error),
             Err(error) => (None, Some(error)),
         }
@@ -129,16 +124,25 @@ async fn send_to_peer(
     node: &ManagedServices,
     member: &Member,
     command: &dyn AnyCommand,
-    period: Duration,
+    timeout: Duration,
 ) -> Result<Response, String> {
     if !node.membership.liveness.is_up(&member.host_id) {
         return Err("the node is down".to_owned());
     }
     let internode = node.membership.internode().ok_or("this node has no internode port")?;
-    let deadline = internode.deadline(period + PEER_TIMEOUT);
+    let deadline = internode.deadline(timeout);
     let request = PeerRequest { json: command.to_request().encode() };
     let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
     let response =
-        internode.call(&target, request, deadline, None).await.map_err(|e| e.to_string())?;
+        internode.call(&target, request, deadline, None).await.map_err(describe_failure)?;
     serde_json::from_slice(&response.json).map_err(|error| format!("malformed response: {error}"))
+}
+
+fn describe_failure(error: RequestError) -> String {
+    match error {
+        RequestError::Failed(failure) if failure.code == Failure::MALFORMED => {
+            "its release is too old to accept this command from a peer".to_owned()
+        }
+        error => error.to_string(),
+    }
 }

@@ -93,8 +93,9 @@ impl Request {
         let name = self.name().unwrap_or_default();
         let mut arguments = self.arguments();
         // Only an invalid URL can contain credentials.
-        let is_invalid =
-            |url: &Value| url.as_str().is_some_and(|url| BackupUrl::parse(url).is_err());
+        let is_invalid = |url: &Value| {
+            url.as_str().is_some_and(|url| !url.is_empty() && BackupUrl::parse(url).is_err())
+        };
         for (key, value) in &mut arguments {
             let is_secret = match (key.as_str(), &*value) {
                 ("url", url) => is_invalid(url),
@@ -192,4 +193,24 @@ pub struct WaitTask {
     pub id: TaskId,
     /// The maximum time to wait. The node waits for at most ten seconds.
     pub timeout_millis: u64,
+}
+
+/// The name of [`crate::AllNodes`].
+pub(crate) const ALL_NODES: &str = "allnodes";
+
+/// One member's outcome of an [`crate::AllNodes`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct NodeResult {
+    /// The member's internode IP address.
+    pub address: String,
+    /// The member's internode port.
+    pub port: u16,
+    /// The member's host id.
+    pub host_id: String,
+    /// The result, on success.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub result: Option<Value>,
+    /// The error message, on failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }

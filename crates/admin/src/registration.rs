@@ -6,7 +6,7 @@ use clap::{ArgMatches, Args};
 use serde_json::Value;
 
 use crate::cli::args::NodeArgs;
-use crate::command::{AnyCommand, Command, Invoke};
+use crate::command::{AnyCommand, Command, Invoke, Scope};
 
 /// Builds a command from the arguments of a request.
 pub(crate) type Decoder = fn(Value) -> serde_json::Result<Box<dyn AnyCommand>>;
@@ -26,6 +26,7 @@ pub(crate) struct SubcommandEntry {
     pub(crate) name: &'static str,
     /// If the subcommand accepts nodetool's syntax, the flags that Helenus cannot honor.
     pub(crate) nodetool: Option<&'static [&'static str]>,
+    pub(crate) accepts_all_nodes: bool,
     pub(crate) define: fn(clap::Command) -> clap::Command,
     pub(crate) parse: ArgumentParser,
 }
@@ -54,6 +55,7 @@ pub(crate) const fn command<C: Command + Args + Debug>() -> Registration {
     let subcommand = SubcommandEntry {
         name: C::NAME,
         nodetool: None,
+        accepts_all_nodes: const { matches!(C::SCOPE, Scope::Setting) },
         define: |command| C::augment_args(NodeArgs::augment_args(command)),
         parse: |matches| invocation(matches, C::invoke),
     };
@@ -73,7 +75,13 @@ pub(crate) const fn request<C: Command>() -> Registration {
 /// Registers a subcommand that is not itself a request.
 pub(crate) const fn subcommand<A: Invoke + Debug + 'static>(name: &'static str) -> Registration {
     let parse: ArgumentParser = |matches| invocation(matches, A::invoke);
-    let subcommand = SubcommandEntry { name, nodetool: None, define: A::define, parse };
+    let subcommand = SubcommandEntry {
+        name,
+        nodetool: None,
+        accepts_all_nodes: false,
+        define: A::define,
+        parse,
+    };
     Registration { request: None, subcommand: Some(subcommand) }
 }
 
@@ -82,6 +90,14 @@ impl Registration {
     pub(crate) const fn named(mut self, name: &'static str) -> Registration {
         if let Some(subcommand) = &mut self.subcommand {
             subcommand.name = name;
+        }
+        self
+    }
+
+    /// Adds `--all-nodes` to a [`subcommand`] whose request has [`Scope::Setting`].
+    pub(crate) const fn all_nodes(mut self) -> Registration {
+        if let Some(subcommand) = &mut self.subcommand {
+            subcommand.accepts_all_nodes = true;
         }
         self
     }

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_node::managed::ManagedServices;
+use helenus_request::error::Error;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::access::Access;
+use crate::access::{Access, RemoteClient};
 use crate::command::{AnyCommand, Command, Filter, Reply, Scope};
 use crate::commands::*;
 use crate::error::{AdminError, Result};
-use crate::peers::{NodeResult, execute_on_members};
-use crate::protocol::{Request, VERSION, WaitTask};
+use crate::peers::{PEER_TIMEOUT, execute_on_members};
+use crate::protocol::{ALL_NODES, NodeResult, Request, VERSION, WaitTask};
 use crate::registration::{Decoder, Registration, SubcommandEntry, command, request, subcommand};
 
 /// Every command, under its heading and in its order in `helenus --help`.
@@ -23,6 +24,8 @@ pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
         "Server",
         &[
             command::<Ready>(),
+            subcommand::<AliveArgs>("alive"),
+            command::<CanStop>(),
             command::<ListTasks>().named("tasks"),
             request::<WaitTask>(),
             request::<CancelTask>(),
@@ -38,7 +41,7 @@ pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
             command::<SetLoggingLevel>().nodetool(&[]),
             subcommand::<GetTimeoutArgs>("gettimeout").nodetool(&[]),
             request::<GetTimeout>(),
-            subcommand::<SetTimeoutArgs>("settimeout").nodetool(&[]),
+            subcommand::<SetTimeoutArgs>("settimeout").all_nodes().nodetool(&[]),
             request::<SetTimeout>(),
             command::<EnableAuditLog>().nodetool(&[
                 "--archive-command",
@@ -70,6 +73,7 @@ pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
         "Cluster",
         &[
             command::<Status>().nodetool(&["-r", "--resolve-ip"]),
+            request::<Problems>(),
             command::<Ring>().nodetool(&["-r", "--resolve-ip"]),
             command::<DescribeCluster>().nodetool(&[]),
             command::<FinalizeUpgrade>(),
@@ -103,7 +107,7 @@ pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
             request::<ResumeOperation>(),
             request::<AbortOperation>(),
             command::<GetStreamThroughput>().nodetool(&["-d", "--precise-mbit"]),
-            subcommand::<SetStreamThroughputArgs>("setstreamthroughput").nodetool(&[]),
+            subcommand::<SetStreamThroughputArgs>("setstreamthroughput").all_nodes().nodetool(&[]),
             request::<SetStreamThroughput>(),
             command::<RecoverMetadata>(),
         ],
@@ -117,8 +121,12 @@ pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
             request::<CompactFiles>(),
             command::<GarbageCollect>().nodetool(&[]),
             command::<UpgradeSsTables>().nodetool(&["-t", "--max-timestamp"]),
-            subcommand::<DisableAutoCompactionArgs>("disableautocompaction").nodetool(&[]),
-            subcommand::<EnableAutoCompactionArgs>("enableautocompaction").nodetool(&[]),
+            subcommand::<DisableAutoCompactionArgs>("disableautocompaction")
+                .all_nodes()
+                .nodetool(&[]),
+            subcommand::<EnableAutoCompactionArgs>("enableautocompaction")
+                .all_nodes()
+                .nodetool(&[]),
             request::<SetAutoCompaction>(),
             command::<StatusAutoCompaction>().nodetool(&[]),
             command::<CompactionStats>().nodetool(&["-V", "--vtable"]),
@@ -282,19 +290,24 @@ pub(crate) fn decode_command(request: &Request) -> serde_json::Result<Box<dyn An
     decode(Value::Object(request.arguments()))
 }
 
-const UNSUPPORTED: &str = "allnodes accepts only read-only commands that report on one node";
+const UNSUPPORTED: &str =
+    "allnodes accepts only commands that report on one node or change a setting";
+/// Time allowed for a peer to change a setting. A reload reads files.
+const SETTING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a read-only command on every member, and returns a [`NodeResult`] for each. A
-/// member has two seconds to respond.
+/// Runs a command on every member, and returns a [`NodeResult`] for each.
+///
+/// A member has two seconds to report, or ten to change a setting. The client needs the access that
+/// the inner command requires.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AllNodes {
-    /// A command that reports on one node.
+    /// A command that reports on one node or changes a setting.
     #[serde(deserialize_with = "deserialize_valid")]
     pub inner: Request,
 }
 
 impl Command for AllNodes {
-    const NAME: &str = "allnodes";
+    const NAME: &str = ALL_NODES;
     const ACCESS: Access = Access::Read;
     const FILTER: Option<Filter<Self>> = Some(|command, client, members| {
         let inner = decode_command(&command.inner)?;
@@ -308,11 +321,23 @@ impl Command for AllNodes {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let inner = decode_command(&self.inner)?;
+        let properties = inner.properties();
         // The parts of a merged output cannot be filtered for the caller.
-        if !inner.properties().reports_on_one_node {
+        if !properties.reports_on_one_node && !properties.changes_setting {
             return Err(AdminError::Invalid(UNSUPPORTED.to_owned()));
         }
-        Ok(Reply::Done(execute_on_members(node, &*inner, Duration::ZERO).await))
+        let timeout = if properties.changes_setting { SETTING_TIMEOUT } else { PEER_TIMEOUT };
+        Ok(Reply::Done(execute_on_members(node, &*inner, timeout).await))
+    }
+
+    fn access(&self) -> Access {
+        decode_command(&self.inner).map_or(Access::SocketOnly, |inner| inner.properties().access)
+    }
+
+    fn authorize(&self, node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {
+        let inner =
+            decode_command(&self.inner).map_err(|error| Error::invalid(error.to_string()))?;
+        inner.check_access(node, client)
     }
 }
 

@@ -150,14 +150,20 @@ fn visible_result(
 /// Registers the handler for [`Verb::Admin`](helenus_internode::Verb::Admin).
 fn register_verbs(node: &Arc<ManagedServices>, verbs: &VerbRegistry) {
     let node = Arc::downgrade(node);
-    verbs.serve(move |request: PeerRequest, _, responder| {
+    verbs.serve(move |request: PeerRequest, sender, responder| {
         let command = parse_request(&request.json);
         let command = command.ok().filter(|command| command.properties().is_allowed_from_peer);
         let (Some(node), Some(command)) = (node.upgrade(), command) else {
             return Err(Failure::new(failure::MALFORMED, "unsupported admin command"));
         };
+        let caller = Caller { identity: Identity::Internal, address: Some(sender.peer.address) };
         responder.defer(async move {
-            let response = to_response(command.start_part(&node).await);
+            let outcome = if command.properties().changes_setting {
+                run_audited(&node, &caller, &*command).await
+            } else {
+                command.start_part(&node).await
+            };
+            let response = to_response(outcome);
             Ok(PeerResponse { json: serde_json::to_vec(&response).unwrap_or_default() })
         })
     });

@@ -1,11 +1,13 @@
 //! Adds the registered subcommands to the command line of `helenus`, and runs them.
 
 use clap::error::ErrorKind;
-use clap::{ArgMatches, FromArgMatches};
+use clap::{Arg, ArgAction, ArgMatches, FromArgMatches};
 
 use crate::cli::args::NodeArgs;
-use crate::registration::Invocation;
+use crate::registration::{Invocation, SubcommandEntry};
 use crate::registry::{TOPICS, all_subcommands, find_subcommand};
+
+const ALL_NODES_FLAG: &str = "all-nodes";
 
 /// A parsed subcommand that operates on a running node.
 #[derive(Debug)]
@@ -31,11 +33,18 @@ pub fn subcommand_names(heading: &str) -> impl Iterator<Item = &'static str> {
     topic.flat_map(|topic| topic.1).filter_map(|entry| Some(entry.subcommand?.name))
 }
 
+fn define(entry: SubcommandEntry) -> clap::Command {
+    let command = (entry.define)(clap::Command::new(entry.name));
+    if !entry.accepts_all_nodes {
+        return command;
+    }
+    let flag = Arg::new(ALL_NODES_FLAG).long(ALL_NODES_FLAG).action(ArgAction::SetTrue);
+    command.arg(flag.help("Apply the command to every node; exit with 1 unless all confirm it"))
+}
+
 impl clap::Subcommand for AdminCommand {
     fn augment_subcommands(program: clap::Command) -> clap::Command {
-        let commands =
-            all_subcommands().map(|entry| (entry.define)(clap::Command::new(entry.name)));
-        program.subcommands(commands)
+        program.subcommands(all_subcommands().map(define))
     }
 
     fn augment_subcommands_for_update(program: clap::Command) -> clap::Command {
@@ -54,7 +63,8 @@ impl FromArgMatches for AdminCommand {
         let entry = find_subcommand(name).ok_or_else(unknown)?;
         // An action such as `backup list` is followed by the options that select the node.
         let innermost = matches.subcommand().map_or(matches, |(_, action)| action);
-        let node = NodeArgs::from_arg_matches(innermost)?;
+        let mut node = NodeArgs::from_arg_matches(innermost)?;
+        node.all_nodes = entry.accepts_all_nodes && matches.get_flag(ALL_NODES_FLAG);
         Ok(AdminCommand { node, invocation: (entry.parse)(matches)? })
     }
 

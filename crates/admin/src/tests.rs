@@ -14,8 +14,10 @@ use helenus_platform::net::{MemoryNetwork, Network, write_all};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{Runtime, SimRuntime};
 
+use crate::access::Access;
 use crate::commands::compactions::Flush;
 use crate::commands::lifecycle::Drain;
+use crate::commands::settings::ReloadConfig;
 use crate::commands::statements::StatementStats;
 use crate::commands::stats::Info;
 use crate::protocol::{REQUEST_BYTES_MAX, Request, Response, WaitTask, read_line};
@@ -88,18 +90,25 @@ fn command_names_are_unique() {
 }
 
 #[test]
-fn peers_run_only_read_only_commands() {
+fn peers_run_only_reports_and_changes_of_settings() {
     for (request, from_peer, in_all_nodes) in [
         (Request::from(Info::default()), true, true),
         (StatementStats { cluster: true, ..Default::default() }.into(), true, false),
         (WaitTask { id: TaskId(1), timeout_millis: 0 }.into(), false, false),
         (AllNodes { inner: Info::default().into() }.into(), false, false),
+        (ReloadConfig.into(), true, false),
         (Drain.into(), false, false),
     ] {
         let properties = decode_command(&request).unwrap().properties();
         assert_eq!(properties.is_allowed_from_peer, from_peer, "{request:?}");
         assert_eq!(properties.reports_on_one_node, in_all_nodes, "{request:?}");
     }
+}
+
+#[test]
+fn all_nodes_has_the_access_of_its_inner_command() {
+    let request = Request::from(AllNodes { inner: ReloadConfig.into() });
+    assert_eq!(decode_command(&request).unwrap().properties().access, Access::Superuser);
 }
 
 #[test]

@@ -76,12 +76,13 @@ export const admin = (command, options) => call('admin', { command, ...options }
 
 let nodeNames = new Map();
 
-/** Returns the result of `status`. Each member gains the `name` that it has in traces. */
+/** Returns the result of `status`. A member's `name` becomes the one that it has in traces. */
 export async function members() {
   const list = await admin('status');
   for (const member of list) {
     const { address, port } = member;
     const isShared = list.some((other) => other !== member && other.address === address);
+    member.configuredName = member.name ?? false;
     member.name = isShared ? `${address.includes(':') ? `[${address}]` : address}:${port}` : address;
   }
   nodeNames = new Map(list.map((member) => [member.host_id, member.name]));
@@ -106,6 +107,14 @@ export function collect(nodes, select = (result) => result) {
 /** Returns the names of the nodes for which `allNodes` has no result. */
 export const missing = (nodes) => nodes.filter((node) => node.error).map(nodeName);
 
-export const statementStats = () => admin('statementstats', { cluster: true });
+/** Returns the result of `statementstats`. Each statement gains `tombstonesPerCall` and `isHeavy`. */
+export async function statementStats() {
+  const report = await admin('statementstats', { cluster: true });
+  for (const statement of report.statements) {
+    statement.tombstonesPerCall = statement.tombstones / (statement.calls || 1);
+    statement.isHeavy = statement.tombstonesPerCall >= report.heavy_tombstones_per_call;
+  }
+  return report;
+}
 
 export const topPartitions = () => admin('toppartitions', { names: [], count: 10, cluster: true });

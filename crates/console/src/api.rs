@@ -76,8 +76,9 @@ struct Caller {
 }
 
 impl Caller {
-    fn new(session: Arc<Session>, peer: &Peer, headers: &HeaderMap) -> Caller {
-        let may_read_data = session.role.is_some() || guard::is_loopback(peer, headers);
+    fn new(state: &ServerState, session: Arc<Session>, peer: &Peer, headers: &HeaderMap) -> Caller {
+        let may_read_data =
+            session.role.is_some() || guard::is_local(state.node.config(), peer, headers);
         Caller { session, may_read_data }
     }
 
@@ -109,7 +110,7 @@ impl FromRequestParts<Arc<ServerState>> for Caller {
     async fn from_request_parts(request: &mut Parts, state: &Arc<ServerState>) -> Result<Caller> {
         let peer = request.extensions.get::<Peer>().ok_or(ApiError::NoSession)?;
         let session = state.sessions.find(peer, &request.headers).ok_or(ApiError::NoSession)?;
-        Ok(Caller::new(session, peer, &request.headers))
+        Ok(Caller::new(state, session, peer, &request.headers))
     }
 }
 
@@ -137,7 +138,7 @@ async fn start_session(
     let (role, password) = credentials.map(|given| (given.role, given.password)).unzip();
     let client = Client::open(acceptor, peer, role.clone(), password).await?;
     let (session, cookie) = state.sessions.start(client, role, peer, headers);
-    let caller = Caller::new(session, peer, headers);
+    let caller = Caller::new(state, session, peer, headers);
     Ok(([(header::SET_COOKIE, cookie)], caller.to_json(state)).into_response())
 }
 
@@ -176,6 +177,7 @@ async fn admin(caller: Caller, Json(mut request): Json<Map<String, Value>>) -> R
     match name.as_str() {
         name if STATUS_COMMANDS.contains(&name) => {}
         "allnodes" if inner.is_some_and(|inner| STATUS_COMMANDS.contains(&inner)) => {}
+        "problems" => {}
         "trace" | "tracestatement" => caller.require_data_access()?,
         // Sampling for a duration would occupy one of the node's admin command slots.
         "toppartitions" => drop(request.insert("duration_millis".to_owned(), Value::Null)),
@@ -193,7 +195,7 @@ async fn admin(caller: Caller, Json(mut request): Json<Map<String, Value>>) -> R
         return Err(ApiError::Failed(error));
     }
     let mut result = response.result.unwrap_or_default();
-    if name == "toppartitions" && !caller.may_read_data {
+    if matches!(name.as_str(), "toppartitions" | "problems") && !caller.may_read_data {
         remove_keys(&mut result);
     }
     Ok(Json(result))
@@ -203,7 +205,7 @@ fn failed(error: impl std::fmt::Display) -> ApiError {
     ApiError::Failed(error.to_string())
 }
 
-/// Replaces every partition key in a `toppartitions` result with `null`, as a mask does.
+/// Replaces every partition key in a result with `null`, as a mask does.
 fn remove_keys(value: &mut Value) {
     match value {
         Value::Array(elements) => elements.iter_mut().for_each(remove_keys),

@@ -96,11 +96,11 @@ pub(crate) async fn api(
 }
 
 /// Returns whether a request comes from the node's own machine, and not through a reverse proxy.
-pub(crate) fn is_loopback(peer: &Peer, headers: &HeaderMap) -> bool {
+pub(crate) fn is_local(config: &Config, peer: &Peer, headers: &HeaderMap) -> bool {
     let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
     let is_loopback_name =
         |name: String| name == "localhost" || name.parse().is_ok_and(is_loopback);
-    is_loopback(peer.address.ip())
+    (config.http.trust_forwarded_port || is_loopback(peer.address.ip()))
         && host_name(headers).is_some_and(is_loopback_name)
         && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
 }

@@ -3,6 +3,7 @@
 use std::cell::OnceCell;
 use std::future::poll_fn;
 use std::io::{self, Write};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::task::Poll;
@@ -12,15 +13,19 @@ use helenus_config::format::{PATH, REDACTED};
 use helenus_jobs::task::TaskId;
 use helenus_node::config::Config;
 use helenus_platform::runtime::Interrupts;
-use helenus_terminal::{ConnectionArgs, Host};
+use helenus_terminal::{ConnectionArgs, DEFAULT_PORT, Host};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cli::client::{AdminClient, decode};
-use crate::cli::layout::write_json;
+use crate::cli::layout::{Out, address_formatter, write_json};
 use crate::cli::progress::await_outcome;
-use crate::protocol::{Request, StartedTask};
+use crate::protocol::{ALL_NODES, NodeResult, Request, StartedTask};
+
+const DATA_DIR_VARIABLE: &str = "HELENUS_DATA_DIR";
+const LOCAL_PORT_NOTE: &str = "The local port was tried because ./helenus-data does not exist. \
+    Specify the node's directory with --data-dir, or its address with --host";
 
 /// Options shared by all admin commands: the target node and the output format.
 #[derive(Debug, Args)]
@@ -29,6 +34,7 @@ pub struct NodeArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Send the command to the node's native protocol port instead of its admin socket
+    /// [default without a data directory: 127.0.0.1:9042]
     #[arg(long, value_name = "HOST[:PORT]", conflicts_with = "data_dir")]
     pub(crate) host: Option<Host>,
     /// Print the node's full response as JSON
@@ -42,13 +48,16 @@ pub struct NodeArgs {
     pub(crate) detach: bool,
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
+    /// `--all-nodes`, which only the commands that change a setting declare.
+    #[arg(skip)]
+    pub(crate) all_nodes: bool,
     #[arg(skip)]
     client: OnceCell<AdminClient>,
 }
 
 impl NodeArgs {
-    fn resolve_data_dir(&self) -> Result<PathBuf, String> {
-        let from_environment = || std::env::var_os("HELENUS_DATA_DIR").map(PathBuf::from);
+    pub(crate) fn resolve_data_dir(&self) -> Result<PathBuf, String> {
+        let from_environment = || std::env::var_os(DATA_DIR_VARIABLE).map(PathBuf::from);
         let Some(dir) = self.data_dir.clone().or_else(from_environment) else {
             return Ok(Config::default().data_dir);
         };
@@ -59,20 +68,37 @@ impl NodeArgs {
         Ok(dir)
     }
 
+    /// Returns whether nothing selects a node, so that the command goes where the shell would.
+    pub(crate) fn uses_local_port(&self) -> bool {
+        self.host.is_none()
+            && self.data_dir.is_none()
+            && std::env::var_os(DATA_DIR_VARIABLE).is_none()
+            && !Config::default().data_dir.exists()
+    }
+
+    fn connect(&self, host: &Host) -> Result<AdminClient, String> {
+        let endpoint = self.connection.endpoint(host).map_err(|error| error.to_string())?;
+        let credentials = self.connection.credentials().map_err(|error| error.to_string())?;
+        AdminClient::connect(endpoint, &credentials)
+    }
+
     /// Returns the client for the selected node, connecting on first use.
     pub(crate) fn client(&self) -> Result<&AdminClient, String> {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
-        let connection = &self.connection;
         let client = match &self.host {
-            Some(host) => {
-                let endpoint = connection.endpoint(host).map_err(|error| error.to_string())?;
-                let credentials = connection.credentials().map_err(|error| error.to_string())?;
-                AdminClient::connect(endpoint, &credentials)?
+            Some(host) => self.connect(host)?,
+            None if self.uses_local_port() => {
+                let host = Host { name: Ipv4Addr::LOCALHOST.to_string(), port: DEFAULT_PORT };
+                self.connect(&host).map_err(|error| format!("{error}\n{LOCAL_PORT_NOTE}"))?
             }
-            None if connection.is_empty() => AdminClient::local(self.resolve_data_dir()?)?,
-            None => return Err("credentials and TLS options require --host".to_owned()),
+            None if self.connection.is_empty() => AdminClient::local(self.resolve_data_dir()?)?,
+            None => {
+                let message = "credentials and TLS options require --host if there is a data \
+                               directory, whose admin socket needs neither";
+                return Err(message.to_owned());
+            }
         };
         Ok(self.client.get_or_init(|| client))
     }
@@ -124,6 +150,41 @@ impl NodeArgs {
             return Ok(None);
         }
         self.await_result(result).map(Some)
+    }
+
+    /// Runs a request on every member and prints each result. Fails unless all have succeeded.
+    pub(crate) fn execute_on_all_nodes(
+        &self,
+        inner: Request,
+        render: &dyn Fn(Out<'_>, Value) -> io::Result<()>,
+    ) -> Result<(), String> {
+        let request = Request::new(ALL_NODES, Ok(json!({"inner": inner})));
+        let members: Vec<NodeResult> = self.complete(request)?;
+        let addresses = members.iter().map(|member| (member.address.as_str(), member.port));
+        let format_address = address_formatter(addresses, self.print_port);
+        let name = |member: &NodeResult| format_address(&member.address, member.port);
+        self.print(&members, |out, members| {
+            for member in members {
+                let mut text = Vec::<u8>::new();
+                match &member.error {
+                    Some(error) => write!(text, "Failed: {error}")?,
+                    None => render(&mut text, member.result.clone().unwrap_or_default())?,
+                }
+                if text.is_empty() {
+                    write!(text, "Done")?;
+                }
+                for line in String::from_utf8_lossy(&text).lines() {
+                    writeln!(out, "{}: {line}", name(member))?;
+                }
+            }
+            Ok(())
+        })?;
+        let failed: Vec<String> =
+            members.iter().filter(|member| member.error.is_some()).map(name).collect();
+        if failed.is_empty() {
+            return Ok(());
+        }
+        Err(format!("not confirmed by {}; repeat the command there", failed.join(", ")))
     }
 
     /// Runs a request and prints its output, or with `--detach` the task that it started.
@@ -178,7 +239,7 @@ fn instructions(node: &NodeArgs, id: TaskId) -> String {
     let option = match (&node.host, &node.data_dir) {
         (Some(host), _) => format!(" --host {host}{}", node.connection.to_arguments()),
         (None, Some(dir)) => format!(" --data-dir {}", dir.display()),
-        (None, None) => String::new(),
+        (None, None) => node.connection.to_arguments(),
     };
     format!(
         "Follow it with: helenus tasks wait {id}{option}\n\

@@ -91,6 +91,32 @@ impl AdminClient {
     }
 }
 
+/// Checks that the node on `data_dir` responds to `request` within `timeout`, even with an error.
+pub(crate) fn probe_socket(
+    data_dir: &Path,
+    request: &Request,
+    timeout: Duration,
+) -> Result<(), String> {
+    let runtime = start_runtime()?;
+    let timer: &dyn Runtime = &runtime;
+    let path = socket_path(data_dir);
+    let mut line = request.encode();
+    line.push(b'\n');
+    let exchange = async {
+        let mut stream = connect_socket(timer, &path).await?;
+        // A node at its limit of commands responds and closes without reading the request.
+        drop(write_all(&mut *stream, &line).await);
+        read_line(&mut *stream, RESPONSE_BYTES_MAX).await
+    };
+    match runtime.block_on(timer.timeout(timeout, exchange)) {
+        Some(Ok(_)) => Ok(()),
+        Some(Err(error)) => Err(connect_error(data_dir, &path, &error)),
+        None => {
+            Err(format!("the node on {} did not respond within {timeout:?}", data_dir.display()))
+        }
+    }
+}
+
 fn start_runtime() -> Result<TokioRuntime, String> {
     TokioRuntime::new(1).map_err(|error| format!("cannot start a thread: {error}"))
 }

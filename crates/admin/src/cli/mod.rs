@@ -1,6 +1,6 @@
 //! What the commands share on the command line: options, the connection, and output formats.
 
 pub(crate) mod args;
-mod client;
+pub(crate) mod client;
 pub(crate) mod layout;
 pub(crate) mod progress;

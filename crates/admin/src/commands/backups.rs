@@ -22,7 +22,7 @@ use crate::cli::args::NodeArgs;
 use crate::cli::layout::{Out, counted, format_size, header_row, write_columns};
 use crate::command::{Command, Invoke, Reply};
 use crate::commands::tasks::spawn_task;
-use crate::error::Result;
+use crate::error::{AdminError, Result};
 
 /// An operation on a backup repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,7 +64,7 @@ pub enum BackupOutput {
 /// Starts a task that operates on a backup repository.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Backup {
-    /// `s3://bucket/prefix` or an absolute path.
+    /// `s3://bucket/prefix` or an absolute path. Empty selects the node's `backup.url`.
     pub url: String,
     /// The operation.
     pub action: BackupAction,
@@ -76,7 +76,7 @@ impl Command for Backup {
     type Output = BackupOutput;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let url = self.url.clone();
+        let url = if self.url.is_empty() { configured_url(node)? } else { self.url.clone() };
         let action = self.action.clone();
         // Checked before the URL is logged.
         BackupUrl::parse(&url).map_err(BackupError::InvalidUrl)?;
@@ -110,7 +110,10 @@ impl Command for Backup {
 
     fn print(&self, out: Out<'_>, output: Self::Output) -> io::Result<()> {
         match output {
-            BackupOutput::Created(summary) => write_backup(out, summary, &self.url),
+            BackupOutput::Created(summary) => {
+                let url = if self.url.is_empty() { "backup.url" } else { self.url.as_str() };
+                write_backup(out, summary, url)
+            }
             BackupOutput::Listed(backups) => write_backup_list(out, backups),
             BackupOutput::Verified(backup) => write_backup_verify(out, backup),
             BackupOutput::Pruned(summary) => write_backup_prune(out, summary),
@@ -121,12 +124,11 @@ impl Command for Backup {
 /// Back up the whole cluster to a directory or S3, or list, verify and prune backups
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP_HELP)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
     command: Option<RepositoryCommand>,
-    /// Repository: s3://BUCKET/PREFIX or a shared directory
-    #[arg(required = true)]
+    /// Repository: s3://BUCKET/PREFIX or a shared directory [default: the node's backup.url]
     url: Option<String>,
     /// Back up only these keyspaces, separated by commas
     #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
@@ -147,7 +149,7 @@ impl Invoke for BackupArgs {
                 } else {
                     BackupAction::Create
                 };
-                (self.url.unwrap_or_default(), action)
+                (self.url, action)
             }
             Some(RepositoryCommand::List(repository)) => (repository.url, BackupAction::List),
             Some(RepositoryCommand::Verify { repository, backup }) => {
@@ -157,7 +159,8 @@ impl Invoke for BackupArgs {
                 (repository.url, BackupAction::Prune { keep })
             }
         };
-        node.execute(Backup { url: absolute(node, url)?, action })
+        let url = url.map(|url| absolute(node, url)).transpose()?;
+        node.execute(Backup { url: url.unwrap_or_default(), action })
     }
 }
 
@@ -176,7 +179,7 @@ impl Command for BackupStatus {
     }
 }
 
-/// Starts a task that restores a backup or snapshots.
+/// Starts a task that restores a backup or snapshots. Without URLs, it uses the node's `backup.url`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Restore(pub RestoreOptions);
 
@@ -186,7 +189,10 @@ impl Command for Restore {
     type Output = RestoreSummary;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let options = self.0.clone();
+        let mut options = self.0.clone();
+        if options.urls.is_empty() {
+            options.urls.push(configured_url(node)?);
+        }
         for url in &options.urls {
             BackupUrl::parse(url).map_err(BackupError::InvalidUrl)?;
         }
@@ -220,8 +226,8 @@ impl Command for Restore {
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_HELP)]
 pub(crate) struct RestoreArgs {
-    /// A repository, or one or more snapshot directories
-    #[arg(required = true, value_name = "URL")]
+    /// A repository, or one or more snapshot directories [default: the node's backup.url]
+    #[arg(value_name = "URL")]
     urls: Vec<String>,
     /// Name of the backup [default: the latest]
     #[arg(long, value_name = "NAME")]
@@ -400,7 +406,8 @@ const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, or a directory that every 
     its own AWS_* environment variables. The backup contains every write that was acknowledged at \
     QUORUM or LOCAL_QUORUM before it began. If too many nodes are down to guarantee that for a \
     table, the backup lacks that table and names it.\
-    \n\nExamples:\n  helenus backup s3://backups/production\n  helenus backup /mnt/backups --omit \
+    \n\nExamples:\n  helenus backup\n  \
+    helenus backup s3://backups/production\n  helenus backup /mnt/backups --omit \
     scratch,cache\n  helenus backup list /mnt/backups\n  \
     helenus backup verify /mnt/backups\n  helenus backup prune /mnt/backups --keep 7";
 
@@ -439,8 +446,13 @@ struct RepositoryArgs {
     // Declares the options. `invoke` receives their values.
     #[command(flatten)]
     node: NodeArgs,
-    /// Repository: s3://BUCKET/PREFIX or a directory
-    url: String,
+    /// Repository: s3://BUCKET/PREFIX or a directory [default: the node's backup.url]
+    url: Option<String>,
+}
+
+fn configured_url(node: &ManagedServices) -> Result<String> {
+    let url = &node.config.backup.url;
+    if url.is_empty() { Err(AdminError::NoBackupUrl) } else { Ok(url.clone()) }
 }
 
 /// Parses a time in RFC 3339 format, or a negative duration, as microseconds since the Unix epoch.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::{NodeArgs, only_value};
 use crate::cli::layout::{Out, SizeFormat, format_remaining, header_row, write_columns};
-use crate::command::{Command, Invoke, Reply, change_setting};
+use crate::command::{Command, Invoke, Reply, Scope, change_setting};
 use crate::commands::tasks::{begin_table, spawn_task};
 use crate::error::{AdminError, Result};
 use crate::selection::{TableSelection, resolve_selection};
@@ -318,6 +318,7 @@ pub struct SetAutoCompaction {
 impl Command for SetAutoCompaction {
     const NAME: &str = "setautocompaction";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ();
 
@@ -473,6 +474,7 @@ pub struct SetCompactionThroughput {
 impl Command for SetCompactionThroughput {
     const NAME: &str = "setcompactionthroughput";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ();
 

@@ -170,6 +170,7 @@ fn write_report(out: Out<'_>, report: EncryptionReport) -> io::Result<()> {
     writeln!(out, "Unencrypted files: {}", report.unencrypted_files.values().sum::<u64>())?;
     for (dir, count) in &report.unencrypted_files {
         let remedy = match dir.as_str() {
+            "abandoned" => "delete that directory, which dates from before the node joined again",
             "snapshots" => "remove them with `helenus clearsnapshot`",
             "hints" => "wait for their delivery, or run `helenus truncatehints`",
             "engine/quarantine" => "move them to encrypted storage, since they may hold lost rows",

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::layout::{Out, format_size, header_row, write_columns};
-use crate::command::{Command, Invoke, Reply, change_setting, run_blocking};
+use crate::command::{Command, Invoke, Reply, Scope, change_setting, run_blocking};
 use crate::error::{AdminError, Result};
 
 /// Hints stored for one node (`nodetool listpendinghints`).
@@ -148,6 +148,7 @@ pub struct EnableHandoff;
 impl Command for EnableHandoff {
     const NAME: &str = "enablehandoff";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
@@ -164,6 +165,7 @@ pub struct DisableHandoff;
 impl Command for DisableHandoff {
     const NAME: &str = "disablehandoff";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
@@ -206,6 +208,7 @@ pub struct SetMaxHintWindow {
 impl Command for SetMaxHintWindow {
     const NAME: &str = "setmaxhintwindow";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {

@@ -1,16 +1,24 @@
-//! The `ready` and `drain` commands.
+//! The `ready`, `alive`, `canstop` and `drain` commands.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
+use helenus_gossip::HostId;
 use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
+use crate::cli::args::NodeArgs;
+use crate::cli::client::probe_socket;
 use crate::cli::layout::Out;
-use crate::command::{Command, Reply};
-use crate::error::Result;
+use crate::command::{Command, Invoke, Reply};
+use crate::error::{AdminError, Result};
+use crate::peers::{PEER_TIMEOUT, execute_on_members};
+
+const ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Check that the node is a cluster member and serving clients; exit with 1 if not
 #[derive(Debug, Args, Serialize, Deserialize)]
@@ -31,6 +39,59 @@ impl Command for Ready {
 
     fn print(&self, out: Out<'_>, text: Self::Output) -> io::Result<()> {
         writeln!(out, "{text}")
+    }
+}
+
+/// Check that the process responds on its admin socket; exit with 1 if not
+#[derive(Debug, Args)]
+#[command(after_help = "Intended for liveness probes. A node that is not ready is still alive. \
+    The command waits for five seconds.\n\nExamples:\n  helenus alive")]
+pub(crate) struct AliveArgs;
+
+impl Invoke for AliveArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        if node.host.is_some() {
+            return Err("alive does not work with --host; run it on the node's host".to_owned());
+        }
+        // Every release knows this request, and none audits it.
+        probe_socket(&node.resolve_data_dir()?, &Ready.into(), ALIVE_TIMEOUT)?;
+        node.print("alive", |out, text| writeln!(out, "{text}"))
+    }
+}
+
+/// Check that the cluster can spare this node; exit with 1 if not
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Intended for rolling restarts. It reserves nothing, so stop one node at a \
+    time.\n\nExamples:\n  helenus canstop && systemctl restart helenus"
+)]
+pub struct CanStop;
+
+impl Command for CanStop {
+    const NAME: &str = "canstop";
+    const ACCESS: Access = Access::Read;
+    const IS_POLLED: bool = true;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let host_id = node.store.metadata.host_id();
+        let liveness = &node.membership.liveness;
+        // The failure detector lags by seconds, and takes a drained node for a live one.
+        let mut ready = execute_on_members(node, &Ready, PEER_TIMEOUT).await;
+        ready.retain(|member| member.error.is_none());
+        let ready = BTreeSet::from_iter(ready.into_iter().map(|member| member.host_id));
+        let is_available = |host: &HostId| {
+            let conditions = liveness.conditions(host);
+            let is_impaired = conditions.impairs_reads() || conditions.impairs_writes();
+            ready.contains(&host.to_string()) && !is_impaired
+        };
+        let state = node.store.metadata.state();
+        state.check_can_stop(&host_id, &is_available).map_err(AdminError::CannotStop)?;
+        Ok(Reply::Done(()))
+    }
+
+    fn print(&self, out: Out<'_>, (): Self::Output) -> io::Result<()> {
+        writeln!(out, "The cluster can spare this node")
     }
 }
 

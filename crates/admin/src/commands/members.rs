@@ -23,8 +23,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
-use crate::cli::layout::{Out, address_formatter, header_row, size_or_unknown, write_columns};
+use crate::cli::layout::{
+    Out, address_formatter, format_age, header_row, size_or_unknown, write_columns,
+};
 use crate::command::{Command, Reply};
+use crate::commands::problems::print_problems;
 use crate::error::{AdminError, Result};
 
 /// The status of one member (`nodetool status`).
@@ -55,6 +58,9 @@ pub struct NodeStatus {
     pub host_id: String,
     /// The rack.
     pub rack: String,
+    /// The member's `node_name`, if it has one.
+    #[serde(default)]
+    pub name: Option<String>,
     /// Number of SSTables known to be corrupt. [`crate::NodeInfo`] lists them.
     #[serde(default)]
     pub corrupt_sstables: usize,
@@ -233,7 +239,7 @@ impl Ownership {
     }
 }
 
-/// Show the status, load and token count of each node in the cluster
+/// Show the status, load and token count of each node, and any problems
 #[derive(Debug, Args, Serialize, Deserialize)]
 #[command(
     after_help = "The Owns column shows the share of a keyspace's data that a node replicates. It is shown if a \
@@ -262,7 +268,11 @@ impl Command for Status {
     }
 
     fn invoke(self, node: &NodeArgs) -> Result<(), String> {
-        node.execute_and_print(self, |out, output| write_status(out, output, node.print_port))
+        node.execute_and_print(self, |out, output| write_status(out, output, node.print_port))?;
+        if node.json {
+            return Ok(());
+        }
+        print_problems(node)
     }
 }
 
@@ -312,6 +322,7 @@ fn status(
             effective: ownership.is_effective,
             host_id: member.host_id.to_string(),
             rack: member.rack.clone(),
+            name: member.name.clone(),
             corrupt_sstables: if is_local { store.engine.corrupt_sstables().len() } else { 0 },
             conditions: if is_up { conditions.names() } else { Vec::new() },
             votes: member.voter,
@@ -663,7 +674,7 @@ pub struct FinalizedUpgrade {
     recovermetadata 10.0.0.2 10.0.0.3"
 )]
 pub struct RecoverMetadata {
-    /// Addresses or host ids of all permanently lost nodes
+    /// Address, host id or node_name of each permanently lost node
     #[arg(value_name = "ID")]
     pub lost: Vec<String>,
 }
@@ -733,15 +744,20 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
     let is_effective = nodes.iter().any(|node| node.effective);
     let drained_legend =
         if nodes.iter().any(|node| node.status.ends_with('D')) { "/Drained" } else { "" };
+    let has_names = nodes.iter().any(|node| node.name.is_some());
     let owns_header = if is_effective { "Owns (effective)" } else { "Owns" };
     for datacenter in datacenters {
         let title = format!("Datacenter: {datacenter}");
         writeln!(out, "{title}\n{}", "=".repeat(title.chars().count()))?;
         writeln!(out, "Status=Up/Down\n|/ State=Normal/Leaving/Joining/Moving{drained_legend}")?;
-        let mut rows =
-            vec![header_row(["--", "Address", "Load", "Tokens", owns_header, "Host ID", "Rack"])];
+        let mut header =
+            header_row(["--", "Address", "Load", "Tokens", owns_header, "Host ID", "Rack"]);
+        if has_names {
+            header.push("Name".to_owned());
+        }
+        let mut rows = vec![header];
         for node in nodes.iter().filter(|node| node.datacenter == datacenter) {
-            rows.push(vec![
+            let mut row = vec![
                 node.status.clone(),
                 format_address(&node.address, node.port),
                 size_or_unknown(node.load),
@@ -749,7 +765,11 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
                 format_percent(node.owns, 1),
                 node.host_id.clone(),
                 node.rack.clone(),
-            ]);
+            ];
+            if has_names {
+                row.push(node.name.as_deref().unwrap_or("-").to_owned());
+            }
+            rows.push(row);
         }
         write_columns(out, &rows)?;
         writeln!(out)?;
@@ -757,19 +777,7 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
     if nodes.iter().any(|node| node.owns.is_none()) {
         writeln!(out, "{NO_OWNERSHIP}")?;
     }
-    write_oldest_unrepaired(out, &nodes)?;
-    for node in nodes.iter().filter(|node| !node.conditions.is_empty()) {
-        let address = format_address(&node.address, node.port);
-        let conditions = node.conditions.join(", ");
-        writeln!(
-            out,
-            "Node {address} reports {conditions}: `helenus ready` there says what to do"
-        )?;
-    }
-    match nodes.iter().map(|node| node.corrupt_sstables).sum::<usize>() {
-        0 => Ok(()),
-        count => writeln!(out, "Corrupt SSTables: {count} (see `helenus info`)"),
-    }
+    write_oldest_unrepaired(out, &nodes)
 }
 
 fn write_ring(out: Out<'_>, tokens: Vec<RingToken>, print_port: bool) -> io::Result<()> {
@@ -828,15 +836,6 @@ fn write_oldest_unrepaired(out: Out<'_>, nodes: &[NodeStatus]) -> io::Result<()>
     writeln!(out, "Oldest unrepaired range: {age} ({table}){note}")
 }
 
-fn format_age(seconds: u64) -> String {
-    match seconds {
-        0..60 => format!("{seconds}s"),
-        60..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
-        3600..86_400 => format!("{}h {}m", seconds / 3600, seconds / 60 % 60),
-        _ => format!("{}d {}h", seconds / 86_400, seconds / 3600 % 24),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde::de::DeserializeOwned;
@@ -859,6 +858,16 @@ mod tests {
         let mut out = Vec::new();
         render(&mut out, serde_json::from_value(value).unwrap(), false).unwrap();
         String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn names_are_the_last_column_of_status() {
+        let mut named = node("10.0.0.1", "UN", None);
+        named["name"] = "db-0".into();
+        let text = render_to_string(write_status, json!([named, node("10.0.0.2", "UN", None)]));
+        for ending in ["Rack  Name\n", "r1    db-0\n", "r1    -\n"] {
+            assert!(text.contains(ending), "{text}");
+        }
     }
 
     #[test]

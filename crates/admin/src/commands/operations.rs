@@ -8,17 +8,16 @@ use clap::Args;
 use futures_util::future::join_all;
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
-use helenus_cluster::members::{Member, MemberState};
+use helenus_cluster::members::MemberState;
 use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::operation_plan;
-use helenus_cluster::ring::Strategy;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::signal::any_notified;
 use helenus_request::error::Error;
-use helenus_schema::{KeyspaceKind, Table};
+use helenus_schema::Table;
 use helenus_topology::{OperationProgress, StreamStatus, plan_rebuild, plan_removal, subject};
 use serde::{Deserialize, Serialize};
 
@@ -256,7 +255,12 @@ async fn start_decommission(
                 "cannot decommission the last normal node of a cluster: stop it instead",
             ));
         }
-        if force { Ok(()) } else { check_remaining_replicas(state, &host) }
+        if force {
+            return Ok(());
+        }
+        state
+            .check_remaining_replicas(&[host])
+            .map_err(|error| Error::invalid(format!("{error}, add a node or use --force")))
     };
     if node.membership.local_state() != Some(MemberState::LeftRing) {
         metadata.set_member_state_if(host, MemberState::Leaving, precondition).await?;
@@ -273,7 +277,7 @@ async fn start_decommission(
     helenus removenode --force 10.0.0.4\n  helenus removenode status"
 )]
 pub struct RemoveNode {
-    /// Address or host id of the node to remove, `status` or `force`
+    /// Address, host id or node_name of the node to remove, `status` or `force`
     #[arg(value_name = "ID")]
     pub target: String,
     /// Remove the node even if acknowledged writes may be lost
@@ -570,39 +574,6 @@ async fn cleanup(
     };
     let cleanup = task.unless_cancelled(replication.range_movements.cleanup(tables, task));
     Ok(CleanupReport { bytes_freed: cleanup.await.ok_or(OperationError::CleanupCancelled)?? })
-}
-
-/// Checks that every keyspace can still satisfy its replication factor without `host`.
-fn check_remaining_replicas(state: &ClusterState, host: &HostId) -> Result<(), Error> {
-    let is_remaining =
-        |member: &&Arc<Member>| member.host_id != *host && member.state == MemberState::Normal;
-    let remaining: Vec<_> = state.members.active().filter(is_remaining).collect();
-    for keyspace in state.schema.keyspaces().values() {
-        if keyspace.kind != KeyspaceKind::User {
-            continue;
-        }
-        let Ok(strategy) = Strategy::parse(&keyspace.options.replication) else { continue };
-        let shortfall = match &strategy {
-            Strategy::Simple { factor } if *factor > remaining.len() => {
-                Some((*factor, remaining.len()))
-            }
-            Strategy::NetworkTopology { factors } => factors.iter().find_map(|(name, factor)| {
-                let is_host_dc =
-                    state.members.get(host).is_some_and(|member| member.data_center == *name);
-                let count = remaining.iter().filter(|member| member.data_center == *name).count();
-                (is_host_dc && *factor > count).then_some((*factor, count))
-            }),
-            _ => None,
-        };
-        if let Some((factor, remaining)) = shortfall {
-            return Err(Error::invalid(format!(
-                "keyspace {} has replication factor {factor}, but only {remaining} nodes would \
-                 remain: lower the replication factor, add a node or use --force",
-                keyspace.name
-            )));
-        }
-    }
-    Ok(())
 }
 
 #[derive(Debug, clap::Subcommand)]

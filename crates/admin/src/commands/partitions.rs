@@ -28,6 +28,13 @@ use crate::selection::resolve_names;
 const DURATION_MAX: Duration = Duration::from_secs(300);
 const COUNT_MAX: usize = 256;
 
+// docs/console.md explains these thresholds.
+const HOT_SHARE: f64 = 0.05;
+const HOT_COUNT: u64 = 30;
+const HOT_FACTOR: u64 = 4;
+const HOT_SHARE_OF_ALL: f64 = 0.1;
+const LARGE_BYTES: u64 = 100 << 20;
+
 /// The result of [`TopPartitions`]. Each list is in descending order and has up to the
 /// requested number of partitions per table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -42,6 +49,27 @@ pub struct TopPartitionsReport {
     pub large: Vec<LargePartition>,
     /// The addresses of the members whose counts are missing.
     pub unreachable: Vec<String>,
+}
+
+impl TopPartitionsReport {
+    pub(super) fn merge(parts: &[NodePartitions], count: usize, unreachable: Vec<String>) -> Self {
+        let mut sizes = BTreeMap::<_, u64>::new();
+        for (name, bytes) in parts.iter().flat_map(|part| &part.large) {
+            let size = sizes.entry(name.clone()).or_default();
+            *size = (*size).max(*bytes);
+        }
+        let large = sizes
+            .into_iter()
+            .map(|(name, bytes)| LargePartition { name, bytes, is_large: bytes >= LARGE_BYTES })
+            .collect();
+        TopPartitionsReport {
+            window_millis: parts.iter().map(|part| part.window_millis).max().unwrap_or(0),
+            reads: merge(parts.iter().map(|part| &part.reads), count),
+            writes: merge(parts.iter().map(|part| &part.writes), count),
+            large: top_per_table(large, count, |partition| (&partition.name, partition.bytes)),
+            unreachable,
+        }
+    }
 }
 
 /// Names a partition.
@@ -68,6 +96,9 @@ pub struct HotPartition {
     pub error: u64,
     /// `count` as a fraction of the table's reads or writes.
     pub share: f64,
+    /// Whether it stands out enough to be a problem.
+    #[serde(default)]
+    pub is_hot: bool,
 }
 
 /// A large partition.
@@ -78,6 +109,9 @@ pub struct LargePartition {
     pub name: PartitionName,
     /// The uncompressed size on the replica with the most data, including overwritten rows.
     pub bytes: u64,
+    /// Whether it is large enough to be a problem.
+    #[serde(default)]
+    pub is_large: bool,
 }
 
 /// One node's counts.
@@ -136,19 +170,7 @@ impl Command for TopPartitions {
         let count = self.count;
         let cluster = self.cluster;
         let (parts, unreachable) = gather(node, self, cluster).await?;
-        let mut sizes = BTreeMap::<_, u64>::new();
-        for (name, bytes) in parts.iter().flat_map(|part| &part.large) {
-            let size = sizes.entry(name.clone()).or_default();
-            *size = (*size).max(*bytes);
-        }
-        let large = sizes.into_iter().map(|(name, bytes)| LargePartition { name, bytes }).collect();
-        Ok(Reply::Done(TopPartitionsReport {
-            window_millis: parts.iter().map(|part| part.window_millis).max().unwrap_or(0),
-            reads: merge(parts.iter().map(|part| &part.reads), count),
-            writes: merge(parts.iter().map(|part| &part.writes), count),
-            large: top_per_table(large, count, |partition| (&partition.name, partition.bytes)),
-            unreachable,
-        }))
+        Ok(Reply::Done(TopPartitionsReport::merge(&parts, count, unreachable)))
     }
 
     fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
@@ -262,7 +284,7 @@ impl Gather for TopPartitions {
 }
 
 /// Removes the key if it is masked for `client`. Returns whether the client may see the partition.
-fn restrict(client: &RemoteClient<'_>, name: &mut PartitionName) -> bool {
+pub(super) fn restrict(client: &RemoteClient<'_>, name: &mut PartitionName) -> bool {
     let table = client.table(&name.keyspace, &name.table);
     if client.masks_partition_key(table) {
         name.key = None;
@@ -321,9 +343,36 @@ fn merge<'a>(
     let partitions = counters.into_iter().map(|(name, (count, error))| {
         let total = totals.get(&(&name.keyspace, &name.table));
         let share = total.map_or(0.0, |total| count as f64 / total);
-        HotPartition { name: name.clone(), count, error, share }
+        HotPartition { name: name.clone(), count, error, share, is_hot: false }
     });
-    top_per_table(partitions.collect(), count_per_table, |hot| (&hot.name, hot.count))
+    let mut top: Vec<HotPartition> =
+        top_per_table(partitions.collect(), count_per_table, |hot: &HotPartition| {
+            (&hot.name, hot.count)
+        });
+    mark_hot(&mut top, totals.values().sum());
+    top
+}
+
+/// Marks the partitions that stand out. In a table with few partitions, all have a large share.
+fn mark_hot(partitions: &mut [HotPartition], requests_to_all_tables: f64) {
+    let mut tables = BTreeMap::<_, Vec<&mut HotPartition>>::new();
+    for partition in partitions {
+        let table = (partition.name.keyspace.clone(), partition.name.table.clone());
+        tables.entry(table).or_default().push(partition);
+    }
+    for partitions in tables.into_values() {
+        let lowest = partitions.iter().map(|partition| partition.count).min().unwrap_or(0);
+        let is_alone = partitions.len() == 1;
+        for partition in partitions {
+            let stands_out = if is_alone {
+                partition.count as f64 >= HOT_SHARE_OF_ALL * requests_to_all_tables
+            } else {
+                partition.count / HOT_FACTOR >= lowest
+            };
+            partition.is_hot =
+                stands_out && partition.share >= HOT_SHARE && partition.count >= HOT_COUNT;
+        }
+    }
 }
 
 /// Sorts `items` by descending weight and keeps the first `count` of each table.

@@ -25,6 +25,9 @@ pub struct RepairStatusReport {
     pub enabled: bool,
     /// This node's `repair.interval`.
     pub interval_seconds: u64,
+    /// The age beyond which the repair of a table is overdue.
+    #[serde(default)]
+    pub overdue_seconds: u64,
     /// One entry for each table that has more than one replica.
     pub tables: Vec<RepairAge>,
 }
@@ -234,6 +237,7 @@ impl Command for RepairStatus {
         Ok(Reply::Done(RepairStatusReport {
             enabled: node.config.repair.enabled,
             interval_seconds: node.config.repair.interval.as_secs(),
+            overdue_seconds: 2 * node.config.repair.interval.as_secs(),
             tables: tables.unwrap_or_default(),
         }))
     }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::layout::Out;
-use crate::command::{Command, Reply, run_blocking};
+use crate::command::{Command, Reply, Scope, run_blocking};
 use crate::error::{AdminError, Result};
 
 /// Reload the TLS certificate, key and CA files
@@ -27,6 +27,7 @@ pub struct ReloadSsl;
 impl Command for ReloadSsl {
     const NAME: &str = "reloadssl";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ();
 
@@ -111,6 +112,9 @@ impl Command for ResetPassword {
             return Err(
                 "resetpassword does not work with --host; run it on a node's host".to_owned()
             );
+        }
+        if node.uses_local_port() {
+            return Err("resetpassword needs the node's --data-dir".to_owned());
         }
         let read_error = |error| format!("cannot read the password: {error}");
         let password = if io::stdin().is_terminal() {

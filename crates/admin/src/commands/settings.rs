@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::{NodeArgs, unsupported};
 use crate::cli::layout::Out;
-use crate::command::{Command, Invoke, Reply, change_setting, run_blocking};
+use crate::command::{Command, Invoke, Reply, Scope, change_setting, run_blocking};
 use crate::error::{AdminError, Result};
 
 /// The name of the logger from which all modules inherit their level.
@@ -52,7 +52,8 @@ const COMPONENTS: &[(&str, &[&str])] = &[
 #[command(
     after_help = "Like SIGHUP. The node's environment and command line still override the file. \
     Values that admin commands have set are replaced, and TLS certificates are reloaded. An \
-    invalid configuration changes nothing, and exits with 1.\n\nExamples:\n  helenus reloadconfig"
+    invalid configuration changes nothing, and exits with 1.\n\nExamples:\n  \
+    helenus reloadconfig\n  helenus reloadconfig --all-nodes"
 )]
 pub struct ReloadConfig;
 
@@ -60,6 +61,7 @@ impl Command for ReloadConfig {
     const NAME: &str = "reloadconfig";
     // A reload undoes `enableauditlog`.
     const ACCESS: Access = Access::Superuser;
+    const SCOPE: Scope<Self> = Scope::Setting;
     const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ReloadReport;
 
@@ -177,6 +179,7 @@ fn modules_of(logger: &str) -> Result<Vec<&str>, String> {
 impl Command for SetLoggingLevel {
     const NAME: &str = "setlogginglevel";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ();
 
@@ -277,6 +280,7 @@ pub struct SetTimeout {
 impl Command for SetTimeout {
     const NAME: &str = "settimeout";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ();
 
@@ -320,6 +324,7 @@ pub struct EnableAuditLog;
 impl Command for EnableAuditLog {
     const NAME: &str = "enableauditlog";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ();
 
@@ -338,6 +343,7 @@ impl Command for DisableAuditLog {
     const NAME: &str = "disableauditlog";
     // An operator must not be able to hide later commands.
     const ACCESS: Access = Access::Superuser;
+    const SCOPE: Scope<Self> = Scope::Setting;
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {

@@ -26,14 +26,38 @@ use crate::peers::{gather, node_name};
 
 /// Maximum number of statements that a node reports to the admin API.
 const STATEMENTS_MAX: usize = 1000;
+const HEAVY_TOMBSTONES_PER_CALL: u64 = 100;
 
 /// The result of [`StatementStats`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StatementReport {
     /// The statements, by descending total time.
     pub statements: Vec<StatementSummary>,
+    /// The mean number of tombstones per call from which a statement is a problem.
+    #[serde(default)]
+    pub heavy_tombstones_per_call: u64,
     /// The addresses of the members whose statistics are missing.
     pub unreachable: Vec<String>,
+}
+
+impl StatementReport {
+    pub(super) fn merge(parts: Vec<Vec<StatementSummary>>, unreachable: Vec<String>) -> Self {
+        let mut by_id = BTreeMap::new();
+        for summary in parts.into_iter().flatten() {
+            match by_id.entry(summary.id.clone()) {
+                Entry::Vacant(entry) => _ = entry.insert(summary),
+                Entry::Occupied(entry) => entry.into_mut().merge(summary),
+            }
+        }
+        let without_bins = |summary| StatementSummary { latency_bins: Vec::new(), ..summary };
+        let mut statements: Vec<_> = by_id.into_values().map(without_bins).collect();
+        statements.sort_by_key(|summary| Reverse(summary.total_micros));
+        StatementReport {
+            statements,
+            heavy_tombstones_per_call: HEAVY_TOMBSTONES_PER_CALL,
+            unreachable,
+        }
+    }
 }
 
 /// The result of [`Trace`].
@@ -127,17 +151,7 @@ impl Command for StatementStats {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let (parts, unreachable) = gather(node, self, self.cluster).await?;
-        let mut by_id = BTreeMap::new();
-        for summary in parts.into_iter().flatten() {
-            match by_id.entry(summary.id.clone()) {
-                Entry::Vacant(entry) => _ = entry.insert(summary),
-                Entry::Occupied(entry) => entry.into_mut().merge(summary),
-            }
-        }
-        let without_bins = |summary| StatementSummary { latency_bins: Vec::new(), ..summary };
-        let mut statements: Vec<_> = by_id.into_values().map(without_bins).collect();
-        statements.sort_by_key(|summary| Reverse(summary.total_micros));
-        Ok(Reply::Done(StatementReport { statements, unreachable }))
+        Ok(Reply::Done(StatementReport::merge(parts, unreachable)))
     }
 
     fn invoke(self, node: &NodeArgs) -> Result<(), String> {
@@ -366,6 +380,7 @@ pub struct SetTraceProbability {
 impl Command for SetTraceProbability {
     const NAME: &str = "settraceprobability";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {

@@ -339,7 +339,7 @@ fn info(node: &ManagedServices) -> NodeInfo {
         metadata_epoch: state.epoch,
         metadata_role: format!("{:?}", raft_status.role).to_lowercase(),
         data_center: config.data_center.clone(),
-        rack: config.rack.clone(),
+        rack: store.metadata.local_rack().unwrap_or_else(|| config.rack.clone()),
         tokens: state
             .members
             .get(&identity.host_id)

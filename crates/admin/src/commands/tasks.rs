@@ -200,7 +200,7 @@ impl Command for CancelTask {
 }
 
 /// Returns whether only a superuser may see or cancel a task of this kind.
-fn is_backup_task(kind: &str) -> bool {
+pub(super) fn is_backup_task(kind: &str) -> bool {
     ["backup", "restore", "undrop", "import"].iter().any(|prefix| kind.starts_with(prefix))
 }
 

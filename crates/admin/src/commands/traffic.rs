@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::{NodeArgs, only_value};
 use crate::cli::layout::{Out, SizeFormat, header_row, write_columns, write_json};
-use crate::command::{Command, Invoke, Reply, change_setting};
+use crate::command::{Command, Invoke, Reply, Scope, change_setting};
 use crate::error::{AdminError, Result};
 use crate::percentiles::{PERCENTILE_ROWS, Percentiles, percentiles};
 
@@ -602,6 +602,7 @@ pub struct SetStreamThroughput {
 impl Command for SetStreamThroughput {
     const NAME: &str = "setstreamthroughput";
     const ACCESS: Access = Access::Execute;
+    const SCOPE: Scope<Self> = Scope::Setting;
     const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ();
 

@@ -4,7 +4,7 @@ import * as api from '../api.js';
 import { backupCard } from '../backups.js';
 import { ERROR_COLOR, color, ringChart, timeChart } from '../charts.js';
 import * as format from '../format.js';
-import { errorProblems, findProblems } from '../problems.js';
+import { findProblems } from '../problems.js';
 import { Table, badge, card, empty, h, heading, icon, live, numberColumn, render, tile } from '../ui.js';
 
 // As in the node's request history.
@@ -116,7 +116,8 @@ function nodeTable() {
   const locationOf = (node) => `${node.datacenter} / ${node.rack}`;
   const name = (_, node) => h('div.node', { title: `Host id ${node.host_id}` },
     h('span.swatch', { style: { background: node.color } }),
-    h('div', node.name, h('div.muted', locationOf(node), node.host_id === api.session.host_id && ' · this node')));
+    h('div', node.name, node.configuredName && h('div.muted', node.configuredName),
+      h('div.muted', locationOf(node), node.host_id === api.session.host_id && ' · this node')));
   return new Table([
     { title: 'Node', value: (node) => `${locationOf(node)} ${node.name}`, format: name },
     { title: 'Status', value: (node) => stateOf(node)[1], format: (_, node) => badge(...stateOf(node)) },
@@ -184,10 +185,7 @@ export function overviewPage({ signal }) {
   }
 
   function drawProblems() {
-    if (!problems) return;
-    const minute = history.recent(30).flat();
-    const all = [...problems, ...errorProblems(format.sum(minute, (s) => s.errors), format.sum(minute, requestsOf))];
-    all.sort((a, b) => (b.tone === 'critical') - (a.tone === 'critical'));
+    const all = [...problems];
     if (!all.length) {
       all.push({ tone: 'good', title: 'No problems found',
         detail: 'Checked nodes, disks, hints, repair, tasks, errors, tombstones and partitions.' });
@@ -245,12 +243,10 @@ export function overviewPage({ signal }) {
     await Promise.all([history.refresh(), infos.refresh()]);
     drawCluster();
     drawCharts();
-    drawProblems();
   }
 
   async function refreshProblems() {
-    const [current, nodeInfos] = await Promise.all([api.members(), api.allNodes('info')]);
-    problems = await findProblems({ members: current, infos: nodeInfos });
+    problems = await findProblems();
     drawProblems();
   }
 

@@ -2,7 +2,6 @@
 
 import * as api from '../api.js';
 import * as format from '../format.js';
-import { LARGE_PARTITION_BYTES, hotPartitions } from '../problems.js';
 import {
   Table, badge, card, empty, h, heading, live, meter, muted, notice, numberColumn, partialNotice, render,
   searchBox, tableLink,
@@ -44,13 +43,12 @@ export function partitionsPage({ query, signal }) {
   function draw() {
     const shown = (rows) => rows.filter((row) => matches(format.tableName(row)));
     const hasHot = Object.entries(busiest).map(([kind, table]) => {
-      const hot = hotPartitions(top[kind]);
       const rows = shown(top[kind]).map((row) =>
-        ({ ...row, rate: (row.count * 1000) / top.window_millis, isFlagged: hot.has(row) }));
+        ({ ...row, rate: (row.count * 1000) / top.window_millis, isFlagged: row.is_hot }));
       table.update(rows);
       return rows.some((row) => row.isFlagged);
     }).includes(true);
-    const large = shown(top.large).map((row) => ({ ...row, isFlagged: row.bytes >= LARGE_PARTITION_BYTES }));
+    const large = shown(top.large).map((row) => ({ ...row, isFlagged: row.is_large }));
     largest.update(large);
     render(period, `Requests are sampled over the last ${format.seconds(top.window_millis / 1000)}.`);
     render(notices,

@@ -2,7 +2,6 @@
 
 import * as api from '../api.js';
 import * as format from '../format.js';
-import { TOMBSTONE_REMEDY, isTombstoneHeavy, tombstonesPerCall } from '../problems.js';
 import { waterfall } from '../trace.js';
 import {
   Table, badge, card, empty, failure, h, heading, href, link, live, loading, notice, numberColumn,
@@ -31,7 +30,7 @@ export function statementTable(options) {
     numberColumn('p50', (row) => row.p50_micros, format.micros, 'Median latency'),
     numberColumn('p99', (row) => row.p99_micros, format.micros, '99th percentile of the latency'),
     numberColumn('Rows/call', perCall('rows_returned'), format.count, 'Rows returned per call'),
-    numberColumn('Tombstones/call', tombstonesPerCall, flagged('warning', isTombstoneHeavy),
+    numberColumn('Tombstones/call', (row) => row.tombstonesPerCall, flagged('warning', (row) => row.isHeavy),
       'Deleted rows and cells scanned per call'),
     numberColumn('Errors', (row) => row.errors, flagged('critical', (row) => row.errors > 0)),
   ], { sort: 'Total time', ...options });
@@ -75,14 +74,15 @@ function listPage({ query, signal }) {
 
 function summary(statement) {
   const { calls, errors } = statement;
-  const isHeavy = isTombstoneHeavy(statement);
-  const tombstones = format.count(tombstonesPerCall(statement));
+  const isHeavy = statement.isHeavy;
+  const tombstones = format.count(statement.tombstonesPerCall);
   return [
     h('section.card', h('pre.code', statement.statement),
       // A batch lists several tables.
       !statement.table.includes(',') && h('footer', h('span', 'Table ', tableLink(statement)))),
     isHeavy && notice('warning', h('strong', `Each call scans ${tombstones} tombstones. `),
-      `They remain from deletes, nulls and expired cells until compaction may purge them. ${TOMBSTONE_REMEDY}`),
+      'They remain from deletes, nulls and expired cells until compaction may purge them. ',
+      'Restrict the query to a range that excludes deleted rows, or spread them over more partitions.'),
     h('div.tiles',
       tile('Calls', format.count(calls), format.plural(errors, 'error'), errors ? 'critical' : ''),
       tile('Total time', format.micros(statement.total_micros), `${format.micros(perCall('total_micros')(statement))} per call`),

@@ -2,7 +2,6 @@
 
 import * as api from '../api.js';
 import * as format from '../format.js';
-import { isRepairOverdue } from '../problems.js';
 import {
   Table, badge, card, empty, failure, h, heading, href, link, live, loading, muted, notice, numberColumn,
   partialNotice, render, searchBox, setQuery, tableLink, tile,
@@ -26,7 +25,7 @@ async function fetchTables(names) {
     replicas,
     running: active.filter((compaction) => format.tableName(compaction) === name),
     age: ages.get(name),
-    isOverdue: ages.has(name) && isRepairOverdue(ages.get(name), repair),
+    isOverdue: ages.has(name) && ages.get(name).seconds > repair.overdue_seconds,
   }));
   return { tables, missing: api.missing(stats), error: stats.find((node) => node.error)?.error };
 }
