@@ -2,10 +2,9 @@
 
 import base64
 import os
-import socket
 
 import yaml
-from engine import HERE, IMAGE, extended, live_addresses, logs, run, select, wait_ready, wait_until
+from engine import HERE, IMAGE, extended, live_addresses, run, select, wait_ready, wait_until
 
 CHART = "config/helm/helenus"
 SCRIPTS = HERE / "fixtures/init"
@@ -25,7 +24,8 @@ def render(tmp_path):
     values = ["--values", tmp_path / "values.yaml"]
     run("helm", "lint", "--strict", CHART, *values)
     items = yaml.safe_load_all(run("helm", "template", "db", CHART, *values))
-    return {item["metadata"]["name"] if item["kind"] == "Secret" else item["kind"]: item for item in items}
+    return {item["metadata"]["name"] if item["kind"] in ("Secret", "ConfigMap") else item["kind"]: item
+            for item in items if item}
 
 
 def decode(secret):
@@ -42,7 +42,7 @@ def write_volumes(tmp_path, objects):
         "tls": {name: (tmp_path / "ca" / source).read_text() for name, source in names.items()},
         "superuser": decode(objects["db-helenus-superuser"]),
         "cluster": decode(objects["db-helenus-cluster"]),
-        "init": objects["ConfigMap"]["data"],
+        "init": objects["db-helenus-init"]["data"],
     }.items():
         (tmp_path / volume).mkdir()
         for name, text in files.items():
@@ -63,6 +63,17 @@ def test_helm_pods_survive_new_addresses_and_outdated_dns(containers, tmp_path):
     def publish_names(addresses):
         (tmp_path / "hosts").write_text("".join(f"{a} {name}\n" for a, name in zip(addresses, names)))
 
+    def environment(ordinal, address):
+        pod_name = names[ordinal].split(".")[0]
+        fields = {"status.podIP": address, "metadata.name": pod_name}
+        variables = dict(objects["db-helenus-startup"]["data"])
+        for variable in container["env"]:
+            if "value" in variable:
+                variables[variable["name"]] = variable["value"].replace("$(POD_NAME)", pod_name)
+            else:
+                variables[variable["name"]] = fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"], "")
+        return variables
+
     def start(ordinal, address):
         data = tmp_path / f"data{ordinal}"
         data.mkdir(exist_ok=True)
@@ -72,7 +83,7 @@ def test_helm_pods_survive_new_addresses_and_outdated_dns(containers, tmp_path):
         return containers.start(
             f"pod{ordinal}", f"--ip={address}", f"--user={pod['securityContext']['runAsUser']}", "--read-only",
             "--cap-drop=ALL", f"--volume={tmp_path / 'hosts'}:/etc/hosts", *mounts, command=container["args"],
-            **{variable["name"]: variable.get("value", address) for variable in container["env"]},
+            **environment(ordinal, address),
         )
 
     def check(pods, addresses):
@@ -95,10 +106,7 @@ def test_helm_pods_survive_new_addresses_and_outdated_dns(containers, tmp_path):
     check(pods, addresses)
     assert objects["PersistentVolumeClaim"]["spec"]["accessModes"] == ["ReadWriteMany"]
     wait_until(lambda: "Creation time" in run("docker", "exec", pods[0], "helenus", "backup", "list", "/backups"), *pods)
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    socket.create_connection((addresses[0], ports[container["livenessProbe"]["tcpSocket"]["port"]])).close()
-    wait_ready(pods[0])
-    assert "172.30.78.1:" not in logs(pods[0]), "the liveness probe was logged"
+    run("docker", "exec", pods[0], *container["livenessProbe"]["exec"]["command"])
 
     # Every pod moves, and the names follow only after the nodes have started.
     addresses = [f"172.30.78.{n}" for n in (20, 21, 22)]

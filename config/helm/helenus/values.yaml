@@ -1,3 +1,6 @@
+# docs/kubernetes.md explains these values. `helm upgrade --reuse-values` ignores the defaults in
+# this file, so the templates repeat those that release 0.9.0 did not have.
+
 image:
   # Required: where the image built from the Dockerfile was pushed.
   repository: ""
@@ -6,11 +9,14 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Decommission the pod with the highest ordinal before lowering this (docs/deployment.md).
+# The number of nodes. Lowering it first moves the data off the highest pods.
 replicas: 3
 # Defaults to NAMESPACE/NAME. These two cannot change after the first start.
 clusterName: ""
 dataCenter: datacenter1
+# Pods of another release, as POD.SERVICE.NAMESPACE. With these, the release joins that cluster and
+# never creates one.
+extraSeeds: []
 
 # Other keys of `helenus config`, with quoted values: {"cluster.num_tokens": "8"}
 settings: {}
@@ -61,11 +67,24 @@ resources:
   requests: { cpu: "1", memory: 2Gi }
   limits: { memory: 2Gi }
 
+# How long a pod that is asked to stop keeps serving while the cluster cannot spare it.
+maxStopDelaySeconds: 600
+
+# Pods prefer an even spread over zones. If true, a pod that would upset it stays pending.
+requireZoneSpread: false
 # Replaces the default, which prefers a separate host for each pod.
 affinity: {}
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
+
+# Both lists have the format of a NetworkPolicy's `from`.
+networkPolicy:
+  enabled: true
+  # Who may reach the internode port besides this release, such as another data center.
+  peers: []
+  # Who may reach the CQL and HTTP ports. If empty, everyone may.
+  clients: []
 
 podDisruptionBudget:
   enabled: true

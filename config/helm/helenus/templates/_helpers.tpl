@@ -14,12 +14,22 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
-{{/* The first three pods. */}}
+{{- define "helenus.clusterName" -}}
+{{- .Values.clusterName | default (printf "%s/%s" .Release.Namespace (include "helenus.name" .)) -}}
+{{- end }}
+
+{{/* What precedes the pod's name in `node_name`, to make it unique across releases. */}}
+{{- define "helenus.nodeNamePrefix" -}}
+{{ .Values.dataCenter }}/{{ .Release.Namespace }}/
+{{- end }}
+
+{{/* The first three pods, and those of other releases. */}}
 {{- define "helenus.seeds" -}}
 {{- $name := include "helenus.name" . -}}
 {{- range $ordinal := until (min 3 (int .Values.replicas) | int) -}}
 {{- if $ordinal }},{{ end }}{{ $name }}-{{ $ordinal }}.{{ $name }}-nodes
 {{- end -}}
+{{- range .Values.extraSeeds }},{{ . }}{{ end -}}
 {{- end }}
 
 {{- define "helenus.clusterSecret" -}}

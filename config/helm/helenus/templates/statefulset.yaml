@@ -1,5 +1,6 @@
 {{- $name := include "helenus.name" . }}
 {{- $backupClaim := include "helenus.backupClaim" . }}
+{{- $stopDelay := dig "maxStopDelaySeconds" 600 .Values.AsMap | int }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -8,7 +9,7 @@ metadata:
     {{- include "helenus.labels" . | nindent 4 }}
 spec:
   serviceName: {{ $name }}-nodes
-  replicas: {{ .Values.replicas }}
+  replicas: {{ int .Values.replicas }}
   # The first start needs all seeds at once. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
   # Lets drivers reconnect to an updated pod before the next one stops.
@@ -16,37 +17,28 @@ spec:
   selector:
     matchLabels:
       {{- include "helenus.selector" . | nindent 6 }}
+  # Nothing here may depend on `replicas` or on the revision, or changing those would restart pods.
   template:
     metadata:
       labels:
         {{- include "helenus.labels" . | nindent 8 }}
-      {{- with .Values.podAnnotations }}
       annotations:
+        kubectl.kubernetes.io/default-container: helenus
+        {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- end }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      terminationGracePeriodSeconds: 120
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 999
-        runAsGroup: 999
-        fsGroup: 999
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "helenus.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ add $stopDelay 120 }}
+      # Lets the preStop hook kill a hung node, which it could not do to process 1.
+      shareProcessNamespace: true
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ if .Values.requireZoneSpread }}DoNotSchedule{{ else }}ScheduleAnyway{{ end }}
+          labelSelector:
+            matchLabels:
+              {{- include "helenus.selector" . | nindent 14 }}
       affinity:
         {{- if .Values.affinity }}
         {{- toYaml .Values.affinity | nindent 8 }}
@@ -60,57 +52,42 @@ spec:
                   matchLabels:
                     {{- include "helenus.selector" . | nindent 20 }}
         {{- end }}
+      initContainers:
+        - name: await-seeds
+          {{- include "helenus.container" . | nindent 10 }}
+          command:
+            {{- include "helenus.script" (list . "await-seeds") | nindent 12 }}
+          envFrom:
+            {{- include "helenus.startupEnv" . | nindent 12 }}
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
       containers:
         - name: helenus
-          image: "{{ required "set image.repository" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "helenus.container" . | nindent 10 }}
           args:
             - serve
             {{- range $key, $value := .Values.settings }}
             - {{ printf "--set=%s=%v" $key $value | quote }}
             {{- end }}
           env:
-            - name: HELENUS_CLUSTER_NAME
-              value: {{ .Values.clusterName | default (printf "%s/%s" .Release.Namespace $name) | quote }}
-            - name: HELENUS_DATA_CENTER
-              value: {{ .Values.dataCenter | quote }}
-            - name: HELENUS_CLUSTER_SEEDS
-              value: {{ include "helenus.seeds" . | quote }}
-            - name: HELENUS_CLUSTER_BROADCAST_ADDRESS
-              valueFrom: { fieldRef: { fieldPath: status.podIP } }
-            # A new pod may get the address of one that is being rescheduled, and must not replace it.
-            - name: HELENUS_CLUSTER_REPLACE_DELAY
-              value: 10m
+            - name: POD_NAME
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - name: HELENUS_NODE_NAME
+              value: {{ printf "%s$(POD_NAME)" (include "helenus.nodeNamePrefix" .) | quote }}
+            - name: HELENUS_ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
             {{- if .Values.auth.enabled }}
             - name: HELENUS_AUTH_AUTHENTICATOR
               value: password
             - name: HELENUS_AUTH_SUPERUSER_PASSWORD_FILE
               value: /etc/helenus/superuser/password
-            - name: HELENUS_CLUSTER_SECRET_FILE
-              value: /etc/helenus/cluster/secret
             {{- end }}
-            {{- if .Values.tls.existingSecret }}
-            - { name: HELENUS_TLS_CLIENT, value: required }
-            - { name: HELENUS_TLS_INTERNODE, value: required }
-            # Prometheus scrapes pods by address, which the certificate does not name.
-            - { name: HELENUS_TLS_HTTP, value: optional }
-            - { name: HELENUS_TLS_CERTIFICATE_FILE, value: /etc/helenus/tls/tls.crt }
-            - { name: HELENUS_TLS_KEY_FILE, value: /etc/helenus/tls/tls.key }
-            - { name: HELENUS_TLS_CA_FILE, value: /etc/helenus/tls/ca.crt }
-            {{- with .Values.tls.nodeIdentities }}
-            - { name: HELENUS_TLS_NODE_IDENTITIES, value: {{ join "," . | quote }} }
-            {{- end }}
-            {{- end }}
-            {{- with include "helenus.backupUrl" . }}
-            - { name: HELENUS_BACKUP_URL, value: {{ . | quote }} }
-            {{- end }}
-            {{- with .Values.env }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-          {{- with .Values.backup.existingSecret }}
+            {{- include "helenus.env" . | nindent 12 }}
           envFrom:
+            {{- with .Values.backup.existingSecret }}
             - secretRef: { name: {{ . | quote }} }
-          {{- end }}
+            {{- end }}
+            {{- include "helenus.startupEnv" . | nindent 12 }}
           ports:
             - { name: cql, containerPort: 9042 }
             - { name: internode, containerPort: 7000 }
@@ -119,16 +96,21 @@ spec:
             exec: { command: [helenus, ready] }
             periodSeconds: 5
             timeoutSeconds: 5
-          # This port is open during commit log replay and bootstrap, which a restart would repeat.
+          # A node also answers while it replays its commit log, streams or waits for its peers.
           livenessProbe:
-            tcpSocket: { port: internode }
-            periodSeconds: 20
-            timeoutSeconds: 5
+            exec: { command: [helenus, alive] }
+            periodSeconds: 10
+            timeoutSeconds: 10
             failureThreshold: 6
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+            terminationGracePeriodSeconds: 5
+          # A rolling update of a Parallel StatefulSet continues even if a lower pod is down.
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  {{- include "helenus.script" (list . "pre-stop") | nindent 18 }}
+                  - {{ $name }}-nodes
+                  - {{ $stopDelay | quote }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
