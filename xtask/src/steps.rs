@@ -169,6 +169,17 @@ pub(crate) const CI: &[Step] = &[
             "cargo test --workspace --locked --config \"$runner\" --test suite read_only_directory",
         ],
     },
+    // Kubernetes takes a large share of the CPU, which tests with time limits would notice.
+    Step {
+        name: "kubernetes",
+        summary: "Installs the Helm chart, and loses a volume",
+        needs: &["packages", "build"],
+        after: &["tests"],
+        commands: &[
+            "if [ ! -d /sys/fs/cgroup/memory ]; then echo 'skipped: needs cgroup v1'; exit; fi",
+            "tests/kubernetes/run target/debug/helenus",
+        ],
+    },
     // These hold the lock of the target directory, for which `cargo test` would wait.
     Step {
         name: "docs",
@@ -460,6 +471,13 @@ pub(crate) const EXTENDED: &[Step] = &[
         needs: &["packages", "build"],
         after: &[],
         commands: &["CLUSTER_FAILURES=20 tests/containers/run target/release/helenus --extended"],
+    },
+    Step {
+        name: "kubernetes",
+        summary: "The Helm chart on a real Kubernetes: faults, scaling and upgrades under load",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/kubernetes/run target/release/helenus --extended"],
     },
     Step {
         name: "dockerfile",
