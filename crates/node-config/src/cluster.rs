@@ -167,7 +167,7 @@ const RPC_ADDRESS: Custom<Option<String>> = Custom {
 };
 
 const MEMBER: Custom<Option<String>> = Custom {
-    valid_values: "an IP address with an optional :port, a host id, or empty",
+    valid_values: "an IP address with an optional :port, a host id, a node_name, or empty",
     parse: |text| parse_optional(text, parse_member_name),
     show: format_optional,
 };
@@ -215,7 +215,8 @@ fn parse_member_name(text: &str) -> Option<String> {
         && text.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
     let host_id = is_host_id.then(|| text.to_ascii_lowercase());
     let ip = text.parse::<IpAddr>().ok().map(|ip| ip.to_string());
-    host_id.or(ip).or(text.parse::<SocketAddr>().ok().map(|address| address.to_string()))
+    let address = text.parse::<SocketAddr>().ok().map(|address| address.to_string());
+    host_id.or(ip).or(address).or_else(|| (crate::NAME.parse)(text))
 }
 
 /// Parses a comma-separated seed list, removing duplicates.
