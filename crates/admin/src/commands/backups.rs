@@ -111,7 +111,7 @@ impl Command for Backup {
     fn print(&self, out: Out<'_>, output: Self::Output) -> io::Result<()> {
         match output {
             BackupOutput::Created(summary) => {
-                let url = if self.url.is_empty() { "backup.url" } else { self.url.as_str() };
+                let url = if self.url.is_empty() { "the repository" } else { self.url.as_str() };
                 write_backup(out, summary, url)
             }
             BackupOutput::Listed(backups) => write_backup_list(out, backups),
