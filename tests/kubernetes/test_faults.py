@@ -1,6 +1,7 @@
 """Lost volumes, hung processes and restarts."""
 
 import json
+import os
 import signal
 import time
 
@@ -54,6 +55,20 @@ def test_hung_pod_is_restarted(cluster):
         cluster.wait_healthy()
         after = cluster.containers()
         assert (after[0], after[2]) == (before[0], before[2])
+
+
+def test_streaming_pod_is_not_restarted(release):
+    release.install("--set=replicas=1", r"--set=settings.cluster\.stream_throughput=2KiB/s")
+    release.cql("CREATE KEYSPACE copied WITH replication = {'class': 'NetworkTopologyStrategy', 'datacenter1': 2};"
+                "CREATE TABLE copied.rows (k int PRIMARY KEY, v blob)")
+    for key in range(40):
+        release.cql(f"INSERT INTO copied.rows (k, v) VALUES ({key}, 0x{os.urandom(50_000).hex()})")
+    release.upgrade("--set=replicas=2")
+    wait_until("the new pod runs", lambda: len(release.containers()) == 2)
+    containers = release.containers()
+    time.sleep(LIVENESS_SECONDS)
+    assert release.member(1)["status"] == "UJ"
+    assert release.containers() == containers
 
 
 def test_rolling_restart_waits_for_a_pod_that_is_down(cluster):

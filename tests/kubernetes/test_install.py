@@ -45,6 +45,20 @@ def test_upgrade_completes_a_failed_install(release):
     assert_empty_pods_wait(release)
 
 
+def test_cluster_that_forms_after_a_timeout_is_not_formed_again(release):
+    release.install("--set=replicas=1", "--wait", "--timeout=2s", via=refusal)
+    release.wait_healthy(1)
+    time.sleep(45)
+    release.wipe(0)
+    time.sleep(45)
+    assert release.ready() == set()
+    assert "All volumes are lost" in release.kubectl("logs", "helenus-0", "--container=await-seeds")
+    release.upgrade()
+    release.kubectl("delete", "pod", "--now", "helenus-0")
+    wait_until("the empty pod runs", release.containers)
+    assert_empty_pods_wait(release)
+
+
 def test_reinstall_keeps_the_data(cluster):
     with Load(cluster, expects_outage=True):
         # The other pods cannot be spared, which must not delay the uninstall.

@@ -75,6 +75,25 @@ def test_decommissioned_pod_keeps_running(release):
         release.scale(3)
 
 
+def test_pod_that_restarts_during_a_scale_down_does_not_join_again(release):
+    release.install("--set=replicas=2")
+    release.wait_healthy(2)
+    # The hooks succeed, and then Kubernetes rejects the StatefulSet, so the pod remains.
+    assert "Forbidden" in release.upgrade("--set=replicas=1,persistence.size=1Gi", via=refusal)
+    release.delete(1)
+    time.sleep(30)
+    assert len(release.members()) == 1
+    assert "does not join as a new member" in release.logs(1)
+    release.scale(2)
+
+
+def test_rejected_scale_down_leaves_the_pods_able_to_heal(cluster):
+    with Load(cluster):
+        cluster.upgrade("--set=replicas=2", via=refusal)
+        cluster.wipe(2)
+        cluster.wait_healthy()
+
+
 def test_pods_that_never_started_can_be_removed(cluster):
     cluster.kubectl("create", "quota", "claims", "--hard=persistentvolumeclaims=3")
     cluster.upgrade("--set=replicas=4")
@@ -85,7 +104,7 @@ def test_hook_checks_a_change_that_was_rendered_offline(release):
     def run_hook(change):
         """Runs the Job as Argo CD would before a sync, and returns its phase and log."""
         job = release.helm("template", CHART, f"--set={VALUES},{change}", "--show-only=templates/scaledown.yaml")
-        release.kubectl("create", "--filename=-", input=job)
+        release.kubectl("apply", "--filename=-", input=job)
         wait_until("it ends", lambda: {"succeeded", "failed"} & set(release.get("job/helenus-check")["status"]))
         [pod] = release.get("pods", "--selector=job-name=helenus-check")["items"]
         log = release.kubectl("logs", "job/helenus-check")

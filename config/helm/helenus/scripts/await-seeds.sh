@@ -1,6 +1,12 @@
-# Delays the first start until the seeds have DNS records. If one is still missing after a minute,
-# the node starts and reports it.
-[[ $HELENUS_CLUSTER_ALLOW_INITIALIZATION == true ]] || exit 0
+# Arguments: SERVICE. Delays an empty pod that may have to initialize the cluster.
+[[ $HELENUS_CLUSTER_ALLOW_INITIALIZATION == true && ! -e $HELENUS_DATA_DIR/IDENTITY ]] || exit 0
+echo "waiting for a ready pod, or for the Job $1-init-* to run. If that Job has completed, a cluster"
+echo "has existed: bring back a pod that has its data, or see 'All volumes are lost' in the guide"
+while is_unknown "$1-init" || ! has_address "$1-init"; do
+  if has_ready_pod "$1"; then exit 0; fi
+  sleep 1
+done
+# If a seed still has no record after a minute, the node starts and reports it.
 for seed in ${HELENUS_CLUSTER_SEEDS//,/ }; do
   echo "waiting for the DNS record of $seed"
   while ((SECONDS < 60)) && is_unknown "$seed"; do sleep 1; done

@@ -10,3 +10,7 @@ is_unknown() {
   local types=(srv mx cname ns any)
   nslookup -type="${types[EPOCHSECONDS / 7 % 5]}" "$(qualify "$1")" 2>&1 | grep -q NXDOMAIN
 }
+
+has_address() { nslookup -type=a "$(qualify "$1")" 2>&1 | grep -q '^Name:'; }
+
+has_ready_pod() { ! is_unknown "$1" && nc -w 5 "$1" 9042 -e true; }

@@ -110,3 +110,11 @@ spec:
         requests: { cpu: 10m, memory: 64Mi }
         limits: {{ dig "resources" "limits" dict .Values.AsMap | toJson }}
 {{- end }}
+
+{{/* The pod template of a Job that ends once the cluster exists. */}}
+{{- define "helenus.awaitCluster" -}}
+{{ include "helenus.jobTemplate" . }}
+      command:
+        {{- include "helenus.script" (list . "await-cluster") | nindent 8 }}
+        - {{ include "helenus.name" . }}
+{{- end }}

@@ -16,6 +16,19 @@ Those run the Job `check`, which decides when it runs.
 {{- else if lt $replicas (max $current.spec.replicas (dig "data" "CURRENT_REPLICAS" 0 $startup)) }}
 {{- $_ := set $hooks "scaledown" "pre-upgrade" }}
 {{- end }}
+# Precedes the Jobs, so that a decommissioned pod that restarts does not join again.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-target
+  labels:
+    {{- include "helenus.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade,pre-rollback
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation
+data:
+  TARGET_REPLICAS: {{ $replicas | quote }}
 {{- range $job, $events := $hooks }}
 {{- with $ }}
 ---

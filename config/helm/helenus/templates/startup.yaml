@@ -5,6 +5,9 @@ Empty pods may initialize a cluster only during the first install. Once the clus
 creates the ConfigMap NAME-initialized, which withdraws that permission. Being a hook, it belongs to
 no revision: it outlasts a rollback to the first one, an uninstall, and tools that render every
 change as an install.
+
+Helm may be interrupted before that hook. So the permission also needs the Job NAME-init-* to be
+running, which the pods see in DNS. That Job is no hook, and ends by itself once a pod is ready.
 */}}
 {{- $name := include "helenus.name" . }}
 {{- $startup := lookup "v1" "ConfigMap" .Release.Namespace (print $name "-startup") }}
@@ -21,9 +24,17 @@ change as an install.
 {{- end }}
 {{- $isInitialized := and $marker (not $isMarkerStale) }}
 
-{{- /* An upgrade continues a first install that has failed. */}}
+{{- /* An upgrade continues a first install that has failed, unless the cluster has formed since. */}}
+{{- $hasFormed := false }}
+{{- if and .Release.IsUpgrade (not $isInitialized) }}
+{{- range (lookup "batch/v1" "Job" .Release.Namespace "").items }}
+{{- if and (regexMatch (printf "^%s-init-[0-9a-f]{5}$" $name) .metadata.name) .status.succeeded }}
+{{- $hasFormed = true }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $wasAllowed := eq (dig "data" "HELENUS_CLUSTER_ALLOW_INITIALIZATION" "" $startup) "true" }}
-{{- $isAllowed := and (or .Release.IsInstall $wasAllowed) (not $isInitialized) (not .Values.extraSeeds) }}
+{{- $isAllowed := and (or .Release.IsInstall $wasAllowed) (not (or $isInitialized $hasFormed .Values.extraSeeds)) }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -49,7 +60,35 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 {{- end }}
 {{- if $isAllowed }}
+{{- $template := include "helenus.awaitCluster" . }}
+{{- /* A Job's template cannot change, so another template gets another name. */}}
+{{- $job := printf "%s-init-%s" $name (sha256sum $template | trunc 5) }}
 ---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $job }}
+  labels:
+    {{- include "helenus.labels" . | nindent 4 }}
+spec:
+  template:
+    {{- $template | nindent 4 }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-init
+  labels:
+    {{- include "helenus.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  selector:
+    job-name: {{ $job }}
+  # Nothing listens, but some DNS servers publish only the endpoints that have a port.
+  ports:
+    - { name: unused, port: 9 }
+---
+# Delays the hook that follows.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -61,10 +100,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
 spec:
   template:
-    {{- include "helenus.jobTemplate" . | nindent 4 }}
-          command:
-            {{- include "helenus.script" (list . "await-cluster") | nindent 12 }}
-            - {{ $name }}
+    {{- $template | nindent 4 }}
 {{- end }}
 {{- if not $isInitialized }}
 ---
@@ -75,7 +111,7 @@ metadata:
   labels:
     {{- include "helenus.labels" . | nindent 4 }}
   annotations:
-    helm.sh/hook: post-install,post-upgrade
+    helm.sh/hook: {{ if $hasFormed }}pre-upgrade{{ else }}post-install,post-upgrade{{ end }}
     helm.sh/hook-weight: "1"
     helm.sh/hook-delete-policy: before-hook-creation
 data:

@@ -57,13 +57,19 @@ spec:
           {{- include "helenus.container" . | nindent 10 }}
           command:
             {{- include "helenus.script" (list . "await-seeds") | nindent 12 }}
+            - {{ $name }}
           envFrom:
             {{- include "helenus.startupEnv" . | nindent 12 }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/cassandra, readOnly: true }
       containers:
         - name: helenus
           {{- include "helenus.container" . | nindent 10 }}
+          command:
+            {{- include "helenus.script" (list . "start") | nindent 12 }}
+            - {{ $name }}
           args:
             - serve
             {{- range $key, $value := .Values.settings }}
@@ -88,6 +94,7 @@ spec:
             - secretRef: { name: {{ . | quote }} }
             {{- end }}
             {{- include "helenus.startupEnv" . | nindent 12 }}
+            - configMapRef: { name: {{ $name }}-target, optional: true }
           ports:
             - { name: cql, containerPort: 9042 }
             - { name: internode, containerPort: 7000 }
