@@ -93,7 +93,7 @@ impl LoadGuard<'_> {
                 return Err(BackupError::Rejected(format!(
                     "node {} has not applied metadata epoch {}, and would serve materialized views \
                      without the restored rows; check that it is up, and its log",
-                    state.address_of(host),
+                    state.label_of(host),
                     state.epoch
                 )));
             }

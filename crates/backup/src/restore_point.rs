@@ -174,7 +174,7 @@ fn describe_missing_batchlog(
     let nodes = if archived.is_empty() || lacking.is_empty() {
         "them".to_owned()
     } else {
-        list_names(&Vec::from_iter(lacking.iter().map(|member| state.address_of(&member.host_id))))
+        list_names(&Vec::from_iter(lacking.iter().map(|member| state.label_of(&member.host_id))))
     };
     format!(
         "The archive has every acknowledged write up to that moment, but the nodes that have not \

@@ -72,7 +72,7 @@ pub enum MembershipError {
     #[error("cluster.replace_address: {0} is alive: stop it permanently, or unset the option")]
     ReplacingLiveMember(String),
     #[error(
-        "cluster.replace_address: no member has the address or host id {0}: choose one from \
+        "cluster.replace_address: no member has the name, address or host id {0}: choose one from \
          `helenus status`, or unset the option"
     )]
     NothingToReplace(String),

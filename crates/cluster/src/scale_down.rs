@@ -54,7 +54,7 @@ impl ScaleDown {
         })
     }
 
-    /// Starts all decommissions in one entry, so that a refusal leaves none half done. Returns no
+    /// Starts all decommissions in one entry, so that a rejection leaves none half done. Returns no
     /// changes once they have started.
     pub(crate) fn plan(
         &self,

@@ -199,7 +199,7 @@ impl ClusterState {
     }
 
     /// Returns a member's name or address for a message, or its host id if it is unknown.
-    pub fn address_of(&self, host: &HostId) -> String {
+    pub fn label_of(&self, host: &HostId) -> String {
         let member = self.members.get(host);
         member.map_or_else(|| host.to_string(), |member| member.label())
     }

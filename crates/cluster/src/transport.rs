@@ -312,7 +312,7 @@ pub enum ScaleDownStatus {
     Leaving(#[cbor(n(0), with = "reason")] String),
     /// The request has started no decommission, for this reason.
     #[n(2)]
-    Refused(#[cbor(n(0), with = "reason")] String),
+    Rejected(#[cbor(n(0), with = "reason")] String),
     /// An operator has aborted one of the decommissions.
     #[n(3)]
     Aborted,

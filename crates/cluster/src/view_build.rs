@@ -210,7 +210,7 @@ pub struct BulkLoad {
 impl BulkLoad {
     /// Describes the load to someone who waits for it. The text completes "waiting for …".
     pub fn describe(&self, state: &ClusterState) -> String {
-        let node = state.address_of(&self.host);
+        let node = state.label_of(&self.host);
         format!(
             "a restore or import on node {node}; see `helenus tasks` there or, if it is down, \
              start, replace or remove it"

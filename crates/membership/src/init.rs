@@ -60,7 +60,7 @@ fn check_no_peer_is_needed(config: &Config, metadata: &Metadata) -> Result<(), O
                 "the data directory {dir} belongs to a cluster with the node at {}, which an \
                  embedded database cannot reach: start it with `helenus serve`, and connect to \
                  that node",
-                state.address_of(&owner.host_id),
+                state.label_of(&owner.host_id),
             )));
         }
     }
@@ -70,7 +70,7 @@ fn check_no_peer_is_needed(config: &Config, metadata: &Metadata) -> Result<(), O
                 "the node at {} is joining the database in {dir}, so writes need a network: run \
                  `helenus serve --data-dir {dir}`, and let the join finish or end it with `helenus \
                  operations abort`",
-                state.address_of(&member.host_id),
+                state.label_of(&member.host_id),
             )));
         }
     }

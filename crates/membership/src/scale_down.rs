@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 ///
-/// Fails if the cluster refuses, or no seed accepts the request within 30 seconds. After one has,
+/// Fails if the cluster rejects it, or no seed accepts the request within 30 seconds. After one has,
 /// it outlasts any fault, and fails only if an operator aborts a decommission.
 pub async fn scale_down(
     platform: &Platform,
@@ -34,9 +34,9 @@ pub async fn scale_down(
     target: &ScaleDown,
     on_progress: &mut (dyn FnMut(&str) + Send),
 ) -> Result<(), OpenError> {
-    let refusal = |reason: &str| OpenError::Cluster(format!("cannot scale down: {reason}"));
+    let rejection = |reason: &str| OpenError::Cluster(format!("cannot scale down: {reason}"));
     if config.cluster.seeds.is_empty() {
-        return Err(refusal("list a member in cluster.seeds, or pass a node's file as --config"));
+        return Err(rejection("list a member in cluster.seeds, or pass a node's file as --config"));
     }
     let addresses = Addresses::resolve(config, &*network, &platform.runtime).await?;
     let host_id = HostId(platform.random.uuid_v4());
@@ -57,17 +57,19 @@ pub async fn scale_down(
         let progress = match status {
             Ok(ScaleDownStatus::Complete) => return Ok(()),
             Ok(ScaleDownStatus::Aborted) => {
-                return Err(refusal("a decommission was aborted; see `helenus operations`"));
+                return Err(rejection("a decommission was aborted; see `helenus operations`"));
             }
             Ok(ScaleDownStatus::Leaving(names)) => {
                 has_started = true;
                 format!("decommissioning {names}; `helenus operations` shows the progress")
             }
-            Ok(ScaleDownStatus::Refused(reason)) if !has_started => return Err(refusal(&reason)),
-            Err(reason) if !has_started && platform.clock.monotonic() >= deadline => {
-                return Err(refusal(&reason));
+            Ok(ScaleDownStatus::Rejected(reason)) if !has_started => {
+                return Err(rejection(&reason));
             }
-            Ok(ScaleDownStatus::Refused(reason)) | Err(reason) => format!("waiting: {reason}"),
+            Err(reason) if !has_started && platform.clock.monotonic() >= deadline => {
+                return Err(rejection(&reason));
+            }
+            Ok(ScaleDownStatus::Rejected(reason)) | Err(reason) => format!("waiting: {reason}"),
         };
         if progress != reported {
             on_progress(&progress);

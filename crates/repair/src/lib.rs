@@ -641,7 +641,7 @@ impl RepairService {
 
     /// Returns a member's address, or its host id if it is unknown.
     fn describe(&self, host: &HostId) -> String {
-        self.metadata().state().address_of(host)
+        self.metadata().state().label_of(host)
     }
 
     fn host_id(&self) -> HostId {

@@ -168,12 +168,12 @@ pub fn subject(state: &ClusterState, operation: &TopologyOperation) -> String {
         | OperationKind::Decommission { host }
         | OperationKind::RemoveNode { host }
         | OperationKind::SetWeight { host }
-        | OperationKind::Rebuild { host, keyspace: None, .. } => state.address_of(host),
+        | OperationKind::Rebuild { host, keyspace: None, .. } => state.label_of(host),
         OperationKind::Rebuild { host, keyspace: Some(keyspace), .. } => {
-            format!("{} on {}", keyspace_name(*keyspace), state.address_of(host))
+            format!("{} on {}", keyspace_name(*keyspace), state.label_of(host))
         }
         OperationKind::Replace { host, replaced } => {
-            format!("{} by {}", state.address_of(replaced), state.address_of(host))
+            format!("{} by {}", state.label_of(replaced), state.label_of(host))
         }
         OperationKind::ReplicationChange { keyspace } => keyspace_name(*keyspace).to_owned(),
     }
@@ -213,7 +213,7 @@ impl OperationProgress {
         let suspended = progress.receivers.intersection(&state.suspended).next().map(|host| {
             format!(
                 "{} to confirm that it accepts writes; if this lasts, see `helenus status`",
-                state.address_of(host)
+                state.label_of(host)
             )
         });
         let has_streamed = progress.receivers.is_empty();
@@ -232,22 +232,21 @@ impl OperationProgress {
             (OperationPhase::Streaming, ..) if empty_target.is_some() => empty_target,
             (_, Some(host), _) => Some(down_reason(state, &host)),
             (OperationPhase::Registered, _, kind) => kind.host().map(|host| {
-                let node = state.address_of(&host);
+                let node = state.label_of(&host);
                 format!("{node} to start streaming; if this lasts, see its log")
             }),
             (phase, _, OperationKind::Decommission { host })
                 if phase == OperationPhase::Transition
                     || has_streamed && !state.has_finished_streaming(host) =>
             {
-                let node = state.address_of(host);
+                let node = state.label_of(host);
                 Some(format!("{node} to hand over its hints, batchlog and captured changes"))
             }
             _ if !has_streamed => progress.waiting.take().or(suspended),
             (.., OperationKind::Rebuild { .. }) => None,
             _ if state.transition.is_some() => Some(transition_reason(state, operation, &is_up)),
             _ if !state.skipped_ranges.is_empty() => {
-                let hosts =
-                    state.skipped_ranges.iter().map(|ranges| state.address_of(&ranges.host));
+                let hosts = state.skipped_ranges.iter().map(|ranges| state.label_of(&ranges.host));
                 let nodes = Vec::from_iter(BTreeSet::from_iter(hosts)).join(", ");
                 Some(format!("{nodes} to repair the ranges that a forced operation has skipped"))
             }
@@ -256,7 +255,7 @@ impl OperationProgress {
                 let ids: Vec<String> = others.map(|other| other.id.to_string()).collect();
                 let config = state.members.raft_config();
                 let down = config.voters.iter().filter(|host| !is_up(host));
-                let down: Vec<String> = down.map(|host| state.address_of(host)).collect();
+                let down: Vec<String> = down.map(|host| state.label_of(host)).collect();
                 if !ids.is_empty() {
                     Some(format!("concurrent operations: {}", ids.join(", ")))
                 } else if config.voters.len() - down.len() < config.majority() {
@@ -313,7 +312,7 @@ impl OperationProgress {
 }
 
 fn down_reason(state: &ClusterState, host: &HostId) -> String {
-    let address = state.address_of(host);
+    let address = state.label_of(host);
     match state.members.get(host).map(|member| member.state) {
         Some(MemberState::Registered | MemberState::Joining) => format!(
             "{address} is down: start it, or its join is aborted after cluster.bootstrap_timeout"
@@ -331,7 +330,7 @@ fn transition_reason(
         "the previous replicas to observe the last ownership change and complete a Paxos repair";
     let owners = state.transition.iter().flat_map(|transition| transition.ring.members());
     let hosts = owners.map(|owner| owner.host_id).filter(|host| !state.members.has_left(host));
-    let down: Vec<String> = hosts.filter(|h| !is_up(h)).map(|h| state.address_of(&h)).collect();
+    let down: Vec<String> = hosts.filter(|h| !is_up(h)).map(|h| state.label_of(&h)).collect();
     if down.is_empty() {
         return format!("{reason}; if this lasts, see `helenus tasks` on the metadata leader");
     }

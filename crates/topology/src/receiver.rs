@@ -367,7 +367,7 @@ impl RangeReceiver {
             Either::Left((outcome, _)) => outcome,
             Either::Right((host, _)) => {
                 let state = self.context.metadata().state();
-                Err(TopologyError::SourceDown(state.address_of(host)))
+                Err(TopologyError::SourceDown(state.label_of(host)))
             }
         }
     }

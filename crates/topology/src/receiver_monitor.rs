@@ -81,14 +81,14 @@ impl ReceiverMonitor<'_> {
             self.last_failure.insert(host, now);
             let since = *self.failing_since.entry(host).or_insert(now);
             if now >= since + self.timeout && !state.suspended.contains(&host) {
-                let peer = state.address_of(&host);
+                let peer = state.label_of(&host);
                 tracing::warn!(peer, "suspending a pending replica that is down or cannot write");
                 changes.push(Change::SuspendReceiver { host });
             }
         }
         for host in working {
             if state.suspended.contains(&host) && !self.last_failure.contains_key(&host) {
-                tracing::info!(peer = state.address_of(&host), "admitting a pending replica");
+                tracing::info!(peer = state.label_of(&host), "admitting a pending replica");
                 changes.push(Change::AdmitReceiver { host });
             }
         }

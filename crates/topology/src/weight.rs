@@ -141,7 +141,7 @@ impl RangeMovementDriver {
                     "cannot go from {} to {} tokens: {} {problem}",
                     member.tokens.len(),
                     target.len(),
-                    state.address_of(&host)
+                    state.label_of(&host)
                 )));
             }
             total_bytes = total_bytes.saturating_add(bytes);

@@ -53,7 +53,7 @@ pub(super) async fn handle(
     let survey = Survey::run(inner, &proposer, &[]).await;
     let live = survey.responders();
     if survey.check_majority(inner).is_err() {
-        // This is no refusal: the member may be cut off or have left, so the sender asks another.
+        // This is no rejection: the member may be cut off or have left, so the sender asks another.
         target.plan(&inner.state.load(), &live)?;
         return Err(MetadataError::Rejected("it reaches too few other members".to_owned()));
     }
@@ -72,7 +72,7 @@ pub(super) async fn handle(
         Ok(None) => {}
         Ok(Some(_)) => tracing::warn!("scaling {}* down to {}", target.prefix, target.replicas),
         Err(MetadataError::Membership(reason)) => {
-            return Ok(Response::ScaleDown(ScaleDownStatus::Refused(reason.to_string())));
+            return Ok(Response::ScaleDown(ScaleDownStatus::Rejected(reason.to_string())));
         }
         Err(error) => return Err(error),
     }

@@ -266,7 +266,7 @@ impl TransactionModeService {
             return self.call_all(&members, request(ModeChangeStep::DrainRequests)).await;
         }
         if let Some(load) = state.bulk_load_of(table.id) {
-            let node = state.address_of(&load.host);
+            let node = state.label_of(&load.host);
             return Err(format!("a restore or import is loading the table on {node}"));
         }
         if phase == TransactionPhase::Loading {
