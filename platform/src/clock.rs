@@ -15,6 +15,11 @@ pub trait Clock: Send + Sync {
 
     /// Time since an arbitrary origin. Never decreases.
     fn monotonic(&self) -> Duration;
+
+    /// The CPU time of the calling thread, or the monotonic time where that is not available.
+    fn thread_time(&self) -> Duration {
+        self.monotonic()
+    }
 }
 
 /// The system clocks.
@@ -51,6 +56,12 @@ impl Clock for RealClock {
 
     fn monotonic(&self) -> Duration {
         self.start.elapsed()
+    }
+
+    #[cfg(target_os = "linux")]
+    fn thread_time(&self) -> Duration {
+        let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+        Duration::try_from(time).unwrap_or_default()
     }
 }
 

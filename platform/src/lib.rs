@@ -17,6 +17,7 @@ pub mod clock;
 pub mod codec;
 pub mod counter;
 pub mod cpu;
+pub mod cpu_shares;
 pub mod disk;
 pub mod encryption;
 pub mod fork_join;

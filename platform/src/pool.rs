@@ -7,17 +7,21 @@
 //!
 //! Clients share the workers' time equally, however many jobs each has queued, by start-time fair
 //! queuing (Goyal, Vin and Cheng, SIGCOMM 1996). The jobs of one client run in FIFO order.
+//! Service levels share the time in the same way, in proportion to their shares, and each divides
+//! its part among its own clients.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Wake, Waker};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::Clock;
+use crate::cpu_shares::{CpuShares, LEVELS_MAX, LevelId, Ticket};
 use crate::runtime::Runtime;
 use crate::signal::Signal;
 
@@ -25,12 +29,29 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// Identifies the connection on whose behalf a job runs. A coordinator sends it to replicas, so that
 /// its clients have separate shares there too. Connections with the same id have one share.
+///
+/// The highest byte is the id of the connection's service level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(pub u64);
 
 impl ClientId {
     /// Work that no client has requested.
     pub const BACKGROUND: ClientId = ClientId(0);
+    const LEVEL_SHIFT: u32 = 56;
+
+    /// Returns the id of the same connection in `level`.
+    #[inline]
+    #[must_use]
+    pub fn in_level(self, level: LevelId) -> ClientId {
+        let connection = self.0 & ((1 << Self::LEVEL_SHIFT) - 1);
+        ClientId(connection | (u64::from(level.0) << Self::LEVEL_SHIFT))
+    }
+
+    /// Returns the connection's service level.
+    #[inline]
+    pub fn level(self) -> LevelId {
+        LevelId((self.0 >> Self::LEVEL_SHIFT) as u8)
+    }
 }
 
 impl From<SocketAddr> for ClientId {
@@ -40,7 +61,7 @@ impl From<SocketAddr> for ClientId {
             IpAddr::V4(ip) => u64::from(ip.to_bits()),
             IpAddr::V6(ip) => (ip.to_bits() >> 64) as u64 ^ ip.to_bits() as u64,
         };
-        ClientId(host.rotate_left(16) ^ u64::from(address.port()))
+        ClientId(host.rotate_left(16) ^ u64::from(address.port())).in_level(LevelId::DEFAULT)
     }
 }
 
@@ -81,8 +102,9 @@ struct ClientQueue {
     due_at: Duration,
 }
 
+/// The jobs of one service level.
 #[derive(Default)]
-struct Queue {
+struct LevelQueue {
     clients: BTreeMap<ClientId, ClientQueue>,
     /// The clients that have queued jobs, ordered by `due_at`.
     schedule: BTreeSet<(Duration, ClientId)>,
@@ -91,6 +113,19 @@ struct Queue {
     len: usize,
     /// The size of `clients` after idle ones were last removed.
     retained_clients: usize,
+    /// The pool's virtual time at which the level's next job is due.
+    due_at: Duration,
+    /// Present while the level is throttled.
+    ticket: Option<Ticket>,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// Indexed by the id of the level, up to the highest one that has had a job.
+    levels: Vec<LevelQueue>,
+    /// The latest `due_at` of a level that has started a job.
+    virtual_time: Duration,
+    len: usize,
     /// A job wakes the last of these, so that the others stay idle for long enough to exit.
     idle_workers: Vec<Arc<IdleState>>,
     closed: bool,
@@ -103,7 +138,7 @@ struct IdleState {
     woken: Signal,
 }
 
-impl Queue {
+impl LevelQueue {
     fn push(&mut self, id: ClientId, job: Job) {
         if self.clients.len() > IDLE_CLIENTS_MIN + 2 * self.retained_clients {
             self.clients.retain(|_, client| !client.jobs.is_empty());
@@ -138,7 +173,29 @@ impl Queue {
     }
 }
 
+/// What the jobs of a pool spend their time on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobKind {
+    /// They mostly compute, so those of a throttled service level wait.
+    Compute,
+    /// They mostly wait for the disk, and are never throttled.
+    Disk,
+}
+
+/// Wakes a worker when a throttled level may start a job.
+struct PoolWaker(Weak<Shared>);
+
+impl Wake for PoolWaker {
+    fn wake(self: Arc<Self>) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.wake_worker(shared.queue.lock());
+        }
+    }
+}
+
 struct Shared {
+    cpu_shares: Option<(Arc<CpuShares>, JobKind)>,
+    waker: Waker,
     runtime: Arc<dyn Runtime>,
     clock: Arc<dyn Clock>,
     name: &'static str,
@@ -152,10 +209,97 @@ struct Shared {
     capacity: usize,
     /// The length of `queue`, readable without its lock.
     pending: AtomicUsize,
+    /// The same for each level.
+    pending_by_level: [AtomicUsize; LEVELS_MAX],
     queue: Mutex<Queue>,
 }
 
 impl Shared {
+    /// Returns the shares if there are service levels.
+    fn enabled_shares(&self) -> Option<&(Arc<CpuShares>, JobKind)> {
+        self.cpu_shares.as_ref().filter(|(shares, _)| shares.is_enabled())
+    }
+
+    fn push(&self, queue: &mut Queue, client: ClientId, job: Job) {
+        let index = client.level().index();
+        if queue.levels.len() <= index {
+            queue.levels.resize_with(index + 1, LevelQueue::default);
+        }
+        let level = &mut queue.levels[index];
+        level.push(client, job);
+        queue.len += 1;
+        self.pending_by_level[index].store(level.len, Ordering::Relaxed);
+        self.pending.store(queue.len, Ordering::Relaxed);
+    }
+
+    fn pop(&self, queue: &mut Queue) -> Option<(ClientId, Job)> {
+        let index = match self.enabled_shares() {
+            Some((shares, kind)) if !queue.closed => self.next_level(queue, shares, *kind)?,
+            // Jobs of dropped levels go first, because no more of them arrive.
+            _ => queue.levels.iter().rposition(|level| level.len > 0)?,
+        };
+        let level = &mut queue.levels[index];
+        let job = level.pop()?;
+        queue.len -= 1;
+        self.pending_by_level[index].store(level.len, Ordering::Relaxed);
+        self.pending.store(queue.len, Ordering::Relaxed);
+        Some(job)
+    }
+
+    /// Chooses the level that is due first, among those that have a job and may start it.
+    fn next_level(
+        &self,
+        queue: &mut Queue,
+        shares: &Arc<CpuShares>,
+        kind: JobKind,
+    ) -> Option<usize> {
+        let mut is_throttled = [false; LEVELS_MAX];
+        loop {
+            let levels = queue.levels.iter_mut().enumerate();
+            let ready = levels.filter(|(index, level)| level.len > 0 && !is_throttled[*index]);
+            let (index, level) = ready.min_by_key(|(_, level)| level.due_at)?;
+            let id = LevelId(index as u8);
+            if kind == JobKind::Disk || shares.try_admit(id, &mut level.ticket, &self.waker) {
+                // An idle level earns no credit.
+                queue.virtual_time = queue.virtual_time.max(level.due_at);
+                level.due_at = queue.virtual_time + shares.virtual_time(id, START_CHARGE);
+                return Some(index);
+            }
+            is_throttled[index] = true;
+        }
+    }
+
+    fn charge(&self, queue: &mut Queue, client: ClientId, time: Duration) {
+        let level = &mut queue.levels[client.level().index()];
+        level.charge(client, time);
+        if let Some((shares, _)) = self.enabled_shares() {
+            level.due_at += shares.virtual_time(client.level(), time);
+        }
+    }
+
+    fn run(&self, client: ClientId, job: Job) {
+        match self.enabled_shares() {
+            None => job(),
+            Some((shares, JobKind::Compute)) => shares.run(client.level(), job),
+            Some((shares, JobKind::Disk)) => {
+                let _charge = shares.charge(client.level());
+                job();
+            }
+        }
+    }
+
+    /// Wakes an idle worker, or else starts another.
+    fn wake_worker(self: &Arc<Self>, mut queue: MutexGuard<'_, Queue>) {
+        if let Some(worker) = queue.idle_workers.pop() {
+            worker.is_idle.store(false, Ordering::SeqCst);
+            drop(queue);
+            worker.woken.notify_all();
+        } else if !queue.closed {
+            drop(queue);
+            self.add_worker(Some(WORKER_IDLE_TIME));
+        }
+    }
+
     /// Starts a worker unless the pool has its maximum. It exits after `idle_time` without a job.
     fn add_worker(self: &Arc<Self>, idle_time: Option<Duration>) {
         if self.clock.monotonic().as_secs() < self.grows_from_second.load(Ordering::Relaxed) {
@@ -182,29 +326,33 @@ struct Worker {
 impl Worker {
     async fn run(&mut self) {
         self.has_started = true;
-        let shared = &*self.shared;
+        let shared = &self.shared;
         let mut last_job = None;
         loop {
             let job = {
                 let mut queue = shared.queue.lock();
                 if let Some((client, run_time)) = last_job.take() {
-                    queue.charge(client, run_time);
+                    shared.charge(&mut queue, client, run_time);
                 }
-                let job = queue.pop();
-                shared.pending.store(queue.len, Ordering::Relaxed);
+                let job = shared.pop(&mut queue);
                 if job.is_none() {
                     if queue.closed {
                         return;
                     }
                     self.state.is_idle.store(true, Ordering::SeqCst);
                     queue.idle_workers.push(self.state.clone());
+                } else if queue.len > 0
+                    && matches!(shared.enabled_shares(), Some((_, JobKind::Compute)))
+                {
+                    // The workers for these jobs may have become idle while they were throttled.
+                    shared.wake_worker(queue);
                 }
                 job
             };
             if let Some((client, job)) = job {
                 shared.active.fetch_add(1, Ordering::Relaxed);
                 let started_at = shared.clock.monotonic();
-                job();
+                shared.run(client, job);
                 last_job = Some((client, shared.clock.monotonic().saturating_sub(started_at)));
                 shared.active.fetch_sub(1, Ordering::Relaxed);
                 shared.completed.fetch_add(1, Ordering::Relaxed);
@@ -277,7 +425,21 @@ impl BlockingPool {
         workers: usize,
         capacity: usize,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        Self::with_shares(runtime, clock, name, workers, capacity, None)
+    }
+
+    /// Like [`BlockingPool::new`], for a pool that service levels share.
+    pub fn with_shares(
+        runtime: Arc<dyn Runtime>,
+        clock: Arc<dyn Clock>,
+        name: &'static str,
+        workers: usize,
+        capacity: usize,
+        cpu_shares: Option<(Arc<CpuShares>, JobKind)>,
+    ) -> Self {
+        let shared = Arc::new_cyclic(|shared: &Weak<Shared>| Shared {
+            cpu_shares,
+            waker: Arc::new(PoolWaker(shared.clone())).into(),
             runtime,
             clock,
             name,
@@ -289,6 +451,7 @@ impl BlockingPool {
             rejected: AtomicU64::new(0),
             capacity,
             pending: AtomicUsize::new(0),
+            pending_by_level: Default::default(),
             queue: Mutex::default(),
         });
         // Jobs still run if the system refuses every further thread.
@@ -299,6 +462,12 @@ impl BlockingPool {
     /// Returns the number of queued jobs.
     pub fn pending(&self) -> usize {
         self.shared.pending.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of queued jobs in the service level of `client`.
+    #[inline]
+    pub fn pending_for(&self, client: ClientId) -> usize {
+        self.shared.pending_by_level[client.level().index()].load(Ordering::Relaxed)
     }
 
     /// Returns the pool's statistics.
@@ -364,16 +533,8 @@ impl BlockingPool {
             self.shared.rejected.fetch_add(1, Ordering::Relaxed);
             return Err(PoolError::Full);
         }
-        queue.push(client, boxed);
-        self.shared.pending.store(queue.len, Ordering::Relaxed);
-        if let Some(worker) = queue.idle_workers.pop() {
-            worker.is_idle.store(false, Ordering::SeqCst);
-            drop(queue);
-            worker.woken.notify_all();
-        } else {
-            drop(queue);
-            self.shared.add_worker(Some(WORKER_IDLE_TIME));
-        }
+        self.shared.push(&mut queue, client, boxed);
+        self.shared.wake_worker(queue);
         Ok(())
     }
 
@@ -406,7 +567,7 @@ mod tests {
     fn clients_get_equal_time_regardless_of_their_queue_length() {
         let heavy = ClientId(1);
         let light = ClientId(2);
-        let mut queue = Queue::default();
+        let mut queue = LevelQueue::default();
         for _ in 0..64 {
             queue.push(heavy, Box::new(|| {}));
         }
@@ -429,9 +590,45 @@ mod tests {
         assert_eq!(queue.len, 62);
     }
 
+    #[cfg(feature = "simulation")]
+    #[test]
+    fn levels_get_time_by_their_shares_regardless_of_their_clients() {
+        for kind in [JobKind::Compute, JobKind::Disk] {
+            let clock = Arc::new(ManualClock::new(0));
+            let simulation = crate::runtime::SimRuntime::new(1, clock.clone());
+            let runtime: Arc<dyn Runtime> = Arc::new(simulation.clone());
+            let shares = CpuShares::new(runtime.clone(), clock.clone(), 1);
+            shares.configure(1, &[(LevelId(1), 1000), (LevelId(2), 100)]);
+            // Work elsewhere in the node throttles the second level once the first has no jobs.
+            let _demand = shares.demand(LevelId(1), 1);
+            let sharing = Some((shares.clone(), kind));
+            let pool =
+                BlockingPool::with_shares(runtime.clone(), clock.clone(), "test", 1, 200, sharing);
+            let order = Arc::new(Mutex::new(Vec::new()));
+            for job in 0..100 {
+                for (client, level) in [(0, 1), (job % 10, 2)] {
+                    let (clock, order) = (clock.clone(), order.clone());
+                    let job = move || {
+                        clock.advance(Duration::from_millis(1));
+                        order.lock().push(level);
+                    };
+                    pool.submit(ClientId(client).in_level(LevelId(level)), job).unwrap();
+                }
+            }
+            assert_eq!((pool.pending(), pool.pending_for(ClientId::BACKGROUND)), (200, 0));
+            simulation.block_on(1_000_000, runtime.sleep(Duration::from_secs(20))).unwrap();
+            let order = order.lock();
+            assert_eq!(order.len(), 200);
+            let second = order[..99].iter().filter(|level| **level == 2).count();
+            assert!((8..=10).contains(&second), "{second}");
+            let was_throttled = shares.stats(LevelId(2)).throttled_time > Duration::from_secs(1);
+            assert_eq!(was_throttled, kind == JobKind::Compute);
+        }
+    }
+
     #[test]
     fn idle_clients_are_forgotten() {
-        let mut queue = Queue::default();
+        let mut queue = LevelQueue::default();
         for port in 0..10_000 {
             queue.push(SocketAddr::from(([127, 0, 0, 1], port)).into(), Box::new(|| {}));
             assert!(queue.pop().is_some());

@@ -210,11 +210,11 @@ impl RealFile {
 
 impl File for RealFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-        self.file.read_at(out, offset)
+        crate::cpu_shares::wait_for_disk(|| self.file.read_at(out, offset))
     }
 
     fn read_exact_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(out, offset)
+        crate::cpu_shares::wait_for_disk(|| self.file.read_exact_at(out, offset))
     }
 
     #[cfg(target_os = "linux")]
