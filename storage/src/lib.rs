@@ -51,10 +51,10 @@ mod worklist;
 
 pub use engine::{
     AbortedCompactions, CompressionStats, CorruptSsTable, Digest, Downtime, Engine, ExportMode,
-    ExportedFile, IndexStatus, Ingest, IngestOutcome, Job, JobKind, JobStep, Quarantine,
-    QuarantineReport, RangeExport, ReadTracker, RequestTime, RunningCompaction, SalvageMode,
-    ScanOptions, Snapshot, SnapshotFile, SpaceShortage, SpanDigester, SpanScanner, SpanSink,
-    TableLatencies, TableStats, UnrepairedData, WriteOutcome,
+    ExportedFile, FinishedCompaction, IndexStatus, Ingest, IngestOutcome, Job, JobKind, JobStep,
+    Quarantine, QuarantineReport, RangeExport, ReadTracker, RequestTime, RunningCompaction,
+    SalvageMode, ScanOptions, Snapshot, SnapshotFile, SpaceShortage, SpanDigester, SpanScanner,
+    SpanSink, TableLatencies, TableStats, UnrepairedData, WriteOutcome,
 };
 pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use model::{SpanBound, TableSpan};

@@ -22,8 +22,8 @@ use crate::error::Result;
 use crate::index::MemtableIndexes;
 use crate::model::row::TimestampRange;
 use crate::model::{
-    LogPosition, PartitionBound, PartitionKey, PartitionKeyRef, Slice, TableId, TableUpdateRef,
-    Token, memory,
+    LogPosition, PartitionBound, PartitionKey, PartitionKeyRef, RowKeyRef, RowVersions, Slice,
+    TableId, TableUpdateRef, Token, memory,
 };
 
 mod partition;
@@ -39,10 +39,14 @@ pub(crate) use summary::UpdateSummary;
 
 use parking_lot::{Mutex, MutexGuard};
 use slot::{PartitionWrite, StoredPartition};
+use smallvec::SmallVec;
 use token_map::TokenMap;
 
 /// Shard size up to which `partitions_until` counts exactly instead of interpolating.
 const EXACT_COUNT_MAX: usize = 256;
+
+/// The partitions of each shard that `estimate_rows` looks at.
+const SAMPLED_PARTITIONS: usize = 16;
 
 const SHARDS_MAX: usize = 1024;
 
@@ -144,11 +148,57 @@ impl Memtable {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// Estimates the number of rows, from the size of those in the first partitions of each shard.
+    pub(crate) fn estimate_rows(&self) -> f64 {
+        let mut rows = 0;
+        let mut bytes = 0;
+        for shard in &self.shards {
+            let state = shard.lock();
+            for (_, slot) in state.partitions.iter_from(Token(i64::MIN)).take(SAMPLED_PARTITIONS) {
+                bytes += ENTRY_BYTES + slot.heap_bytes();
+                rows += match slot {
+                    StoredPartition::Packed(_) => 1,
+                    StoredPartition::Wide(wide) => wide.rows.len(),
+                };
+            }
+        }
+        self.bytes() as f64 * rows as f64 / bytes.max(1) as f64
+    }
+
     /// Returns a snapshot of a partition.
     pub fn partition(&self, key: &PartitionKey) -> Option<MemPartition> {
         let state = self.shard(key.token).lock();
         let slot = state.find(key.as_ref())?;
         Some(MemPartition::new(key.token, slot.clone()))
+    }
+
+    /// Adds what the memtable has for a few ascending `keys` to the corresponding `rows`. Returns
+    /// the newest log position of their partitions.
+    pub(crate) fn find_rows(
+        &self,
+        keys: &[RowKeyRef<'_>],
+        rows: &mut [RowVersions],
+    ) -> LogPosition {
+        let shard_of = |key: &RowKeyRef<'_>| self.shard_index(key.partition.token);
+        let mut newest = LogPosition::START;
+        let mut rows = rows.iter_mut();
+        for keys in keys.chunk_by(|a, b| shard_of(a) == shard_of(b)) {
+            let state = self.shard(keys[0].partition.token).lock();
+            let slots: SmallVec<[_; 32]> =
+                keys.iter().map(|key| state.partitions.get(key.partition.token)).collect();
+            for slot in slots.iter().flatten() {
+                slot.prefetch();
+            }
+            for ((key, mut slot), row) in keys.iter().zip(slots).zip(&mut rows) {
+                if slot.is_some_and(|slot| slot.key() != key.partition.key) {
+                    slot = state.find(key.partition);
+                }
+                if let Some(slot) = slot {
+                    newest = newest.max(slot.find_row(key.position, row));
+                }
+            }
+        }
+        newest
     }
 
     /// Returns the first partition after `bound`, in token and key order.

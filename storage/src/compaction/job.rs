@@ -16,7 +16,8 @@ use super::rewrite::Rewriter;
 use super::shadowed::ShadowedData;
 use super::strategy::{Plan, Reason};
 use crate::engine::{
-    CompactionState, EngineInner, JobStep, Table, TableView, UnindexedOutput, sstable_added_edits,
+    CompactionState, EngineInner, FinishedCompaction, JobStep, Table, TableView, UnindexedOutput,
+    sstable_added_edits,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::Edit;
@@ -360,6 +361,15 @@ impl CompactionJob {
         shared.metrics.compactions.add(1);
         shared.metrics.compaction_bytes_read.add(total_bytes(&self.inputs));
         shared.metrics.compaction_bytes_written.add(total_bytes(&files));
+        shared.compactions.record_finished(FinishedCompaction {
+            id: self.progress.id,
+            table: table.id,
+            reason: self.plan.reason,
+            bytes_in: total_bytes(&self.inputs),
+            bytes_out: total_bytes(&files),
+            started_at: self.progress.started_at,
+            finished_at: shared.clock.wall_micros(),
+        });
         Ok(())
     }
 }

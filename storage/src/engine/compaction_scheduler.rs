@@ -1,6 +1,6 @@
 //! Decides when each table is considered for compaction.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::io_budget::IoBudget;
 use parking_lot::Mutex;
 
+use super::FinishedCompaction;
 use super::indexes::is_up_to_date;
 use super::registry::TableRegistry;
 use super::table::{CompactionState, Table};
@@ -17,6 +18,8 @@ use crate::compaction::{CompactionRequest, CompactionScope, RingBoundaries};
 use crate::model::TableId;
 use crate::worklist::Worklists;
 
+/// The number of finished compactions that are remembered.
+const HISTORY_MAX: usize = 256;
 /// Interval at which tables are re-evaluated even if their SSTables have not changed.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before automatic compaction resumes after a failure or a stop.
@@ -37,6 +40,7 @@ pub(crate) struct CompactionScheduler {
 struct State {
     postponed_until: BTreeMap<TableId, Duration>,
     last_full_scan: Option<Duration>,
+    history: VecDeque<FinishedCompaction>,
 }
 
 impl CompactionScheduler {
@@ -44,6 +48,18 @@ impl CompactionScheduler {
         let io_budget = IoBudget::new(clock.clone());
         let ring = ArcSwapOption::empty();
         CompactionScheduler { clock, worklists, io_budget, ring, state: Mutex::default() }
+    }
+
+    pub(crate) fn record_finished(&self, compaction: FinishedCompaction) {
+        let history = &mut self.state.lock().history;
+        if history.len() == HISTORY_MAX {
+            history.pop_front();
+        }
+        history.push_back(compaction);
+    }
+
+    pub(super) fn history(&self) -> Vec<FinishedCompaction> {
+        self.state.lock().history.clone().into()
     }
 
     /// Schedules the table for re-evaluation after its SSTables or options have changed.

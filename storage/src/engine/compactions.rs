@@ -44,6 +44,25 @@ pub struct RunningCompaction {
     pub remaining: Option<Duration>,
 }
 
+/// A compaction that has replaced its inputs.
+#[derive(Clone, Debug, PartialEq)]
+pub struct FinishedCompaction {
+    /// The identifier that it had as a [`RunningCompaction`].
+    pub id: u64,
+    /// The compacted table.
+    pub table: TableId,
+    /// The reason it was started.
+    pub reason: Reason,
+    /// Total input size in bytes.
+    pub bytes_in: u64,
+    /// Total output size in bytes.
+    pub bytes_out: u64,
+    /// Start time in microseconds since the Unix epoch.
+    pub started_at: i64,
+    /// End time in microseconds since the Unix epoch.
+    pub finished_at: i64,
+}
+
 /// Counts of a table's compactions that did not complete since the table was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AbortedCompactions {
@@ -151,6 +170,11 @@ impl Engine {
     /// than two pending compactions.
     pub fn has_compaction_backlog(&self) -> bool {
         self.inner.has_compaction_backlog()
+    }
+
+    /// Returns the last 256 compactions since the engine was opened, oldest first.
+    pub fn compaction_history(&self) -> Vec<FinishedCompaction> {
+        self.inner.compactions.history()
     }
 
     /// Returns all running compactions, oldest first.

@@ -70,7 +70,7 @@ use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
 
 pub use clock::Downtime;
-pub use compactions::{AbortedCompactions, RunningCompaction};
+pub use compactions::{AbortedCompactions, FinishedCompaction, RunningCompaction};
 pub use corruption::CorruptSsTable;
 pub use delayed_writes::RequestTime;
 pub use digest::{Digest, SpanDigester};
@@ -95,10 +95,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::CommitLog;
 use crate::manifest::{Edit, Manifest};
 use crate::metrics::Metrics;
-use crate::model::{KeyspaceId, LogPosition, ReadTime, TableId, Token};
+use crate::model::{KeyspaceId, LogPosition, ReadTime, RowRef, TableId, Token};
 use crate::options::{BlockLayout, Compression, Options, TableOptions};
 use crate::read::{
-    BlockList, Budget, Cursor, ReadCommand, ReadContext, ReadExplanation, ReadStatus, Sink,
+    BlockList, Budget, Cursor, Flow, LookupKeys, LookupStatus, ReadCommand, ReadContext,
+    ReadExplanation, ReadStatus, RowLookup, Sink,
 };
 use crate::replica::ReplicaRead;
 use crate::sstable::{BlockCache, FileCache, SsTable, WriterOptions};
@@ -456,11 +457,47 @@ impl Engine {
         table.begin_read(&mut cursor.tracker, &command.partitions, &*inner.clock);
         let context = self.read_context(table, command);
         let outcome = cursor.run(&table.view, command, sink, budget, &context);
-        if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
+        if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended)
+            && let Some(tracker) = cursor.tracker.end(cursor.scanned())
+        {
             let sstables = cursor.iterator.sstable_count();
-            table.end_read(&mut cursor.tracker, &command.partitions, sstables, &*inner.clock);
+            let scanned = cursor.take_unrecorded();
+            table.record_read(tracker, scanned, &command.partitions, sstables, &*inner.clock);
         }
         self.record_read_outcome(table, outcome)
+    }
+
+    /// Passes the live rows among `keys` to `sink`, each with the index of its key. Never blocks.
+    ///
+    /// This is several times faster than a [read](Engine::read) of the same rows. Of `command`, it
+    /// uses the table, the columns, the time and `bypass_cache`. Each call sees the latest data.
+    pub fn look_up(
+        &self,
+        command: &ReadCommand,
+        keys: &dyn LookupKeys,
+        lookup: &mut RowLookup,
+        sink: &mut dyn FnMut(usize, RowRef<'_>) -> Flow,
+        budget: &mut Budget,
+    ) -> LookupStatus {
+        let inner = &self.inner;
+        let tables = inner.tables.load();
+        let Some(table) = tables.get(&command.table) else { return LookupStatus::NeedsRead };
+        let view = table.view.load();
+        if view.is_withheld || !view.incomplete.is_empty() || !view.unreadable.is_empty() {
+            return LookupStatus::NeedsRead;
+        }
+        if !lookup.tracker.is_counted() {
+            inner.metrics.reads.add(1);
+        }
+        table.begin_read(&mut lookup.tracker, &command.partitions, &*inner.clock);
+        let context = self.read_context(table, command);
+        let status = lookup.run(&view, command, keys, sink, budget, &context);
+        if status == LookupStatus::Done
+            && let Some(tracker) = lookup.tracker.end(lookup.scanned)
+        {
+            table.record_read(tracker, lookup.scanned, &command.partitions, 0, &*inner.clock);
+        }
+        status
     }
 
     /// Resumes a replica read, like [`Engine::read`].
@@ -485,9 +522,12 @@ impl Engine {
             context.time.counted_from.min(table.repaired_before(first, last))
         };
         let outcome = read.run(&table.view, gc_before, budget, &context);
-        if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
+        if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended)
+            && let Some(tracker) = tracker.end(read.scanned())
+        {
             let partitions = &read.command().read.partitions;
-            table.end_read(&mut tracker, partitions, read.iterator.sstable_count(), &*inner.clock);
+            let sstables = read.iterator.sstable_count();
+            table.record_read(tracker, read.scanned(), partitions, sstables, &*inner.clock);
         }
         read.tracker = tracker;
         self.record_read_outcome(table, outcome)

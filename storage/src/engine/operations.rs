@@ -12,10 +12,14 @@ use helenus_platform::histogram::{DecayedSnapshot, DecayingHistogram};
 
 use super::Table;
 use crate::read::Partitions;
+use crate::replica::ScanCounts;
 
 /// Number of initial operations that are all timed before sampling starts.
 const ALWAYS_TIMED_OPERATIONS: u64 = 64;
-const SAMPLE_INTERVAL: u32 = 16;
+const SAMPLE_INTERVAL: u32 = 32;
+/// A read of this many rows or tombstones is recorded even if it is not sampled, so that the maximum
+/// shows a rare large read.
+const LARGE_READ: u64 = 64;
 
 /// Stats for one kind of operation on one table.
 #[derive(Default)]
@@ -25,6 +29,12 @@ pub(crate) struct OperationStats {
     latency: OnceLock<Box<DecayingHistogram>>,
     /// SSTables accessed per read.
     sstables: OnceLock<Box<DecayingHistogram>>,
+}
+
+/// The live rows and the tombstones that each of a table's reads and scans has visited.
+pub(crate) struct ReadSizes {
+    rows: DecayingHistogram,
+    tombstones: DecayingHistogram,
 }
 
 /// An operation being timed.
@@ -46,6 +56,19 @@ impl ReadTracker {
     pub(crate) fn is_counted(&self) -> bool {
         self.is_counted
     }
+
+    /// Ends a read after its last step. Returns its state if [`Table::record_read`] must follow.
+    #[inline]
+    pub(crate) fn end(&mut self, scanned: ScanCounts) -> Option<ReadTracker> {
+        let tracker = std::mem::take(self);
+        (tracker.sample.is_some() || is_large(scanned)).then_some(tracker)
+    }
+}
+
+#[inline]
+fn is_large(scanned: ScanCounts) -> bool {
+    const { assert!(LARGE_READ.is_power_of_two()) };
+    (scanned.rows | scanned.tombstones) >= LARGE_READ
 }
 
 impl OperationStats {
@@ -108,18 +131,30 @@ impl Table {
         reads.increment();
     }
 
-    /// Records the latency and SSTable count after a read's last step.
-    #[inline]
-    pub(crate) fn end_read(
+    /// Records the size of a sampled or large read, and the latency of a sampled one.
+    #[cold]
+    pub(crate) fn record_read(
         &self,
-        tracker: &mut ReadTracker,
+        tracker: ReadTracker,
+        scanned: ScanCounts,
         partitions: &Partitions,
         sstables: usize,
         clock: &dyn Clock,
     ) {
-        let Some(sample) = std::mem::take(tracker).sample else { return };
-        let reads = self.read_stats_for(partitions);
         let now = clock.monotonic();
+        let weight = match tracker.sample {
+            _ if is_large(scanned) => 1,
+            Some(sample) => sample.weight,
+            None => return,
+        };
+        let sizes = self.read_sizes.get_or_init(|| {
+            let histogram = || DecayingHistogram::new(now);
+            Box::new(ReadSizes { rows: histogram(), tombstones: histogram() })
+        });
+        sizes.rows.record(scanned.rows, weight, now);
+        sizes.tombstones.record(scanned.tombstones, weight, now);
+        let Some(sample) = tracker.sample else { return };
+        let reads = self.read_stats_for(partitions);
         reads.finish_sample(sample, now);
         if matches!(partitions, Partitions::Single(_)) {
             reads.record_sstables_read(sstables, sample, now);
@@ -140,6 +175,10 @@ pub struct TableLatencies {
     pub write: DecayedSnapshot,
     /// SSTables accessed per single-partition read.
     pub sstables_per_read: DecayedSnapshot,
+    /// Live rows visited per read or scan.
+    pub rows_per_read: DecayedSnapshot,
+    /// Tombstones visited per read or scan.
+    pub tombstones_per_read: DecayedSnapshot,
 }
 
 impl TableLatencies {
@@ -147,11 +186,17 @@ impl TableLatencies {
         let summarize = |histogram: &OnceLock<Box<DecayingHistogram>>| {
             histogram.get().map(|histogram| histogram.snapshot(now)).unwrap_or_default()
         };
+        let (rows_per_read, tombstones_per_read) = match table.read_sizes.get() {
+            Some(sizes) => (sizes.rows.snapshot(now), sizes.tombstones.snapshot(now)),
+            None => Default::default(),
+        };
         TableLatencies {
             read: summarize(&table.reads.latency),
             scan: summarize(&table.scans.latency),
             write: summarize(&table.writes.latency),
             sstables_per_read: summarize(&table.reads.sstables),
+            rows_per_read,
+            tombstones_per_read,
         }
     }
 }

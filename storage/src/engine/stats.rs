@@ -122,6 +122,23 @@ impl Engine {
         self.inner.tables.get(table).ok().map(|table| size_estimates(&table, tokens, &blocks))
     }
 
+    /// Estimates the bytes that one row adds to [`Engine::size_estimates`]. Returns `None` if the
+    /// table has no rows.
+    pub fn mean_row_bytes(&self, table: TableId) -> Option<f64> {
+        let view = self.inner.tables.get(table).ok()?.view.load_full();
+        let mut rows = 0.0;
+        let mut bytes = 0.0;
+        for sstable in view.sstables() {
+            rows += sstable.stats().rows as f64;
+            bytes += sstable.stats().uncompressed_bytes as f64;
+        }
+        for memtable in view.memtables().filter(|memtable| !memtable.is_empty()) {
+            rows += memtable.estimate_rows();
+            bytes += memtable.bytes() as f64;
+        }
+        (rows > 0.0).then(|| bytes / rows)
+    }
+
     /// Like [`Engine::size_estimates`], but blocks on disk I/O to read the summaries.
     pub fn size_estimates_blocking(
         &self,

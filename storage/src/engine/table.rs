@@ -1,8 +1,8 @@
 //! Per-table state: the memtables and SSTables visible to readers, and the locks for changing them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -16,7 +16,7 @@ use super::indexes::IndexBuildState;
 use super::ingest::OpenIngests;
 use super::late_writes::LateWriteTracker;
 use super::memory::MemtableHandle;
-use super::operations::OperationStats;
+use super::operations::{OperationStats, ReadSizes};
 use super::recent_inputs::RecentInputs;
 use super::repair::RepairTracker;
 use super::snapshot::PendingTableSnapshot;
@@ -150,6 +150,7 @@ pub(crate) struct Table {
     /// Range scans.
     pub(crate) scans: OperationStats,
     pub(crate) writes: OperationStats,
+    pub(crate) read_sizes: OnceLock<Box<ReadSizes>>,
     /// The rows of each write beyond its first, so that an ordinary write updates one counter.
     pub(super) extra_rows_written: AtomicU64,
     pub(super) range_deletions: AtomicU64,
@@ -243,6 +244,7 @@ impl Table {
             reads: OperationStats::default(),
             scans: OperationStats::default(),
             writes: OperationStats::default(),
+            read_sizes: OnceLock::new(),
             extra_rows_written: AtomicU64::new(0),
             range_deletions: AtomicU64::new(0),
             view_lock: Mutex::new(()),

@@ -14,7 +14,7 @@ use helenus_platform::runtime::block_in_place;
 use crate::error::Result;
 use crate::model::merge::{merge_rows, merge_slices};
 use crate::model::tree::TreeItem;
-use crate::model::{Deletion, LARGE_ROW_BYTES, RowRef, Slice, UnfilteredRef, memory};
+use crate::model::{Deletion, LARGE_ROW_BYTES, RowRef, RowVersions, Slice, UnfilteredRef, memory};
 
 /// Versions up to this size are always merged with a write.
 const MERGE_ALWAYS_BYTES: usize = 2048;
@@ -66,6 +66,15 @@ impl RowEntry {
     pub(super) fn as_single_version(&self) -> Option<UnfilteredRef<'_>> {
         let row = self.block.get(self.row_offset()..).filter(|_| self.older_versions.is_none())?;
         Some(UnfilteredRef::Row { position: self.position(), row })
+    }
+
+    /// Adds all versions to `row`, without merging them.
+    pub(super) fn add_versions(&self, row: &mut RowVersions) {
+        let newest = self.row_offset()..self.block.len();
+        row.versions.push(Slice::from(self.block.clone()).into_subslice(newest));
+        if let Some(older) = &self.older_versions {
+            row.versions.extend(older.iter().cloned());
+        }
     }
 
     /// Returns the size of all versions.

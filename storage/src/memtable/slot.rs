@@ -9,8 +9,8 @@ use crate::memtable::row::{RowEntry, replace_block};
 use crate::memtable::summary::{UpdateSummary, shadowed_above};
 use crate::model::tree::Tree;
 use crate::model::{
-    Deletion, LogPosition, PositionRange, RangeTombstones, RowRef, Slice, TableUpdateRef, memory,
-    merge_rows,
+    Deletion, LogPosition, PositionRange, RangeTombstones, RowRef, RowVersions, Slice,
+    TableUpdateRef, memory, merge_rows,
 };
 
 /// Size above which a packed partition becomes wide, so that a large row is not copied on every
@@ -107,6 +107,28 @@ impl StoredPartition {
         match self {
             StoredPartition::Packed(packed) => packed.key(),
             StoredPartition::Wide(wide) => &wide.key,
+        }
+    }
+
+    /// Adds the row at `position` and its deletions to `row`. Returns the newest log position.
+    #[inline]
+    pub(super) fn find_row(&self, position: &[u8], row: &mut RowVersions) -> LogPosition {
+        match self {
+            StoredPartition::Packed(packed) => {
+                if packed.position() == position {
+                    let range = packed.offsets().1..packed.0.len();
+                    row.versions.push(Slice::from(packed.0.clone()).into_subslice(range));
+                }
+                packed.newest_log_position()
+            }
+            StoredPartition::Wide(wide) => {
+                row.cover(wide.deletion);
+                row.cover(wide.range_tombstones.covering(position));
+                if let Some(entry) = wide.rows.get(position) {
+                    entry.add_versions(row);
+                }
+                wide.newest_log_position
+            }
         }
     }
 

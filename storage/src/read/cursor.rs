@@ -9,7 +9,7 @@ use super::unfiltered::{ReadContext, UnfilteredIterator};
 use crate::engine::{ReadTracker, TableView};
 use crate::error::Result;
 use crate::model::{LogPosition, PartitionBound, PartitionKey, Slice};
-use crate::replica::PagingPosition;
+use crate::replica::{PagingPosition, ScanCounts};
 
 /// The work units that a read may use after a pause request. They guarantee progress past the
 /// resume position, even if the request arrives immediately.
@@ -24,6 +24,8 @@ pub struct Cursor {
     pub(crate) iterator: UnfilteredIterator,
     live_rows: LiveRowState,
     rows_scanned: u64,
+    /// The work that the table's histograms have seen.
+    recorded: ScanCounts,
     pub(crate) tracker: ReadTracker,
 }
 
@@ -80,6 +82,21 @@ impl Cursor {
     /// Returns the number of tombstones scanned so far.
     pub fn tombstones(&self) -> u64 {
         self.live_rows.tombstones.total
+    }
+
+    /// Returns the work of all pages.
+    #[inline]
+    pub(crate) fn scanned(&self) -> ScanCounts {
+        ScanCounts { rows: self.rows_scanned, tombstones: self.tombstones() }
+    }
+
+    /// Returns the work since the previous call. Small reads do not pay for a call, so the result
+    /// can include a few rows of the first pages.
+    pub(crate) fn take_unrecorded(&mut self) -> ScanCounts {
+        let total = self.scanned();
+        let recorded = std::mem::replace(&mut self.recorded, total);
+        let tombstones = total.tombstones - recorded.tombstones;
+        ScanCounts { rows: total.rows - recorded.rows, tombstones }
     }
 
     /// Returns the count that the tombstone thresholds apply to: that of the range, or the highest

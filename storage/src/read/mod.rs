@@ -14,6 +14,8 @@
 //! A scan reads column blocks through a `column_cursor`, and passes each run of rows that nothing
 //! else can change to its consumer as a `batch`.
 //!
+//! A `lookup` of many single rows bypasses the iterator, as long as they are in memory.
+//!
 //! Reads never block. They suspend when the work budget is exhausted or a block is not cached.
 
 mod batch;
@@ -24,6 +26,7 @@ mod command;
 mod cursor;
 mod filter;
 mod live;
+mod lookup;
 mod merge;
 mod nearest;
 mod overwrite;
@@ -41,6 +44,7 @@ pub use cursor::Cursor;
 pub use filter::{
     FilterDecoder, IndexLookup, NearestNeighbors, RowFilter, RowKey, RowList, RowSelection,
 };
+pub use lookup::{LookupKeys, LookupStatus, RowLookup};
 pub use recent_writes::RecentWrites;
 pub use selection::{ReadExplanation, SourceDecision};
 

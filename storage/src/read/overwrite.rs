@@ -59,7 +59,7 @@ impl Overwrite {
         }))
     }
 
-    fn of(row: RowRef<'_>) -> Result<Overwrite> {
+    pub(super) fn of(row: RowRef<'_>) -> Result<Overwrite> {
         let mut overwrite = Overwrite { min_timestamp: i64::MAX, ..Overwrite::NONE };
         let mut add = |column, timestamp: i64| {
             overwrite.columns.add(column);

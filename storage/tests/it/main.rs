@@ -31,6 +31,7 @@ mod log_fixture;
 mod log_format;
 mod log_script;
 mod log_threads;
+mod lookup;
 mod model;
 mod model_test;
 mod open_files;

@@ -8,8 +8,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use helenus_storage::model::PartitionKey;
 use helenus_storage::model::counter::{CounterId, Shard};
+use helenus_storage::model::{PartitionKey, RowKeyRef};
 
 use crate::collect::{Bytes, ResultCell, ResultPartition, ResultRow};
 use crate::ops::{CellOp, Update, Value};
@@ -101,6 +101,13 @@ impl Model {
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &PartitionKey> {
         self.partitions.keys()
+    }
+
+    /// Iterates over the keys of all rows that were ever written, in ascending order.
+    pub(crate) fn row_keys(&self) -> impl Iterator<Item = RowKeyRef<'_>> {
+        self.partitions.iter().flat_map(|(key, partition)| {
+            partition.rows.keys().map(|position| RowKeyRef { partition: key.as_ref(), position })
+        })
     }
 
     /// Applies one update at `timestamp` (microseconds) and `now` (seconds).

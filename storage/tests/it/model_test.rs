@@ -14,14 +14,15 @@ use std::time::Duration;
 
 use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::random::{Random, SeededRandom};
-use helenus_storage::model::TableId;
+use helenus_storage::model::{RowKeyRef, RowRef, TableId};
 use helenus_storage::options::InjectedFault;
+use helenus_storage::read::{Flow, LookupKeys, LookupStatus, RowLookup};
 use helenus_storage::{
     BlockLayout, Budget, CompactionOptions, Compression, Durability, Job, JobKind, JobStep,
     Options, TableOptions,
 };
 
-use crate::collect::{Paging, read};
+use crate::collect::{Paging, ResultRow, read};
 use crate::encode::{encode, expected, read_command};
 use crate::filter::{self, TestFilter};
 use crate::harness::{TestDb, small_options};
@@ -42,6 +43,14 @@ pub(crate) struct ModelHarness {
     totals: MetricTotals,
     /// Chooses filters and index changes. `None` if the test does not use indexes.
     index_random: Option<SeededRandom>,
+}
+
+pub(crate) struct ListedKeys<'a>(pub(crate) Vec<RowKeyRef<'a>>);
+
+impl LookupKeys for ListedKeys<'_> {
+    fn key(&self, index: usize) -> Option<RowKeyRef<'_>> {
+        self.0.get(index).copied()
+    }
 }
 
 /// Engine metrics, summed across restarts.
@@ -150,7 +159,10 @@ impl ModelHarness {
         self.change_indexes();
         match op {
             Op::Write(writes) => self.write(writes),
-            Op::Read(read) => self.compare(read),
+            Op::Read(read) => {
+                self.compare(read);
+                self.compare_lookup(read);
+            }
             Op::FlushSteps(steps) => self.run_job_steps(JobKind::Flush, *steps),
             Op::CompactionSteps(steps) => self.run_job_steps(JobKind::Compaction, *steps),
             Op::Flush => {
@@ -262,6 +274,38 @@ impl ModelHarness {
         }
     }
 
+    /// Looks up the rows of the partitions that `op` reads, including the deleted ones.
+    fn compare_lookup(&mut self, op: &ReadOp) {
+        let op = ReadOp { slices: None, ..filter::without_limits(op) };
+        let model = &self.models[&op.table];
+        let command = read_command(&op, model, self.db.now());
+        let partitions = expected(&op, model, self.db.now());
+        let mut live = BTreeMap::new();
+        for partition in &partitions {
+            for (position, row) in &partition.rows {
+                live.insert(RowKeyRef { partition: partition.key.as_ref(), position }, row);
+            }
+        }
+        let is_read = |key: &RowKeyRef<'_>| command.partitions.contains(&key.partition.to_key());
+        let keys = ListedKeys(model.row_keys().filter(is_read).collect());
+        let mut found = vec![None; keys.0.len()];
+        let sink = &mut |index: usize, row: RowRef<'_>| {
+            assert!(found[index].replace(ResultRow::from_row(row)).is_none());
+            Flow::Continue
+        };
+        let mut lookup = RowLookup::default();
+        let mut status = LookupStatus::Yield;
+        while status == LookupStatus::Yield {
+            let budget = &mut Budget::new(op.budget_units);
+            status = self.db.engine().look_up(&command, &keys, &mut lookup, sink, budget);
+        }
+        assert_eq!(status == LookupStatus::Done, lookup.next == keys.0.len());
+        for (key, row) in keys.0.iter().zip(&found).take(lookup.next) {
+            assert_eq!(row.as_ref(), live.get(key).copied(), "{key:?} in {command:#?}");
+        }
+        *self.totals.entry("rows_looked_up").or_default() += lookup.next as u64;
+    }
+
     /// Compares full scans in both directions.
     fn compare_all(&self) {
         for table in [WIDE, COUNTERS] {
@@ -337,7 +381,8 @@ fn check(seed: u64, count: usize) -> MetricTotals {
 }
 
 /// Metrics that must be nonzero after a default run, to show that these paths were covered.
-const REQUIRED_METRICS: [&str; 19] = [
+const REQUIRED_METRICS: [&str; 20] = [
+    "rows_looked_up",
     "column_blocks_scanned",
     "index_searches",
     "index_sstables_scanned",

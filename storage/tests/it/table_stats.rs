@@ -127,15 +127,15 @@ fn operations_and_sstables_per_read_are_counted() {
         insert(&db, 7, 2, 20);
         db.flush().unwrap();
     });
-    (0..100).for_each(|_| assert_eq!(reads(Partitions::Single(key(7))).len(), 1));
+    (0..200).for_each(|_| assert_eq!(reads(Partitions::Single(key(7))).len(), 1));
     reads(Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max });
     let stats = db.engine().table_stats(TABLE).unwrap();
-    assert_eq!((stats.reads, stats.scans, stats.writes), (100, 1, 3));
+    assert_eq!((stats.reads, stats.scans, stats.writes), (200, 1, 3));
     let latencies = db.engine().table_latencies(TABLE).unwrap();
     assert_eq!(latencies.sstables_per_read.weights.quantile(0.5), 3);
     // The manual clock does not advance, so all latencies are zero, but every operation is counted.
     let [read, scan, write] = [&latencies.read, &latencies.scan, &latencies.write];
     assert_eq!((read.weights.max(), scan.weights.max(), write.weights.max()), (0, 0, 0));
-    assert!(read.per_second > 50.0 && read.per_second < 120.0, "{}", read.per_second);
+    assert!(read.per_second > 160.0 && read.per_second < 240.0, "{}", read.per_second);
     assert!(scan.per_second > 0.0 && write.per_second > 0.0);
 }

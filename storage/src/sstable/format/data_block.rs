@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use helenus_platform::codec::{CodecError, Reader};
 
-use super::composite::{TOKEN_BYTES, read_token};
+use super::composite::{TOKEN_BYTES, read_token, shared_prefix_len};
 use super::data_builder::{
     CONTINUES, DERIVED, ENTRY_AFTER, ENTRY_BEFORE, ENTRY_MARKER, ENTRY_OPEN, ENTRY_RUN_START,
     PARTITION_CONTINUED, PARTITION_DELETION, PARTITION_STATIC_ROW, TRAILER_BYTES, WIDE,
@@ -296,6 +296,21 @@ impl DataBlock {
         key: &[u8],
     ) -> Result<(usize, bool), CodecError> {
         self.prefetch_directory();
+        let partition = self.token_lower_bound(token)?;
+        if partition < self.partition_count {
+            prefetch_slice(self.partition_bytes(partition)?);
+        }
+        self.key_lower_bound(partition, token, key)
+    }
+
+    #[inline(always)]
+    pub(crate) fn partition_bytes(&self, partition: usize) -> Result<&[u8], CodecError> {
+        Ok(self.bytes(self.partition_start(partition)?..self.partition_end(partition)?))
+    }
+
+    /// Returns the index of the first partition at or after `token`.
+    #[inline(always)]
+    pub(crate) fn token_lower_bound(&self, token: Token) -> Result<usize, CodecError> {
         let mut partition = 0;
         let mut end = self.partition_count;
         while partition < end {
@@ -306,10 +321,17 @@ impl DataBlock {
                 end = middle;
             }
         }
-        if partition < self.partition_count {
-            let extent = self.partition_start(partition)?..self.partition_end(partition)?;
-            prefetch_slice(self.bytes(extent));
-        }
+        Ok(partition)
+    }
+
+    /// Completes [`Self::lower_bound`], given the `partition` that the token has led to.
+    #[inline(always)]
+    pub(crate) fn key_lower_bound(
+        &self,
+        mut partition: usize,
+        token: Token,
+        key: &[u8],
+    ) -> Result<(usize, bool), CodecError> {
         // Token collisions are rare, so a linear scan suffices.
         while partition < self.partition_count && self.token(partition)? == token {
             match self.key_at(self.partition_start(partition)?)?.cmp(key) {
@@ -424,6 +446,43 @@ impl DataBlock {
             }
         }
         Ok(low)
+    }
+
+    /// Returns the row of `run` at `position`, if any, and the range tombstone that is open there.
+    pub(crate) fn find_row(
+        &self,
+        run: Range<usize>,
+        position: &[u8],
+    ) -> Result<(Option<Range<usize>>, Deletion), CodecError> {
+        let mut offset = run.start;
+        let mut open_deletion = Deletion::NONE;
+        // The prefix that `position` shares with the previous entry, which is at or before it.
+        let mut matched = 0;
+        while offset < run.end {
+            let entry = self.entry(offset, run.end)?;
+            if entry.is_run_start != (offset == run.start) {
+                return Err(CodecError { offset, expected: "invalid run start flag" });
+            }
+            if entry.is_run_start {
+                open_deletion = entry.open_deletion;
+            }
+            let mut order = Ordering::Less;
+            if entry.shared_len <= matched {
+                let suffix = self.bytes(entry.position_suffix);
+                let rest = position.get(entry.shared_len..).unwrap_or_default();
+                let shared = shared_prefix_len(suffix, rest);
+                order = suffix.get(shared).cmp(&rest.get(shared));
+                matched = entry.shared_len + shared;
+            }
+            match (order, entry.body) {
+                (Ordering::Greater, _) => break,
+                (_, EntryBody::Marker { after, .. }) => open_deletion = after,
+                (Ordering::Equal, EntryBody::Row(row)) => return Ok((Some(row), open_deletion)),
+                (Ordering::Less, EntryBody::Row(_)) => {}
+            }
+            offset = entry.next_offset;
+        }
+        Ok((None, open_deletion))
     }
 
     /// Decodes the entry at `offset` in a run that ends at `end`.
