@@ -47,7 +47,11 @@ def check_page(request, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "page", ["tutorial.md", "from-sql.md", "data-modelling.md", "transactions.md", *REFERENCE]
+    "page",
+    [
+        "tutorial.md", "from-sql.md", "data-modelling.md", "transactions.md", "service-levels.md",
+        *REFERENCE,
+    ],
 )
 def test_page(check_page, page):
     check_page(page)

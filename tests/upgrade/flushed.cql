@@ -94,3 +94,14 @@ INSERT INTO checked (id, v) VALUES (1, '[]');
 COMMENT ON KEYSPACE k IS 'a keyspace';
 COMMENT ON FIELD address.zip IS 'a field';
 SECURITY LABEL ON COLUMN checked.v IS 'a column';
+
+CREATE TABLE unpurged (id int, c int, v int, PRIMARY KEY (id, c))
+WITH tombstone_gc = {'mode': 'disabled'}
+ AND per_partition_rate_limit = {'max_reads_per_second': 1000, 'max_writes_per_second': 2000};
+CREATE INDEX ON unpurged ((id), v);
+INSERT INTO unpurged (id, c, v) VALUES (1, 1, 1);
+CREATE TABLE purged (id int PRIMARY KEY) WITH tombstone_gc = {'mode': 'immediate'};
+INSERT INTO purged (id) VALUES (1);
+
+CREATE SERVICE LEVEL olap WITH timeout = 30s AND workload_type = 'batch' AND shares = 100;
+ATTACH SERVICE LEVEL olap TO readers;

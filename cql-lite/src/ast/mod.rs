@@ -16,6 +16,7 @@ mod print;
 mod relation;
 mod schema;
 mod select;
+mod service_level;
 mod table;
 mod term;
 mod transaction;
@@ -31,6 +32,7 @@ pub use position::*;
 pub use relation::*;
 pub use schema::*;
 pub use select::*;
+pub use service_level::*;
 pub use table::*;
 pub use term::*;
 pub use transaction::*;
@@ -133,6 +135,8 @@ pub enum Statement {
     ListUsers,
     /// `LIST SUPERUSERS`
     ListSuperusers,
+    /// A statement on service levels, an extension from ScyllaDB.
+    ServiceLevel(Box<ServiceLevelStatement>),
     /// `DESCRIBE`
     Describe(Describe),
     /// `EXPLAIN statement`, an extension. The statement is a `SELECT`, `INSERT`, `UPDATE`,

@@ -24,6 +24,7 @@ mod relation;
 mod schema;
 mod script;
 mod select;
+mod service_level;
 mod statement;
 mod table;
 mod term;

@@ -15,6 +15,9 @@ impl Parser<'_> {
             if self.at_annotation() {
                 return self.annotate().map(Box::new).map(Statement::Annotate);
             }
+            if self.nth_at_word(0, "attach") || self.nth_at_word(0, "detach") {
+                return self.service_level();
+            }
             return self.no_viable_alternative();
         };
         match keyword {
@@ -31,6 +34,10 @@ impl Parser<'_> {
                 self.keyspace_name().map(Statement::Use)
             }
             Keyword::Truncate => self.truncate().map(Box::new).map(Statement::Truncate),
+            Keyword::Create | Keyword::Alter | Keyword::Drop if self.nth_at_service(1) => {
+                self.service_level()
+            }
+            Keyword::List if self.at_service_level_list() => self.service_level(),
             Keyword::Create => self.create(),
             Keyword::Alter => self.alter(),
             Keyword::Drop => self.drop_statement(),

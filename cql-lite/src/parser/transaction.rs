@@ -61,7 +61,7 @@ impl Parser<'_> {
             && ["else", "end", "commit"].iter().any(|word| self.nth_at_word(0, word))
     }
 
-    fn expect_word(&mut self, word: &'static str) -> ParseResult<()> {
+    pub(super) fn expect_word(&mut self, word: &'static str) -> ParseResult<()> {
         if self.eat_word(word) { Ok(()) } else { self.mismatch(word) }
     }
 

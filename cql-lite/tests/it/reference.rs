@@ -32,6 +32,7 @@ const KINDS: &[&str] = &[
     "RoleOption",
     "ScanLimit",
     "Selection",
+    "ServiceLevelStatement",
     "Statement",
     "TableAlteration",
     "TableOption",
@@ -143,6 +144,7 @@ impl Coverage {
                     self.add_all(permissions);
                 }
             }
+            Statement::ServiceLevel(statement) => self.add(&**statement),
             Statement::Describe(describe) => self.add(&describe.target),
             _ => {}
         }

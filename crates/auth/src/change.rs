@@ -12,7 +12,7 @@ use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode, Encoder};
 
 use crate::role::TEXT_BYTES_MAX;
-use crate::{PermissionSet, Resource};
+use crate::{PermissionSet, Resource, ServiceLevel};
 
 /// The attributes of a role that `CREATE ROLE` and `ALTER ROLE` set. `Debug` omits the hash.
 #[derive(Clone, Default, PartialEq, Eq, Encode, Decode)]
@@ -107,6 +107,30 @@ pub enum RoleChange {
         #[n(0)]
         last: RoleId,
     },
+    /// Creates or replaces a service level. It needs feature level 3, as do the next two.
+    #[n(6)]
+    PutServiceLevel {
+        /// The complete definition.
+        #[n(0)]
+        level: ServiceLevel,
+    },
+    /// Drops a service level with its attachments.
+    #[n(7)]
+    DropServiceLevel {
+        /// The name of the level.
+        #[cbor(n(0), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
+        name: String,
+    },
+    /// Attaches a service level to a role in place of any other, or detaches it.
+    #[n(8)]
+    SetServiceLevel {
+        /// The role name.
+        #[cbor(n(0), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
+        role: String,
+        /// The name of the level.
+        #[cbor(n(1), decode_with = "encoding::bounded::<TEXT_BYTES_MAX, _>")]
+        level: Option<String>,
+    },
 }
 
 impl RoleChange {
@@ -139,6 +163,12 @@ impl fmt::Display for RoleChange {
                 None => write!(f, "drop identity {identity}"),
             },
             RoleChange::ReserveIds { last } => write!(f, "role ids used up to {}", last.0),
+            RoleChange::PutServiceLevel { level } => write!(f, "{level:?}"),
+            RoleChange::DropServiceLevel { name } => write!(f, "drop service level {name}"),
+            RoleChange::SetServiceLevel { role, level } => match level {
+                Some(level) => write!(f, "attach service level {level} to {role}"),
+                None => write!(f, "detach service level from {role}"),
+            },
         }
     }
 }

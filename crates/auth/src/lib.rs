@@ -12,6 +12,7 @@ mod permission;
 mod privileges;
 mod resource;
 mod role;
+mod service_level;
 #[cfg(test)]
 mod tests;
 
@@ -23,3 +24,4 @@ pub use permission::PermissionSet;
 pub use privileges::Privileges;
 pub use resource::Resource;
 pub use role::{ROLE_NAME_BYTES_MAX, ROLES_MAX, Role, RoleError, Roles};
+pub use service_level::{DEFAULT_LEVEL_NAME, LevelSources, ServiceLevel, ServiceLevels};

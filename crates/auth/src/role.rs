@@ -4,9 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use helenus_platform::cpu_shares::LEVELS_MAX;
 use helenus_request::identity::RoleId;
 
-use crate::{PermissionSet, Privileges, Resource, RoleChange, RoleOptions};
+use crate::{
+    LevelSources, PermissionSet, Privileges, Resource, RoleChange, RoleOptions, ServiceLevels,
+};
 
 /// Maximum number of roles in a cluster.
 pub const ROLES_MAX: usize = 10_000;
@@ -25,6 +28,12 @@ pub enum RoleError {
     IdConflict { name: String, id: u64 },
     #[error("the cluster has the maximum of {ROLES_MAX} roles: drop unused roles first")]
     TooManyRoles,
+    #[error("Service level {0} doesn't exist; LIST ALL SERVICE LEVELS shows those that do")]
+    UnknownServiceLevel(String),
+    #[error("a cluster can have {} service levels: drop an unused one first", LEVELS_MAX - 1)]
+    TooManyServiceLevels,
+    #[error("service level {0} has invalid shares, or the id of another level")]
+    InvalidServiceLevel(String),
     #[error("{subject} has {bytes} bytes, but must have between 1 and {max}")]
     InvalidLength { subject: &'static str, bytes: usize, max: usize },
 }
@@ -83,6 +92,7 @@ pub struct Roles {
     identities: BTreeMap<String, String>,
     /// The highest id that was ever assigned.
     last_id: u64,
+    service_levels: ServiceLevels,
 }
 
 impl Roles {
@@ -133,6 +143,17 @@ impl Roles {
             }
         }
         visited.into_values().collect()
+    }
+
+    /// Returns the service levels and their attachments.
+    pub fn service_levels(&self) -> &ServiceLevels {
+        &self.service_levels
+    }
+
+    /// Merges the service levels of `role` and of the roles granted to it, if they have any.
+    pub fn level_sources(&self, role: &Arc<Role>) -> Option<LevelSources<'_>> {
+        let roles = std::iter::once(role).chain(self.inherited(role));
+        self.service_levels.merge(roles.map(|role| &*role.name))
     }
 
     /// Returns the id to assign to the next role.
@@ -210,13 +231,15 @@ impl Roles {
             identity: identity.clone(),
             role: Some(role.clone()),
         }));
+        changes.extend(self.service_levels.as_changes());
         changes
     }
 
     fn unindexed(&self) -> Roles {
         let by_name = self.by_name.clone();
         let identities = self.identities.clone();
-        Roles { by_name, by_id: BTreeMap::new(), identities, last_id: self.last_id }
+        let service_levels = self.service_levels.clone();
+        Roles { by_name, by_id: BTreeMap::new(), identities, last_id: self.last_id, service_levels }
     }
 
     fn index(&mut self) {
@@ -253,6 +276,13 @@ impl Roles {
                 self.identities.remove(identity);
             }
             RoleChange::ReserveIds { last } => self.last_id = self.last_id.max(last.0),
+            RoleChange::PutServiceLevel { level } => self.service_levels.put(level)?,
+            RoleChange::DropServiceLevel { name } => self.service_levels.remove(name),
+            RoleChange::SetServiceLevel { role, level: Some(level) } => {
+                self.check_exists(role)?;
+                self.service_levels.attach(role, level)?;
+            }
+            RoleChange::SetServiceLevel { role, level: None } => self.service_levels.detach(role),
         }
         Ok(())
     }
@@ -276,6 +306,7 @@ impl Roles {
 
     fn remove(&mut self, name: &str) {
         self.by_name.remove(name);
+        self.service_levels.detach(name);
         self.identities.retain(|_, role| role != name);
         let resource = Resource::Role(name.to_owned());
         for role in self.by_name.values_mut() {
@@ -297,7 +328,7 @@ impl Roles {
     }
 }
 
-fn check_length(subject: &'static str, text: &str, max: usize) -> Result<(), RoleError> {
+pub(crate) fn check_length(subject: &'static str, text: &str, max: usize) -> Result<(), RoleError> {
     if !(1..=max).contains(&text.len()) {
         return Err(RoleError::InvalidLength { subject, bytes: text.len(), max });
     }

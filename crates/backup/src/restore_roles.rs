@@ -1,9 +1,9 @@
 //! Merges the roles of a backup into the cluster's.
 //!
-//! The merge only adds roles, memberships, permissions and identities, so it cannot lock out the
-//! operator who runs it.
+//! The merge only adds roles, memberships, permissions, identities and service levels, so it cannot
+//! lock out the operator who runs it.
 
-use helenus_auth::{Resource, RoleChange, RoleId, Roles};
+use helenus_auth::{Resource, RoleChange, RoleId, Roles, ServiceLevel};
 use helenus_cluster::state::ClusterState;
 
 use crate::error::{BackupError, Result};
@@ -33,6 +33,8 @@ impl BackedUpRoles {
         let current = &state.roles;
         let is_restored = |name: &str| !self.is_name_taken(name, current);
         let mut next_id = current.next_id().0;
+        let levels = current.service_levels();
+        let mut level_ids = levels.unused_ids();
         let mut changes = self.roles.as_changes();
         changes.retain_mut(|change| match change {
             RoleChange::Put { id, name, .. } if current.get(name).is_none() => {
@@ -56,9 +58,18 @@ impl BackedUpRoles {
                 current.role_of_certificate(identity).is_none()
                     && role.as_deref().is_some_and(is_restored)
             }
-            RoleChange::Put { .. } | RoleChange::Drop { .. } | RoleChange::ReserveIds { .. } => {
-                false
+            RoleChange::PutServiceLevel { level } if levels.get(&level.name).is_none() => {
+                level.id = level_ids.next().unwrap_or(u8::MAX);
+                true
             }
+            RoleChange::SetServiceLevel { role, .. } => {
+                is_restored(role) && levels.attached_to(role).is_none()
+            }
+            RoleChange::Put { .. }
+            | RoleChange::PutServiceLevel { .. }
+            | RoleChange::DropServiceLevel { .. }
+            | RoleChange::Drop { .. }
+            | RoleChange::ReserveIds { .. } => false,
         });
         let rejected =
             |reason| BackupError::Rejected(format!("cannot restore the roles: {reason}"));
@@ -76,7 +87,7 @@ impl BackedUpRoles {
         Ok(changes)
     }
 
-    /// Returns a warning for each role that will not be restored in full.
+    /// Returns a warning for each role and service level that will not be restored in full.
     pub(crate) fn warnings(&self, current: &Roles) -> Vec<String> {
         let warnings = self.roles.iter().filter_map(|role| {
             let name = &role.name;
@@ -89,6 +100,12 @@ impl BackedUpRoles {
             (current.get(name)?.options() != role.options())
                 .then(|| format!("role {name} exists and keeps its current password and options"))
         });
-        warnings.collect()
+        let level_warnings = self.roles.service_levels().iter().filter_map(|level| {
+            let existing = current.service_levels().get(&level.name)?;
+            (*existing != ServiceLevel { id: existing.id, ..level.clone() }).then(|| {
+                format!("service level {} exists and keeps its current options", level.name)
+            })
+        });
+        warnings.chain(level_warnings).collect()
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cql_lite::wire::Event;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
+use helenus_platform::cpu_shares::CpuShares;
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{Keyring, active_key};
 use helenus_platform::runtime::{BoxFuture, Supervisor};
@@ -53,6 +54,7 @@ pub struct EngineApplier {
     /// The id of this node's counter shards.
     pub counter_id: Arc<LocalCounterId>,
     pub clock: Arc<dyn Clock>,
+    pub cpu_shares: Arc<CpuShares>,
     pub repair_times: Mutex<RepairTimesApplier>,
     /// Whether the last change failed because the disk is full.
     pub disk_full: AtomicBool,
@@ -156,6 +158,9 @@ impl Applier for EngineApplier {
     }
 
     fn on_published(&self, old_state: &ClusterState, new_state: &ClusterState) {
+        if !Arc::ptr_eq(&old_state.roles, &new_state.roles) {
+            self.cpu_shares.configure(new_state.epoch, &new_state.roles.service_levels().shares());
+        }
         for entry in new_state.schema.tables().changes_since(old_state.schema.tables()) {
             if entry.new.is_none() {
                 self.latencies.remove(*entry.key);

@@ -249,6 +249,10 @@ impl Clock for GuardedClock {
     fn monotonic(&self) -> Duration {
         self.system.monotonic()
     }
+
+    fn thread_time(&self) -> Duration {
+        self.system.thread_time()
+    }
 }
 
 /// The time that a node reports to its peers: that of its system clock, once it has settled.

@@ -156,6 +156,9 @@ impl LocalStore {
             config.disk_threads(),
             POOL_QUEUE_CAPACITY,
         );
+        workers
+            .cpu_shares()
+            .configure(metadata.epoch(), &metadata.roles().service_levels().shares());
         let counter_id =
             CounterId { host: identity.host_id.0, generation: identity.counter_generation };
         let clock = platform.clock.clone();

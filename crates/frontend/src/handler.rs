@@ -11,7 +11,6 @@ mod statement_stats;
 mod statements;
 mod traced;
 
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -21,13 +20,16 @@ use cql_lite::wire::{
     Batch, ErrorBody, ErrorKind, Execute, Prepare, Query, QueryOptions, ResponseWriter,
     StatementSource, Values,
 };
+use helenus_platform::cpu_shares::CpuShares;
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
+use helenus_platform::pool::ClientId;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::Signal;
 use helenus_storage::model::LogPosition;
 use helenus_storage::{Budget, Engine};
 
+use helenus_auth::config::Authenticator;
 use helenus_cluster::metadata::Metadata;
 use helenus_config::Live;
 use helenus_coordinator::read::SMALL_BUDGET_UNITS;
@@ -38,6 +40,8 @@ use helenus_query::{
 use helenus_replica::{Workers, WriteWaitQueue};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
+use helenus_request::identity::Identity;
+use helenus_request::service_level::EffectiveLevel;
 use helenus_schema::Schema;
 use helenus_telemetry::{LogRateLimiter, OperationType, Span, Tracer};
 use helenus_transport::{
@@ -300,11 +304,22 @@ impl Handler for RequestHandler {
         }))
     }
 
-    fn run_expensive(&self, client: SocketAddr, job: Box<dyn FnOnce() + Send>) {
+    fn cpu_shares(&self) -> Option<Arc<CpuShares>> {
+        let has_logins = self.services().auth.authenticator != Authenticator::None;
+        has_logins.then(|| self.workers().cpu_shares().clone())
+    }
+
+    fn service_level(&self, identity: &Identity) -> Option<EffectiveLevel> {
+        let Identity::Role { id, .. } = identity else { return None };
+        let roles = self.metadata().roles();
+        Some(roles.level_sources(roles.by_id(*id)?)?.effective())
+    }
+
+    fn run_expensive(&self, client: ClientId, job: Box<dyn FnOnce() + Send>) {
         let workers = self.shared.workers.clone();
         let submit = move || {
-            if let Err(error) = workers.expensive().submit(client.into(), job) {
-                tracing::debug!(%client, %error, "cannot queue an expensive request");
+            if let Err(error) = workers.expensive().submit(client, job) {
+                tracing::debug!(?client, %error, "cannot queue an expensive request");
             }
         };
         let Some(delay) = self.admission_delay() else { return submit() };
@@ -333,8 +348,8 @@ impl Handler for RequestHandler {
         self.engine().watermark_signal()
     }
 
-    fn is_backlogged(&self) -> bool {
-        self.workers().is_backlogged(WORKER_BACKLOG_MAX)
+    fn is_backlogged(&self, client: ClientId) -> bool {
+        self.workers().is_backlogged(client, WORKER_BACKLOG_MAX)
             || self.shared.state.write_queue.is_congested()
     }
 
@@ -442,7 +457,8 @@ impl RequestHandler {
         let context = RequestContext {
             driver_timeout: connection.client.driver_timeout,
             origin: Some(connection.client.address),
-            client: connection.client.address.into(),
+            client: connection.client.id,
+            timeout: connection.client.timeout,
             trace: connection.observation.span.clone(),
             class: connection.class,
             account: connection.memory.map(|memory| memory.client().clone()),

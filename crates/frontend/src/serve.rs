@@ -86,6 +86,7 @@ pub fn limits(platform: &Platform, config: &Config) -> Limits {
     Limits {
         // One running and one queued batch per thread, so that none waits for the connection.
         offloaded_batches_max: if threads > 1 { 2 * threads } else { 0 },
+        request_threads: threads,
         config: config.limits.clone(),
         ..Limits::default()
     }

@@ -17,6 +17,7 @@ use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_gossip::HostId;
 use helenus_internode::{Channel, ConnectionInfo, Direction};
+use helenus_platform::cpu_shares::{LevelId, LevelStats};
 use helenus_platform::io_budget::Work;
 use helenus_repair::RepairAge;
 use helenus_telemetry::{Labels, MetricKind, Registry};
@@ -46,6 +47,7 @@ pub(crate) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
     metrics.register_repair();
     metrics.register_streaming();
     metrics.register_requests();
+    metrics.register_service_levels();
 }
 
 struct NodeMetrics<'a> {
@@ -91,6 +93,34 @@ impl NodeMetrics<'_> {
             let pools = pool_rows(managed).into_iter();
             pools.map(|row| (vec![("pool", row.pool)], row.pending as f64)).collect()
         });
+    }
+
+    fn register_service_levels(&self) {
+        let metrics: [MetricDef<LevelStats, f64>; 2] = [
+            (
+                "helenus_service_level_cpu_seconds_total",
+                "CPU time of requests, counted while any service level exists.",
+                |stats| stats.cpu_time.as_secs_f64(),
+            ),
+            (
+                "helenus_service_level_throttled_seconds_total",
+                "Time for which a service level has waited because it exceeded its share.",
+                |stats| stats.throttled_time.as_secs_f64(),
+            ),
+        ];
+        for (name, help, value) in metrics {
+            self.add(name, help, MetricKind::Counter, move |managed| {
+                let sample = |name: &str, id| {
+                    let stats = managed.store.workers.cpu_shares().stats(id);
+                    (vec![("service_level", name.to_owned())], value(&stats))
+                };
+                let mut samples = vec![sample(helenus_auth::DEFAULT_LEVEL_NAME, LevelId::DEFAULT)];
+                for level in managed.store.metadata.roles().service_levels().iter() {
+                    samples.push(sample(&level.name, LevelId(level.id)));
+                }
+                samples
+            });
+        }
     }
 
     fn register_tasks(&self) {

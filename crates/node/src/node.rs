@@ -202,6 +202,7 @@ impl Node {
             latencies: self.managed.requests.latencies.clone(),
             counter_id: store.counter_id.clone(),
             clock: platform.clock.clone(),
+            cpu_shares: store.workers.cpu_shares().clone(),
             repair_times: RepairTimesApplier::new(store.engine.clone(), store.metadata.host_id())
                 .into(),
             disk_full: AtomicBool::new(false),
@@ -641,6 +642,11 @@ impl NodeBuilder {
             clients: store.clients.clone(),
             gossip: membership.gossip().map(|gossip| gossip.reader()),
             task_registry: store.task_registry.clone(),
+            snapshots: store.snapshots.clone(),
+            #[cfg(feature = "server")]
+            repair: data_path.replication.as_ref().map(|services| services.repair.clone()),
+            #[cfg(feature = "server")]
+            streams: data_path.replication.as_ref().map(|services| services.streams.clone()),
         };
         let services = Services {
             coordinator: coordinator.clone(),
@@ -658,6 +664,7 @@ impl NodeBuilder {
             audit,
             partitions: Arc::new(PartitionSampler::new(platform.clock.clone())),
             aggregate_metrics: helenus_query::AggregateMetrics::new(registry),
+            partition_rates: helenus_query::PartitionRates::new(registry),
             memory: self.client_limits.memory_pool(),
             page_bytes_max: config.limits.page_bytes_max,
             virtual_tables: Arc::new(virtual_tables),

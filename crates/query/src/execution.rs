@@ -12,10 +12,12 @@ use crate::bindings::Bindings;
 use crate::deferred::{Execution, RemainingWork};
 use crate::describe;
 use crate::explain;
+use crate::extension::{execute_in_level, start_batch_in_level};
 use crate::guardrails::statement::{check_maximum_timestamp, check_modifications, check_select};
 use crate::masks::ColumnMasks;
 use crate::modify::{self, ModifyPlan, WriteRequest, WriteStatement};
 use crate::prepared::{Plan, Prepared};
+use crate::rate_limit;
 use crate::request::Request;
 use crate::roles::RoleStatement;
 use crate::schema_change::SchemaChange;
@@ -35,7 +37,10 @@ pub fn execute(
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Execution> {
     match &prepared.extension {
-        None => execute_plan(request, prepared, budget, writer),
+        None if request.context.timeout.is_none() => {
+            execute_plan(request, prepared, budget, writer)
+        }
+        None => execute_in_level(request, prepared, budget, writer),
         Some(extension) => extension.execute(request, prepared, budget, writer),
     }
 }
@@ -138,6 +143,7 @@ pub fn execute_batch(
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Execution> {
     let mut write_statements = Vec::with_capacity(statements.len());
+    let mut has_extension = false;
     for (prepared, values) in statements {
         let Plan::Modify(plan) = &prepared.plan else {
             return Err(Error::invalid(
@@ -146,6 +152,7 @@ pub fn execute_batch(
         };
         if let Some(extension) = &prepared.extension {
             extension.check_batch_member(request.services)?;
+            has_extension = true;
         }
         request.meter.charge(prepared.execution_cost)?;
         request.meter.allocate(size_of::<WriteStatement<'_>>())?;
@@ -156,7 +163,16 @@ pub fn execute_batch(
         write_statements.iter().map(|statement| &**statement.plan).collect();
     let masks = authorize_batch(request, &plans)?;
     modify::check_batch(kind, &plans, false)?;
+    if has_extension {
+        let writes = write_statements.iter().map(|write| (write.plan, &write.bindings));
+        rate_limit::admit_writes(request, writes)?;
+    }
     let batch = BatchOptions { kind, timestamp: None };
+    if let Some(timeout) = request.context.timeout {
+        return start_batch_in_level(request, timeout, kind, &plans, |request| {
+            start_write(request, &write_statements, Some(batch), masks, budget, writer)
+        });
+    }
     start_write(request, &write_statements, Some(batch), masks, budget, writer)
 }
 

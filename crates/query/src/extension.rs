@@ -2,7 +2,10 @@
 //!
 //! The planner records that a statement uses such a feature, and each execution checks the level. A
 //! cached plan therefore starts to work as soon as the upgrade is finalized.
+//!
+//! The timeout of a service level acts as the default for `USING TIMEOUT`.
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -24,6 +27,7 @@ use crate::deferred::{DeferredOutput, Execution};
 use crate::execution::execute_plan;
 use crate::modify::ModifyPlan;
 use crate::prepared::{Plan, Prepared};
+use crate::rate_limit;
 use crate::request::Request;
 use crate::select::SelectExecution;
 use crate::services::Services;
@@ -32,6 +36,10 @@ use crate::term::{Environment, Receiver, Term, TermCompiler};
 /// How long after its deadline a read is cancelled. One that waits for replicas has failed by then,
 /// with an error that counts their responses.
 const CANCELLATION_DELAY: Duration = Duration::from_millis(20);
+
+// The sources of a timeout, as errors name them.
+const STATEMENT_TIMEOUT: &str = "its USING TIMEOUT";
+const LEVEL_TIMEOUT: &str = "the timeout of its service level";
 
 /// What a statement uses of the extended CQL.
 #[derive(Debug)]
@@ -73,6 +81,20 @@ pub(crate) fn batch_member_timeout_error() -> Error {
 }
 
 impl Extension {
+    /// Gives `plan` an extension if it has a rate limit, so that no other statement checks for one.
+    pub(crate) fn with_rate_limit(
+        extension: Option<Box<Extension>>,
+        plan: &Plan,
+    ) -> Option<Box<Extension>> {
+        if extension.is_none() && rate_limit::applies_to(plan) {
+            return Some(Box::new(Extension {
+                feature: "per_partition_rate_limit",
+                timeout: None,
+            }));
+        }
+        extension
+    }
+
     /// Checks that the statement may be part of a protocol-level batch.
     #[cold]
     pub(crate) fn check_batch_member(&self, services: &Services) -> Result<()> {
@@ -93,8 +115,15 @@ impl Extension {
     ) -> Result<Execution> {
         let Request { services, options, .. } = *request;
         require_level(services, self.feature)?;
+        if rate_limit::applies_to(&prepared.plan) {
+            // A client without the permission must not use up the limit of others.
+            authorize_statement(request, &prepared.plan)?;
+            request.meter.charge(prepared.execution_cost)?;
+            let bindings = Bindings::new(&options.values, &prepared.markers)?;
+            rate_limit::admit(request, &prepared.plan, &bindings)?;
+        }
         let Some(term) = &self.timeout else {
-            return execute_plan(request, prepared, budget, writer);
+            return execute_in_level(request, prepared, budget, writer);
         };
         // A long write delays the node's maintenance, so its permission is checked first.
         authorize_statement(request, &prepared.plan)?;
@@ -109,23 +138,88 @@ impl Extension {
                 timeout.as_millis()
             ));
         }
-        if timeout.is_zero() && !matches!(prepared.plan, Plan::Explain(_)) {
-            return Err(zero_timeout_error(&prepared.plan, options.consistency));
-        }
-        if matches!(prepared.plan, Plan::Modify(_) | Plan::Batch(_)) {
-            services.coordinator.record_write_timeout(timeout);
-        }
-
-        let mut context =
-            request.context.with_deadline(services.coordinator.clock.monotonic() + timeout);
-        context.timeout = Some(timeout);
-        let timed_request = Request { context: &context, ..*request };
-        let mut execution = execute_plan(&timed_request, prepared, budget, writer)?;
-        if let Execution::Deferred(deferred) = &mut execution {
-            deferred.set_timed(TimedRequest { context, consistency: options.consistency });
-        }
-        Ok(execution)
+        execute_within(request, prepared, timeout, STATEMENT_TIMEOUT, budget, writer)
     }
+}
+
+/// Executes a statement within the timeout of the client's service level, if that applies.
+#[cold]
+pub(crate) fn execute_in_level(
+    request: &Request<'_>,
+    prepared: &Arc<Prepared>,
+    budget: &mut Budget,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<Execution> {
+    // However short the timeout, drivers must be able to connect, and operators to change it.
+    let is_exempt = prepared.is_introspection()
+        || matches!(prepared.plan, Plan::Truncate(_) | Plan::Ddl(_) | Plan::Role(_));
+    match request.context.timeout {
+        None => execute_plan(request, prepared, budget, writer),
+        Some(_) if is_exempt => {
+            let context = RequestContext { timeout: None, ..request.context.clone() };
+            execute_plan(&Request { context: &context, ..*request }, prepared, budget, writer)
+        }
+        Some(timeout) => {
+            let timeout = timeout.min(timeout_max(request.services, &prepared.plan));
+            execute_within(request, prepared, timeout, LEVEL_TIMEOUT, budget, writer)
+        }
+    }
+}
+
+/// Like [`execute_in_level`], for the protocol-level batch that `start` executes.
+#[cold]
+pub(crate) fn start_batch_in_level(
+    request: &Request<'_>,
+    timeout: Duration,
+    kind: BatchKind,
+    plans: &[&ModifyPlan],
+    start: impl FnOnce(&Request<'_>) -> Result<Execution>,
+) -> Result<Execution> {
+    if timeout.is_zero() {
+        let kind = write_timeout(plans, Some(kind), request.options.consistency);
+        return Err(zero_timeout_error(kind, LEVEL_TIMEOUT));
+    }
+    let coordinator = &request.services.coordinator;
+    let timeout = timeout.min(coordinator.write_timeout_max());
+    coordinator.record_write_timeout(timeout);
+    start_within(request, timeout, LEVEL_TIMEOUT, start)
+}
+
+fn execute_within(
+    request: &Request<'_>,
+    prepared: &Arc<Prepared>,
+    timeout: Duration,
+    source: &'static str,
+    budget: &mut Budget,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<Execution> {
+    if timeout.is_zero() && !matches!(prepared.plan, Plan::Explain(_)) {
+        let kind = timeout_kind(&prepared.plan, request.options.consistency);
+        return Err(zero_timeout_error(kind, source));
+    }
+    if matches!(prepared.plan, Plan::Modify(_) | Plan::Batch(_) | Plan::Transaction(_)) {
+        request.services.coordinator.record_write_timeout(timeout);
+    }
+    start_within(request, timeout, source, |request| {
+        execute_plan(request, prepared, budget, writer)
+    })
+}
+
+fn start_within(
+    request: &Request<'_>,
+    timeout: Duration,
+    source: &'static str,
+    start: impl FnOnce(&Request<'_>) -> Result<Execution>,
+) -> Result<Execution> {
+    let now = request.services.coordinator.clock.monotonic();
+    let mut context = request.context.with_deadline(now + timeout);
+    context.timeout = Some(timeout);
+    let mut execution = start(&Request { context: &context, ..*request })?;
+    if let Execution::Deferred(deferred) = &mut execution {
+        let consistency = request.options.consistency;
+        deferred.set_timed(TimedRequest { context, consistency, source });
+    }
+    Ok(execution)
 }
 
 /// Evaluates `USING TIMEOUT`, by ScyllaDB's rules.
@@ -148,7 +242,9 @@ fn evaluate_timeout(term: &Term, environment: &Environment<'_>) -> Result<Durati
 
 fn timeout_max(services: &Services, plan: &Plan) -> Duration {
     match plan {
-        Plan::Modify(_) | Plan::Batch(_) => services.coordinator.write_timeout_max(),
+        Plan::Modify(_) | Plan::Batch(_) | Plan::Transaction(_) => {
+            services.coordinator.write_timeout_max()
+        }
         Plan::Explain(explain) => timeout_max(services, &explain.plan),
         _ => TIMEOUT_MAX,
     }
@@ -159,27 +255,38 @@ fn no_responses(consistency: Consistency) -> ResponseCounts {
     ResponseCounts { consistency, received: 0, block_for: 1 }
 }
 
-fn zero_timeout_error(plan: &Plan, consistency: Consistency) -> Error {
-    let counts = no_responses(consistency);
-    let write_timeout = |plans: &[Arc<ModifyPlan>], mut write_type: WriteType| {
-        if plans.iter().any(|plan| plan.is_conditional()) {
-            write_type = WriteType::Cas;
-        } else if plans.iter().any(|plan| plan.table.counter) {
-            write_type = WriteType::Counter;
-        }
-        ErrorKind::WriteTimeout { counts, write_type, contentions: None }
-    };
-    let kind = match plan {
-        Plan::Modify(plan) => write_timeout(std::slice::from_ref(plan), WriteType::Simple),
+fn write_timeout(
+    plans: &[impl Borrow<ModifyPlan>],
+    batch: Option<BatchKind>,
+    consistency: Consistency,
+) -> ErrorKind {
+    let plans = || plans.iter().map(Borrow::<ModifyPlan>::borrow);
+    let write_type = match batch {
+        _ if plans().any(ModifyPlan::is_conditional) => WriteType::Cas,
+        _ if plans().any(|plan| plan.table.counter) => WriteType::Counter,
+        None => WriteType::Simple,
         // `WriteType::Batch` would tell the client that the batchlog has the batch.
-        Plan::Batch(batch) if batch.kind == BatchKind::Logged => {
-            write_timeout(&batch.statements, WriteType::BatchLog)
+        Some(BatchKind::Logged) => WriteType::BatchLog,
+        Some(_) => WriteType::UnloggedBatch,
+    };
+    ErrorKind::WriteTimeout { counts: no_responses(consistency), write_type, contentions: None }
+}
+
+fn timeout_kind(plan: &Plan, consistency: Consistency) -> ErrorKind {
+    let counts = no_responses(consistency);
+    match plan {
+        Plan::Modify(plan) => write_timeout(std::slice::from_ref(plan), None, consistency),
+        Plan::Batch(batch) => write_timeout(&batch.statements, Some(batch.kind), consistency),
+        Plan::Transaction(plan) if !plan.is_read_only() => {
+            ErrorKind::WriteTimeout { counts, write_type: WriteType::Cas, contentions: None }
         }
-        Plan::Batch(batch) => write_timeout(&batch.statements, WriteType::UnloggedBatch),
         Plan::Truncate(_) => ErrorKind::Truncate,
         _ => ErrorKind::ReadTimeout { counts, data_present: false },
-    };
-    Error::new(kind, "Operation timed out before it started, because its USING TIMEOUT is 0")
+    }
+}
+
+fn zero_timeout_error(kind: ErrorKind, source: &str) -> Error {
+    Error::new(kind, format!("Operation timed out before it started, because {source} is 0"))
 }
 
 /// A deferred statement's own deadline.
@@ -187,6 +294,7 @@ pub(crate) struct TimedRequest {
     /// Replaces the context of the client's request.
     pub(crate) context: RequestContext,
     consistency: Consistency,
+    source: &'static str,
 }
 
 impl TimedRequest {
@@ -208,7 +316,7 @@ impl TimedRequest {
             let counts = no_responses(self.consistency);
             Err(Error::new(
                 ErrorKind::ReadTimeout { counts, data_present: false },
-                "Operation timed out - the query did not complete within its USING TIMEOUT",
+                format!("Operation timed out - the query did not complete within {}", self.source),
             ))
         })
     }

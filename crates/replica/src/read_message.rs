@@ -6,7 +6,8 @@
 //!                 reach before it reads
 //!          u8     kind: 1 for data, 2 for a digest; plus 16 if this continues a read whose
 //!                 replicas have already confirmed ownership
-//!          u64    little-endian: the id of the client, which selects its share of the workers
+//!          u64    little-endian: the id of the client, which selects its share of the workers;
+//!                 the highest byte is the id of its service level
 //!          the rest: a command, see `storage/src/replica/command_codec.rs`
 //! reply:   u8     1: varint live rows scanned, varint tombstones scanned, and the rest is a
 //!                 page, see `storage/src/replica/page.rs`

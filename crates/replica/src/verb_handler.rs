@@ -14,6 +14,7 @@ use helenus_internode::{
 };
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::Put;
+use helenus_platform::cpu_shares::LevelId;
 use helenus_platform::runtime::Runtime;
 use helenus_request::context::RequestContext;
 use helenus_storage::model::{LogPosition, MutationRef};
@@ -254,8 +255,11 @@ impl ReplicaVerbHandler {
         let (read, status) = match self.validate(&request) {
             Ok(()) => {
                 let mut read = ReplicaRead::new(request.command);
-                let status =
-                    self.replica.read_page(&mut read, &mut Budget::new(INLINE_BUDGET_UNITS));
+                let status = if self.workers.cpu_shares().is_enabled() {
+                    self.read_in_level(context.client.level(), &mut read)
+                } else {
+                    self.replica.read_page(&mut read, &mut Budget::new(INLINE_BUDGET_UNITS))
+                };
                 (read, status)
             }
             Err(ReplicaError::EpochBehind { required_epoch: required, .. }) => {
@@ -284,6 +288,21 @@ impl ReplicaVerbHandler {
                 })
             }
         }
+    }
+
+    /// Starts a read inline, unless its service level is throttled. It then waits in a pool, because
+    /// the connection also carries the requests of other levels.
+    #[cold]
+    fn read_in_level(
+        &self,
+        level: LevelId,
+        read: &mut ReplicaRead,
+    ) -> Result<ReadStatus, ReplicaError> {
+        let shares = self.workers.cpu_shares();
+        if shares.is_throttled(level) {
+            return Ok(ReadStatus::Yield);
+        }
+        shares.run(level, || self.replica.read_page(read, &mut Budget::new(INLINE_BUDGET_UNITS)))
     }
 
     /// Rejects a read planned before an ownership change, since the old replicas may lack newer

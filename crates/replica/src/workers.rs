@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use helenus_platform::clock::Clock;
 use helenus_platform::cpu::yield_cpu;
-use helenus_platform::pool::{BlockingPool, PoolError, PoolStats};
+use helenus_platform::cpu_shares::CpuShares;
+use helenus_platform::pool::{BlockingPool, ClientId, JobKind, PoolError, PoolStats};
 use helenus_platform::runtime::Runtime;
 use helenus_request::context::RequestContext;
 use helenus_storage::ReadStatus;
@@ -35,6 +36,7 @@ const SLICE_UNITS: u64 = 500;
 /// second without yielding.
 pub struct Workers {
     clock: Arc<dyn Clock>,
+    cpu_shares: Arc<CpuShares>,
     disk: BlockingPool,
     compute: BlockingPool,
     scan: BlockingPool,
@@ -59,17 +61,33 @@ impl Workers {
         queue_capacity: usize,
     ) -> Workers {
         let cores = runtime.parallelism();
-        let pool = |name, threads: usize| {
+        let cpu_shares = CpuShares::new(runtime.clone(), clock.clone(), cores);
+        let pool = |name, threads: usize, kind| {
             let threads = threads.min(disk_threads);
-            BlockingPool::new(runtime.clone(), clock.clone(), name, threads, queue_capacity)
+            let shares = Some((cpu_shares.clone(), kind));
+            BlockingPool::with_shares(
+                runtime.clone(),
+                clock.clone(),
+                name,
+                threads,
+                queue_capacity,
+                shares,
+            )
         };
         Workers {
-            disk: pool("helenus-disk", disk_threads),
-            compute: pool("helenus-compute", cores.max(COMPUTE_THREADS_MIN)),
-            scan: pool("helenus-scan", cores.max(COMPUTE_THREADS_MIN)),
-            expensive: pool("helenus-expensive", cores),
+            disk: pool("helenus-disk", disk_threads, JobKind::Disk),
+            compute: pool("helenus-compute", cores.max(COMPUTE_THREADS_MIN), JobKind::Compute),
+            scan: pool("helenus-scan", cores.max(COMPUTE_THREADS_MIN), JobKind::Compute),
+            expensive: pool("helenus-expensive", cores, JobKind::Compute),
+            cpu_shares,
             clock,
         }
+    }
+
+    /// Returns the division of the CPU among service levels, which also covers inline work.
+    #[inline]
+    pub fn cpu_shares(&self) -> &Arc<CpuShares> {
+        &self.cpu_shares
     }
 
     /// Returns the pool for requests that exceed their allowance on other threads.
@@ -114,7 +132,7 @@ impl Workers {
     ) -> Result<(ReplicaRead, ReadStatus), ReplicaError> {
         while status.is_suspended() {
             let pool = self.for_read(&status);
-            if pool.pending() >= POOL_BACKLOG_MAX {
+            if pool.pending_for(context.client) >= POOL_BACKLOG_MAX {
                 return Err(ReplicaError::Pool(PoolError::Full));
             }
             let replica = replica.clone();
@@ -161,13 +179,13 @@ impl Workers {
         slice(SLICE_UNITS)
     }
 
-    /// Returns whether any pool has `threshold` client tasks queued.
+    /// Returns whether any pool has `threshold` tasks queued in the service level of `client`.
     ///
     /// The pools for disk I/O are allowed twice as many, because tasks from peers should not
     /// throttle clients.
-    pub fn is_backlogged(&self, threshold: usize) -> bool {
-        self.compute.pending() >= threshold
-            || self.disk.pending().max(self.scan.pending()) >= 2 * threshold
+    pub fn is_backlogged(&self, client: ClientId, threshold: usize) -> bool {
+        self.compute.pending_for(client) >= threshold
+            || self.disk.pending_for(client).max(self.scan.pending_for(client)) >= 2 * threshold
     }
 
     /// Returns each pool's name and statistics.

@@ -19,8 +19,8 @@ pub struct RequestContext {
     /// A client request starts without a deadline (`Duration::MAX`), because each of its phases has
     /// a timeout of its own. The coordinator applies those with [`Self::with_deadline`].
     pub deadline: Duration,
-    /// The statement's `USING TIMEOUT`, which replaces the configured timeouts. See
-    /// [`Self::timeout_or`].
+    /// The statement's `USING TIMEOUT`, or else the timeout of the client's service level. It
+    /// replaces the configured timeouts; see [`Self::timeout_or`].
     pub timeout: Option<Duration>,
     /// How long the client's driver waits by default, if that is known to be short.
     pub driver_timeout: Option<Duration>,

@@ -5,6 +5,7 @@
 pub mod context;
 pub mod error;
 pub mod identity;
+pub mod service_level;
 
 /// The Cassandra release reported to clients. Drivers use it to select their schema queries.
 pub const RELEASE_VERSION: &str = "5.0.9";

@@ -11,8 +11,12 @@ use cql_lite::wire::{
 };
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::clock::ManualClock;
+use helenus_platform::cpu_shares::CpuShares;
+use helenus_platform::pool::ClientId;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::signal::Signal;
+use helenus_request::identity::Identity;
+use helenus_request::service_level::EffectiveLevel;
 use parking_lot::Mutex;
 
 use super::handler::{
@@ -33,6 +37,9 @@ pub(super) struct FakeHandler {
     pub(super) failure: Mutex<Option<ErrorBody>>,
     pub(super) calls: AtomicUsize,
     pub(super) is_backlogged: AtomicBool,
+    pub(super) cpu_shares: OnceLock<Arc<CpuShares>>,
+    /// The service level of the next clients.
+    pub(super) level: Mutex<EffectiveLevel>,
     /// The stream id and timestamp of each `EXECUTE`, in the order of execution.
     pub(super) executed: Mutex<Vec<(i16, i64)>>,
     next_timestamp: AtomicI64,
@@ -48,6 +55,8 @@ impl FakeHandler {
             failure: Mutex::new(None),
             calls: AtomicUsize::new(0),
             is_backlogged: AtomicBool::new(false),
+            cpu_shares: OnceLock::new(),
+            level: Mutex::default(),
             executed: Mutex::new(Vec::new()),
             next_timestamp: AtomicI64::new(0),
             clock: OnceLock::new(),
@@ -213,7 +222,15 @@ impl Handler for FakeHandler {
         &self.signal
     }
 
-    fn is_backlogged(&self) -> bool {
+    fn cpu_shares(&self) -> Option<Arc<CpuShares>> {
+        self.cpu_shares.get().cloned()
+    }
+
+    fn service_level(&self, _: &Identity) -> Option<EffectiveLevel> {
+        Some(*self.level.lock())
+    }
+
+    fn is_backlogged(&self, _: ClientId) -> bool {
         self.is_backlogged.load(Ordering::SeqCst)
     }
 

@@ -21,10 +21,13 @@ use cql_lite::wire::{
 };
 use helenus_platform::budget::Budget;
 use helenus_platform::codec::Reader;
+use helenus_platform::cpu_shares::CpuShares;
 use helenus_platform::meter::{Meter, WorkClass};
+use helenus_platform::pool::ClientId;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
 use helenus_request::identity::Identity;
+use helenus_request::service_level::EffectiveLevel;
 
 use super::memory::{ResponseMemory, ResponseReservation};
 use super::metadata_refresh::MetadataRefresh;
@@ -91,9 +94,19 @@ pub trait Handler: Send + Sync {
         None
     }
 
+    /// Returns the division of the CPU among service levels, if its clients can have any.
+    fn cpu_shares(&self) -> Option<Arc<CpuShares>> {
+        None
+    }
+
+    /// Returns the service level of a client. It changes only with [`CpuShares::version`].
+    fn service_level(&self, _identity: &Identity) -> Option<EffectiveLevel> {
+        None
+    }
+
     /// Runs `job`, which dispatches an expensive request of `client`, on a thread that serves no
     /// connections. Dropping the job closes the connection.
-    fn run_expensive(&self, _client: SocketAddr, job: Box<dyn FnOnce() + Send>) {
+    fn run_expensive(&self, _client: ClientId, job: Box<dyn FnOnce() + Send>) {
         job();
     }
 
@@ -115,7 +128,7 @@ pub trait Handler: Send + Sync {
 
     /// Returns whether the worker queue is so long that connections with requests in flight should
     /// wait for one to complete before accepting more.
-    fn is_backlogged(&self) -> bool {
+    fn is_backlogged(&self, _client: ClientId) -> bool {
         false
     }
 
@@ -254,6 +267,8 @@ impl<'a> ConnectionContext<'a> {
 pub struct Client {
     /// The client's address.
     pub address: SocketAddr,
+    /// Identifies the connection and its service level to workers.
+    pub id: ClientId,
     /// The identity that the client has logged in as.
     pub identity: Identity,
     /// The negotiated protocol version.
@@ -264,6 +279,8 @@ pub struct Client {
     pub options: Arc<[(String, String)]>,
     /// How the client learns that a prepared statement's metadata has changed.
     pub metadata_refresh: MetadataRefresh,
+    /// The timeout of the client's service level.
+    pub timeout: Option<Duration>,
     /// How long the client's driver waits by default, if that is known to be short.
     pub driver_timeout: Option<Duration>,
     /// The monotonic time at which its connection was accepted, or `None` if it calls the handler

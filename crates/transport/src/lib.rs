@@ -17,6 +17,7 @@ mod listener;
 mod memory;
 mod metadata_refresh;
 mod metrics;
+mod share;
 mod socket;
 #[cfg(test)]
 mod tests;

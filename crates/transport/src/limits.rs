@@ -20,6 +20,8 @@ pub struct Limits {
     /// Work units per turn; see [`Budget`](helenus_platform::budget::Budget). A unit takes 50 ns
     /// within a partition, and up to 200 ns in a scan of many small partitions.
     pub turn_work_units: u64,
+    /// The number of threads that serve connections.
+    pub request_threads: usize,
     /// Maximum batches that one connection may run on other tasks; 0 disables offloading.
     pub offloaded_batches_max: usize,
     /// Maximum bytes of responses held for the commit log.
@@ -49,6 +51,7 @@ impl Default for Limits {
             expected_response_bytes: 16 << 10,
             turn_requests_max: 64,
             turn_work_units: 4000,
+            request_threads: 1,
             offloaded_batches_max: 0,
             held_bytes_max: 4 << 20,
             output_bytes_max: 1 << 20,

@@ -6,12 +6,14 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use helenus_platform::channel::bounded;
+use helenus_platform::cpu_shares::CpuShares;
 use helenus_platform::net::Stream;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::WaiterSlot;
@@ -20,6 +22,7 @@ use super::connection::{
     CompletedRequest, Connection, DeferredRequest, ExpensiveRequest, OffloadedBatch, ReadCapacity,
     TURN_TIME_MAX, TurnOutcome,
 };
+use super::share::ConnectionShare;
 
 /// Execute and read rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
@@ -53,6 +56,8 @@ pub(super) struct ConnectionTask {
     backoff_timer: Option<(BoxFuture<'static, ()>, Duration)>,
     /// Whether a limit has paused request processing.
     is_paused: bool,
+    cpu_shares: Option<Arc<CpuShares>>,
+    share: Option<ConnectionShare>,
 }
 
 /// A periodic check on a connection that holds memory. An idle connection frees its buffers, and a
@@ -79,6 +84,8 @@ impl ConnectionTask {
         let startup_timer =
             Some(server_tasks.runtime().sleep(connection.limits().config.startup_timeout));
         ConnectionTask {
+            cpu_shares: connection.cpu_shares(),
+            share: None,
             stream,
             connection,
             deferred: FuturesUnordered::new(),
@@ -162,7 +169,9 @@ impl ConnectionTask {
         let mut has_spawned = false;
         while let Some(mut batch) = self.connection.next_batch() {
             let (sender, mut receiver) = bounded(1);
+            let share = self.share.as_ref().map(|share| (share.task.clone(), share.task.demand()));
             let task = async move {
+                let _charge = share.as_ref().map(|(task, _)| task.shares.charge(task.level));
                 // Later writes may already have run.
                 if batch.has_writes || !sender.is_closed() {
                     batch.run();
@@ -294,6 +303,41 @@ impl ConnectionTask {
         Ok(())
     }
 
+    /// Like [`Self::poll_io`], within the CPU share of the client's service level.
+    ///
+    /// Only new requests wait for that share. Those in flight may hold locks that others need.
+    #[inline(never)]
+    fn poll_in_level(
+        &mut self,
+        shares: Arc<CpuShares>,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        let version = shares.version();
+        if self.share.as_ref().is_none_or(|share| share.version != version) {
+            self.connection.refresh_service_level();
+        }
+        if version == 0 {
+            self.share = None;
+            self.connection.set_throttled(false);
+            return self.poll_io(context);
+        }
+        let level = self.connection.level();
+        let threads = self.connection.limits().request_threads;
+        self.share.take_if(|share| share.task.level != level);
+        let new_share = || ConnectionShare::new(shares.clone(), version, level, threads);
+        let share = self.share.get_or_insert_with(new_share);
+        share.version = version;
+        let task = share.task.clone();
+        let waker = task.begin_poll(context.waker());
+        let is_admitted = shares.try_admit(level, &mut share.ticket, &waker);
+        self.connection.set_throttled(!is_admitted);
+
+        let _charge = shares.charge(level);
+        let polled = self.poll_io(&mut Context::from_waker(&waker));
+        task.end_poll();
+        polled
+    }
+
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.is_paused = false;
         let mut busy_time = Duration::ZERO;
@@ -357,6 +401,10 @@ impl ConnectionTask {
             }
         }
         if busy_time >= TURN_TIME_MAX / 2 {
+            // The executor delays this wake-up.
+            if let Some(share) = &self.share {
+                share.task.mark_runnable();
+            }
             self.server_tasks.runtime().yield_to_io(context);
         } else {
             context.waker().wake_by_ref();
@@ -369,7 +417,13 @@ impl Future for ConnectionTask {
     type Output = io::Result<()>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let polled = self.poll_io(context);
+        let polled = match &self.cpu_shares {
+            Some(shares) if shares.is_enabled() || self.share.is_some() => {
+                let shares = shares.clone();
+                self.poll_in_level(shares, context)
+            }
+            _ => self.poll_io(context),
+        };
         if polled.is_pending() {
             self.check_disconnect(context)?;
             self.check_idle(context)?;

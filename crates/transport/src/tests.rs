@@ -2,6 +2,7 @@
 
 mod offload;
 mod overload;
+mod service_levels;
 mod shedding;
 
 use std::future::poll_fn;

@@ -98,13 +98,16 @@ impl Embedded {
         timer: Option<Arc<dyn Runtime>>,
         owned: Option<OwnedNode>,
     ) -> Self {
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
         let client = Client {
-            address: SocketAddr::from(([127, 0, 0, 1], 0)),
+            address,
+            id: address.into(),
             identity: helenus_request::identity::Identity::Internal,
             version: VERSION,
             keyspace: None,
             options: Arc::default(),
             metadata_refresh: Default::default(),
+            timeout: None,
             driver_timeout: None,
             connected_at: None,
         };

@@ -152,13 +152,16 @@ impl Fixture {
             &mut ResponseWriter<'_>,
         ) -> HandlerOutcome,
     {
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
         let client = Client {
-            address: SocketAddr::from(([127, 0, 0, 1], 0)),
+            address,
+            id: address.into(),
             identity: helenus_request::identity::Identity::Internal,
             version: VERSION,
             keyspace: Some("f".into()),
             options: Arc::default(),
             metadata_refresh: Default::default(),
+            timeout: None,
             driver_timeout: None,
             connected_at: None,
         };

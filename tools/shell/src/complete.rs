@@ -33,15 +33,17 @@ pub(super) struct Completion {
     pub(super) candidates: Vec<Candidate>,
 }
 
-const STATEMENT_KEYWORDS: [&str; 19] = [
+const STATEMENT_KEYWORDS: [&str; 21] = [
     "ALTER",
     "APPLY BATCH",
+    "ATTACH SERVICE LEVEL",
     "BEGIN",
     "COMMENT ON",
     "COPY",
     "CREATE",
     "DELETE",
     "DESCRIBE",
+    "DETACH SERVICE LEVEL FROM",
     "DROP",
     "EXPLAIN",
     "GRANT",
@@ -53,6 +55,15 @@ const STATEMENT_KEYWORDS: [&str; 19] = [
     "TRUNCATE",
     "UPDATE",
     "USE",
+];
+const LISTED_OBJECTS: [&str; 7] = [
+    "ALL ATTACHED SERVICE LEVELS",
+    "ALL SERVICE LEVELS",
+    "ATTACHED SERVICE LEVEL OF",
+    "EFFECTIVE SERVICE LEVEL OF",
+    "ROLES",
+    "SERVICE LEVEL",
+    "USERS",
 ];
 /// What may start a statement or clause of a transaction.
 const TRANSACTION_KEYWORDS: [&str; 9] = [
@@ -406,6 +417,9 @@ impl CompletionContext<'_> {
             }
             (Some("DESCRIBE" | "DESC"), last) => self.describe_candidates(last),
             (Some("COPY"), last) => self.copy_candidates(last),
+            (Some(first), last) if self.names_service_level(first) => {
+                self.service_level_candidates(first, last)
+            }
             (Some(first @ ("GRANT" | "REVOKE" | "LIST")), last) => {
                 self.permission_candidates(first, last)
             }
@@ -569,6 +583,29 @@ impl CompletionContext<'_> {
         }
     }
 
+    fn names_service_level(&self, first: &str) -> bool {
+        let mut words = self.words.iter().skip(1).map(|word| word.upper.as_str());
+        let object = words.find(|word| !matches!(*word, "ALL" | "ATTACHED" | "EFFECTIVE"));
+        let is_level = object.is_some_and(|word| word.starts_with("SERVICE"));
+        matches!(first, "ATTACH" | "DETACH")
+            || is_level && matches!(first, "CREATE" | "ALTER" | "DROP" | "LIST")
+    }
+
+    fn service_level_candidates(&self, first: &str, last: &str) -> Vec<Candidate> {
+        match (first, last) {
+            (_, "ATTACH" | "DETACH") => keywords(["SERVICE LEVEL"]),
+            (_, "SERVICE") if self.has_word("ALL") => keywords(["LEVELS"]),
+            (_, "SERVICE") => keywords(["LEVEL"]),
+            (_, "TO" | "FROM" | "OF") => self.roles(),
+            (_, "WITH" | "AND") => keywords(["SHARES", "TIMEOUT", "WORKLOAD_TYPE"]),
+            ("DETACH", "LEVEL" | "SERVICE_LEVEL") => keywords(["FROM"]),
+            (_, "LEVEL" | "SERVICE_LEVEL") => Vec::new(),
+            ("ATTACH", _) if !self.has_word("TO") => keywords(["TO"]),
+            ("CREATE" | "ALTER", _) if !self.has_word("WITH") => keywords(["WITH"]),
+            _ => Vec::new(),
+        }
+    }
+
     fn permission_candidates(&self, first: &str, last: &str) -> Vec<Candidate> {
         let grantee = match first {
             "GRANT" => "TO",
@@ -576,7 +613,7 @@ impl CompletionContext<'_> {
             _ => "OF",
         };
         let (words, objects): (&[&str], _) = match last {
-            "LIST" => (&PERMISSIONS, keywords(["ROLES", "USERS"])),
+            "LIST" => (&PERMISSIONS, keywords(LISTED_OBJECTS)),
             "GRANT" | "REVOKE" => (&PERMISSIONS, self.roles()),
             "," => (&PERMISSIONS, Vec::new()),
             "ON" => (&["ALL", "KEYSPACE", "ROLE", "TABLE"], self.tables()),
@@ -632,7 +669,13 @@ impl CompletionContext<'_> {
             ("CREATE" | "ALTER" | "DROP", _) if self.words.len() == 1 => {
                 let custom =
                     if last == "CREATE" { ["CUSTOM INDEX", "OR REPLACE"] } else { ["", ""] };
-                keywords(SCHEMA_OBJECTS.into_iter().chain(custom).filter(|word| !word.is_empty()))
+                keywords(
+                    SCHEMA_OBJECTS
+                        .into_iter()
+                        .chain(custom)
+                        .chain(["SERVICE LEVEL"])
+                        .filter(|word| !word.is_empty()),
+                )
             }
             ("CUSTOM", _) => keywords(["INDEX"]),
             ("MATERIALIZED", _) => keywords(["VIEW"]),
@@ -669,9 +712,15 @@ impl CompletionContext<'_> {
             ("=", _) if previous == Some("TRANSACTIONAL_MODE") => {
                 with_description(["'full'", "'mixed_reads'", "'off'"], "value")
             }
-            ("TOMBSTONE_GC", _) => {
-                with_description(["= {'mode': 'repair'}", "= {'mode': 'timeout'}"], "value")
-            }
+            ("TOMBSTONE_GC", _) => with_description(
+                [
+                    "= {'mode': 'repair'}",
+                    "= {'mode': 'timeout'}",
+                    "= {'mode': 'immediate'}",
+                    "= {'mode': 'disabled'}",
+                ],
+                "value",
+            ),
             ("(", Some("TABLE")) if previous == Some("KEY") => Vec::new(),
             (",", Some("TABLE")) => keywords(["PRIMARY KEY"]),
             ("<", _) => self.types(),
@@ -947,6 +996,8 @@ mod tests {
             ("GRANT SELECT ON KEYSPACE app |", "TO"),
             ("REVOKE SELECT ON users FROM |", "ann"),
             ("LIST ROLES OF |", "ann"),
+            ("ATTACH SERVICE LEVEL olap TO |", "ann"),
+            ("ALTER SERVICE_LEVEL olap WITH SH|", "SHARES"),
             ("DROP ROLE IF EXISTS |", "ann"),
             ("LOGIN a|", "ann"),
             ("CREATE ROLE bob WITH LOGIN = true AND P|", "PASSWORD ="),

@@ -8,6 +8,7 @@ mod auth;
 mod modify;
 mod schema;
 mod select;
+mod service_level;
 mod table;
 mod term;
 mod transaction;
@@ -155,6 +156,7 @@ impl Display for Statement {
             Statement::ListRoles(list) => list.fmt(f),
             Statement::ListUsers => f.write_str("LIST USERS"),
             Statement::ListSuperusers => f.write_str("LIST SUPERUSERS"),
+            Statement::ServiceLevel(statement) => statement.fmt(f),
             Statement::Describe(describe) => describe.fmt(f),
             Statement::Explain(statement) => write!(f, "EXPLAIN {statement}"),
         }

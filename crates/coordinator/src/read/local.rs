@@ -48,7 +48,7 @@ impl LocalRead {
         can_shed: bool,
     ) -> Result<(), ReplicaError> {
         let pool = services.workers.for_read(&status);
-        if can_shed && pool.pending() >= POOL_BACKLOG_MAX {
+        if can_shed && pool.pending_for(client) >= POOL_BACKLOG_MAX {
             return Err(ReplicaError::Pool(PoolError::Full));
         }
         let services = services.clone();

@@ -13,7 +13,7 @@ use crate::masks::ColumnMasks;
 use crate::modify::ModifyPlan;
 use crate::prepared::Plan;
 use crate::request::Request;
-use crate::restriction::ColumnRef;
+use crate::restriction::{ColumnRef, find_column};
 use crate::select::SelectPlan;
 use crate::transaction::TransactionPlan;
 
@@ -58,7 +58,7 @@ impl Authorizer<'_> {
         plan: &Plan,
     ) -> Result<ResultMasks> {
         match plan {
-            Plan::Select(plan) => self.authorize_select(plan),
+            Plan::Select(plan) => self.authorize_select(schema, plan),
             Plan::Modify(plan) => self.authorize_modifications([&**plan]),
             Plan::Batch(batch) => {
                 self.authorize_modifications(batch.statements.iter().map(|plan| &**plan))
@@ -90,16 +90,37 @@ impl Authorizer<'_> {
     }
 
     #[inline]
-    fn authorize_select(&self, plan: &SelectPlan) -> Result<ResultMasks> {
+    fn authorize_select(&self, schema: &Schema, plan: &SelectPlan) -> Result<ResultMasks> {
         let table = &*plan.table;
         if table.source == TableSource::Virtual {
             return self.authorize_system_table(table).map(|()| None);
         }
         self.require_on_table(Permission::Select, table)?;
+        if table.is_view() {
+            self.authorize_view_filter(schema, table)?;
+        }
         if table.masks.is_empty() {
             return Ok(None);
         }
         self.result_masks(table, &plan.probed_columns())
+    }
+
+    /// A row's presence in a view reveals as much of a masked column as the same filter in a query.
+    /// As in Cassandra, restrictions on the base table's primary key are exempt.
+    #[inline(never)]
+    fn authorize_view_filter(&self, schema: &Schema, view: &Table) -> Result<()> {
+        // The read of a dropped view fails.
+        let Some(mapping) = schema.view_mapping(view.id) else { return Ok(()) };
+        let mut probed_columns = Vec::new();
+        for column in mapping.restricted_columns() {
+            if !column.kind.is_key() && mapping.base.masks.contains_key(&column.id) {
+                probed_columns.push(find_column(&mapping.base, &column.name)?.0);
+            }
+        }
+        if !probed_columns.is_empty() {
+            self.result_masks(&mapping.base, &probed_columns)?;
+        }
+        Ok(())
     }
 
     /// Authorizes every statement of a transaction, whichever branch will run. Returns the masks of
@@ -312,7 +333,8 @@ impl Authorizer<'_> {
             | S::ListPermissions(_)
             | S::ListRoles(_)
             | S::ListUsers
-            | S::ListSuperusers => {
+            | S::ListSuperusers
+            | S::ServiceLevel(_) => {
                 return Err(Error::server("the statement was wrongly planned as a schema change"));
             }
         };

@@ -28,7 +28,7 @@ impl From<Listing> for RolePlan<'_> {
 }
 
 impl Listing {
-    fn new(
+    pub(super) fn new(
         table: &'static str,
         columns: Vec<(&'static str, CqlType)>,
         rows: impl Iterator<Item = Vec<Cell>>,
@@ -100,7 +100,7 @@ impl<'a> Planner<'a> {
         Ok(Listing::new("roles", vec![("role", CqlType::Text)], rows))
     }
 
-    fn may_describe_all(&self) -> bool {
+    pub(super) fn may_describe_all(&self) -> bool {
         self.authorizer.has(Permission::Describe, &Resource::AllRoles)
     }
 

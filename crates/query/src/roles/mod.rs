@@ -1,4 +1,4 @@
-//! Role, permission and identity statements.
+//! Role, permission, identity and service level statements.
 //!
 //! As in Cassandra, a statement is authorized before it is validated, so that errors do not reveal
 //! which roles and tables exist. Both steps use the cluster state on which the change commits.
@@ -6,11 +6,13 @@
 mod grant;
 mod list;
 mod role;
+mod service_level;
 pub mod system_auth;
 
 use std::sync::Arc;
 
 use cql_lite::ast::Statement;
+use helenus_auth::config::Authenticator;
 use helenus_auth::{Permission, Resource, Role, RoleChange, Roles};
 use helenus_cluster::change::Change;
 use helenus_cluster::metadata::ChangeOutcome;
@@ -46,6 +48,7 @@ pub(crate) fn is_role_statement(statement: &Statement) -> bool {
             | S::ListRoles(_)
             | S::ListUsers
             | S::ListSuperusers
+            | S::ServiceLevel(_)
     )
 }
 
@@ -133,7 +136,14 @@ impl RoleStatement {
         let roles = &*state.roles;
         let identity = &self.identity;
         let authorizer = Authorizer::new(services, roles, identity)?;
-        if *identity == Identity::Anonymous {
+        // Scripts for ScyllaDB define service levels also where nobody can log in.
+        let is_open = match &**statement {
+            Statement::ServiceLevel(statement) if !service_level::involves_roles(statement) => {
+                services.auth.authenticator == Authenticator::None
+            }
+            _ => false,
+        };
+        if *identity == Identity::Anonymous && !is_open {
             return Err(Error::unauthorized(
                 "You have to be logged in and not anonymous to perform this request",
             ));
@@ -231,6 +241,7 @@ impl<'a> Planner<'a> {
             S::ListRoles(list) => self.list_roles(list).map(RolePlan::from),
             S::ListUsers => self.list_users().map(RolePlan::from),
             S::ListSuperusers => self.list_superusers().map(RolePlan::from),
+            S::ServiceLevel(statement) => self.plan_service_level(statement),
             S::Select(_)
             | S::Insert(_)
             | S::Update(_)

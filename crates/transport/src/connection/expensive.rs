@@ -5,13 +5,13 @@
 //! request behind one that is not a read, which preserves the order of writes.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use helenus_platform::budget::Budget;
 use helenus_platform::meter::WorkClass;
+use helenus_platform::pool::ClientId;
 
 use super::dispatch::{AdmittedRequest, Dispatched, Dispatcher};
 use super::{Connection, ConnectionStage, Services, shedding};
@@ -53,6 +53,7 @@ pub(crate) struct ExpensiveRequest {
     response_memory: Arc<ResponseMemory>,
     saved: SavedRequest,
     queued_at: Duration,
+    wait_max: Duration,
     /// Covers the saved body and `output`.
     reservation: ConnectionReservation,
     result: Option<Dispatched>,
@@ -61,8 +62,8 @@ pub(crate) struct ExpensiveRequest {
 
 impl ExpensiveRequest {
     /// Returns the handler whose workers run the request, and the client to charge.
-    pub(crate) fn destination(&self) -> (Arc<dyn Handler>, SocketAddr) {
-        (self.services.handler.clone(), self.client.address)
+    pub(crate) fn destination(&self) -> (Arc<dyn Handler>, ClientId) {
+        (self.services.handler.clone(), self.client.id)
     }
 
     /// Dispatches the request. Pass it to [`Connection::complete_expensive`].
@@ -76,7 +77,7 @@ impl ExpensiveRequest {
         };
         let request = self.saved.request;
         let waited = services.clock.monotonic().saturating_sub(self.queued_at);
-        if waited > (*services.limits.read_timeout).max(*services.limits.write_timeout) {
+        if waited > self.wait_max {
             services.metrics.shed.increment();
             self.result =
                 Some(dispatcher.reject(request, &shedding::shed_error(), &mut self.output));
@@ -104,12 +105,18 @@ impl Connection {
         }
         let mut reservation = ConnectionReservation::new(&self.services.memory);
         reservation.force_grow(BASE_BYTES + saved.body.len());
+        let limits = &self.services.limits;
+        let configured = (*limits.read_timeout).max(*limits.write_timeout);
+        // A write that waited for longer could outlive the tombstones that shadow it.
+        let of_level = self.shedder.level_timeout().filter(|_| saved.is_read);
+        let wait_max = of_level.unwrap_or(configured);
         self.expensive.waiting.push_back(Box::new(ExpensiveRequest {
             services: self.services.clone(),
             client: Client { keyspace: saved.keyspace.clone(), ..self.client.clone() },
             response_memory: self.response_memory.clone(),
             saved,
             queued_at: self.now,
+            wait_max,
             reservation,
             result: None,
             output: BytesMut::new(),

@@ -117,6 +117,7 @@ impl Connection {
     fn finish_login(&mut self, identity: Identity) {
         self.registration.set_ready(&identity);
         self.client.identity = identity;
+        self.refresh_service_level();
         self.stage = ConnectionStage::Ready;
     }
 

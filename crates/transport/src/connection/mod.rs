@@ -41,6 +41,7 @@ use cql_lite::wire::{
 };
 use helenus_platform::budget::Budget;
 use helenus_platform::clock::Clock;
+use helenus_platform::cpu_shares::{CpuShares, LevelId};
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::meter::WorkClass;
 use helenus_platform::signal::WaiterSlot;
@@ -201,6 +202,8 @@ pub struct Connection {
     throws_on_overload: bool,
     /// Whether a limit has paused request processing.
     is_paused: bool,
+    /// Whether new requests wait because the client's service level has exceeded its share.
+    is_throttled: bool,
     /// Whether the socket failed to accept all pending output.
     has_unsent_output: bool,
     memory_slot: WaiterSlot,
@@ -225,6 +228,7 @@ impl Connection {
             reserved_read_bytes: 0,
             throws_on_overload: false,
             is_paused: false,
+            is_throttled: false,
             has_unsent_output: false,
             memory_slot: WaiterSlot::default(),
             transferred_bytes: 0,
@@ -232,11 +236,13 @@ impl Connection {
             services,
             client: Client {
                 address,
+                id: address.into(),
                 identity: helenus_request::identity::Identity::Anonymous,
                 version,
                 keyspace: None,
                 options: Arc::new([]),
                 metadata_refresh: Default::default(),
+                timeout: None,
                 driver_timeout: None,
                 connected_at: Some(now),
             },
@@ -381,6 +387,26 @@ impl Connection {
 
     pub(super) fn metrics(&self) -> &ServerMetrics {
         &self.services.metrics
+    }
+
+    pub(super) fn cpu_shares(&self) -> Option<Arc<CpuShares>> {
+        self.services.handler.cpu_shares()
+    }
+
+    pub(super) fn level(&self) -> LevelId {
+        self.client.id.level()
+    }
+
+    /// Applies the client's current service level to its further requests.
+    pub(super) fn refresh_service_level(&mut self) {
+        let level = self.services.handler.service_level(&self.client.identity).unwrap_or_default();
+        self.client.id = self.client.id.in_level(level.id);
+        self.client.timeout = level.timeout;
+        self.shedder.set_level(&level);
+    }
+
+    pub(super) fn set_throttled(&mut self, is_throttled: bool) {
+        self.is_throttled = is_throttled;
     }
 
     /// Returns the limits that apply to this connection.
@@ -901,7 +927,7 @@ impl Connection {
             && (self.deferred_count >= self.concurrency.get().min(limits.config.deferred_max)
                 || usize::try_from(metrics.deferred.get())
                     .is_ok_and(|count| count >= limits.config.node_deferred_max)
-                || handler.is_backlogged())
+                || handler.is_backlogged(self.client.id))
     }
 
     /// Returns whether another request would exceed a connection's or the node's memory limit.
@@ -929,6 +955,8 @@ impl Connection {
     /// Returns whether request processing is paused.
     fn is_blocked(&self) -> bool {
         self.is_output_full()
+            // A request is read even then, so that its queue delay is known.
+            || (self.is_throttled && self.input.len() > 0)
             || self.login.is_pending()
             || self.expensive.blocks_connection()
             || self.is_waiting_for_batches()
@@ -970,7 +998,12 @@ impl Connection {
             self.drain();
             return Err(shed_error());
         }
-        if !self.shedder.admit(&services.limits, now, delay, is_read) {
+        // No service level lets a write outlive the tombstones that shadow it.
+        let is_too_old = self.shedder.level_timeout().is_some()
+            && delay > *services.limits.write_timeout
+            && services.clients.is_held_up(delay + self.backlog.delay_by_client())
+            && !is_read();
+        if is_too_old || !self.shedder.admit(&services.limits, now, delay, is_read) {
             services.metrics.shed.increment();
             return Err(shed_error());
         }

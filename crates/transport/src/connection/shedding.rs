@@ -8,11 +8,16 @@
 use std::time::Duration;
 
 use cql_lite::wire::{ErrorBody, ErrorKind};
+use helenus_request::service_level::{EffectiveLevel, WorkloadType};
 
 use crate::limits::Limits;
 
 /// The queue delay allowed while shedding.
 const SHEDDING_DELAY_MAX: Duration = Duration::from_millis(250);
+/// The time within which an interactive workload expects a response, and the least for any level.
+const INTERACTIVE_TIMEOUT: Duration = Duration::from_millis(500);
+/// A batch workload waits for as long as any request may take.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Enough to keep a core busy.
 const CONCURRENCY_MIN: usize = 16;
 
@@ -34,9 +39,26 @@ pub(super) struct LoadShedder {
     /// Set while shedding. Only a timely request ends it: a paused connection rejects nothing,
     /// although its backlog grows.
     last_rejection: Option<Duration>,
+    /// Replaces the configured timeouts, if the client's service level says how long it waits.
+    level_timeout: Option<Duration>,
 }
 
 impl LoadShedder {
+    pub(super) fn set_level(&mut self, level: &EffectiveLevel) {
+        let level_timeout = match level.workload_type {
+            Some(WorkloadType::Interactive) => Some(INTERACTIVE_TIMEOUT),
+            Some(WorkloadType::Batch) => Some(BATCH_TIMEOUT),
+            None => level.timeout.map(|timeout| timeout.clamp(INTERACTIVE_TIMEOUT, BATCH_TIMEOUT)),
+        };
+        if level_timeout != self.level_timeout {
+            *self = LoadShedder { level_timeout, ..LoadShedder::default() };
+        }
+    }
+
+    pub(super) fn level_timeout(&self) -> Option<Duration> {
+        self.level_timeout
+    }
+
     /// Returns whether to execute a request that has been queued for `delay`.
     #[inline]
     pub(super) fn admit(
@@ -55,14 +77,17 @@ impl LoadShedder {
         if self.last_rejection.is_none() {
             // The last quarter of the timeout is for execution.
             let is_late = |timeout: Duration| delay > timeout - timeout / 4;
-            if !is_late(limits.shortest_timeout()) {
+            let shortest_timeout = self.level_timeout.unwrap_or_else(|| limits.shortest_timeout());
+            let configured =
+                || if is_read() { *limits.read_timeout } else { *limits.write_timeout };
+            if !is_late(shortest_timeout) {
                 self.late_since = None;
                 return true;
             }
             let late_for = now.saturating_sub(*self.late_since.get_or_insert(now));
             // A burst that completes within the timeout is not late for this long.
-            if late_for < limits.shortest_timeout() / 4
-                || !is_late(if is_read() { *limits.read_timeout } else { *limits.write_timeout })
+            if late_for < shortest_timeout / 4
+                || !is_late(self.level_timeout.unwrap_or_else(configured))
             {
                 return true;
             }

@@ -54,6 +54,8 @@ pub struct Mix {
     pub starts_small: bool,
     /// Whether the first node initializes the cluster in single-copy mode.
     pub single_copy: bool,
+    /// Whether clients log in, and an operator keeps changing their service levels.
+    pub service_levels: bool,
     /// The faults beyond [`Options::fault_set`].
     pub faults: RareFaults,
 }
@@ -199,6 +201,7 @@ impl Options {
             busy: SeededRandom::new(seed ^ 0xb5_5e).next_bool(0.4),
             starts_small: SeededRandom::new(seed ^ 0x5_3a11).next_bool(0.3),
             single_copy: SeededRandom::new(seed ^ 0x1_c091).next_bool(single_copy_share),
+            service_levels: SeededRandom::new(seed ^ 0x5e_71ce).next_bool(0.2),
             faults,
         };
         Self {
@@ -261,6 +264,9 @@ impl Mix {
         config.create_single_copy = self.single_copy && number == 0;
         if !self.hints {
             config.cluster.hints.window = Duration::ZERO;
+        }
+        if self.service_levels {
+            super::service_levels::enable_logins(config);
         }
         if self.encryption {
             config.encryption.key_file = Some(KEY_FILE.into());

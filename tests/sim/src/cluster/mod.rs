@@ -30,6 +30,7 @@ mod replicas;
 mod replication;
 mod schedule;
 mod serializability;
+mod service_levels;
 pub mod transaction;
 mod upgrade;
 mod view_model;
@@ -787,6 +788,7 @@ impl Simulation {
         self.await_all_serving(STARTUP_TIMEOUT)?;
         self.create_tables()?;
         let context = self.workload_context();
+        self.start_service_levels(&context)?;
         for (workload, number) in self.clients() {
             context.active_clients.fetch_add(1, Ordering::SeqCst);
             let seed = self.cluster.random.next_u64();
@@ -820,6 +822,7 @@ impl Simulation {
             self.run_for(CHECK_INTERVAL)?;
         }
         self.check_invariants()?;
+        self.check_service_levels()?;
         self.count_column_blocks();
         Ok(())
     }

@@ -27,7 +27,8 @@ pub(super) const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
 /// The verbs that the newest level introduces.
 const NEW_VERBS: [Verb; 2] = [Verb::TransactionMode, Verb::PointersSwept];
 /// Statements that use the newest level if it is active, and those that prepare for them.
-const NEW_STATEMENTS: [&str; 9] = [
+const NEW_STATEMENTS: [&str; 10] = [
+    "CREATE SERVICE LEVEL IF NOT EXISTS olap WITH shares = 100",
     "CREATE TABLE IF NOT EXISTS sim.checked (k int PRIMARY KEY, v int CHECK v > 0)",
     "CREATE TABLE IF NOT EXISTS sim.dense (k int, c int, PRIMARY KEY (k, c)) WITH COMPACT STORAGE",
     "CREATE TABLE IF NOT EXISTS sim.base (k int PRIMARY KEY, v int)",
@@ -88,6 +89,9 @@ fn new_level_usage(node: &Node) -> Option<String> {
         return Some("writes the newest storage formats".to_owned());
     }
     let state = node.metadata().state();
+    if let Some(level) = state.roles.service_levels().iter().next() {
+        return Some(format!("stores the service level {}", level.name));
+    }
     let is_new = |table: &&Arc<Table>| {
         table.is_view()
             || table.is_transactional()

@@ -346,7 +346,8 @@ impl ClientTask {
         self.connection = None;
         let address = self.context.nodes[node].address;
         let runtime: Arc<dyn Runtime> = Arc::new(self.context.runtime.clone());
-        match Client::connect(&self.host, runtime, address).await {
+        let role = super::service_levels::role_of(self.number);
+        match Client::connect_as(&self.host, runtime, address, &role).await {
             Ok(client) => {
                 self.connection = Some((node, client));
                 Ok(())

@@ -77,6 +77,9 @@ impl QueryParams<'_> {
     }
 }
 
+/// The password of every role in a cluster simulation.
+pub(crate) const PASSWORD: &str = "simulation";
+
 /// A connection to one node.
 pub struct Client {
     connection: Connection,
@@ -91,7 +94,22 @@ impl Client {
         runtime: Arc<dyn Runtime>,
         address: SocketAddr,
     ) -> Result<Client, String> {
-        let options = ConnectOptions { version: Some(ProtocolVersion::V5), ..Default::default() };
+        Self::connect_as(host, runtime, address, "cassandra").await
+    }
+
+    /// Like [`Self::connect`], and logs in as `role` if the node asks for that.
+    pub(crate) async fn connect_as(
+        host: &SimHost,
+        runtime: Arc<dyn Runtime>,
+        address: SocketAddr,
+        role: &str,
+    ) -> Result<Client, String> {
+        let options = ConnectOptions {
+            version: Some(ProtocolVersion::V5),
+            username: Some(role.to_owned()),
+            password: Some(PASSWORD.to_owned()),
+            ..Default::default()
+        };
         let connecting = Box::pin(Connection::open(host, address, &options));
         let connection = run_with_timeout(&runtime, CONNECT_TIMEOUT, connecting).await;
         let connection = connection.ok_or("connection timed out")?.map_err(|e| e.to_string())?;

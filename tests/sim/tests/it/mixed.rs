@@ -46,6 +46,18 @@ fn embedded_database_grows_under_mixed_faults() {
 }
 
 #[test]
+fn mixed_seeds_change_service_levels() {
+    let is_suitable = |options: &Options| {
+        let Mix { service_levels, faults, .. } = options.mix.unwrap();
+        service_levels && options.nodes == 3 && !(faults.long_delay || faults.merging_restore)
+    };
+    let options = (0..).map(Options::mixed).find(is_suitable).unwrap();
+    let report = run(&options);
+    assert_eq!(report.violations, [""; 0], "seed {}", options.seed);
+    assert!(report.events["nodes that enforced a service level"] > 0);
+}
+
+#[test]
 fn mixed_seeds_replace_nodes_by_name() {
     let is_suitable = |options: &Options| {
         let faults = options.mix.unwrap().faults;
@@ -71,9 +83,15 @@ fn mixed_seeds_scan_and_skip_column_blocks() {
     panic!("no seed had {unseen:?}");
 }
 
-/// Turns off the features of an embedded database, which would change the schedule of a chosen run.
+/// Turns off the features of an embedded database and service levels, which would change the
+/// schedule of a chosen run.
 fn without_embedded_features(options: Options) -> Options {
-    let mix = options.mix.map(|mix| Mix { starts_small: false, single_copy: false, ..mix });
+    let mix = options.mix.map(|mix| Mix {
+        starts_small: false,
+        single_copy: false,
+        service_levels: false,
+        ..mix
+    });
     Options { mix, ..options }
 }
 

@@ -1,5 +1,7 @@
 //! Role statements, and the replication and backup of roles.
 
+mod service_levels;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -247,6 +249,8 @@ fn restore_adds_roles_and_keeps_existing_passwords() {
         "GRANT readers TO app",
         "GRANT SELECT ON k.t TO readers",
         "ADD IDENTITY 'urn:app' TO ROLE 'app'",
+        "CREATE SERVICE LEVEL olap WITH shares = 70",
+        "ATTACH SERVICE LEVEL olap TO readers",
     ]);
     source.admin(0, Backup { url: url.into(), action: BackupAction::Create }).unwrap();
     drop(source);
@@ -260,6 +264,7 @@ fn restore_adds_roles_and_keeps_existing_passwords() {
     assert!(target.node(0).metadata().roles().get("app").is_none());
 
     let mut root = log_in(&target, 0, "cassandra", "new");
+    root.run_all(&["CREATE SERVICE LEVEL same_id"]);
     // Unrelated roles with the names, and even the ids, of backed-up ones gain nothing.
     root.run_all(&["CREATE ROLE readers", "CREATE USER app WITH PASSWORD 'other'"]);
     let warnings = restore(true).unwrap()["warnings"].to_string();
@@ -267,6 +272,7 @@ fn restore_adds_roles_and_keeps_existing_passwords() {
     let roles = target.node(0).metadata().roles();
     assert!(roles.get("app").unwrap().member_of.is_empty());
     assert!(roles.get("readers").unwrap().grants.is_empty());
+    assert!(roles.service_levels().attached_to("readers").is_none());
     assert!(roles.role_of_certificate("urn:app").is_none());
     root.run_all(&["DROP ROLE app", "DROP ROLE readers"]);
 
@@ -276,6 +282,7 @@ fn restore_adds_roles_and_keeps_existing_passwords() {
     log_in(&target, 0, "cassandra", "new").run_all(&["DROP IDENTITY 'urn:app'"]);
     let mut app = log_in(&target, 0, "app", "q");
     assert_eq!(app.run("SELECT * FROM k.t"), ["k.t: a int", "7"]);
+    app.assert_reports("LIST EFFECTIVE SERVICE LEVEL OF app", "shares | olap | 70");
     app.assert_reports("DROP TABLE k.t", "error 2100");
 
     // A backup of this cluster restores revoked memberships and keeps newer grants.
