@@ -94,6 +94,8 @@ pub struct CreateIndex {
     pub name: Option<Identifier>,
     /// The table.
     pub table: QualifiedName,
+    /// The `(a, b)` of ScyllaDB's local index `ON t ((a, b), c)`; empty for any other index.
+    pub partition_key: Vec<Identifier>,
     /// The indexed columns; may be empty for a custom index.
     pub targets: Vec<IndexTarget>,
     /// `USING 'class'`

@@ -23,6 +23,13 @@ pub enum PropertyValue {
     Keyword(Identifier),
     /// `{'key': value, …}` with constant values and unique keys.
     Map(MapLiteral<Literal>),
+    /// A `replication` map with ScyllaDB's `'dc': ['rack', …]`.
+    RackLists {
+        /// The entries whose values are constants.
+        constants: MapLiteral<Literal>,
+        /// The data centers with their distinct racks; at least one.
+        racks: Vec<(Literal, Vec<Literal>)>,
+    },
 }
 
 /// `CREATE TABLE …`

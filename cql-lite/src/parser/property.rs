@@ -39,10 +39,18 @@ impl Parser<'_> {
             let message = format!("Multiple definition for property '{}'", name.name);
             return self.semantic_error(name.position, message);
         }
-        Ok(Property { value: self.property_value()?, name })
+        Ok(Property { value: self.property_value(name.as_str())?, name })
     }
 
-    fn property_value(&mut self) -> ParseResult<PropertyValue> {
+    fn property_value(&mut self, name: &str) -> ParseResult<PropertyValue> {
+        if self.at(Symbol::OpenBrace) && name == "replication" {
+            let mut racks = Vec::new();
+            let constants = self.map_with_racks(Some(&mut racks))?;
+            if racks.is_empty() {
+                return Ok(PropertyValue::Map(constants));
+            }
+            return Ok(PropertyValue::RackLists { constants, racks });
+        }
         if self.at(Symbol::OpenBrace) {
             return self.property_map().map(PropertyValue::Map);
         }
@@ -54,6 +62,14 @@ impl Parser<'_> {
 
     /// `{'key': value, …}`
     pub(super) fn property_map(&mut self) -> ParseResult<MapLiteral<Literal>> {
+        self.map_with_racks(None)
+    }
+
+    /// Parses a map of constants. If `racks` is given, it receives the entries that are lists.
+    fn map_with_racks(
+        &mut self,
+        mut racks: Option<&mut Vec<(Literal, Vec<Literal>)>>,
+    ) -> ParseResult<MapLiteral<Literal>> {
         let position = self.expect(Symbol::OpenBrace)?.position;
         let mut entries = Vec::new();
         if !self.eat(Symbol::CloseBrace) {
@@ -61,15 +77,41 @@ impl Parser<'_> {
             self.expect(Symbol::CloseBrace)?;
             let mut seen = SeenNames::new();
             for (key, value) in terms {
-                let entry = self.property_entry(key, value)?;
-                if !seen.insert(entry.0.text.clone()) {
-                    let message = format!("Multiple definition for property {}", entry.0.text);
-                    return self.semantic_error(entry.0.position, message);
+                if let (Some(racks), Term::Literal(key), Term::List(list)) =
+                    (&mut racks, &key, &value)
+                {
+                    self.check_unique(key, &mut seen)?;
+                    racks.push((key.clone(), self.rack_names(&list.elements)?));
+                    continue;
                 }
+                let entry = self.property_entry(key, value)?;
+                self.check_unique(&entry.0, &mut seen)?;
                 entries.push(entry);
             }
         }
         Ok(MapLiteral { entries, position })
+    }
+
+    fn check_unique(&mut self, key: &Literal, seen: &mut SeenNames) -> ParseResult<()> {
+        if seen.insert(key.text.clone()) {
+            return Ok(());
+        }
+        self.semantic_error(key.position, format!("Multiple definition for property {}", key.text))
+    }
+
+    fn rack_names(&mut self, terms: &[Term]) -> ParseResult<Vec<Literal>> {
+        let mut seen = SeenNames::new();
+        let mut names = Vec::new();
+        for term in terms {
+            match term {
+                Term::Literal(name) if seen.insert(name.text.clone()) => names.push(name.clone()),
+                _ => {
+                    let message = format!("Invalid or repeated rack name: {term}");
+                    return self.semantic_error(term.position(), message);
+                }
+            }
+        }
+        Ok(names)
     }
 
     fn property_entry(&mut self, key: Term, value: Term) -> ParseResult<(Literal, Literal)> {

@@ -100,7 +100,13 @@ impl Parser<'_> {
         self.expect(Keyword::On)?;
         let table = self.table_name()?;
         self.expect(Symbol::OpenParen)?;
-        let targets = if self.at(Symbol::CloseParen) {
+        let mut partition_key = Vec::new();
+        if self.eat(Symbol::OpenParen) {
+            partition_key = self.comma_separated(Self::column)?;
+            self.expect(Symbol::CloseParen)?;
+            self.expect(Symbol::Comma)?;
+        }
+        let targets = if partition_key.is_empty() && self.at(Symbol::CloseParen) {
             Vec::new()
         } else {
             self.comma_separated(Self::index_target)?
@@ -108,7 +114,16 @@ impl Parser<'_> {
         self.expect(Symbol::CloseParen)?;
         let class = if self.eat(Keyword::Using) { Some(self.string()?) } else { None };
         let properties = if self.eat(Keyword::With) { self.properties()? } else { Vec::new() };
-        Ok(CreateIndex { custom, if_not_exists, name, table, targets, class, properties })
+        Ok(CreateIndex {
+            custom,
+            if_not_exists,
+            name,
+            table,
+            partition_key,
+            targets,
+            class,
+            properties,
+        })
     }
 
     fn index_target(&mut self) -> ParseResult<IndexTarget> {

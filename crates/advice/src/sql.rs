@@ -26,6 +26,8 @@ const CHECK_PARENTHESES: &str =
 const VIEW: &str = "CQL has only materialized views. Write MATERIALIZED VIEW.";
 const AUTO_INCREMENT: &str = "CQL has no auto-increment. Use a uuid column and insert uuid(), or a \
     timeuuid and now().";
+const ROW_TTL: &str =
+    "ScyllaDB's per-row TTL column is not supported by Helenus. Write the rows with USING TTL.";
 const TYPE_LENGTH: &str =
     "CQL types have no length or precision. Write text, int or decimal alone.";
 const FOREIGN_KEY: &str = "CQL has no foreign keys; remove the constraint and keep the column.";
@@ -328,7 +330,7 @@ impl<'a> Tokens<'a> {
 
     /// Finds a construct that the first tokens of a statement identify.
     fn check_start(&self) -> Option<(usize, &'static str)> {
-        // The table's own name in `INSERT INTO` and `DELETE FROM`.
+        // The table's own name in `INSERT INTO`, `DELETE FROM` and `ALTER TABLE`.
         let table = if self.is(3, &["."]) { 4 } else { 2 };
         let found = match self.source(0).to_ascii_lowercase().as_str() {
             "create" | "drop" if self.is(1, &["database"]) => (1, DATABASE),
@@ -337,6 +339,9 @@ impl<'a> Tokens<'a> {
             "begin" if self.is(1, &[";"]) => (0, TRANSACTION),
             "begin" | "start" if self.is(1, &["transaction", "work"]) => (0, TRANSACTION),
             "commit" | "rollback" => (0, TRANSACTION),
+            "alter" if self.is(1, &["table"]) && self.is(table + 1, &["ttl"]) => {
+                (table + 1, ROW_TTL)
+            }
             "undrop" => (0, UNDROP),
             "rename" if self.is(1, &["table"]) => (0, RENAME_TABLE),
             "analyze" if self.has_explain => (0, EXPLAIN_ANALYZE),
@@ -429,6 +434,12 @@ impl<'a> Tokens<'a> {
                 RENAME_COLUMN
             }
             "auto_increment" | "autoincrement" if !is_name => AUTO_INCREMENT,
+            "ttl"
+                if self.is(index - 1, &["timestamp", "bigint", "int"])
+                    && (self.is(next, &[",", ")"]) || self.is_last(index)) =>
+            {
+                ROW_TTL
+            }
             "foreign" if self.is(next, &["key"]) && self.is(next + 1, &["("]) => FOREIGN_KEY,
             "references" if !is_name && self.is_word(next) && self.is(next + 1, &["("]) => {
                 FOREIGN_KEY
@@ -497,6 +508,9 @@ mod tests {
             ("ALTER TABLE ks.t RENAME TO u", RENAME_TABLE),
             ("RENAME TABLE t TO u", RENAME_TABLE),
             ("ALTER TABLE t RENAME COLUMN a TO b", RENAME_COLUMN),
+            ("CREATE TABLE t (k int, expires timestamp TTL, PRIMARY KEY (k))", ROW_TTL),
+            ("ALTER TABLE t ADD expires bigint TTL", ROW_TTL),
+            ("ALTER TABLE ks.t TTL expires", ROW_TTL),
             ("UNDROP TABLE t", UNDROP),
             ("SELECT k FROM t GROUP BY k HAVING a > b ALLOW FILTERING", HAVING_OPERAND),
             ("SELECT sum(a) FROM t HAVING max(a) = 2 * min(b) ALLOW FILTERING", HAVING_OPERAND),

@@ -21,6 +21,12 @@ pub enum InvalidHash {
     /// The text is not a `$2a$`, `$2b$` or `$2y$` bcrypt hash. The message is Cassandra's.
     #[error("Invalid hashed password value. Please use jBcrypt.")]
     Malformed,
+    /// The text is a hash of `crypt(3)` with MD5 or SHA-2, as ScyllaDB stores them.
+    #[error(
+        "SHA and MD5 password hashes, such as ScyllaDB's, are not supported by Helenus; set a new \
+         password with PASSWORD, or use a bcrypt hash"
+    )]
+    UnsupportedScheme,
     /// The cost exceeds [`COST_MAX`].
     #[error(
         "The hashed password has bcrypt cost {0}, which would stall logins: use a cost of at most \
@@ -49,6 +55,9 @@ pub fn verify(password: impl AsRef<[u8]>, hash: &str) -> bool {
 ///
 /// See [`InvalidHash`].
 pub fn validate_hash(hash: &str) -> Result<(), InvalidHash> {
+    if ["$1$", "$5$", "$6$"].iter().any(|scheme| hash.starts_with(scheme)) {
+        return Err(InvalidHash::UnsupportedScheme);
+    }
     // `$2x$` marks the hashes of a defective implementation, which the crate does not emulate.
     match cost(hash).filter(|_| !hash.starts_with("$2x$")) {
         Some(COST_MIN..=COST_MAX) => Ok(()),

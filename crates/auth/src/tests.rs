@@ -172,6 +172,7 @@ fn cassandra_hashes_verify() {
 fn malformed_and_costly_hashes_are_rejected_without_hashing() {
     let costly = HASH.replace("$04$", "$31$");
     assert_eq!(password::validate_hash(&costly), Err(InvalidHash::TooCostly(31)));
+    assert_eq!(password::validate_hash("$6$salt$hash"), Err(InvalidHash::UnsupportedScheme));
     assert!(!password::verify("p", &costly));
     for hash in ["", &HASH[1..], &HASH.replace("$04$", "$03$"), &HASH.replace("$2a$", "$2x$")] {
         assert_eq!(password::validate_hash(hash), Err(InvalidHash::Malformed));

@@ -49,7 +49,8 @@ impl MergedCopy<'_> {
     /// may lack.
     fn lacks_loaded_from(&self, target: &Table, provenance: &Provenance) -> i64 {
         let TableCopy { origin, taken_at_micros } = self.copy;
-        let grace_micros = i64::from(self.table.options.gc_grace_seconds) * MICROS_PER_SECOND;
+        let grace_micros =
+            i64::from(self.table.options.assured_grace_seconds()) * MICROS_PER_SECOND;
         let mut oldest = NO_TOMBSTONES;
         for (loaded, loaded_at_micros) in &provenance.loads {
             let is_included = if loaded.origin == origin {
@@ -119,7 +120,7 @@ impl PurgeCheck {
             self.unflushed_needed_from_micros
         };
         let now = context.engine.latest_purge_time().saturating_mul(MICROS_PER_SECOND);
-        let grace = i64::from(table.options.gc_grace_seconds) * MICROS_PER_SECOND;
+        let grace = i64::from(table.options.grace_seconds()) * MICROS_PER_SECOND;
         let purged_by_earlier_grace = table.options.expired_until(now).unwrap_or(i64::MIN);
         let purged_until = now.saturating_sub(grace).max(purged_by_earlier_grace);
         // A delete that was in flight at that time is older.
@@ -138,7 +139,9 @@ impl PurgeCheck {
             "deleted rows could return to {}.{}, because it may have purged tombstones that the \
              source lacks (its gc_grace_seconds is {}): {discard}, load under another name with \
              --as, or accept that with --allow-resurrection",
-            table.keyspace, table.name, table.options.gc_grace_seconds
+            table.keyspace,
+            table.name,
+            table.options.grace_seconds()
         ))
     }
 }

@@ -61,7 +61,8 @@ impl ArchivedLog {
     /// An older mutation was not acknowledged by a quorum unless the backup has it. It is replayed,
     /// to complete a batch for example, only if the backup still has any tombstone that shadows it.
     fn first_micros(&self, table: &Table) -> i64 {
-        let grace_micros = i64::from(table.options.gc_grace_seconds).saturating_mul(1_000_000);
+        let grace_micros =
+            i64::from(table.options.assured_grace_seconds()).saturating_mul(1_000_000);
         let unpurged_from = self.base.finished_at_micros.saturating_sub(grace_micros);
         self.base.replay_from_micros().min(unpurged_from)
     }

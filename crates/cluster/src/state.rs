@@ -237,6 +237,11 @@ impl ClusterState {
             {
                 self.require_level(crate::members::TRANSACTIONS_LEVEL, "transactional_mode")?;
             }
+            if let helenus_schema::Change::PutTable(table) = change
+                && let Some(feature) = table.options.scylla_feature()
+            {
+                self.require_level(crate::members::EXTENDED_CQL_LEVEL, feature)?;
+            }
             if let Some(feature) = change.legacy_feature().or(change.cassandra_6_feature()) {
                 self.require_level(crate::members::EXTENDED_CQL_LEVEL, feature)?;
             }

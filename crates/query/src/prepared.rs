@@ -124,7 +124,7 @@ pub struct Prepared {
     /// Whether `ALTER` can change the result's columns or their UDT fields.
     pub has_changeable_columns: bool,
     pub(crate) plan: Plan,
-    /// Present if the statement uses CQL that Cassandra 5 lacks.
+    /// Present if the statement uses CQL that Cassandra 5 lacks, or has a rate limit.
     pub(crate) extension: Option<Box<Extension>>,
     /// The schema version that the statement was planned against.
     schema_version: u64,
@@ -372,8 +372,8 @@ fn parse_and_plan(
         metadata_id: metadata_id(columns.as_deref()),
         has_changeable_columns,
         columns,
+        extension: Extension::with_rate_limit(extension, &plan),
         plan,
-        extension,
         schema_version: schema.epoch,
         encoded_columns_by_version: [const { OnceLock::new() }; 3],
         stats: OnceLock::new(),

@@ -36,6 +36,16 @@ pub(crate) struct SchemaChange {
     pub(crate) timeout: Option<Duration>,
 }
 
+fn check_encryption(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
+    if plan.requires_encryption && state.encryption.master_key().is_none() {
+        return Err(Error::config(
+            "scylla_encryption_options asks for encryption, but this cluster is not encrypted; \
+             set encryption.key_file on every node, or remove the option",
+        ));
+    }
+    Ok(())
+}
+
 impl SchemaChange {
     /// Commits the change and writes the response. Returns `false` if it was a no-op.
     pub(crate) fn commit<'a>(
@@ -75,6 +85,7 @@ impl SchemaChange {
                         if let Some(feature) = &plan.extended_cql {
                             state.require_level(EXTENDED_CQL_LEVEL, feature)?;
                         }
+                        check_encryption(state, &plan)?;
                         let changes = state
                             .with_derived_changes(plan.changes, &*services.coordinator.random)?;
                         DdlPlan { changes, ..plan }

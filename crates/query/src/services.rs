@@ -13,6 +13,7 @@ use helenus_coordinator::Coordinator;
 use helenus_workload_stats::PartitionSampler;
 
 use super::guardrails::Guardrails;
+use super::rate_limit::PartitionRates;
 use super::select::AggregateMetrics;
 use super::source::VirtualTableProvider;
 use crate::InternalClients;
@@ -37,6 +38,7 @@ pub struct Services {
     pub audit: Arc<AuditSwitch>,
     /// Detects hot partitions.
     pub partitions: Arc<PartitionSampler>,
+    pub partition_rates: PartitionRates,
     pub guardrails: Live<Guardrails>,
     pub aggregate_metrics: AggregateMetrics,
 }

@@ -28,6 +28,7 @@ mod tests;
 mod totals;
 pub mod type_codec;
 mod view;
+mod view_filter;
 #[cfg(test)]
 mod view_tests;
 
@@ -56,12 +57,13 @@ pub use index::{
 pub use keyspace::{Keyspace, KeyspaceKind, KeyspaceOptions};
 pub use mask::ColumnMask;
 pub use options::{
-    Caching, MAX_TTL_SECONDS, NativeProperties, PreviousGrace, ReadRepair, RowsCached,
-    TableOptions, TombstoneGc, TransactionalMode,
+    Caching, MAX_TTL_SECONDS, NativeProperties, PartitionRateLimit, PreviousGrace, ReadRepair,
+    RowsCached, TableOptions, TombstoneGc, TransactionalMode,
 };
 pub use properties::{Properties, Property};
 pub use table::{DroppedColumn, Table, TableSource};
-pub use view::{RowKey, View, ViewMapping, ViewOperator, ViewRestriction};
+pub use view::{PointerTarget, RowKey, View, ViewMapping, ViewOperator, ViewRestriction};
+pub use view_filter::ViewFilter;
 
 /// Lower ids are reserved for system keyspaces.
 pub const FIRST_USER_KEYSPACE_ID: u32 = 64;

@@ -99,6 +99,55 @@ pub enum TombstoneGc {
     /// Tombstones are purged after `gc_grace_seconds`, as in Cassandra.
     #[n(1)]
     Timeout,
+    /// Tombstones are purged without a grace period or a repair. From feature level 3.
+    #[n(2)]
+    Immediate,
+    /// Tombstones are never purged. From feature level 3.
+    #[n(3)]
+    Disabled,
+}
+
+impl TombstoneGc {
+    /// Returns ScyllaDB's name for the mode.
+    pub fn name(self) -> &'static str {
+        match self {
+            TombstoneGc::Repair => "repair",
+            TombstoneGc::Timeout => "timeout",
+            TombstoneGc::Immediate => "immediate",
+            TombstoneGc::Disabled => "disabled",
+        }
+    }
+
+    /// Returns the mode with this name, in any case.
+    fn from_name(name: &str) -> Option<TombstoneGc> {
+        let modes = [Self::Repair, Self::Timeout, Self::Immediate, Self::Disabled];
+        modes.into_iter().find(|mode| mode.name().eq_ignore_ascii_case(name))
+    }
+}
+
+/// The `per_partition_rate_limit` table option.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PartitionRateLimit {
+    /// The reads of one partition that a coordinator accepts in a second.
+    #[n(0)]
+    pub max_reads_per_second: Option<u32>,
+    /// The writes to one partition that a coordinator accepts in a second.
+    #[n(1)]
+    pub max_writes_per_second: Option<u32>,
+}
+
+impl PartitionRateLimit {
+    /// Returns the value of the option.
+    pub fn as_map(&self) -> BTreeMap<String, String> {
+        let limits = [
+            ("max_reads_per_second", self.max_reads_per_second),
+            ("max_writes_per_second", self.max_writes_per_second),
+        ];
+        limits
+            .into_iter()
+            .filter_map(|(name, max)| Some((name.to_owned(), max?.to_string())))
+            .collect()
+    }
 }
 
 /// The `transactional_mode` table option.
@@ -215,6 +264,9 @@ pub struct TableOptions {
     /// The transactional mode, unless it is off.
     #[cbor(n(24), decode_with = "encoding::strict")]
     pub transactional_mode: Option<TransactionalMode>,
+    /// The limits on the requests for one partition, if there are any. From feature level 3.
+    #[n(25)]
+    pub per_partition_rate_limit: Option<PartitionRateLimit>,
 }
 
 /// A table's `gc_grace_seconds` before it was raised.
@@ -272,6 +324,7 @@ impl Default for TableOptions {
             expired_until_micros: None,
             previous_grace: None,
             transactional_mode: None,
+            per_partition_rate_limit: None,
         }
     }
 }
@@ -282,24 +335,48 @@ impl TableOptions {
         compaction::is_time_window(&self.compaction)
     }
 
+    /// Returns the grace period of tombstones: `gc_grace_seconds`, unless the mode of
+    /// `tombstone_gc` overrides it.
+    pub fn grace_seconds(&self) -> i32 {
+        match self.tombstone_gc {
+            TombstoneGc::Repair | TombstoneGc::Timeout => self.gc_grace_seconds,
+            TombstoneGc::Immediate => 0,
+            TombstoneGc::Disabled => i32::MAX,
+        }
+    }
+
+    /// Returns the grace period to assume for a copy of the table, whose purging may have been
+    /// disabled only briefly.
+    pub fn assured_grace_seconds(&self) -> i32 {
+        self.grace_seconds().min(self.gc_grace_seconds)
+    }
+
+    /// Names a stored option of ScyllaDB's that needs feature level 3, if there is one.
+    pub fn scylla_feature(&self) -> Option<&'static str> {
+        if matches!(self.tombstone_gc, TombstoneGc::Immediate | TombstoneGc::Disabled) {
+            return Some("the tombstone_gc modes 'immediate' and 'disabled'");
+        }
+        self.per_partition_rate_limit.map(|_| "per_partition_rate_limit")
+    }
+
     /// Returns whether tombstones in ranges with several replicas are kept until a repair has
     /// covered them.
     pub(super) fn purge_requires_repair(&self) -> bool {
-        self.tombstone_gc == TombstoneGc::Repair
+        matches!(self.tombstone_gc, TombstoneGc::Repair | TombstoneGc::Disabled)
             || compaction::engine_options(&self.compaction).only_purge_repaired
     }
 
     /// Makes existing hints and logged batches expire as under `previous` if these options raise
-    /// `gc_grace_seconds`. A replica purges by the old value until it applies the change.
+    /// the grace period. A replica purges by the old value until it applies the change.
     ///
     /// Later ones are safe: purging their tombstones takes a repair, which follows the change in
     /// the metadata log.
     pub fn preserve_expiry(&mut self, previous: &TableOptions, now_micros: i64) {
-        if self.gc_grace_seconds <= previous.gc_grace_seconds {
+        if self.grace_seconds() <= previous.grace_seconds() {
             return;
         }
         let mut grace =
-            PreviousGrace { seconds: previous.gc_grace_seconds, raised_at_micros: now_micros };
+            PreviousGrace { seconds: previous.grace_seconds(), raised_at_micros: now_micros };
         if let Some(earlier) = previous.previous_grace
             && earlier.expired_until(now_micros) < earlier.raised_at_micros
         {
@@ -331,7 +408,7 @@ impl TableOptions {
     /// Returns the options that the storage engine acts on.
     pub(super) fn engine_options(&self) -> helenus_storage::TableOptions {
         helenus_storage::TableOptions {
-            gc_grace_seconds: i64::from(self.gc_grace_seconds),
+            gc_grace_seconds: i64::from(self.grace_seconds()),
             earlier_grace: self.earlier_grace(),
             bloom_fp_chance: self.bloom_filter_fp_chance,
             compaction: helenus_storage::CompactionOptions {

@@ -76,7 +76,7 @@ fn create_type(udt: &UdtType) -> String {
     )
 }
 
-fn column_names<'a>(columns: impl IntoIterator<Item = &'a Column>) -> String {
+pub(crate) fn column_names<'a>(columns: impl IntoIterator<Item = &'a Column>) -> String {
     let names: Vec<String> = columns.into_iter().map(|column| maybe_quote(&column.name)).collect();
     names.join(", ")
 }
@@ -243,9 +243,12 @@ impl TableOptions {
             options.push(format!("transactional_mode = '{}'", mode.name()));
         }
         options.push(format!("speculative_retry = {}", string_literal(&self.speculative_retry)));
-        // Cassandra lacks this option, so the default is omitted.
-        if self.tombstone_gc == crate::TombstoneGc::Timeout {
-            options.push("tombstone_gc = {'mode': 'timeout'}".to_owned());
+        // Cassandra lacks these options, so their defaults are omitted.
+        if let Some(limit) = self.per_partition_rate_limit {
+            options.push(format!("per_partition_rate_limit = {}", map_literal(&limit.as_map())));
+        }
+        if self.tombstone_gc != crate::TombstoneGc::Repair {
+            options.push(format!("tombstone_gc = {{'mode': '{}'}}", self.tombstone_gc.name()));
         }
         options
     }

@@ -35,6 +35,11 @@ impl Properties {
         self.0.remove(name);
     }
 
+    /// Moves a property, if it is present, into a set of its own.
+    pub(crate) fn take(&mut self, name: &str) -> Properties {
+        Properties(self.0.remove_entry(name).into_iter().collect())
+    }
+
     /// Returns whether there are no properties.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

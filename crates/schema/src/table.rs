@@ -229,7 +229,7 @@ impl Table {
     /// Returns the age in seconds at which a tombstone may be purged. A view needs no grace period,
     /// because a resurrected pointer is harmless.
     pub fn purge_delay_seconds(&self) -> i64 {
-        if self.is_view() { 0 } else { i64::from(self.options.gc_grace_seconds) }
+        if self.is_view() { 0 } else { i64::from(self.options.grace_seconds()) }
     }
 
     /// Returns whether tombstones in ranges with several replicas are kept until a repair has

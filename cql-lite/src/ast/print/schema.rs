@@ -104,7 +104,12 @@ impl Display for CreateIndex {
             write!(f, "{name} ")?;
         }
         write!(f, "ON {} ", self.table)?;
-        write_enclosed(f, "(", &self.targets, ")")?;
+        if self.partition_key.is_empty() {
+            f.write_str("(")?;
+        } else {
+            write_enclosed(f, "((", &self.partition_key, "), ")?;
+        }
+        write_enclosed(f, "", &self.targets, ")")?;
         if let Some(class) = &self.class {
             f.write_str(" USING ")?;
             write_string_literal(f, class)?;

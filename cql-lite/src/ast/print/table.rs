@@ -22,6 +22,17 @@ impl Display for PropertyValue {
             PropertyValue::Literal(literal) => literal.fmt(f),
             PropertyValue::Keyword(keyword) => keyword.fmt(f),
             PropertyValue::Map(map) => map.fmt(f),
+            PropertyValue::RackLists { constants, racks } => {
+                f.write_str("{")?;
+                for (key, value) in &constants.entries {
+                    write!(f, "{key}: {value}, ")?;
+                }
+                write_separated_by(f, racks, ", ", |f, (datacenter, racks)| {
+                    write!(f, "{datacenter}: ")?;
+                    write_enclosed(f, "[", racks, "]")
+                })?;
+                f.write_str("}")
+            }
         }
     }
 }

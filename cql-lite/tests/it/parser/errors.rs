@@ -91,7 +91,8 @@ fn long_input_is_truncated_in_errors() {
     for text in [
         format!("SELECT a FROM '{long}'"),
         format!("SELECT a FROM t WHERE a = '{long}' b"),
-        format!("CREATE KEYSPACE ks WITH replication = {{'a': ['{long}']}}"),
+        format!("CREATE KEYSPACE ks WITH tablets = {{'a': ['{long}']}}"),
+        format!("CREATE KEYSPACE ks WITH replication = {{'a': [['{long}']]}}"),
         format!("SELECT a{}", "x".repeat(100_000)),
     ] {
         let error = error(&text);

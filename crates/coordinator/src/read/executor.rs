@@ -904,6 +904,6 @@ fn purge_horizon(command: &ReadCommand, context: &ReadContext) -> i64 {
     let table = state.schema.table_by_id(command.table);
     let horizon = table.zip(state.repairs.repaired_at(command.table, first, last));
     horizon.map_or(i64::MIN, |(table, repaired_at)| {
-        repaired_at.min(command.now.saturating_sub(i64::from(table.options.gc_grace_seconds)))
+        repaired_at.min(command.now.saturating_sub(i64::from(table.options.grace_seconds())))
     })
 }

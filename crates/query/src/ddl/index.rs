@@ -11,14 +11,14 @@ use cql_lite::wire::SchemaChangeKind;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
     Change, Column, ColumnKind, Index, IndexClass, IndexOperator, IndexTarget, KeyspaceKind,
-    Schema, Table,
+    NativeProperties, Properties, Schema, Table,
 };
 
 use super::derived::{DirectChange, check_not_derived};
 use super::index_options::{check_sai, check_sasi};
 use super::{
     DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, properties,
-    resolve_keyspace,
+    resolve_keyspace, scylla,
 };
 use crate::explain::table_name;
 
@@ -40,7 +40,11 @@ pub(super) fn create(
 ) -> Result<DdlPlan> {
     let keyspace = resolve_keyspace(&statement.table, context.keyspace)?;
     check_modifiable(schema, keyspace)?;
-    let options = options(statement)?;
+    let mut native = NativeProperties::of_index(properties(&statement.properties)?)?;
+    let mut options = options(statement, &native.properties)?;
+    if scylla::is_vector_index(statement) {
+        scylla::translate_vector_index(statement, &mut options, &mut native)?;
+    }
     let class = index_class(options.get(Index::CLASS_OPTION));
     let mut warnings = Vec::new();
     if matches!(class, Ok(IndexClass::Sasi)) {
@@ -66,7 +70,20 @@ pub(super) fn create(
         return Err(Error::invalid("Secondary indexes on counter tables aren't supported"));
     }
     check_not_derived(table, DirectChange::Index)?;
+    if !statement.partition_key.is_empty() {
+        scylla::check_local_index(table, statement)?;
+        native.foreign_option = Some("local indexes".to_owned());
+        if matches!(class, Ok(IndexClass::Legacy)) {
+            options.insert(Index::LOCAL_OPTION.to_owned(), "true".to_owned());
+        }
+    }
     let (column, target) = single_target(table, statement, &class)?;
+    if scylla::is_vector_index(statement) && !column.ty.is_vector() {
+        let name = &column.name;
+        return Err(Error::invalid(format!(
+            "A vector_index needs a vector, but {name} is not one"
+        )));
+    }
     let name = name.map_or_else(
         || keyspace.available_index_name(table, &default_name(table, column)),
         str::to_owned,
@@ -86,7 +103,7 @@ pub(super) fn create(
     }
     let mut table = Table::clone(table);
     table.insert_index(index);
-    Ok(DdlPlan { warnings, ..update_table(table) })
+    Ok(DdlPlan { warnings, ..update_table(table) }.with_foreign_options(native))
 }
 
 pub(super) fn check_index_name(name: &str) -> Result<()> {
@@ -151,10 +168,8 @@ fn update_table(table: Table) -> DdlPlan {
     DdlPlan::table(change, SchemaChangeKind::Updated, &table.keyspace, &table.name)
 }
 
-/// Returns [`Index::options`], which is empty unless the index is a custom one.
-fn options(statement: &CreateIndex) -> Result<BTreeMap<String, String>> {
-    let properties = properties(&statement.properties)?;
-    properties.check_names(&["options"])?;
+/// Returns the class and the options of a custom index, and nothing for a plain one.
+fn options(statement: &CreateIndex, properties: &Properties) -> Result<BTreeMap<String, String>> {
     let class = statement.class.as_deref().unwrap_or(LEGACY_CLASS);
     if !statement.custom && class.eq_ignore_ascii_case(LEGACY_CLASS) {
         if !properties.is_empty() {

@@ -105,7 +105,15 @@ pub(super) fn drop(
 
 /// Applies the checks that do not depend on whether the keyspace exists.
 fn parse_properties(list: &[Property]) -> Result<NativeProperties> {
-    let native = NativeProperties::of_keyspace(properties(list)?)?;
+    let mut native = NativeProperties::of_keyspace(properties(list)?)?;
+    if list.iter().any(|property| matches!(property.value, ast::PropertyValue::RackLists { .. })) {
+        native.foreign_option = Some("ScyllaDB's rack lists".to_owned());
+        native.warnings.push(
+            "Using the length of ScyllaDB's rack list as the replication factor: Helenus spreads \
+             the replicas over all racks of the data center"
+                .to_owned(),
+        );
+    }
     let specified_properties = &native.properties;
     specified_properties.check_names(&PROPERTY_NAMES)?;
     if specified_properties

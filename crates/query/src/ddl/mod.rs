@@ -14,6 +14,7 @@ mod index_options;
 mod keyspace;
 mod mask;
 mod replication;
+mod scylla;
 mod table_alter;
 mod table_copy;
 mod table_create;
@@ -107,6 +108,8 @@ pub struct DdlPlan {
     pub warnings: Vec<String>,
     /// Names the syntax of feature level 3 that the statement uses, if `changes` may not show it.
     pub extended_cql: Option<String>,
+    /// Whether the statement is only valid in a cluster that encrypts its data.
+    pub requires_encryption: bool,
     /// An existing table whose `transactional_mode` the statement sets to one that is not off.
     pub enables_transactions: Option<helenus_storage::model::TableId>,
 }
@@ -140,12 +143,16 @@ impl DdlPlan {
     fn with_foreign_options(mut self, native: NativeProperties) -> DdlPlan {
         self.warnings.splice(0..0, native.warnings);
         self.extended_cql = self.extended_cql.or(native.foreign_option);
+        self.requires_encryption |= native.requires_encryption;
         self
     }
 }
 
 /// Plans a DDL statement.
 pub fn plan(schema: &Schema, context: &DdlContext<'_>, statement: &Statement) -> Result<DdlPlan> {
+    if let Some(plan) = scylla::alter_internal_table(schema, context, statement)? {
+        return Ok(plan);
+    }
     match statement {
         Statement::CreateKeyspace(create) => keyspace::create(schema, context, create),
         Statement::AlterKeyspace(alter) => keyspace::alter(schema, context, alter),
@@ -215,12 +222,13 @@ fn properties<'a>(list: impl IntoIterator<Item = &'a ast::Property>) -> Result<P
         let value = match &property.value {
             ast::PropertyValue::Literal(literal) => Property::Text(literal.text.clone()),
             ast::PropertyValue::Keyword(keyword) => Property::Text(keyword.name.clone()),
-            ast::PropertyValue::Map(map) => {
-                let entries = map.entries.iter();
-                let to_text_pair = |(key, value): &(ast::Literal, ast::Literal)| {
-                    (key.text.clone(), value.text.clone())
-                };
-                Property::Map(entries.map(to_text_pair).collect())
+            ast::PropertyValue::Map(map) => Property::Map(text_map(map)),
+            ast::PropertyValue::RackLists { constants, racks } => {
+                let mut map = text_map(constants);
+                for (datacenter, racks) in racks {
+                    map.insert(datacenter.text.clone(), racks.len().to_string());
+                }
+                Property::Map(map)
             }
         };
         properties.add(property.name.as_str(), value)?;
@@ -228,12 +236,24 @@ fn properties<'a>(list: impl IntoIterator<Item = &'a ast::Property>) -> Result<P
     Ok(properties)
 }
 
-/// Applies the guardrail on the properties of a table or view, and translates those of other
-/// servers.
+fn text_map(map: &ast::MapLiteral<ast::Literal>) -> BTreeMap<String, String> {
+    map.entries.iter().map(|(key, value)| (key.text.clone(), value.text.clone())).collect()
+}
+
+/// Applies the guardrail on the properties of a table, and translates those of other servers.
 fn native_table_properties(
     mut properties: Properties,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<NativeProperties> {
     guard.check_properties(&mut properties)?;
     Ok(NativeProperties::of_table(properties)?)
+}
+
+/// Like [`native_table_properties`], for a materialized view.
+fn native_view_properties(
+    mut properties: Properties,
+    guard: &mut DefinitionGuard<'_>,
+) -> Result<NativeProperties> {
+    guard.check_properties(&mut properties)?;
+    Ok(NativeProperties::of_view(properties)?)
 }

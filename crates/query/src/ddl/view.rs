@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::ast::{AlterView, CreateView, Drop, QualifiedName, Selection, Selector, Statement};
+use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::SchemaChangeKind;
 use helenus_platform::random::SeededRandom;
 use helenus_request::error::{Error, Result};
@@ -17,7 +18,7 @@ use super::table_create::{
     table_uuid,
 };
 use super::{
-    DdlContext, DdlPlan, check_modifiable, existing_keyspace, native_table_properties, properties,
+    DdlContext, DdlPlan, check_modifiable, existing_keyspace, native_view_properties, properties,
     resolve_keyspace,
 };
 use crate::bindings::Bindings;
@@ -69,7 +70,7 @@ pub(super) fn create(
     }
     let mut guard = DefinitionGuard::new(context.limits);
     let specified = specified_properties(&statement.options)?;
-    let native = native_table_properties(specified, &mut guard)?;
+    let native = native_view_properties(specified, &mut guard)?;
     let specified = &native.properties;
     guard.check_new_view(base, schema.views_of(base.id).len(), name)?;
     if base.options.gc_grace_seconds == 0 {
@@ -81,19 +82,21 @@ pub(super) fn create(
     }
 
     let selected = selected_columns(base, statement)?;
-    let key = primary_key(base, statement, &selected)?;
-    let clustering_names = statement.primary_key.clustering.iter().map(|name| name.as_str());
-    if !order.is_empty() && !order.iter().map(|(name, _)| *name).eq(clustering_names) {
-        return Err(Error::invalid(
-            "Clustering key columns must exactly match columns in CLUSTERING ORDER BY directive",
-        ));
+    let key = primary_key(base, statement)?;
+    let is_clustering = |name| statement.primary_key.clustering.iter().any(|c| c.as_str() == name);
+    if let Some((column, _)) = order.iter().find(|(column, _)| !is_clustering(*column)) {
+        return Err(Error::invalid(format!(
+            "CLUSTERING ORDER BY names '{column}', which is not a clustering column of \
+             materialized view '{name}'"
+        )));
     }
     check_covers_base_key(base, &key, name)?;
-    let view = view_definition(schema, context, base, &key, statement)?;
+    let (view, warning) = view_definition(schema, context, base, &key, statement)?;
     let options = TableOptions::new(specified)?;
     check_options(&options)?;
     let mut warnings = guard.into_warnings();
     warnings.extend(options.warnings(specified));
+    warnings.extend(warning);
 
     let uuid = table_uuid(specified, context)?;
     let mut table = Table::new(schema.next_table_id(), uuid, keyspace, name, options);
@@ -115,7 +118,7 @@ pub(super) fn alter(
     };
     let mut guard = DefinitionGuard::new(context.limits);
     let specified = properties(&statement.properties)?;
-    let native = native_table_properties(specified, &mut guard)?;
+    let native = native_view_properties(specified, &mut guard)?;
     let specified = &native.properties;
     if specified.has("id") {
         return Err(Error::config("Cannot alter table id."));
@@ -174,7 +177,8 @@ pub(super) fn check_renamable_fields(keyspace: &Keyspace, type_name: &str) -> Re
     for table in keyspace.tables.values() {
         let restrictions = table.view.iter().flat_map(|view| &view.restrictions);
         let ids = restrictions.flat_map(|restriction| &restriction.columns);
-        let mut columns = ids.filter_map(|id| table.column_by_id(*id));
+        let base = table.view.as_ref().and_then(|view| keyspace.tables.get(&view.base));
+        let mut columns = ids.filter_map(|id| base?.column_by_id(*id));
         if let Some(column) = columns.find(|c| c.ty.references_udt(&keyspace.name, type_name)) {
             return Err(Error::invalid(format!(
                 "Cannot rename the fields of type {0}.{type_name}: materialized view {0}.{1} \
@@ -253,24 +257,24 @@ fn selected_columns<'t>(base: &'t Table, statement: &CreateView) -> Result<Vec<&
     Ok(columns)
 }
 
-/// Returns the base table's columns in the view's primary key. `selected` is sorted by id.
-fn primary_key<'t>(
-    base: &'t Table,
-    statement: &CreateView,
-    selected: &[&Column],
-) -> Result<Vec<&'t Column>> {
+/// Returns the base table's columns in the view's primary key. As in ScyllaDB, they need not be
+/// selected.
+fn primary_key<'t>(base: &'t Table, statement: &CreateView) -> Result<Vec<&'t Column>> {
     let view = statement.view.name.as_str();
-    let is_selected =
-        |column: &&Column| selected.binary_search_by_key(&column.id, |other| other.id).is_ok();
     let mut key: Vec<&Column> = Vec::new();
     let mut ids = BTreeSet::new();
     for name in statement.primary_key.partition.iter().chain(&statement.primary_key.clustering) {
         let name = name.as_str();
-        let Some(column) = base.column(name).filter(is_selected) else {
+        let Some(column) = base.column(name) else {
             return Err(Error::invalid(format!(
                 "Unknown column '{name}' referenced in PRIMARY KEY for materialized view '{view}'"
             )));
         };
+        if column.kind == ColumnKind::Static {
+            return Err(Error::invalid(format!(
+                "Cannot include static column '{name}' in materialized view '{view}'"
+            )));
+        }
         if !ids.insert(column.id) {
             return Err(Error::invalid(format!(
                 "Duplicate column '{name}' in PRIMARY KEY clause for materialized view '{view}'"
@@ -307,20 +311,21 @@ fn check_covers_base_key(base: &Table, key: &[&Column], view: &str) -> Result<()
     Ok(())
 }
 
+/// Returns the definition, and a warning if a part of it has no effect.
 fn view_definition(
     schema: &Schema,
     context: &DdlContext<'_>,
     base: &Table,
     key: &[&Column],
     statement: &CreateView,
-) -> Result<View> {
+) -> Result<(View, Option<String>)> {
     let too_large = || {
         Error::invalid(format!(
             "The WHERE clause of materialized view '{}' exceeds {WHERE_BYTES_MAX} bytes",
             statement.view.name.as_str()
         ))
     };
-    let where_clause = View::format_relations(statement.relations.clone(), |_| None);
+    let mut where_clause = View::format_relations(statement.relations.clone(), |_| None);
     if where_clause.len() > WHERE_BYTES_MAX {
         return Err(too_large());
     }
@@ -329,18 +334,23 @@ fn view_definition(
     let random = &SeededRandom::new(u128::from_le_bytes(context.uuid) as u64);
     let bindings = Bindings::EMPTY;
     let environment = Environment::new(&bindings, context.now, random, context.meter);
-    let restrictions =
-        view_restrictions(&mut compiler, &environment, base, key, &statement.relations)?;
+    let clause = view_restrictions(&mut compiler, &environment, base, key, &statement.relations)?;
+    if let Some(column) = &clause.implied_not_null {
+        let separator = if where_clause.is_empty() { "" } else { " AND " };
+        where_clause = format!("{where_clause}{separator}{} IS NOT NULL", maybe_quote(column));
+    }
+    let restrictions = clause.restrictions;
     let values = restrictions.iter().flat_map(|restriction| &restriction.operands).flatten();
-    if values.map(|value| value.len()).sum::<usize>() > WHERE_BYTES_MAX {
+    if values.map(|value| value.len()).sum::<usize>().max(where_clause.len()) > WHERE_BYTES_MAX {
         return Err(too_large());
     }
-    Ok(View {
+    let view = View {
         base: base.name.clone(),
         includes_all_columns: statement.selection == Selection::All,
         where_clause,
         restrictions,
-    })
+    };
+    Ok((view, clause.warning))
 }
 
 fn check_options(options: &TableOptions) -> Result<()> {
@@ -381,8 +391,11 @@ fn add_columns(
             Some(position) => (ColumnKind::Clustering, position),
         };
         // Without an explicit order, a column keeps that of the base, even in the partition key.
-        let explicit = order.get(position).filter(|_| kind == ColumnKind::Clustering);
-        let descending = explicit.map_or(column.descending, |(_, descending)| *descending);
+        let mut descending = column.descending;
+        if kind == ColumnKind::Clustering && !order.is_empty() {
+            // As in ScyllaDB, the columns that a partial order leaves out are ascending.
+            descending = order.contains(&(column.name.as_str(), true));
+        }
         view.insert_column(Column { kind, position, descending, ..Column::clone(column) });
     }
     for column in selected {

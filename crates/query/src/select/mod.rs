@@ -38,13 +38,15 @@ use std::sync::{Arc, OnceLock};
 
 use cql_lite::wire::ColumnSpec;
 
-use super::restriction::{ColumnRef, PartitionRestriction, Restrictions};
+use super::restriction::{ColumnRef, PartitionRestriction, Restrictions, partition_keys};
 use super::row::RowProjection;
-use super::term::Term;
+use super::term::{Environment, Term};
 use aggregate::{Aggregates, Grouping};
 use columns::NeededColumns;
 use having::Having;
+use helenus_request::error::Result;
 use helenus_schema::{ColumnKind, Table};
+use helenus_storage::model::PartitionKey;
 use helenus_workload_stats::StatementStats;
 use selector::Selector;
 use sort::{SortColumn, SortKey};
@@ -163,5 +165,16 @@ impl SelectPlan {
     /// Returns whether the query selects partitions by key rather than by token range.
     pub(crate) fn selects_keys(&self) -> bool {
         matches!(self.restrictions.partition, PartitionRestriction::Keys(_))
+    }
+
+    /// Returns the partitions that the query names, which are none for a token range.
+    pub(crate) fn listed_partitions(
+        &self,
+        environment: &Environment<'_>,
+    ) -> Result<Vec<PartitionKey>> {
+        match &self.restrictions.partition {
+            PartitionRestriction::Keys(parts) => partition_keys(&self.table, parts, environment),
+            PartitionRestriction::None | PartitionRestriction::Token(_) => Ok(Vec::new()),
+        }
     }
 }

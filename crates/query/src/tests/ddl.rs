@@ -119,7 +119,21 @@ fn options_of_other_servers_are_ignored_or_replaced() {
         ("transactional_mode = 'OFF' AND transactional_migration_from = 'none'", none),
         ("fast_path = {'size': 1} AND auto_repair = {'priority': 1}", none),
         ("paxos_grace_seconds = 60 AND tablets = {'min_tablet_count': 8}", none),
-        ("per_partition_rate_limit = {'max_reads_per_second': 100}", none),
+        ("per_partition_rate_limit = {} AND scylla_tags = {'team': 'a'}", none),
+        ("caching = {'enabled': false} AND in_memory = false AND index_interval = 64", none),
+        ("scylla_encryption_options = {'key_provider': 'none'}", none),
+        ("cdc = {'enabled': false, 'preimage': 'full', 'delta': 'keys', 'ttl': 0}", none),
+        ("speculative_retry = '100.0PERCENTILE'", "speculative_retry = 'NEVER'"),
+        ("speculative_retry = '12.00ms'", "speculative_retry = '12ms'"),
+        ("tombstone_gc = {'mode': 'repair', 'propagation_delay_in_seconds': 90}", none),
+        (
+            "tombstone_gc = {'propagation_delay_in_seconds': 90} AND gc_grace_seconds = 0",
+            "gc_grace_seconds = 90",
+        ),
+        (
+            "compaction = {'class': 'NullCompactionStrategy'}",
+            "compaction = {'class': 'SizeTieredCompactionStrategy', 'enabled': false}",
+        ),
         ("caching = {'enabled': true, 'keys': 'NONE'}", "caching = {'keys': 'NONE'}"),
         (
             "tombstone_gc = {'mode': 'timeout', 'propagation_delay_in_seconds': 3600}",

@@ -224,6 +224,7 @@ impl TestNode {
             page_bytes_max: 1 << 20,
             guardrails: helenus_config::Live::new(Guardrails::new(limits)),
             aggregate_metrics: crate::AggregateMetrics::new(&Default::default()),
+            partition_rates: crate::PartitionRates::new(&Default::default()),
         };
         TestNode { services: Arc::new(services), runtime, keyspace: Mutex::new(None) }
     }

@@ -13,6 +13,7 @@ mod harness;
 mod nesting;
 mod paging;
 mod prepared;
+mod scylla;
 mod transactions;
 
 use harness::TestNode;
@@ -48,7 +49,7 @@ fn describe_output_recreates_the_table() {
     node.run("DROP TABLE t").unwrap();
     node.run(&create_statement).unwrap();
     assert_eq!(describe_table(&node), create_statement);
-    node.run("ALTER TABLE t WITH tombstone_gc = {'mode': 'immediate'}").unwrap_err();
+    node.run("ALTER TABLE t WITH tombstone_gc = {'mode': 'sometimes'}").unwrap_err();
     node.run("ALTER TABLE t WITH tombstone_gc = {'mode': 'repair'}").unwrap();
     assert!(!describe_table(&node).contains("tombstone_gc"));
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use cql_lite::types::names::maybe_quote;
 
-use super::{Index, IndexTarget};
-use crate::print::{map_literal, string_literal};
+use super::{Index, IndexClass, IndexTarget};
+use crate::print::{column_names, map_literal, string_literal};
 use crate::{Column, Keyspace, Table};
 
 impl IndexTarget {
@@ -32,13 +32,19 @@ impl Index {
     pub const CLASS_OPTION: &str = "class_name";
     /// The option that holds the target in `system_schema.indexes`.
     pub const TARGET_OPTION: &str = "target";
+    /// The option that marks a plain index as declared in ScyllaDB's form `((partition key), c)`.
+    /// It works like any other, and shares its data with another index on the same column.
+    pub const LOCAL_OPTION: &str = "local";
 
     /// Returns the `CREATE INDEX` statement. `table` is the indexed table.
     pub fn create_statement(&self, table: &Table) -> String {
         let keyspace = maybe_quote(&table.keyspace);
         let table_name = maybe_quote(&table.name);
         let name = maybe_quote(&self.name);
-        let target = self.format_target(table);
+        let mut target = self.format_target(table);
+        if self.class == IndexClass::Legacy && self.options.contains_key(Index::LOCAL_OPTION) {
+            target = format!("({}), {target}", column_names(&table.partition_key));
+        }
         let definition = format!("INDEX {name} ON {keyspace}.{table_name} ({target})");
         let mut options = self.options.clone();
         let Some(class) = options.remove(Index::CLASS_OPTION) else {

@@ -1,10 +1,12 @@
 //! Options of other servers: Cassandra 3, Cassandra 6 and ScyllaDB.
 //!
 //! Their schemas must load unchanged, so these options are validated and then removed or replaced,
-//! with a warning. None is stored.
+//! with a warning. None is stored. One that promises something that Helenus lacks is rejected.
+
+mod scylla;
 
 use super::TransactionalMode;
-use super::parse::{check_at_least, check_probability};
+use super::parse::check_probability;
 use crate::error::{Result, invalid_option};
 use crate::properties::{Properties, Property};
 
@@ -33,22 +35,29 @@ pub struct NativeProperties {
     /// The first option of Cassandra 6 or ScyllaDB, as in "ScyllaDB's option tablets". Those need
     /// feature level 3.
     pub foreign_option: Option<String>,
+    /// Whether the statement asks for encryption at rest, which only a whole cluster can have.
+    pub requires_encryption: bool,
 }
 
 impl NativeProperties {
     fn new(properties: Properties) -> NativeProperties {
-        NativeProperties { properties, warnings: Vec::new(), foreign_option: None }
+        NativeProperties {
+            properties,
+            warnings: Vec::new(),
+            foreign_option: None,
+            requires_encryption: false,
+        }
     }
 
     /// Translates the properties of `CREATE KEYSPACE` or `ALTER KEYSPACE`.
     ///
     /// # Errors
     ///
-    /// Fails if another server's option has an invalid value.
+    /// Fails if another server's option is invalid or unsupported.
     pub fn of_keyspace(properties: Properties) -> Result<NativeProperties> {
         let mut native = NativeProperties::new(properties);
         native.remove_fast_path(&["simple", "up"])?;
-        native.remove_scylla_map("tablets")?;
+        native.translate_scylla_keyspace()?;
         Ok(native)
     }
 
@@ -56,7 +65,7 @@ impl NativeProperties {
     ///
     /// # Errors
     ///
-    /// Fails if another server's option has an invalid value.
+    /// Fails if another server's option is invalid or unsupported.
     pub fn of_table(properties: Properties) -> Result<NativeProperties> {
         let mut native = NativeProperties::new(properties);
         // Cassandra 3.
@@ -70,13 +79,7 @@ impl NativeProperties {
         }
         native.remove_migration_from()?;
         native.remove_suboption(CASSANDRA_6, "compaction", "parallelize_output_shards");
-        // ScyllaDB.
-        native.remove_paxos_grace_seconds()?;
-        native.remove_scylla_map("per_partition_rate_limit")?;
-        native.remove_scylla_map("tablets")?;
-        native.remove_suboption(SCYLLA, "caching", "enabled");
-        native.remove_suboption(SCYLLA, "tombstone_gc", "propagation_delay_in_seconds");
-        native.replace_incremental_compaction();
+        native.translate_scylla_table()?;
         native.replace_dictionary_compressor();
         Ok(native)
     }
@@ -167,36 +170,11 @@ impl NativeProperties {
         Ok(())
     }
 
-    fn remove_paxos_grace_seconds(&mut self) -> Result<()> {
-        let name = "paxos_grace_seconds";
-        if let Some(seconds) = self.properties.int(name)? {
-            check_at_least(name, seconds, 0)?;
-            self.ignore(SCYLLA, name);
-        }
-        Ok(())
-    }
-
-    fn remove_scylla_map(&mut self, name: &str) -> Result<()> {
-        if self.properties.map(name)?.is_some() {
-            self.ignore(SCYLLA, name);
-        }
-        Ok(())
-    }
-
     fn remove_suboption(&mut self, origin: &str, option: &str, name: &str) {
         let Some(map) = self.properties.map_mut(option) else { return };
         if map.remove(name).is_some() {
             self.record(origin, &format!("{option}.{name}"));
             self.warnings.push(format!("Ignoring {origin} option {option}.{name}"));
-        }
-    }
-
-    /// ScyllaDB's incremental strategy is size-tiered compaction over runs of small SSTables.
-    fn replace_incremental_compaction(&mut self) {
-        let strategies = (SCYLLA, "IncrementalCompactionStrategy", "SizeTieredCompactionStrategy");
-        if self.replace_class("compaction", "class", strategies) {
-            self.remove_suboption(SCYLLA, "compaction", "space_amplification_goal");
-            self.remove_suboption(SCYLLA, "compaction", "sstable_size_in_mb");
         }
     }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cql_lite::types::text::parse_hex;
 
 use super::{
-    Caching, ReadRepair, RowsCached, TableOptions, TombstoneGc, TransactionalMode, compaction,
-    compression, speculative,
+    Caching, PartitionRateLimit, ReadRepair, RowsCached, TableOptions, TombstoneGc,
+    TransactionalMode, compaction, compression, speculative,
 };
 use crate::Property;
 use crate::cdc::TTL_SECONDS_DEFAULT;
@@ -22,9 +22,12 @@ const BLOOM_FP_CHANCE_MIN: f64 = 6.71e-5;
 /// The memtable configurations that Cassandra ships with. Helenus has one implementation.
 const MEMTABLES: [&str; 3] = ["default", "skiplist", "trie"];
 
+/// A sub-option of `tombstone_gc`.
+pub(super) const PROPAGATION_DELAY: &str = "propagation_delay_in_seconds";
+
 impl TableOptions {
     /// The option names allowed after `WITH`, besides `CLUSTERING ORDER` and `COMPACT STORAGE`.
-    pub const NAMES: [&str; 22] = [
+    pub const NAMES: [&str; 23] = [
         "additional_write_policy",
         "allow_auto_snapshot",
         "bloom_filter_fp_chance",
@@ -43,6 +46,7 @@ impl TableOptions {
         "memtable",
         "memtable_flush_period_in_ms",
         "min_index_interval",
+        "per_partition_rate_limit",
         "read_repair",
         "speculative_retry",
         "tombstone_gc",
@@ -102,7 +106,10 @@ impl TableOptions {
             self.read_repair = parse_read_repair(text)?;
         }
         if let Some(map) = properties.map("tombstone_gc")? {
-            self.tombstone_gc = parse_tombstone_gc(map)?;
+            self.set_tombstone_gc(map)?;
+        }
+        if let Some(map) = properties.map("per_partition_rate_limit")? {
+            self.per_partition_rate_limit = parse_rate_limit(map)?;
         }
         if let Some(text) = properties.text("transactional_mode")? {
             self.transactional_mode = parse_transactional_mode(text)?;
@@ -122,10 +129,12 @@ impl TableOptions {
     /// Applies ScyllaDB's form of the option: `{'enabled': true, 'ttl': SECONDS}`.
     fn set_cdc(&mut self, map: &BTreeMap<String, String>) -> Result<()> {
         let mut options = Properties::default();
+        let mut image = None;
         for (name, value) in map {
-            match (name.as_str(), value.as_str()) {
+            match (name.as_str(), value.to_lowercase().as_str()) {
                 ("enabled" | "ttl", _) => options.add(name, Property::Text(value.clone()))?,
-                ("preimage" | "postimage", "false") | ("delta", "full") => {}
+                ("preimage" | "postimage", "false" | "off" | "0") | ("delta", "full") => {}
+                ("preimage" | "postimage", "true" | "on" | "1" | "full") => image = Some(name),
                 _ => {
                     return Err(invalid_option(format!(
                         "The cdc option '{name}': '{value}' is not supported by Helenus; use \
@@ -133,6 +142,14 @@ impl TableOptions {
                     )));
                 }
             }
+        }
+        if let Some(name) = image
+            && options.boolean("enabled")? != Some(false)
+        {
+            return Err(invalid_option(format!(
+                "The cdc option '{name}' is not supported by Helenus; remove it, and publish \
+                 whole rows with `helenus cdc kafka --mode rows`"
+            )));
         }
         let missing = || invalid_option("Missing sub-option 'enabled' for the 'cdc' option");
         (self.cdc, self.cdc_ttl) =
@@ -143,6 +160,28 @@ impl TableOptions {
             ))),
             _ => Ok(()),
         }
+    }
+
+    fn set_tombstone_gc(&mut self, map: &BTreeMap<String, String>) -> Result<()> {
+        let mut delay = 0;
+        for (name, value) in map {
+            match (name.as_str(), TombstoneGc::from_name(value), value.parse::<i32>()) {
+                ("mode", Some(mode), _) => self.tombstone_gc = mode,
+                (PROPAGATION_DELAY, _, Ok(seconds @ 0..)) => delay = seconds,
+                _ => {
+                    return Err(invalid_option(format!(
+                        "Invalid tombstone_gc sub-option '{name}': '{value}'. 'mode' takes \
+                         'repair', 'timeout', 'immediate' or 'disabled', and \
+                         '{PROPAGATION_DELAY}' takes a non-negative integer"
+                    )));
+                }
+            }
+        }
+        // In this mode, the delay is the time for which ScyllaDB protects against late writes.
+        if self.tombstone_gc == TombstoneGc::Repair && (0..delay).contains(&self.gc_grace_seconds) {
+            self.gc_grace_seconds = delay;
+        }
+        Ok(())
     }
 
     fn set_scalars(&mut self, properties: &Properties) -> Result<()> {
@@ -161,6 +200,13 @@ impl TableOptions {
     }
 
     fn validate(&self) -> Result<()> {
+        // Hints would outlive the tombstones, although the compaction option promises otherwise.
+        if self.tombstone_gc == TombstoneGc::Immediate && self.purge_requires_repair() {
+            return Err(invalid_option(
+                "tombstone_gc mode 'immediate' contradicts only_purge_repaired_tombstones; remove \
+                 one of them",
+            ));
+        }
         let fp_chance = self.bloom_filter_fp_chance;
         if !(fp_chance > BLOOM_FP_CHANCE_MIN && fp_chance <= 1.0) {
             return Err(invalid_option(format!(
@@ -189,7 +235,7 @@ impl TableOptions {
     }
 
     /// Returns warnings for the options in `properties` that have no effect and differ from their
-    /// defaults. `self` must be the result of applying `properties`.
+    /// defaults, or are unsafe. `self` must be the result of applying `properties`.
     pub fn warnings(&self, changed: &Properties) -> Vec<String> {
         let default = TableOptions::default();
         let mut names: Vec<String> = Vec::new();
@@ -199,6 +245,13 @@ impl TableOptions {
             }
         }
         let mut warnings = Vec::new();
+        if changed.has("tombstone_gc") && self.tombstone_gc == TombstoneGc::Immediate {
+            warnings.push(
+                "With tombstone_gc mode 'immediate', a deleted row returns if a replica has missed \
+                 the delete. Use mode 'repair' unless the table's data only expires"
+                    .to_owned(),
+            );
+        }
         for (option, current, default, is_ignored, warning) in [
             (
                 "compaction",
@@ -282,16 +335,21 @@ pub(super) fn check_at_least(name: &str, value: i32, min: i32) -> Result<()> {
     Ok(())
 }
 
-fn parse_tombstone_gc(map: &BTreeMap<String, String>) -> Result<TombstoneGc> {
-    match map.get("mode").filter(|_| map.len() == 1) {
-        Some(mode) if mode.eq_ignore_ascii_case("repair") => Ok(TombstoneGc::Repair),
-        Some(mode) if mode.eq_ignore_ascii_case("timeout") => Ok(TombstoneGc::Timeout),
-        _ => Err(invalid_option(
-            "Invalid tombstone_gc: only {'mode': 'repair'} and {'mode': 'timeout'} are supported \
-             by Helenus"
-                .to_owned(),
-        )),
+fn parse_rate_limit(map: &BTreeMap<String, String>) -> Result<Option<PartitionRateLimit>> {
+    let mut limit = PartitionRateLimit::default();
+    for (name, value) in map {
+        match (name.as_str(), value.parse()) {
+            ("max_reads_per_second", Ok(max)) => limit.max_reads_per_second = Some(max),
+            ("max_writes_per_second", Ok(max)) => limit.max_writes_per_second = Some(max),
+            _ => {
+                return Err(invalid_option(format!(
+                    "Invalid per_partition_rate_limit sub-option '{name}': '{value}'. \
+                     'max_reads_per_second' and 'max_writes_per_second' take a non-negative integer"
+                )));
+            }
+        }
     }
+    Ok((!map.is_empty()).then_some(limit))
 }
 
 fn parse_transactional_mode(text: &str) -> Result<Option<TransactionalMode>> {

@@ -202,7 +202,11 @@ fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
             Json::Number(text) if text.parse::<i64>().is_ok() => parse::parse(ty, text),
             _ => Err(type_mismatch("a long or a datestring representation of a date value", json)),
         },
-        CqlType::Blob | CqlType::Custom(_) | CqlType::Empty => read_blob(json),
+        CqlType::Empty => match json {
+            Json::String(text) if text.is_empty() => Ok(Vec::new()),
+            _ => Err(type_mismatch("an empty string", json)),
+        },
+        CqlType::Blob | CqlType::Custom(_) => read_blob(json),
         CqlType::Legacy(legacy) => match json {
             Json::String(text) if !text.starts_with("0x") => legacy.parse(text),
             _ => read_blob(json),

@@ -145,6 +145,7 @@ impl<'a> JsonWriter<'a> {
             CqlType::Legacy(legacy) if legacy.scalar_type().is_some() && bytes.len() == 16 => {
                 self.string(&legacy.to_text(bytes)?)?;
             }
+            CqlType::Empty => self.string("")?,
             scalar => self.scalar(scalar, bytes)?,
         }
         self.meter.release(temporary_bytes);

@@ -83,15 +83,17 @@ impl Generator<'_> {
     }
 
     fn create_index(&mut self) -> CreateIndex {
+        let partition_key = self.repeat(0, Self::name);
         CreateIndex {
             custom: self.flag(),
             if_not_exists: self.flag(),
             name: self.option(Self::name),
             table: self.qualified(),
-            targets: self.repeat(0, |generator| IndexTarget {
+            targets: self.repeat((!partition_key.is_empty()).into(), |generator| IndexTarget {
                 kind: generator.one_of(&TARGETS),
                 column: generator.name(),
             }),
+            partition_key,
             class: self.option(Self::text),
             properties: self.properties(0),
         }

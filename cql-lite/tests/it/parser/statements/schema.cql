@@ -5,6 +5,8 @@ CREATE KEYSPACE user WITH replication = {'class': 'SimpleStrategy'}
 ALTER KEYSPACE ks WITH replication = {'class': 'SimpleStrategy', 'replication_factor': '3'}
 ALTER KEYSPACE IF EXISTS ks WITH durable_writes = true
 ALTER SCHEMA ks WITH durable_writes = true
+ALTER KEYSPACE ks WITH replication = {'a': ['r1', 'r2'], 'class': 'NetworkTopologyStrategy', 'b': []}
+CREATE INDEX ON t ((a, "B"), keys(m))
 DROP KEYSPACE ks
 DROP KEYSPACE IF EXISTS "Ks"
 DROP SCHEMA ks

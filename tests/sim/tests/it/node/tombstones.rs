@@ -76,6 +76,23 @@ fn timeout_mode_purges_without_repair() {
 }
 
 #[test]
+fn disabled_mode_keeps_tombstones_and_immediate_mode_purges_them() {
+    for replicas in [1, 3] {
+        let cluster = setup(replicas, " AND tombstone_gc = {'mode': 'disabled'}");
+        let tombstones =
+            || (0..3).map(|node| tombstones_after_compaction(&cluster, node)).sum::<u64>();
+        delete_rows(&cluster);
+        cluster.admin(0, Repair::default()).unwrap();
+        cluster.run_for(Duration::from_secs(10));
+        assert_eq!(tombstones(), (replicas * ROWS) as u64);
+        cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 864000");
+        cluster.ddl("ALTER TABLE k.t WITH tombstone_gc = {'mode': 'immediate'}");
+        delete_rows(&cluster);
+        assert_eq!(tombstones(), 0);
+    }
+}
+
+#[test]
 fn purging_before_repair_resurrects_rows() {
     assert_eq!(InjectedFault::PurgeBeforeRepair.scope(|| resurrected_rows(&setup(3, ""))), ROWS);
 }

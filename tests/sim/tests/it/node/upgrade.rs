@@ -183,6 +183,10 @@ fn extended_cql_is_refused_until_the_finalization() {
         "UPDATE k.e SET v -= 1 WHERE p = 1 AND c = 1 IF EXISTS",
         "BEGIN BATCH DELETE FROM k.e WHERE p = 1 AND c != 1; DELETE FROM k.e WHERE p = 2; APPLY BATCH",
         "TRUNCATE k.e USING TIMEOUT 1m",
+        "CREATE INDEX ON k.e ((p), v)",
+        "ALTER TABLE k.e WITH tombstone_gc = {'mode': 'immediate'}",
+        "ALTER TABLE k.e WITH tombstone_gc = {'mode': 'disabled'}",
+        "ALTER TABLE k.e WITH per_partition_rate_limit = {'max_reads_per_second': 9}",
     ];
     for cql in statements {
         let error = cluster.execute(0, cql, Consistency::All).unwrap_err();
