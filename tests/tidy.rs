@@ -193,7 +193,8 @@ fn top_level_modules_have_no_import_cycles() {
 
 #[test]
 fn only_the_replica_accesses_the_engines_data() {
-    let engine_calls = [".write_as_of(", ".write_deferred(", ".read_replica(", ".read_blocking("];
+    let engine_calls =
+        [".write_as_of(", ".write_deferred(", ".read_replica(", ".read_blocking(", ".look_up("];
     let generic_calls = ["engine.write(", "engine().write(", "engine.read(", "engine().read("];
     let mut problems = Vec::new();
     for (name, text) in read_files("rs") {

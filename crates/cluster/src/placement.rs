@@ -400,6 +400,12 @@ impl Placement {
         self.is_local_only
     }
 
+    /// Returns whether this node is a natural replica of every range.
+    pub fn is_local_everywhere(&self) -> bool {
+        let Some(local) = self.local_index() else { return false };
+        self.replicas.iter().all(|replicas| replicas.natural.contains(&local))
+    }
+
     /// Returns whether this node is among the [`Replicas::streaming_targets`] of any range.
     pub fn is_local_receiver(&self) -> bool {
         self.is_local_receiver

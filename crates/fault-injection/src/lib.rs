@@ -64,6 +64,8 @@ pub enum InjectedFault {
     BaseRowBeforePointer,
     /// The sweep of a view deletes pointers that are newer than its fence.
     SweepBeforeFence,
+    /// The sweep of a view deletes the pointers of rows that the view's filter rejects.
+    SweepFilteredRows,
     /// A view that was scanned without a replica is not filled again when the replica returns.
     SkipViewRefill,
     /// View scans, scheduled repair and Paxos repair do nothing while any member is down.

@@ -14,6 +14,7 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use cql_lite::ast::{Relation, RelationTarget, Statement};
@@ -29,8 +30,9 @@ use helenus_storage::model::{ColumnId, TableId};
 use helenus_storage::persistent_map::PersistentMap;
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
+use smallvec::SmallVec;
 
-use crate::{Column, Schema, SchemaError, Table};
+use crate::{Column, Schema, SchemaError, Table, ViewFilter};
 
 /// The part of a materialized view's definition that an ordinary table lacks.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -44,12 +46,12 @@ pub struct View {
     /// The `WHERE` clause, as `DESCRIBE` prints it.
     #[n(2)]
     pub where_clause: String,
-    /// The relations of the `WHERE` clause other than `IS NOT NULL`. A row must satisfy all.
+    /// The relations that a row must satisfy, except `IS NOT NULL` on the view's key.
     #[cbor(n(3), decode_with = "encoding::strict")]
     pub restrictions: Vec<ViewRestriction>,
 }
 
-/// A relation on primary key columns of the base table, with its terms evaluated.
+/// A relation on columns of the base table, with its terms evaluated.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct ViewRestriction {
     /// One column, or the columns of a multi-column relation.
@@ -86,10 +88,10 @@ pub enum ViewOperator {
     /// `>=`
     #[n(4)]
     GreaterOrEqual,
-    /// `CONTAINS`, on a frozen collection.
+    /// `CONTAINS`
     #[n(5)]
     Contains,
-    /// `CONTAINS KEY`, on a frozen map.
+    /// `CONTAINS KEY`
     #[n(6)]
     ContainsKey,
     /// `LIKE 'text%'`
@@ -101,6 +103,12 @@ pub enum ViewOperator {
     /// `LIKE '%text%'`
     #[n(9)]
     HasSubstring,
+    /// `map[key] = value`, whose operand is the key and the value. Only outside the view's key.
+    #[n(10)]
+    Entry,
+    /// `IS NULL`, without operands. Only outside the view's key.
+    #[n(11)]
+    IsNull,
 }
 
 impl View {
@@ -154,6 +162,9 @@ impl ViewRestriction {
                 ViewOperator::Contains | ViewOperator::ContainsKey => {
                     self.contains(values, operand)?
                 }
+                ViewOperator::Entry | ViewOperator::IsNull => {
+                    return Err(Error::server("a view's key has an unsupported restriction"));
+                }
             };
             if holds {
                 return Ok(!self.is_negated);
@@ -195,6 +206,19 @@ pub struct RowKey {
     pub clustering: Vec<u8>,
 }
 
+/// The base row to which a pointer refers, as ranges of a buffer.
+#[derive(Debug, Clone)]
+pub struct PointerTarget {
+    /// The serialized partition key.
+    pub partition: Range<usize>,
+    /// The row's position.
+    pub clustering: Range<usize>,
+    /// The pointer's value of [`ViewMapping::key_column`]. Empty if there is no such column.
+    pub key_value: Range<usize>,
+    /// Whether the pointer's position needs no extra component for the base partition key.
+    pub is_canonical: bool,
+}
+
 /// Converts between the primary keys of a view and of its base table.
 ///
 /// A base row matches a pointer if it is live and its [`view_key`](Self::view_key) is the pointer's
@@ -209,8 +233,9 @@ pub struct ViewMapping {
     /// For each primary key column of the view, its index among the *base values*: those of the
     /// base table's primary key columns, and then that of `key_column`.
     sources: Vec<usize>,
-    /// Each restriction, with the indexes of its columns among the base values.
+    /// Each restriction on the view's key, with the indexes of its columns among the base values.
     restrictions: Vec<(ViewRestriction, Vec<usize>)>,
+    filter: Option<ViewFilter>,
 }
 
 impl ViewMapping {
@@ -234,12 +259,33 @@ impl ViewMapping {
         if sources.len() != key_len + usize::from(key_column.is_some()) {
             return None;
         }
+        let value_index =
+            |id: &ColumnId| base.primary_key().chain(&key_column).position(|c| c.id == *id);
         let mut restrictions = Vec::new();
+        let mut outside_key = Vec::new();
         for restriction in &view.view.as_ref()?.restrictions {
-            let indexes = restriction.columns.iter().map(|id| key_index(*id));
-            restrictions.push((restriction.clone(), indexes.collect::<Option<_>>()?));
+            match restriction.columns.iter().map(value_index).collect::<Option<Vec<usize>>>() {
+                Some(indexes) => restrictions.push((restriction.clone(), indexes)),
+                None => outside_key.push(restriction),
+            }
         }
-        Some(ViewMapping { view, base, key_column, sources, restrictions })
+        let mut filter = None;
+        if !outside_key.is_empty() {
+            filter = Some(ViewFilter::new(&base, &outside_key)?);
+        }
+        Some(ViewMapping { view, base, key_column, sources, restrictions, filter })
+    }
+
+    /// Returns the restrictions on columns outside the view's key, which only reads apply.
+    pub fn filter(&self) -> Option<&ViewFilter> {
+        self.filter.as_ref()
+    }
+
+    /// Iterates over the base table's columns that the view compares with a value.
+    pub fn restricted_columns(&self) -> impl Iterator<Item = &Column> {
+        let restrictions = self.view.view.iter().flat_map(|view| &view.restrictions);
+        let ids = restrictions.flat_map(|restriction| &restriction.columns);
+        ids.filter_map(|id| self.base.column_by_id(*id))
     }
 
     /// Returns the base table's regular column in the view's primary key, if there is one.
@@ -247,8 +293,8 @@ impl ViewMapping {
         self.key_column.as_ref()
     }
 
-    /// Returns the key of a base row's pointer, or `None` if the row is not in the view.
-    /// `key_value` is the live value of [`Self::key_column`].
+    /// Returns the key of a base row's pointer, or `None` if the row has none. This ignores
+    /// [`Self::filter`]. `key_value` is the live value of [`Self::key_column`].
     ///
     /// As in Cassandra, the partition key is empty if it consists of one empty value.
     ///
@@ -307,33 +353,76 @@ impl ViewMapping {
     ///
     /// Fails if the pointer's key is malformed.
     pub fn base_key(&self, view_partition_key: &[u8], view_clustering: &[u8]) -> Result<RowKey> {
-        let mut reader = ClusteringReader::new(view_clustering, None)?;
-        let clustering_values = read_clustering(&self.view, &mut reader)?;
-        let components = split_partition_key(&self.view, view_partition_key)?;
-        let view_values = components.into_iter().map(Some);
-        let view_values = view_values.chain(clustering_values.iter().map(Option::as_deref));
-        let mut values = vec![None; self.sources.len()];
-        for (source, value) in self.sources.iter().zip(view_values) {
-            if let Some(slot) = values.get_mut(*source) {
-                *slot = value;
+        let mut out = Vec::new();
+        let target = self.target(view_partition_key, view_clustering, &mut Vec::new(), &mut out)?;
+        let copy = |range: Range<usize>| out.get(range).unwrap_or_default().to_vec();
+        Ok(RowKey { partition: copy(target.partition), clustering: copy(target.clustering) })
+    }
+
+    /// Like [`Self::base_key`], but appends to `out`, and reuses `scratch` for the decoded values.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the pointer's key is malformed.
+    pub fn target(
+        &self,
+        view_partition_key: &[u8],
+        view_clustering: &[u8],
+        scratch: &mut Vec<u8>,
+        out: &mut Vec<u8>,
+    ) -> Result<PointerTarget> {
+        let (partition_sources, clustering_sources) = self.split_sources();
+        // The start and end of each base value in `scratch`.
+        let mut ranges = SmallVec::<[(usize, usize); 8]>::from_elem((0, 0), self.sources.len());
+        let mut end = 0;
+        let mut end_value = |source: &usize, scratch: &[u8]| {
+            if let Some(range) = ranges.get_mut(*source) {
+                *range = (end, scratch.len());
+            }
+            end = scratch.len();
+        };
+        scratch.clear();
+        if let [source] = partition_sources {
+            scratch.extend_from_slice(view_partition_key);
+            end_value(source, scratch);
+        } else {
+            let components = split_partition_key(&self.view, view_partition_key)?;
+            for (source, component) in partition_sources.iter().zip(components) {
+                scratch.extend_from_slice(component);
+                end_value(source, scratch);
             }
         }
+        let mut reader = ClusteringReader::new(view_clustering, None)?;
+        for (source, column) in clustering_sources.iter().zip(&self.view.clustering) {
+            if !reader.next(key_column(column), scratch)? {
+                return Err(Error::server("a pointer of a materialized view has a null key"));
+            }
+            end_value(source, scratch);
+        }
 
-        let mut values = values.into_iter();
-        let components: Vec<_> =
-            values.by_ref().take(self.base.partition_key.len()).flatten().collect();
-        let mut partition = Vec::new();
-        if reader.at_end() {
-            partition = partition_key::compose(&components).map_err(|_| self.too_long_error())?;
+        let value = |(start, end): &(usize, usize)| scratch.get(*start..*end).unwrap_or_default();
+        let (components, others) = ranges.split_at(self.base.partition_key.len());
+        let start = out.len();
+        let is_canonical = reader.at_end();
+        if !is_canonical {
+            reader.next(KeyColumn { ty: &CqlType::Blob, descending: false }, out)?;
+        } else if let [component] = components {
+            out.extend_from_slice(value(component));
         } else {
-            reader.next(KeyColumn { ty: &CqlType::Blob, descending: false }, &mut partition)?;
+            let components: SmallVec<[&[u8]; 4]> = components.iter().map(value).collect();
+            out.extend(partition_key::compose(&components).map_err(|_| self.too_long_error())?);
         }
-        let mut position = Vec::new();
-        for (column, value) in self.base.clustering.iter().zip(values) {
-            encode_component(&column.ty, value, column.descending, &mut position)?;
+        let partition = start..out.len();
+        for (column, range) in self.base.clustering.iter().zip(others) {
+            encode_component(&column.ty, Some(value(range)), column.descending, out)?;
         }
-        position.push(clustering::ROW);
-        Ok(RowKey { partition, clustering: position })
+        out.push(clustering::ROW);
+        let position = partition.end..out.len();
+        if let Some(range) = others.get(self.base.clustering.len()) {
+            out.extend_from_slice(value(range));
+        }
+        let key_value = position.end..out.len();
+        Ok(PointerTarget { partition, clustering: position, key_value, is_canonical })
     }
 
     /// Returns the original key of the view's row for a base row: the client's form of the view's
@@ -440,13 +529,7 @@ fn decode_clustering(
     position: &[u8],
     original_key: Option<&[u8]>,
 ) -> Result<Vec<Option<Vec<u8>>>> {
-    read_clustering(table, &mut ClusteringReader::new(position, original_key)?)
-}
-
-fn read_clustering(
-    table: &Table,
-    reader: &mut ClusteringReader<'_>,
-) -> Result<Vec<Option<Vec<u8>>>> {
+    let mut reader = ClusteringReader::new(position, original_key)?;
     let mut values = Vec::with_capacity(table.clustering.len());
     for column in &table.clustering {
         let mut value = Vec::new();

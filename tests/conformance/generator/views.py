@@ -1,13 +1,14 @@
 """Materialized views of the tables of `dml`.
 
-Every write is followed by a read of each whole view. One view is created after half of the writes.
+Every write is followed by a read of each whole view. Two views are created after some of the writes.
 A name in brackets in a comment refers to an entry in docs/compatibility.md.
 """
 
 import copy
+import re
 from dataclasses import replace
 
-from dml import INEQUALITIES, Workload, names, step
+from dml import COLLECTIONS, INEQUALITIES, Workload, names, step
 
 
 def has_fields(ty):
@@ -78,12 +79,15 @@ class View:
         selection = "*" if self.selects_all else names(key + table.regulars)
         primary_key = ", ".join([f"({names(table.partition)})"] + [c.name for c in table.clustering])
         order = ", ".join(f"{c.name} {'DESC' if c.descending else 'ASC'}" for c in table.clustering)
-        yield step(
+        yield self.definition(
             f"CREATE MATERIALIZED VIEW {self.name} AS SELECT {selection} FROM t WHERE {' AND '.join(relations)} "
             f"PRIMARY KEY ({primary_key})" + f" WITH CLUSTERING ORDER BY ({order})" * bool(order)
         )
         built = f"SELECT view_name FROM system.built_views WHERE keyspace_name = '$ks' AND view_name = '{self.name}'"
         yield step(built, "volatile", "retry")
+
+    def definition(self, statement):
+        return step(statement)
 
     def on_view(self, statement):
         return statement.replace(" FROM t", f" FROM {self.name}", 1)
@@ -99,14 +103,60 @@ class View:
         return self.on_view(self.table.select())
 
 
+class FilteredView(View):
+    """Helenus has the filter in the view, and Cassandra in each query of a view without it [view-filters]."""
+
+    def __init__(self, base, name):
+        super().__init__(base, name)
+        key = [c.name for c in self.table.partition + self.table.clustering]
+        self.selected = self.table.regulars
+        self.table.regulars = [c for c in base.regulars if c.name not in key]
+        self.selects_all = False
+        base.prepared = False
+        candidates = [c for c in base.regulars if may_be_key(c) or c.type.kind in COLLECTIONS]
+        self.filter = " AND ".join(self.relation(c, c.name in key) for c in base.sample(candidates, 1, base.pick([1, 1, 2])))
+
+    def relation(self, column, is_key):
+        if is_key:
+            return f"{column.name} {self.base.pick(INEQUALITIES)} {self.base.pick(column.domain)}"
+        while True:
+            relation = self.base.filter(column)
+            has_valid_operator = bool(re.match(r"\w+(\[| CONTAINS)", relation)) or not column.type.multi_cell
+            is_frozen_entry = relation.startswith(f"{column.name}[") and not column.type.multi_cell
+            if has_valid_operator and not is_frozen_entry and "null" not in relation:
+                return relation
+
+    def definition(self, statement):
+        selection = names(self.selected or self.table.partition)
+        rest = statement.partition(" FROM t WHERE ")[2]
+        return step(statement, f"helenus CREATE MATERIALIZED VIEW {self.name} AS SELECT {selection} FROM t WHERE {self.filter} AND {rest}")
+
+    def query(self, select, clauses="", *options):
+        select = self.on_view(select)
+        return step(f"{select} WHERE {self.filter}{clauses} ALLOW FILTERING", f"helenus {select}{clauses}", *options)
+
+    def dump(self):
+        self.table.pick_hot_row()
+        return self.query(self.table.dump(whole_table=True))
+
+    def select(self):
+        table, pick = self.table, self.base.pick
+        partition, key = names(table.partition), names(table.partition + table.clustering)
+        return pick([
+            self.query("SELECT count(*) FROM t"),
+            self.query(f"SELECT {partition}, count(*) FROM t", f" GROUP BY {partition}"),
+            self.query(f"SELECT {key} FROM t", pick(["", " LIMIT 3", " PER PARTITION LIMIT 1"]), f"page {pick([1, 2, 100])}"),
+        ])
+
+
 def generate(rng):
     base = Base(rng)
     # Cassandra removes view rows by the real clock, so the case's frozen clock must be ahead of it.
     yield from (step(statement, "elapse 3600") for statement in base.create())
     views = []
     for number in range(240):
-        if number in (0, 120):
-            views.append(View(base, f"m{len(views)}"))
+        if number in (0, 60, 120):
+            views.append((FilteredView if number == 60 else View)(base, f"m{len(views)}"))
             yield from views[-1].create()
         base.prepared = base.chance(0.5)
         if base.chance(0.3):

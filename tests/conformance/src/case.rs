@@ -25,6 +25,8 @@ pub struct CaseStep {
     pub(crate) cql: String,
     /// The line after which the recorded outcome belongs, counted from 1.
     pub(crate) last_line: usize,
+    /// Replaces `cql` on Helenus, in the differential test.
+    pub(crate) helenus_cql: Option<String>,
     pub(crate) bind: Option<String>,
     pub(crate) page_size: Option<i32>,
     pub(crate) consistency: Option<Consistency>,
@@ -96,6 +98,7 @@ impl CaseStep {
     pub(crate) fn request(&self) -> String {
         let mut lines = vec![format!("cql {}", self.cql)];
         lines.extend(self.bind.as_ref().map(|values| format!("bind {values}")));
+        lines.extend(self.helenus_cql.as_ref().map(|cql| format!("helenus {cql}")));
         lines.extend(self.page_size.map(|rows| format!("page {rows}")));
         lines.extend(self.consistency.map(|level| format!("consistency {level}")));
         lines.extend(self.serial_consistency.map(|level| format!("serial {level}")));
@@ -106,6 +109,7 @@ impl CaseStep {
         let level = || Consistency::from_name(argument).ok_or("unknown consistency level");
         match (name, argument) {
             ("bind", _) => self.bind = Some(argument.to_owned()),
+            ("helenus", _) => self.helenus_cql = Some(argument.to_owned()),
             ("page", _) => self.page_size = Some(argument.parse()?),
             ("consistency", _) => self.consistency = Some(level()?),
             ("serial", _) => self.serial_consistency = Some(level()?),

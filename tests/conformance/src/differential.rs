@@ -213,6 +213,9 @@ pub fn compare(
                 step.last_line, case.name
             ));
         }
+        if let Some(cql) = step.helenus_cql.take() {
+            step.cql = cql;
+        }
         // A write that only Helenus accepts would make the data diverge.
         if !is_read && let Some(id) = known.find(&request, &expected, None) {
             *stats.known.entry(id.to_owned()).or_default() += 1;

@@ -371,6 +371,23 @@ impl ReadPlanner {
                 .is_some_and(|local| self.replica_rank(local, self.clock.monotonic()).latency > 0)
     }
 
+    /// Returns whether this node alone would serve a read of any partitions of `keyspace`, provided
+    /// that their table is complete.
+    pub(crate) fn reads_all_locally(
+        &self,
+        keyspace: KeyspaceId,
+        consistency: Consistency,
+    ) -> Result<bool> {
+        let state = self.metadata.borrow_state();
+        let placement = self.locator.placement(&state, keyspace)?;
+        if consistency.is_serial() || placement.block_for(consistency).total() > 1 {
+            return Ok(false);
+        }
+        Ok(placement.is_local_only()
+            || (placement.is_local_everywhere()
+                && !self.locator.conditions(&self.metadata.host_id()).impairs_reads()))
+    }
+
     /// Returns whether one response suffices and this node is a replica of `key`.
     fn can_read_locally(
         &self,

@@ -1,110 +1,334 @@
 //! Fetches the base rows of a batch of pointers, and keeps those that match.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
 use std::task::Poll;
 
+use cql_lite::types::key::needs_original_key;
 use cql_lite::wire::{Consistency, ErrorKind};
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
-use helenus_storage::model::{ColumnId, ColumnSet, Entry, PartitionKey, RowBuilder, RowRef};
-use helenus_storage::read::{RowKey, RowList};
+use helenus_storage::index::IndexedRow;
+use helenus_storage::model::{
+    ColumnId, ColumnSet, Entry, PartitionKey, RowBuilder, RowKeyRef, RowRef, Slice, Token,
+};
+use helenus_storage::read::{LookupKeys, LookupStatus, RowFilter, RowKey, RowList, RowLookup};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
-use super::pointer_read::Pointer;
+use super::pointer_list::{ListedPointer, PointerList};
 use super::reader::ViewReader;
 use crate::read::{Read, ReadParams};
 use crate::selection::row_range;
 
-/// Rows up to this size in total need no reservation. Larger ones are reserved in such steps.
-const RESERVATION_STEP_BYTES: usize = 64 << 10;
+/// Rows up to this size in total need no reservation.
+const UNRESERVED_BYTES: usize = 64 << 10;
 /// The size of the rows at which a read overflows if it finds a further one.
 const BUFFER_BYTES_MAX: usize = 2 << 20;
 /// The work of requesting and matching one base row, in the units of a [`Budget`].
 const POINTER_WORK_UNITS: u64 = 4;
+/// This many comparisons of a view's filter take as long as reading a row.
+const COMPARISONS_PER_ROW: usize = 16;
 
-/// A pointer with the view's encoded row, or `None` if the pointer is stale.
-pub(super) type ResolvedPointer = (Pointer, Option<Vec<u8>>);
-
-/// The sink of a read of the base rows of some pointers. The rows arrive in the base table's order,
-/// so they are buffered.
-pub(super) struct BaseRows {
-    reader: Arc<ViewReader>,
-    consistency: Consistency,
-    /// The rows received in the current turn.
-    rows_read: u64,
-    /// The pointers, in their original order.
-    pub(super) pointers: Vec<ResolvedPointer>,
-    /// Whether the read has stopped at its size limit, so that pointers without a row may match.
-    pub(super) has_overflowed: bool,
-    /// The number of pointers that have a row.
-    pub(super) matches: usize,
-    /// The size of the rows.
-    pub(super) bytes: usize,
-    /// Covers the rows.
-    pub(super) memory: Vec<MemoryPermit>,
-    reserved_bytes: usize,
-    may_overflow: bool,
-    /// Indexes into `pointers`, ordered by base key. Several pointers may have the same.
-    order: Vec<usize>,
-    /// The part of `order` that belongs to the current base partition.
-    partition: Range<usize>,
-    failure: Option<Error>,
+/// What a pointer's base row has shown.
+#[derive(Clone)]
+pub(super) enum Resolution {
+    /// The row does not exist, or has another key in the view.
+    Stale,
+    /// The pointer is current, but the view's filter rejects the row.
+    Filtered,
+    /// The view's row is in this part of [`ResolvedRows::bytes`].
+    Row(Range<u32>),
 }
 
-/// Returns `columns` with the column that decides whether a base row matches a pointer.
-fn with_key_column(reader: &ViewReader, columns: &ColumnSet) -> ColumnSet {
-    match (columns, reader.mapping.key_column()) {
-        (ColumnSet::Some(ids), Some(key)) => ColumnSet::new(ids.iter().copied().chain([key.id])),
-        _ => columns.clone(),
+/// The outcome for consecutive pointers of a list.
+#[derive(Default)]
+pub(super) struct ResolvedRows {
+    /// The index of the first pointer.
+    pub(super) start: usize,
+    pub(super) resolutions: Vec<Resolution>,
+    pub(super) bytes: Vec<u8>,
+    /// The number of pointers that have a row.
+    pub(super) matches: usize,
+    pub(super) filtered: usize,
+    /// Whether the read has stopped at its size limit, so that seemingly stale pointers may match.
+    pub(super) has_overflowed: bool,
+    /// Covers `bytes`.
+    memory: Vec<MemoryPermit>,
+}
+
+impl ResolvedRows {
+    /// Returns the index after the last pointer.
+    pub(super) fn end(&self) -> usize {
+        self.start + self.resolutions.len()
+    }
+
+    pub(super) fn row(&self, resolution: &Resolution) -> Option<&[u8]> {
+        let Resolution::Row(range) = resolution else { return None };
+        Some(&self.bytes[range.start as usize..range.end as usize])
+    }
+
+    fn push(&mut self, reader: &ViewReader, row: &[u8]) -> Result<Resolution> {
+        let start = self.bytes.len();
+        let end = start + row.len();
+        let capacity = self.bytes.capacity();
+        if end > capacity {
+            let expected = (row.len() * self.resolutions.len()).min(UNRESERVED_BYTES);
+            let grown = (2 * capacity).clamp(expected, BUFFER_BYTES_MAX).max(end);
+            let missing = grown.saturating_sub(capacity.max(UNRESERVED_BYTES));
+            if missing > 0 {
+                self.memory.extend(reserve(reader, missing)?);
+            }
+            self.bytes.reserve_exact(grown - start);
+        }
+        self.bytes.extend_from_slice(row);
+        self.matches += 1;
+        Ok(Resolution::Row(start as u32..end as u32))
     }
 }
 
-impl BaseRows {
-    /// Plans the read of the base rows of `pointers`, for the command of the `view`. See
-    /// [`ReadParams::deferred`].
-    pub(super) fn plan(
-        reader: &Arc<ViewReader>,
-        pointers: impl Iterator<Item = Pointer>,
-        view: &ReadCommand,
-        deferred: bool,
-    ) -> Result<(Read, BaseRows)> {
-        let pointers: Vec<ResolvedPointer> = pointers.map(|pointer| (pointer, None)).collect();
-        let mut order: Vec<usize> = (0..pointers.len()).collect();
-        order.sort_unstable_by_key(|index| &pointers[*index].0.base);
-        let mut keys: Vec<RowKey> =
-            order.iter().map(|index| pointers[*index].0.base.clone()).collect();
-        keys.dedup();
+/// Reserves `bytes` of the request's memory.
+pub(super) fn reserve(reader: &ViewReader, bytes: usize) -> Result<Option<MemoryPermit>> {
+    // The read's budget covers the time for copying.
+    let meter = Meter::new(WorkClass::Exempt, reader.request.account.clone());
+    meter.allocate(bytes)?;
+    Ok(meter.retain())
+}
 
+/// Some pointers of a list, ordered by base key. Several may have the same.
+struct SortedPointers {
+    list: Arc<PointerList>,
+    /// The base token and the index of each.
+    order: Vec<(Token, usize)>,
+}
+
+impl SortedPointers {
+    fn new(list: &Arc<PointerList>, indexes: Range<usize>) -> SortedPointers {
+        let mut order: Vec<_> =
+            indexes.map(|index| (list.pointers[index].base_token, index)).collect();
+        // A stable sort, because the rows of one base partition are often in order already.
+        order.sort_by_key(|(token, _)| token.0);
+        for same_token in order.chunk_by_mut(|a, b| a.0 == b.0) {
+            same_token.sort_by_key(|(_, index)| list.base_key(&list.pointers[*index]));
+        }
+        SortedPointers { list: Arc::clone(list), order }
+    }
+
+    /// Returns the part of `ranks` whose keys `compare` as equal.
+    fn equal_range(
+        &self,
+        ranks: &Range<usize>,
+        compare: impl Fn(RowKeyRef<'_>) -> Ordering,
+    ) -> Range<usize> {
+        let compare = |index: usize| compare(self.list.base_key(&self.list.pointers[index]));
+        let order = &self.order[ranks.clone()];
+        let start = order.partition_point(|(_, index)| compare(*index).is_lt());
+        let equal = order[start..].iter().take_while(|(_, index)| compare(*index).is_eq());
+        ranks.start + start..ranks.start + start + equal.count()
+    }
+}
+
+impl LookupKeys for SortedPointers {
+    fn key(&self, rank: usize) -> Option<RowKeyRef<'_>> {
+        let (_, index) = self.order.get(rank)?;
+        Some(self.list.base_key(&self.list.pointers[*index]))
+    }
+}
+
+/// Decides what base rows mean for their pointers.
+struct RowMatcher {
+    reader: Arc<ViewReader>,
+    resolved: ResolvedRows,
+    may_overflow: bool,
+    /// Whether the view's filter accepts the static row of the current base partition.
+    is_partition_accepted: bool,
+    failure: Option<Error>,
+}
+
+impl RowMatcher {
+    /// Receives the live base row of the pointer at `rank`.
+    fn add(&mut self, sorted: &SortedPointers, rank: usize, row: RowRef<'_>) -> Flow {
+        if self.resolved.bytes.len() >= BUFFER_BYTES_MAX && self.may_overflow {
+            self.resolved.has_overflowed = true;
+            return Flow::Stop;
+        }
+        let (_, index) = sorted.order[rank];
+        match self.resolve(&sorted.list, &sorted.list.pointers[index], row) {
+            Ok(resolution) => self.resolved.resolutions[index - self.resolved.start] = resolution,
+            Err(error) => return self.fail(error),
+        }
+        Flow::Continue
+    }
+
+    fn resolve(
+        &mut self,
+        list: &PointerList,
+        pointer: &ListedPointer,
+        row: RowRef<'_>,
+    ) -> Result<Resolution> {
+        let mapping = &self.reader.mapping;
+        let RowKeyRef { partition, position } = list.base_key(pointer);
+        let mut is_canonical = pointer.is_canonical && row.original_key().is_none();
+        let mut key_value = None;
+        // The rest of the pointer's key has selected the row, and so matches it.
+        if let Some(column) = mapping.key_column() {
+            key_value = cell_value(row, column.id)?;
+            let Some(value) = key_value else { return Ok(Resolution::Stale) };
+            if value != list.key_value(pointer) {
+                is_canonical = false;
+                if !needs_original_key(&column.ty, value) || !self.has_key(list, pointer, value)? {
+                    return Ok(Resolution::Stale);
+                }
+            }
+        }
+        if let Some(filter) = self.reader.view_filter() {
+            let row = IndexedRow { key: partition.key, position, row: Some(row) };
+            if !self.is_partition_accepted
+                || !filter.predicates.matches_row(row).map_err(storage_error)?
+            {
+                self.resolved.filtered += 1;
+                return Ok(Resolution::Filtered);
+            }
+        }
+        if is_canonical {
+            return self.resolved.push(&self.reader, row.bytes());
+        }
+        let original_key =
+            mapping.original_key(partition.key, position, row.original_key(), key_value)?;
+        self.resolved.push(&self.reader, &with_original_key(row, original_key.as_deref())?)
+    }
+
+    /// Returns whether the base row of `pointer` has that pointer if its key column is `value`.
+    fn has_key(&self, list: &PointerList, pointer: &ListedPointer, value: &[u8]) -> Result<bool> {
+        let base = list.base_key(pointer);
+        match self.reader.mapping.view_key(base.partition.key, base.position, Some(value)) {
+            Ok(Some(key)) => Ok(list.partition(pointer).key.as_bytes() == key.partition
+                && list.position(pointer) == key.clustering),
+            Ok(None) => Ok(false),
+            // A row that predates the view, or was ingested, can have a key that is too long.
+            Err(error) if matches!(*error.kind, ErrorKind::Invalid) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn fail(&mut self, error: Error) -> Flow {
+        self.failure = Some(error);
+        Flow::Stop
+    }
+}
+
+/// Fetches the base rows of some pointers, by local lookups and as the sink of reads. The rows
+/// arrive in the base table's order, so they are buffered.
+pub(super) struct BaseRows {
+    sorted: SortedPointers,
+    matcher: RowMatcher,
+    /// The read of the base table, without its keys.
+    command: ReadCommand,
+    consistency: Consistency,
+    /// Its `next` is the rank of the first pointer that is neither resolved nor being read.
+    pub(super) lookup: RowLookup,
+    /// The cost of a row, relative to one of a view without a filter.
+    weight: u64,
+    /// The ranks of the pointers of the current read, and of its current partition.
+    requested: Range<usize>,
+    partition: Range<usize>,
+    /// The rows that the current read has returned.
+    rows_read: u64,
+}
+
+/// Returns `columns` with those that decide whether a base row is in the view.
+fn base_columns(reader: &ViewReader, columns: &ColumnSet) -> ColumnSet {
+    let ColumnSet::Some(selected) = columns else { return ColumnSet::All };
+    let key = reader.mapping.key_column().map(|column| column.id);
+    let filtered = reader.view_filter().into_iter().flat_map(|filter| &filter.columns);
+    ColumnSet::new(selected.iter().chain(filtered).copied().chain(key))
+}
+
+impl BaseRows {
+    /// Prepares to resolve the pointers of `list` at `indexes`, for the command of the `view`.
+    pub(super) fn new(
+        reader: &Arc<ViewReader>,
+        list: &Arc<PointerList>,
+        indexes: Range<usize>,
+        view: &ReadCommand,
+    ) -> BaseRows {
         // As on a table, a range read at a serial level is an ordinary quorum read.
         let consistency = match view.partitions {
             Partitions::Range { .. } => reader.plain_consistency(),
             _ => reader.consistency,
         };
-        let mut command = base_command(reader, keys, view.now)?;
-        command.columns = with_key_column(reader, &view.columns);
+        let no_keys = Partitions::Many(Vec::new());
+        let mut command = ReadCommand::new(reader.mapping.base.id, no_keys, view.now);
+        command.columns = base_columns(reader, &view.columns);
         command.bypass_cache = view.bypass_cache;
-        let params = ReadParams { deferred, ..read_params(reader, consistency, pointers.len()) };
-        let read = reader.read(command, params)?;
-        let rows = BaseRows {
+        let resolutions = vec![Resolution::Stale; indexes.len()];
+        let matcher = RowMatcher {
             reader: Arc::clone(reader),
-            consistency,
-            rows_read: 0,
-            pointers,
-            has_overflowed: false,
-            matches: 0,
-            bytes: 0,
-            memory: Vec::new(),
-            reserved_bytes: RESERVATION_STEP_BYTES,
+            resolved: ResolvedRows { start: indexes.start, resolutions, ..Default::default() },
             // The rows from which a sweep decides hold only a value that is in their pointer's key.
             may_overflow: reader.sweep_replicas.is_none() || matches!(view.columns, ColumnSet::All),
-            order,
-            partition: 0..0,
+            is_partition_accepted: true,
             failure: None,
         };
-        Ok((read, rows))
+        let comparisons = reader.view_filter().map_or(0, |filter| filter.predicates.comparisons());
+        BaseRows {
+            sorted: SortedPointers::new(list, indexes),
+            matcher,
+            command,
+            consistency,
+            lookup: RowLookup::default(),
+            weight: 1 + (comparisons / COMPARISONS_PER_ROW) as u64,
+            requested: 0..0,
+            partition: 0..0,
+            rows_read: 0,
+        }
+    }
+
+    /// Returns the number of pointers that are neither resolved nor being read.
+    pub(super) fn remaining(&self) -> usize {
+        self.sorted.order.len() - self.lookup.next
+    }
+
+    /// Returns whether no lookup or further read is needed.
+    pub(super) fn is_complete(&self) -> bool {
+        self.remaining() == 0 || self.matcher.resolved.has_overflowed
+    }
+
+    pub(super) fn into_resolved(self) -> ResolvedRows {
+        assert!(self.is_complete(), "a pointer whose row was not read would count as stale");
+        self.matcher.resolved
+    }
+
+    /// Resolves the next pointers from the local engine. See [`ViewReader::can_look_up`].
+    pub(super) fn look_up_rows(&mut self, budget: &mut Budget) -> Result<LookupStatus> {
+        let BaseRows { sorted, matcher, command, lookup, weight, .. } = self;
+        let sorted = &*sorted;
+        let reader = Arc::clone(&matcher.reader);
+        let replica = &reader.coordinator.replica;
+        let sink = &mut |rank: usize, row: RowRef<'_>| matcher.add(sorted, rank, row);
+        let status = budget.with_weight(*weight, |budget| {
+            replica.look_up_rows(command, sorted, lookup, sink, budget)
+        });
+        matcher.failure.take().map_or(Ok(status), Err)
+    }
+
+    /// Plans the read for the remaining pointers. See [`ReadParams::deferred`].
+    pub(super) fn plan_read(&mut self, deferred: bool) -> Result<Read> {
+        let start = self.lookup.next;
+        self.lookup.next = self.sorted.order.len();
+        self.requested = start..self.lookup.next;
+        let mut keys = Vec::with_capacity(self.requested.len());
+        for key in self.requested.clone().filter_map(|rank| self.sorted.key(rank)) {
+            let position = Slice::copy(key.position);
+            keys.push(RowKey { partition: key.partition.to_key(), position });
+        }
+        keys.dedup();
+        let reader = &self.matcher.reader;
+        let command = base_command(reader, &self.command, keys)?;
+        let params = read_params(reader, self.consistency, self.requested.len());
+        reader.read(command, ReadParams { deferred, ..params })
     }
 
     /// Like [`Read::try_read`].
@@ -113,75 +337,14 @@ impl BaseRows {
         read: &mut Read,
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>> {
-        let reader = Arc::clone(&self.reader);
-        let params = read_params(&reader, self.consistency, self.pointers.len());
-        let has_rows = self.matches > 0;
-        let status = reader.try_read(read, params, has_rows, self, budget)?;
-        budget.spend(std::mem::take(&mut self.rows_read) * POINTER_WORK_UNITS);
-        self.failure.take().map_or(Ok(status), Err)
-    }
-
-    /// Gives a live base row to the pointer that it matches, if there is one.
-    fn add_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
-        let mapping = &self.reader.mapping;
-        let pointer = |index: &usize| &self.pointers[*index].0;
-        let in_partition = &self.order[self.partition.clone()];
-        let start = in_partition
-            .partition_point(|index| pointer(index).base.position.as_bytes() < position);
-        let candidates = &in_partition[start..];
-        let end =
-            candidates.partition_point(|index| pointer(index).base.position.as_bytes() == position);
-        let candidates = &candidates[..end];
-        let Some(base) = candidates.first().map(|index| &pointer(index).base) else {
-            debug_assert!(false, "only the rows of pointers are read");
-            return Ok(Flow::Continue);
-        };
-
-        let key_value = match mapping.key_column() {
-            Some(column) => cell_value(row, column.id)?,
-            None => None,
-        };
-        let key = match mapping.view_key(&base.partition.key, position, key_value) {
-            Ok(Some(key)) => key,
-            Ok(None) => return Ok(Flow::Continue),
-            // A row that predates the view, or was ingested, can have a key that is too long.
-            Err(error) if matches!(*error.kind, ErrorKind::Invalid) => return Ok(Flow::Continue),
-            Err(error) => return Err(error),
-        };
-        let is_match = |index: &usize| {
-            let pointer = pointer(index);
-            pointer.partition.key.as_bytes() == key.partition
-                && pointer.position.as_bytes() == key.clustering
-        };
-        let Some(index) = candidates.iter().copied().find(is_match) else {
-            return Ok(Flow::Continue);
-        };
-
-        if self.bytes >= BUFFER_BYTES_MAX && self.may_overflow {
-            self.has_overflowed = true;
-            return Ok(Flow::Stop);
-        }
-        let original_key =
-            mapping.original_key(&base.partition.key, position, row.original_key(), key_value)?;
-        self.reserve(row.bytes().len())?;
-        self.pointers[index].1 = Some(with_original_key(row, original_key.as_deref())?);
-        self.matches += 1;
-        Ok(Flow::Continue)
-    }
-
-    /// Accounts for a row that is about to be copied.
-    fn reserve(&mut self, bytes: usize) -> Result<()> {
-        self.bytes += bytes;
-        if self.bytes <= self.reserved_bytes {
-            return Ok(());
-        }
-        let missing = (self.bytes - self.reserved_bytes).next_multiple_of(RESERVATION_STEP_BYTES);
-        // The read's budget covers the time for copying.
-        let meter = Meter::new(WorkClass::Exempt, self.reader.request.account.clone());
-        meter.allocate(missing)?;
-        self.memory.extend(meter.retain());
-        self.reserved_bytes += missing;
-        Ok(())
+        let reader = Arc::clone(&self.matcher.reader);
+        let params = read_params(&reader, self.consistency, self.requested.len());
+        let earlier = self.rows_read;
+        let status = budget.with_weight(self.weight, |budget| {
+            reader.try_read(read, params, earlier > 0, self, budget)
+        })?;
+        budget.spend((self.rows_read - earlier) * POINTER_WORK_UNITS);
+        self.matcher.failure.take().map_or(Ok(status), Err)
     }
 }
 
@@ -196,12 +359,15 @@ fn read_params(reader: &ViewReader, consistency: Consistency, pointers: usize) -
 }
 
 /// Returns the read of exactly `rows`, which must be ascending and distinct.
-fn base_command(reader: &ViewReader, rows: Vec<RowKey>, now: i64) -> Result<ReadCommand> {
-    let table = reader.mapping.base.id;
+fn base_command(
+    reader: &ViewReader,
+    template: &ReadCommand,
+    rows: Vec<RowKey>,
+) -> Result<ReadCommand> {
     let mut keys: Vec<PartitionKey> = rows.iter().map(|row| row.partition.clone()).collect();
     keys.dedup();
     if let [key] = keys.as_slice() {
-        let mut command = ReadCommand::new(table, Partitions::Single(key.clone()), now);
+        let mut command = template.for_partitions(Partitions::Single(key.clone()));
         command.slices = rows.iter().map(|row| row_range(&row.position)).collect();
         return Ok(command);
     }
@@ -216,29 +382,35 @@ fn base_command(reader: &ViewReader, rows: Vec<RowKey>, now: i64) -> Result<Read
             nodes
         });
     }
-    let mut command = ReadCommand::new(table, Partitions::Many(keys), now);
+    let mut command = template.for_partitions(Partitions::Many(keys));
     command.selection = RowSelection::Listed(Arc::new(RowList { rows, end: None }));
     Ok(command)
 }
 
 impl Sink for BaseRows {
-    fn partition(&mut self, key: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
-        let BaseRows { pointers, order, partition, .. } = self;
-        let start = order.partition_point(|index| pointers[*index].0.base.partition < *key);
-        let end = order.partition_point(|index| pointers[*index].0.base.partition <= *key);
-        *partition = start..end;
+    fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
+        self.partition =
+            self.sorted.equal_range(&self.requested, |base| base.partition.cmp(&key.as_ref()));
+        if let Some(filter) = self.matcher.reader.view_filter() {
+            let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
+            match filter.predicates.matches_partition(partition) {
+                Ok(is_match) => self.matcher.is_partition_accepted = is_match,
+                Err(error) => return self.matcher.fail(storage_error(error)),
+            }
+        }
         Flow::Continue
     }
 
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
         self.rows_read += 1;
-        match self.add_row(position, row) {
-            Ok(flow) => flow,
-            Err(error) => {
-                self.failure = Some(error);
-                Flow::Stop
+        let ranks = self.sorted.equal_range(&self.partition, |base| base.position.cmp(position));
+        debug_assert!(!ranks.is_empty(), "only the rows of pointers are read");
+        for rank in ranks {
+            if self.matcher.add(&self.sorted, rank, row) == Flow::Stop {
+                return Flow::Stop;
             }
         }
+        Flow::Continue
     }
 
     fn end_partition(&mut self) -> Flow {

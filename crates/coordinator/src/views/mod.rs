@@ -2,6 +2,7 @@
 
 mod aliases;
 mod base_read;
+mod pointer_list;
 mod pointer_read;
 pub(crate) mod pointers;
 mod read;
@@ -10,7 +11,8 @@ mod scan_replicas;
 mod stale_partitions;
 mod sweep_reads;
 
-pub use pointer_read::{Pointer, ViewPosition};
+pub use pointer_list::Pointer;
+pub use pointer_read::ViewPosition;
 pub use pointers::{pointer_deletion, pointer_mutation};
 pub use reader::ViewReadMetrics;
 pub use scan_replicas::ScanReplicas;

@@ -6,10 +6,10 @@
 //! ViewRead       emits the matching rows, and starts over          read.rs
 //! ```
 //!
-//! Both reads are ordinary ones at the request's consistency level. Filters, limits and aggregates
-//! see only the emitted rows.
+//! Both reads are at the request's consistency level. The query's filters on the view's key discard
+//! pointers, and the view's own filter discards base rows. Other filters, limits and aggregates see
+//! only the emitted rows.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -21,14 +21,17 @@ use helenus_platform::runtime::block_in_place;
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
+use helenus_schema::BoundFilter;
 use helenus_storage::model::{
     KeyspaceId, LARGE_ROW_BYTES, PartitionKey, RowRef, Slice, TableId, Token, TokenRanges,
 };
+use helenus_storage::read::LookupStatus;
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
 use super::aliases::KeyAliases;
-use super::base_read::{BaseRows, ResolvedPointer};
-use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerBatch, ViewPosition};
+use super::base_read::{BaseRows, Resolution, ResolvedRows, reserve};
+use super::pointer_list::PointerList;
+use super::pointer_read::{BATCH_POINTERS_MAX, PointerBatch, ViewPosition};
 use super::reader::ViewReader;
 use super::scan_replicas::ScanReplicas;
 use super::stale_partitions::{STALE_POINTERS_TO_REPORT, StaleSlice};
@@ -40,23 +43,42 @@ use crate::requests::Coordinator;
 const FETCH_BYTES_TARGET: usize = 512 << 10;
 /// The most pointers to resolve at once before the size of their rows is known.
 const FIRST_FETCH_POINTERS: usize = 128;
+/// The most pointers in a batch whose base rows are looked up locally. The more there are, the more
+/// of them share a block. It is the drivers' default page size.
+const LOOKUP_POINTERS_MAX: usize = 5000;
 /// Stale pointers are not worth a sweep of their own if more live ones than this lie between each.
 const LIVE_POINTERS_PER_STALE_MAX: u64 = 10;
+
+/// What follows the pointers of a batch.
+enum BatchEnd {
+    /// The pointers after [`ViewRead::consumed`].
+    Consumed,
+    /// The pointers after this place, which is at or after the last one.
+    At(ViewPosition),
+    /// Nothing.
+    Complete,
+}
 
 /// A read of a materialized view in progress.
 struct ViewRead {
     reader: Arc<ViewReader>,
     aliases: KeyAliases,
     command: ReadCommand,
-    /// The pointers whose rows are next to be emitted.
-    resolved: VecDeque<ResolvedPointer>,
-    /// Covers the rows in `resolved`.
-    memory: Vec<MemoryPermit>,
-    /// The rest of the batch.
-    unresolved: VecDeque<Pointer>,
+    batch: Arc<PointerList>,
+    /// Covers a large batch.
+    batch_memory: Option<MemoryPermit>,
+    /// The index of the next pointer to emit or skip.
+    next: usize,
+    resolved: ResolvedRows,
     batch_end: BatchEnd,
     /// The size of the next batch.
     batch_pointers: usize,
+    /// The rows that the caller expects to need.
+    rows_hint: u64,
+    rows_emitted: u64,
+    pointers_examined: u64,
+    /// The value of `pointers_examined` at which an aggregate's tombstone count last restarted.
+    page_start: u64,
     /// The most pointers to resolve at once, which falls if their rows are large.
     fetch_pointers: usize,
     /// The most pointers to read from one partition. It starts at the limit on its rows, and rises
@@ -65,6 +87,8 @@ struct ViewRead {
     /// The last pointer that has been emitted or skipped, or the end of the previous page.
     consumed: Option<ViewPosition>,
     partition: PartitionCounts,
+    /// Whether a local lookup has not sufficed for some base row.
+    has_needed_read: bool,
     has_advanced: bool,
     is_paused: bool,
     yield_per_page: bool,
@@ -75,8 +99,10 @@ struct ViewRead {
 struct PartitionCounts {
     /// The rows emitted, including those of earlier pages.
     rows: u32,
-    /// The position of the first of `stale_pointers`, and the value of `rows` there.
-    first_stale: Option<(Slice, u32)>,
+    /// The pointers that were not stale, including those that the view's filter has rejected.
+    live_pointers: u64,
+    /// The position of the first of `stale_pointers`, and the value of `live_pointers` there.
+    first_stale: Option<(Slice, u64)>,
     /// The stale pointers of the current slice in which they are dense.
     stale_pointers: u64,
     /// Whether the sink has seen its start, but not its end.
@@ -115,6 +141,11 @@ impl Coordinator {
         }
         // An aggregate has the full timeout for each of its reads.
         let deadline = if params.yield_per_page { Duration::MAX } else { now + timeout };
+        let mut key_filter = None;
+        if let RowSelection::Filter(filter) = &command.selection {
+            let filter = BoundFilter::from_row_filter(&**filter).map_err(storage_error)?;
+            key_filter = filter.on_primary_key();
+        }
         let reader = ViewReader {
             coordinator: Arc::clone(self),
             request: context.with_deadline(deadline),
@@ -124,6 +155,7 @@ impl Coordinator {
             read_repair: params.read_repair,
             serial_reader: params.consistency.is_serial().then(|| serial_reader.clone() as _),
             sweep_replicas: None,
+            key_filter,
         };
         let aliases = KeyAliases::translate(mapping, &mut command.partitions)?;
         let view = Box::new(ViewRead::new(reader, aliases, &command, &params));
@@ -193,15 +225,21 @@ impl ViewRead {
             reader: Arc::new(reader),
             aliases,
             command: command.clone(),
-            resolved: VecDeque::new(),
-            memory: Vec::new(),
-            unresolved: VecDeque::new(),
-            batch_end: BatchEnd::Full,
-            batch_pointers: params.rows_hint.clamp(1, BATCH_POINTERS_MAX as u64) as usize,
+            batch: Arc::default(),
+            batch_memory: None,
+            next: 0,
+            resolved: ResolvedRows::default(),
+            batch_end: BatchEnd::Consumed,
+            batch_pointers: params.rows_hint.clamp(1, LOOKUP_POINTERS_MAX as u64) as usize,
+            rows_hint: params.rows_hint,
+            rows_emitted: 0,
+            pointers_examined: 0,
+            page_start: 0,
             fetch_pointers: FIRST_FETCH_POINTERS,
             partition_pointers: if command.distinct { 1 } else { command.rows_per_partition_max },
             consumed,
             partition: PartitionCounts { rows, ..PartitionCounts::default() },
+            has_needed_read: false,
             has_advanced: false,
             is_paused: false,
             yield_per_page: params.yield_per_page,
@@ -234,7 +272,7 @@ impl ViewRead {
                     caller.yield_turn().await;
                 }
                 Some(status) => break status,
-                None if self.unresolved.is_empty() => {
+                None if self.next == self.batch.pointers.len() => {
                     if let ReadStatus::TombstoneLimit = self.read_pointers(&mut caller).await? {
                         break ReadStatus::TombstoneLimit;
                     }
@@ -259,15 +297,18 @@ impl ViewRead {
         command.selection = RowSelection::All;
         command.distinct = false;
         command.rows_per_partition_max = self.partition_pointers;
+        // The caller divides an aggregate into pages by its rows, which filters may keep from it.
+        if self.yield_per_page && self.pointers_examined - self.page_start >= self.rows_hint {
+            self.page_start = self.pointers_examined;
+            caller.progress.tombstones = 0;
+        }
         // The thresholds apply to each listed partition separately.
         let is_listed = matches!(command.partitions, Partitions::Many(_));
         let ReadProgress { tombstones, deferred, .. } = caller.progress;
         if !is_listed {
             command.tombstones_max = command.tombstones_max.saturating_sub(tombstones);
         }
-        let count = self.batch_pointers;
-        // If this batch does not suffice, stale pointers or a filter may be discarding most rows.
-        self.batch_pointers = (2 * count).min(BATCH_POINTERS_MAX);
+        let count = self.next_batch_size()?;
         let from = self.consumed.as_ref();
         let (mut read, mut batch) =
             PointerBatch::plan(&self.reader, command, from, count, self.yield_per_page, deferred)?;
@@ -284,9 +325,17 @@ impl ViewRead {
             }
         }
 
-        self.batch_end = batch.end(&read);
-        self.unresolved = batch.pointers.into();
+        self.batch_end = batch.take_end(&read).map_or(BatchEnd::Complete, BatchEnd::At);
+        self.pointers_examined += batch.examined as u64;
+        let accepted = batch.list.pointers.len();
+        self.batch_memory = None;
+        if accepted > BATCH_POINTERS_MAX {
+            self.batch_memory = reserve(&self.reader, batch.list.heap_bytes())?;
+        }
+        self.batch = Arc::new(batch.list);
+        self.next = 0;
         let progress = &mut caller.progress;
+        progress.scanned.rows += (batch.examined - accepted) as u64;
         if is_listed {
             progress.tombstones = progress.tombstones.max(read.tombstones());
         } else {
@@ -297,39 +346,77 @@ impl ViewRead {
         Ok(ReadStatus::Done)
     }
 
-    /// Reads the base rows of the next unresolved pointers.
-    async fn read_base_rows(&mut self, caller: &mut Caller) -> Result<()> {
-        let count = self.unresolved.len().min(self.fetch_pointers);
-        let pointers = self.unresolved.drain(..count);
-        let (mut read, mut rows) =
-            BaseRows::plan(&self.reader, pointers, &self.command, caller.progress.deferred)?;
-        loop {
-            let status = rows.try_read(&mut read, &mut caller.budget)?;
-            if is_finished(&status) {
-                break;
+    fn next_batch_size(&mut self) -> Result<usize> {
+        let mut count = self.batch_pointers;
+        if count > BATCH_POINTERS_MAX {
+            let missing_rows = self.rows_hint.saturating_sub(self.rows_emitted);
+            if !self.reader.can_look_up()? {
+                count = BATCH_POINTERS_MAX;
+            } else if missing_rows > 0 && self.rows_emitted > 0 {
+                let needed =
+                    missing_rows.saturating_mul(self.pointers_examined) / self.rows_emitted;
+                count = needed.clamp(BATCH_POINTERS_MAX as u64, count as u64) as usize;
             }
-            caller.wait_for_read(&self.reader.coordinator, &mut read, status).await;
         }
-        self.add_base_rows(rows, &mut caller.progress);
-        caller.progress.scanned.tombstones += read.scanned().tombstones;
-        caller.progress.observe(read.newest_position());
+        // If this batch does not suffice, stale pointers or a filter may be discarding most rows.
+        self.batch_pointers = (2 * self.batch_pointers).min(LOOKUP_POINTERS_MAX);
+        Ok(count)
+    }
+
+    /// Reads the base rows of the next pointers.
+    async fn read_base_rows(&mut self, caller: &mut Caller) -> Result<()> {
+        let indexes = self.next..self.batch.pointers.len().min(self.next + self.fetch_pointers);
+        let mut rows = BaseRows::new(&self.reader, &self.batch, indexes, &self.command);
+        while !rows.is_complete() {
+            // The ring may change between turns.
+            if self.reader.can_look_up()? {
+                match rows.look_up_rows(&mut caller.budget)? {
+                    LookupStatus::Done => break,
+                    LookupStatus::Yield => {
+                        caller.progress.is_local = true;
+                        caller.yield_turn().await;
+                        continue;
+                    }
+                    LookupStatus::NeedsRead => {}
+                }
+            }
+            // These rows may each wait for a disk, and a page cannot end in between.
+            self.has_needed_read = true;
+            if rows.remaining() > BATCH_POINTERS_MAX {
+                self.fetch_pointers = BATCH_POINTERS_MAX;
+                return Ok(());
+            }
+            let mut read = rows.plan_read(caller.progress.deferred)?;
+            loop {
+                let status = rows.try_read(&mut read, &mut caller.budget)?;
+                if is_finished(&status) {
+                    break;
+                }
+                caller.wait_for_read(&self.reader.coordinator, &mut read, status).await;
+            }
+            caller.progress.scanned.tombstones += read.scanned().tombstones;
+            caller.progress.observe(read.newest_position());
+        }
+        caller.progress.scanned.tombstones += rows.lookup.scanned.tombstones;
+        caller.progress.observe(rows.lookup.newest_log_position);
+        self.add_base_rows(rows.into_resolved(), &mut caller.progress);
         Ok(())
     }
 
     /// Queues the result of a base read for emitting. If it has overflowed, the pointers are
     /// resolved again in smaller groups. A single pointer cannot overflow.
-    fn add_base_rows(&mut self, rows: BaseRows, progress: &mut ReadProgress) {
-        let count = rows.pointers.len();
-        let rows_in_target = (FETCH_BYTES_TARGET * rows.matches).checked_div(rows.bytes);
-        let pointers_max = (2 * self.fetch_pointers).min(BATCH_POINTERS_MAX);
+    fn add_base_rows(&mut self, rows: ResolvedRows, progress: &mut ReadProgress) {
+        let count = rows.resolutions.len();
+        let rows_in_target = (FETCH_BYTES_TARGET * rows.matches).checked_div(rows.bytes.len());
+        let mut pointers_max = LOOKUP_POINTERS_MAX;
+        if self.has_needed_read {
+            pointers_max = (2 * self.fetch_pointers).min(BATCH_POINTERS_MAX);
+        }
         self.fetch_pointers = rows_in_target.unwrap_or(pointers_max).clamp(1, pointers_max);
         if rows.has_overflowed {
-            for (pointer, _) in rows.pointers.into_iter().rev() {
-                self.unresolved.push_front(pointer);
-            }
             return;
         }
-        let stale = count - rows.matches;
+        let stale = count - rows.matches - rows.filtered;
         let ViewReader { coordinator, request, mapping, .. } = &*self.reader;
         coordinator.view_read_metrics.pointers.add(count as u64);
         coordinator.view_read_metrics.stale_pointers.add(stale as u64);
@@ -339,8 +426,7 @@ impl ViewRead {
         });
         // Each resolved pointer counts as a row.
         progress.scanned.rows += count as u64;
-        self.resolved = rows.pointers.into();
-        self.memory = rows.memory;
+        self.resolved = rows;
     }
 
     /// Emits the resolved rows. Returns `None` if another read must follow.
@@ -350,20 +436,20 @@ impl ViewRead {
         budget: &mut Budget,
         should_pause: bool,
     ) -> Result<Option<ReadStatus>> {
-        while let Some((pointer, row)) = self.resolved.pop_front() {
-            budget.spend_row(row.as_ref().map_or(0, Vec::len));
-            if self.consume(pointer, row.as_deref(), sink)? == Flow::Stop {
+        let resolved = std::mem::take(&mut self.resolved);
+        while self.next < resolved.end() {
+            if self.consume(&resolved, sink, budget)? == Flow::Stop {
                 return Ok(Some(ReadStatus::Stopped));
             }
-            if budget.is_exhausted() && !self.resolved.is_empty() {
+            if budget.is_exhausted() && self.next < resolved.end() {
+                self.resolved = resolved;
                 return Ok(Some(ReadStatus::Yield));
             }
         }
-        self.memory.clear();
-        if self.unresolved.is_empty() {
-            match std::mem::replace(&mut self.batch_end, BatchEnd::Full) {
-                BatchEnd::Full => {}
-                BatchEnd::Paused(position) => {
+        if self.next == self.batch.pointers.len() {
+            match std::mem::replace(&mut self.batch_end, BatchEnd::Consumed) {
+                BatchEnd::Consumed => {}
+                BatchEnd::At(position) => {
                     if self.move_to(position, sink) == Flow::Stop {
                         return Ok(Some(ReadStatus::Stopped));
                     }
@@ -380,52 +466,82 @@ impl ViewRead {
                 return Ok(Some(ReadStatus::Done));
             }
         }
-        if should_pause && self.has_advanced {
+        // An aggregate would read the rest of the batch again, and its lookups never wait.
+        let finishes_batch =
+            self.yield_per_page && !self.has_needed_read && self.next < self.batch.pointers.len();
+        if should_pause && self.has_advanced && !finishes_batch {
             self.is_paused = true;
             return Ok(Some(ReadStatus::Stopped));
         }
         Ok(budget.is_exhausted().then_some(ReadStatus::Yield))
     }
 
-    /// Emits the row of the next pointer, unless it is stale. Returns whether the sink has stopped.
+    /// Emits the rows of the next pointers, within one partition. Returns whether the
+    /// sink has stopped.
     fn consume(
         &mut self,
-        pointer: Pointer,
-        row: Option<&[u8]>,
+        resolved: &ResolvedRows,
         sink: &mut dyn Sink,
+        budget: &mut Budget,
     ) -> Result<Flow> {
-        let Pointer { partition, position, is_at_limit, .. } = pointer;
-        let here = ViewPosition { partition: partition.clone(), position: Some(position.clone()) };
-        if self.move_to(here, sink) == Flow::Stop {
+        let batch = Arc::clone(&self.batch);
+        let mut pointer = &batch.pointers[self.next];
+        let partition = batch.partition(pointer);
+        let partition_index = pointer.partition;
+        let is_in_partition = |index: usize| {
+            batch.pointers.get(index).is_some_and(|other| other.partition == partition_index)
+        };
+        self.has_advanced = true;
+        let is_new = self.consumed.as_ref().is_some_and(|last| last.partition != *partition);
+        if is_new && self.end_partition(sink) == Flow::Stop {
             return Ok(Flow::Stop);
         }
         let mut flow = Flow::Continue;
-        if let Some(row) = row {
-            flow = self.emit_row(&partition, &position, row, sink)?;
-        } else {
-            self.count_stale_pointer(&partition, &position);
+        while flow == Flow::Continue && self.next < resolved.end() && is_in_partition(self.next) {
+            pointer = &batch.pointers[self.next];
+            let resolution = &resolved.resolutions[self.next - resolved.start];
+            self.next += 1;
+            if let Resolution::Stale = resolution {
+                self.count_stale_pointer(partition, batch.position(pointer));
+            } else {
+                self.partition.live_pointers += 1;
+            }
+            let row = resolved.row(resolution);
+            if let Some(row) = row {
+                flow = self.emit_row(partition, batch.position(pointer), row, sink)?;
+            }
+            budget.spend_row(row.map_or(0, <[u8]>::len));
+            if budget.is_exhausted() {
+                break;
+            }
         }
+        let position = (flow != Flow::NextPartition).then(|| Slice::copy(batch.position(pointer)));
+        self.consumed = Some(ViewPosition { partition: partition.clone(), position });
         if flow == Flow::NextPartition {
-            return Ok(self.skip_partition(partition, sink));
+            while is_in_partition(self.next) {
+                self.next += 1;
+            }
+            return Ok(self.end_partition(sink));
         }
-        if flow == Flow::Continue && is_at_limit {
+        if flow == Flow::Continue && pointer.is_at_limit {
             // The partition needs more pointers than the batch holds of it.
             self.partition_pointers = self.partition_pointers.saturating_mul(4);
-            self.resolved.clear();
-            self.unresolved.clear();
-            self.batch_end = BatchEnd::Full;
+            self.next = batch.pointers.len();
+            self.batch_end = BatchEnd::Consumed;
         }
         Ok(flow)
     }
 
     /// Reports the partition to the sweep if it has many stale pointers close together.
-    fn count_stale_pointer(&mut self, partition: &PartitionKey, position: &Slice) {
-        let PartitionCounts { rows, first_stale, stale_pointers, .. } = &mut self.partition;
-        let (first, rows_before) = first_stale.get_or_insert_with(|| (position.clone(), *rows));
+    fn count_stale_pointer(&mut self, partition: &PartitionKey, position: &[u8]) {
+        let PartitionCounts { live_pointers, first_stale, stale_pointers, .. } =
+            &mut self.partition;
+        let (first, live_before) =
+            first_stale.get_or_insert_with(|| (Slice::copy(position), *live_pointers));
         let live_max = STALE_POINTERS_TO_REPORT.max(*stale_pointers) * LIVE_POINTERS_PER_STALE_MAX;
-        if u64::from(*rows - *rows_before) > live_max {
-            *first = position.clone();
-            *rows_before = *rows;
+        if *live_pointers - *live_before > live_max {
+            *first = Slice::copy(position);
+            *live_before = *live_pointers;
             *stale_pointers = 0;
         }
         *stale_pointers += 1;
@@ -433,12 +549,12 @@ impl ViewRead {
             return;
         }
         let coordinator = &self.reader.coordinator;
-        // The copies do not keep the page of the pointers in memory. The read may be reversed.
+        // The read may be reversed.
         coordinator.stale_partitions.insert(StaleSlice {
             view: self.command.table,
-            partition: partition.as_ref().to_key(),
-            first: Slice::copy(first.as_bytes().min(position.as_bytes())),
-            last: Slice::copy(first.as_bytes().max(position.as_bytes())),
+            partition: partition.clone(),
+            first: Slice::copy(first.as_bytes().min(position)),
+            last: Slice::copy(first.as_bytes().max(position)),
             pointers: *stale_pointers,
             reported_at: coordinator.clock.monotonic(),
         });
@@ -466,6 +582,7 @@ impl ViewRead {
         } else {
             sink.row(position, row)
         };
+        self.rows_emitted += 1;
         self.partition.rows = self.partition.rows.saturating_add(1);
         if flow == Flow::Continue && self.partition.rows >= self.command.rows_per_partition_max {
             return Ok(Flow::NextPartition);
@@ -489,16 +606,6 @@ impl ViewRead {
         }
         self.consumed = Some(position);
         flow
-    }
-
-    fn skip_partition(&mut self, partition: PartitionKey, sink: &mut dyn Sink) -> Flow {
-        while self.resolved.front().is_some_and(|(next, _)| next.partition == partition) {
-            self.resolved.pop_front();
-        }
-        while self.unresolved.front().is_some_and(|next| next.partition == partition) {
-            self.unresolved.pop_front();
-        }
-        self.move_to(ViewPosition { partition, position: None }, sink)
     }
 
     /// Returns [`Flow::Stop`] or [`Flow::Continue`].

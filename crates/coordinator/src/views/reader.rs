@@ -6,7 +6,7 @@ use std::task::Poll;
 use cql_lite::wire::Consistency;
 use helenus_request::context::RequestContext;
 use helenus_request::error::Result;
-use helenus_schema::{ReadRepair, ViewMapping};
+use helenus_schema::{BoundFilter, ReadRepair, ViewFilter, ViewMapping};
 use helenus_storage::model::KeyspaceId;
 use helenus_storage::{Budget, ReadCommand, ReadStatus, Sink};
 use helenus_telemetry::{Counter, Registry};
@@ -54,9 +54,28 @@ pub(super) struct ViewReader {
     pub(super) read_repair: ReadRepair,
     /// Present if the reads serve a sweep rather than a client.
     pub(super) sweep_replicas: Option<Arc<ScanReplicas>>,
+    /// The part of the query's filter that pointers can decide.
+    pub(super) key_filter: Option<BoundFilter>,
 }
 
 impl ViewReader {
+    /// Returns the view's own filter on base rows. A sweep must keep the pointers that it rejects.
+    pub(super) fn view_filter(&self) -> Option<&ViewFilter> {
+        #[cfg(feature = "fault-injection")]
+        if helenus_fault_injection::InjectedFault::SweepFilteredRows.is_active() {
+            return self.mapping.filter();
+        }
+        self.mapping.filter().filter(|_| self.sweep_replicas.is_none())
+    }
+
+    /// Returns whether the local engine's lookup can fetch the base rows.
+    pub(super) fn can_look_up(&self) -> Result<bool> {
+        if self.view_filter().is_some_and(|filter| filter.reads_static_row) {
+            return Ok(false);
+        }
+        self.coordinator.read_planner.reads_all_locally(self.keyspace, self.consistency)
+    }
+
     /// Plans a read of the view's pointers or of its base table.
     pub(super) fn read(&self, command: ReadCommand, params: ReadParams<'_>) -> Result<Read> {
         let ViewReader { coordinator, request, keyspace, .. } = self;

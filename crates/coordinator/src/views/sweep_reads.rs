@@ -9,8 +9,9 @@ use helenus_schema::{ReadRepair, ViewMapping};
 use helenus_storage::model::{ColumnSet, Entry, RowRef};
 use helenus_storage::{Partitions, ReadCommand, ReadStatus};
 
-use super::base_read::{BaseRows, ResolvedPointer};
-use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerBatch, ViewPosition};
+use super::base_read::BaseRows;
+use super::pointer_list::{Pointer, PointerList};
+use super::pointer_read::{BATCH_POINTERS_MAX, PointerBatch, ViewPosition};
 use super::reader::ViewReader;
 use super::scan_replicas::ScanReplicas;
 use crate::requests::Coordinator;
@@ -110,18 +111,12 @@ impl SweepReader<'_> {
             }
             batch.try_read(read, turn.budget)
         });
-        let (read, batch) = read.await?;
+        let (read, mut batch) = read.await?;
 
-        let end = batch.end(&read);
-        let pointers = batch.pointers;
-        let next = match end {
-            BatchEnd::Full => pointers.last().map(|last| ViewPosition {
-                partition: last.partition.clone(),
-                position: Some(last.position.clone()),
-            }),
-            BatchEnd::Paused(position) => Some(position),
-            BatchEnd::Complete => None,
-        };
+        let next = batch.take_end(&read);
+        let PointerBatch { list, timestamps, .. } = batch;
+        let pointers = list.pointers.iter().zip(timestamps);
+        let pointers = pointers.map(|(pointer, time)| list.to_pointer(pointer, time)).collect();
         Ok(PointerPage { pointers, next })
     }
 
@@ -141,8 +136,8 @@ impl SweepReader<'_> {
     ) -> Result<StalePointers> {
         let mut stale = StalePointers::default();
         let mut unknown = Vec::new();
-        for (pointer, row) in self.read_base_rows(pointers, ColumnSet::new([]), now).await? {
-            match row.as_deref().map(RowExpiry::of) {
+        for (pointer, expiry) in self.read_base_rows(pointers, ColumnSet::new([]), now).await? {
+            match expiry {
                 Some(RowExpiry::Unknown) => unknown.push(pointer),
                 Some(expiry) => stale.expiries.extend(expiry.seconds()),
                 None => stale.pointers.push(pointer),
@@ -163,18 +158,18 @@ impl SweepReader<'_> {
         }
         // The sample only schedules the next sweep, so a row that is too large must not fail this one.
         let rows = self.read_base_rows(pointers, ColumnSet::All, now).await.unwrap_or_default();
-        let rows = rows.iter().filter_map(|(_, row)| row.as_deref());
-        let sample: Vec<RowExpiry> = rows.map(RowExpiry::of).collect();
+        let sample: Vec<RowExpiry> = rows.iter().filter_map(|(_, expiry)| *expiry).collect();
         if sample.is_empty() { vec![RowExpiry::Unknown] } else { sample }
     }
 
-    /// Reads the view's key column and `columns`. A read of all columns may omit rows that match.
+    /// Reads the view's key column and `columns`, and returns each pointer with an expiry unless it
+    /// is stale. A read of all columns may omit rows that match.
     async fn read_base_rows(
         self,
         pointers: Vec<Pointer>,
         columns: ColumnSet,
         now: i64,
-    ) -> Result<Vec<ResolvedPointer>> {
+    ) -> Result<Vec<(Pointer, Option<RowExpiry>)>> {
         let SweepReader { coordinator, context, mapping, .. } = self;
         if pointers.is_empty() {
             return Ok(Vec::new());
@@ -182,7 +177,12 @@ impl SweepReader<'_> {
         let reader = self.view_reader();
         let mut command = ReadCommand::new(mapping.view.id, Partitions::Many(Vec::new()), now);
         command.columns = columns;
-        let (read, rows) = BaseRows::plan(&reader, pointers.into_iter(), &command, false)?;
+        let mut list = PointerList::default();
+        for pointer in &pointers {
+            list.push(mapping, pointer.partition.as_ref(), &pointer.position, false)?;
+        }
+        let mut rows = BaseRows::new(&reader, &Arc::new(list), 0..pointers.len(), &command);
+        let read = rows.plan_read(false)?;
         let status = Poll::Ready(ReadStatus::Yield);
         let read = read.run(coordinator, context, status, rows, |read, rows, turn| {
             rows.try_read(read, turn.budget)
@@ -190,7 +190,9 @@ impl SweepReader<'_> {
         let (read, rows) = read.await?;
         // A crash must not undo a write because of which a pointer is deleted.
         coordinator.replica.wait_until_durable(read.newest_position()).await?;
-        Ok(rows.pointers)
+        let rows = rows.into_resolved();
+        let expiries = rows.resolutions.iter().map(|each| rows.row(each).map(RowExpiry::of));
+        Ok(pointers.into_iter().zip(expiries).collect())
     }
 
     fn view_reader(self) -> Arc<ViewReader> {
@@ -204,6 +206,7 @@ impl SweepReader<'_> {
             read_repair: ReadRepair::Blocking,
             serial_reader: None,
             sweep_replicas: Some(Arc::clone(replicas)),
+            key_filter: None,
         })
     }
 }

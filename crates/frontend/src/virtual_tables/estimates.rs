@@ -6,7 +6,7 @@ use helenus_storage::model::Token;
 use super::{NodeVirtualTables, saturating_i64};
 use helenus_cluster::ring::TokenRange;
 use helenus_schema::system::values::{bigint, text};
-use helenus_schema::{Schema, TableSource};
+use helenus_schema::{Schema, TableSource, ViewMapping};
 
 /// Cassandra's minimum token. As a range start or end, it means that end of the ring.
 const MIN_TOKEN: i64 = i64::MIN;
@@ -20,6 +20,14 @@ fn unwrap_range(range: &TokenRange) -> Vec<(i64, i64)> {
 }
 
 impl NodeVirtualTables {
+    /// Returns how much larger the rows that a read of a view visits are than its pointers.
+    fn view_scale(&self, mapping: &ViewMapping) -> f64 {
+        let engine = self.coordinator.replica.engine();
+        let base_bytes = engine.mean_row_bytes(mapping.base.id);
+        let pointer_bytes = engine.mean_row_bytes(mapping.view.id);
+        base_bytes.zip(pointer_bytes).map_or(1.0, |(base, pointer)| base / pointer)
+    }
+
     /// Returns one row per table, range type and local token range.
     pub(super) fn size_estimates(
         &self,
@@ -49,6 +57,7 @@ impl NodeVirtualTables {
             else {
                 continue;
             };
+            let scale = schema.view_mapping(table.id).map_or(1.0, |view| self.view_scale(view));
             let (starts, ends) = extents.split_at(ranges.len());
             for range_type in range_types {
                 for (((start, end), start_totals), end_totals) in
@@ -61,7 +70,8 @@ impl NodeVirtualTables {
                     };
                     // Round before subtracting, so that the ranges add up to the total.
                     let partitions = end_totals.partitions.round() - partitions_before.round();
-                    let mean_bytes = (end_totals.bytes - bytes_before) / partitions.max(1.0);
+                    let mean_bytes =
+                        scale * (end_totals.bytes - bytes_before) / partitions.max(1.0);
                     let mut row = vec![text(&table.keyspace), text(&table.name)];
                     row.extend(range_type.map(text));
                     row.extend([text(start.to_string()), text(end.to_string())]);

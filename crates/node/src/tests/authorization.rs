@@ -215,6 +215,17 @@ fn system_tables_reveal_only_selectable_data() {
 }
 
 #[test]
+fn monitoring_tables_need_their_own_grant() {
+    let secured = SecuredNode::new(Authenticator::Password);
+    for table in ["snapshots", "pending_hints", "streaming", "repairs", "tombstones_per_read"] {
+        let select = format!("SELECT * FROM system_views.{table}");
+        secured.assert_denied(&select, &format!("<table system_views.{table}>"));
+    }
+    secured.admin(&["GRANT SELECT ON KEYSPACE system_views TO r"]);
+    assert!(secured.rows("SELECT table_name FROM system_views.rows_per_read").contains("'t'"));
+}
+
+#[test]
 fn transitional_mode_enforces_only_masks_and_protected_tables() {
     let secured = SecuredNode::new(Authenticator::Transitional);
     let anonymous = SecuredNode { client: Identity::Anonymous, ..secured };
@@ -254,6 +265,26 @@ fn every_selector_sees_the_masked_value() {
     assert_eq!(rows(), "7; 8");
     secured.admin(&["REVOKE UNMASK ON KEYSPACE k FROM r"]);
     assert_eq!(rows(), "-1; -1");
+}
+
+#[test]
+fn view_that_filters_on_a_masked_column_needs_select_masked() {
+    let secured = SecuredNode::new(Authenticator::Password);
+    secured.admin(&[
+        "GRANT SELECT ON k.m TO r",
+        "CREATE MATERIALIZED VIEW k.v AS SELECT k FROM k.m WHERE c IS NOT NULL AND open = 0 \
+         PRIMARY KEY (c, k)",
+    ]);
+    // Unlike the query, this does not wait for the view's build.
+    let explain = secured.prepare("EXPLAIN SELECT k FROM k.v");
+    let is_allowed =
+        || execute_as(&secured.node, &secured.client, &explain, QueryOptions::default()).is_ok();
+    assert!(is_allowed());
+    secured.admin(&["ALTER TABLE k.m ALTER open MASKED WITH DEFAULT"]);
+    assert!(!is_allowed());
+    secured.assert_denied("SELECT k FROM k.v", "cannot query masked columns [open]");
+    secured.admin(&["GRANT SELECT_MASKED ON k.m TO r"]);
+    assert!(is_allowed());
 }
 
 #[test]

@@ -185,6 +185,11 @@ impl Filter {
         self.index_name() == Some(name)
     }
 
+    /// Returns whether the filter would select partitions if its column were a partition key.
+    pub(crate) fn lists_values(&self) -> bool {
+        self.is_equality() || matches!(self.predicate, FilterPredicate::In(_))
+    }
+
     pub(super) fn is_equality(&self) -> bool {
         self.predicate.operator() == Some(IndexOperator::Equal(IndexTarget::Simple))
     }

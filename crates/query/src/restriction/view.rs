@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cql_lite::ast::{self, CompareOperator, Identifier, InValues, Predicate, RelationTarget};
+use cql_lite::ast::{self, CompareOperator, InValues, Predicate, RelationTarget};
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, LikeKind, Table, ViewOperator, ViewRestriction};
 
@@ -10,6 +10,14 @@ use super::filter::parse_pattern;
 use super::relation::element_receiver;
 use super::{RestrictionsBuilder, StatementKind, find_column};
 use crate::term::{Environment, Receiver, TermCompiler};
+
+/// The evaluated `WHERE` clause of a view.
+pub(crate) struct ViewClause {
+    pub(crate) restrictions: Vec<ViewRestriction>,
+    /// The base table's only partition key column, if the clause leaves it out, as ScyllaDB allows.
+    pub(crate) implied_not_null: Option<String>,
+    pub(crate) warning: Option<String>,
+}
 
 /// Validates the relations of a view on `base`, and evaluates their terms. `key` is the view's
 /// primary key, all of which must be restricted.
@@ -21,26 +29,33 @@ pub(crate) fn view_restrictions(
     base: &Table,
     key: &[&Column],
     relations: &[ast::Relation],
-) -> Result<Vec<ViewRestriction>> {
-    let mut builder = RestrictionsBuilder::new(base, StatementKind::Select, true);
+) -> Result<ViewClause> {
+    // An index must not decide whether the output of `DESCRIBE` is valid.
+    let unindexed = Table { indexes: Default::default(), ..base.clone() };
+    let mut builder = RestrictionsBuilder::new(&unindexed, StatementKind::Select, true);
     let mut restricted = BTreeSet::new();
     let mut tests = Vec::new();
+    let mut not_null_tests = Vec::new();
+    let mut has_filter = false;
     for relation in relations {
-        let (names, predicate) = split_relation(relation)?;
-        let mut columns = Vec::new();
-        for name in names {
-            columns.push(find_column(base, name.as_str())?.1);
-        }
-        restricted.extend(columns.iter().map(|column| column.id));
-        if *predicate == Predicate::IsNotNull {
+        let test = Test::new(base, relation)?;
+        restricted.extend(test.columns.iter().map(|column| column.id));
+        let is_on_key = test.columns.iter().all(|column| key.contains(column));
+        if *test.predicate == Predicate::IsNotNull && test.map_key.is_none() {
+            if !is_on_key && !test.is_tuple {
+                not_null_tests.push(test);
+            }
             continue;
         }
+        if is_on_key && (test.map_key.is_some() || *test.predicate == Predicate::IsNull) {
+            return Err(Error::invalid(format!(
+                "Cannot restrict the primary key of a materialized view with {relation}; compare \
+                 the whole column with a value"
+            )));
+        }
         builder.add(compiler, relation)?;
-        let is_tuple = matches!(
-            relation,
-            ast::Relation::Predicate { target: RelationTarget::Tuple { .. }, .. }
-        );
-        tests.push(Test { columns, is_tuple, predicate });
+        has_filter |= !is_on_key;
+        tests.push(test);
     }
     let filters = builder.finish(false, false)?.filters;
     if filters.iter().any(|filter| filter.column.kind == ColumnKind::Clustering)
@@ -51,44 +66,35 @@ pub(crate) fn view_restrictions(
         ));
     }
 
+    let mut implied_not_null = None;
+    if let [column] = base.partition_key.as_slice()
+        && restricted.insert(column.id)
+    {
+        implied_not_null = Some(column.name.clone());
+    }
     let unrestricted = key.iter().filter(|column| !restricted.contains(&column.id));
     if let Some(names) = joined_names(unrestricted) {
         return Err(Error::invalid(format!(
             "Primary key columns {names} must be restricted with 'IS NOT NULL' or otherwise"
         )));
     }
-    // A pointer must follow from the mutation alone, which has the key but not the other columns.
-    let tested = tests.iter().flat_map(|test| &test.columns);
-    if let Some(names) = joined_names(tested.filter(|column| !column.kind.is_key())) {
-        return Err(Error::invalid(format!(
-            "Non-primary key columns can only be restricted with 'IS NOT NULL' (got: {names} \
-             restricted illegally)"
-        )));
+    // A definition that Cassandra or ScyllaDB accepts must have the rows that it has there.
+    if has_filter {
+        tests.append(&mut not_null_tests);
     }
+    let ignored = joined_names(not_null_tests.iter().flat_map(|test| &test.columns));
+    let warning = ignored.map(|names| {
+        format!(
+            "As in Cassandra, IS NOT NULL has no effect on {names}, outside the view's primary \
+             key. To omit the rows in which a column is null, compare it with a value"
+        )
+    });
 
     let mut restrictions = Vec::new();
     for test in &tests {
         test.evaluate(compiler, environment, &mut restrictions)?;
     }
-    Ok(restrictions)
-}
-
-fn split_relation(relation: &ast::Relation) -> Result<(&[Identifier], &Predicate)> {
-    let ast::Relation::Predicate { target, predicate } = relation else {
-        return Err(Error::invalid(
-            "WHERE clause for a materialized view cannot contain custom index expressions",
-        ));
-    };
-    match target {
-        RelationTarget::Column(column) => Ok((std::slice::from_ref(column), predicate)),
-        RelationTarget::Element { .. } => {
-            Err(Error::invalid("Cannot restrict a map entry when defining a materialized view"))
-        }
-        RelationTarget::Tuple { columns, .. } => Ok((columns.as_slice(), predicate)),
-        RelationTarget::Token { .. } => {
-            Err(Error::invalid("Cannot use token relation when defining a materialized view"))
-        }
-    }
+    Ok(ViewClause { restrictions, implied_not_null, warning })
 }
 
 fn joined_names<'a, 'c: 'a>(columns: impl Iterator<Item = &'a &'c Column>) -> Option<String> {
@@ -96,14 +102,53 @@ fn joined_names<'a, 'c: 'a>(columns: impl Iterator<Item = &'a &'c Column>) -> Op
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-/// A valid relation other than `IS NOT NULL`.
+/// A relation of a view.
 struct Test<'a> {
     columns: Vec<&'a Column>,
     is_tuple: bool,
+    map_key: Option<&'a ast::Term>,
     predicate: &'a Predicate,
 }
 
-impl Test<'_> {
+impl<'a> Test<'a> {
+    fn new(base: &'a Table, relation: &'a ast::Relation) -> Result<Test<'a>> {
+        let (target, predicate) = match relation {
+            ast::Relation::Predicate { target, predicate } => (target, predicate),
+            ast::Relation::CustomIndex { .. } => {
+                return Err(Error::invalid(
+                    "WHERE clause for a materialized view cannot contain custom index expressions",
+                ));
+            }
+            ast::Relation::Disjunction(_) => {
+                return Err(Error::invalid(
+                    "WHERE clause for a materialized view cannot contain OR; use IN, or put the \
+                     OR in the queries of the view",
+                ));
+            }
+        };
+        let mut test = Test { columns: Vec::new(), is_tuple: false, map_key: None, predicate };
+        let names = match target {
+            RelationTarget::Column(column) => std::slice::from_ref(column),
+            RelationTarget::Element { column, key } => {
+                test.map_key = Some(key);
+                std::slice::from_ref(column)
+            }
+            RelationTarget::Tuple { columns, .. } => {
+                test.is_tuple = true;
+                columns.as_slice()
+            }
+            RelationTarget::Token { .. } => {
+                return Err(Error::invalid(
+                    "Cannot use token relation when defining a materialized view",
+                ));
+            }
+        };
+        for name in names {
+            test.columns.push(find_column(base, name.as_str())?.1);
+        }
+        Ok(test)
+    }
+
     fn is_partition_in(&self) -> bool {
         self.columns.iter().any(|column| column.kind == ColumnKind::PartitionKey)
             && matches!(self.predicate, Predicate::In(InValues::List(terms)) if terms.len() != 1)
@@ -151,6 +196,14 @@ impl Test<'_> {
         use ViewOperator::{Contains, ContainsKey, Equal, GreaterOrEqual, LessOrEqual};
         let one = std::slice::from_ref::<ast::Term>;
         let comparisons = match self.predicate {
+            Predicate::Compare {
+                operator: CompareOperator::Equal | CompareOperator::NotEqual,
+                value,
+            } if self.map_key.is_some() => vec![(ViewOperator::Entry, one(value))],
+            _ if self.map_key.is_some() => {
+                return Err(Error::invalid("A view can restrict a map entry only with = or !="));
+            }
+            Predicate::IsNull | Predicate::IsNotNull => vec![(ViewOperator::IsNull, &[][..])],
             Predicate::Compare { operator, value } => {
                 vec![(compare_operator(*operator), one(value))]
             }
@@ -165,10 +218,7 @@ impl Test<'_> {
                 vec![(ContainsKey, one(term))]
             }
             Predicate::Like(term) => vec![(Equal, one(term))],
-            Predicate::In(InValues::Marker(_))
-            | Predicate::NotIn(InValues::Marker(_))
-            | Predicate::IsNull
-            | Predicate::IsNotNull => {
+            Predicate::In(InValues::Marker(_)) | Predicate::NotIn(InValues::Marker(_)) => {
                 return Err(Error::server("a view's relation has no value to compare with"));
             }
         };
@@ -176,13 +226,14 @@ impl Test<'_> {
             self.predicate,
             Predicate::Compare { operator: CompareOperator::NotEqual, .. }
                 | Predicate::NotIn(_)
+                | Predicate::IsNotNull
                 | Predicate::NotContains(_)
                 | Predicate::NotContainsKey(_)
         );
         Ok((comparisons, is_negated))
     }
 
-    /// Returns a value for each column, or `None` if one is null.
+    /// Returns a value for each column, or a map key and value. Returns `None` if one is null.
     fn operand(
         &self,
         compiler: &mut TermCompiler<'_>,
@@ -194,13 +245,18 @@ impl Test<'_> {
             ast::Term::Tuple(tuple) if self.is_tuple => tuple.elements.as_slice(),
             term => std::slice::from_ref(term),
         };
-        let mut values = Vec::new();
+        let mut terms = Vec::new();
         for (column, component) in self.columns.iter().zip(components) {
+            terms.extend(self.map_key.map(|key| (key, element_receiver(column, true))));
             let receiver = match operator {
-                ViewOperator::Contains => element_receiver(column, false),
+                ViewOperator::Contains | ViewOperator::Entry => element_receiver(column, false),
                 ViewOperator::ContainsKey => element_receiver(column, true),
                 _ => Receiver::new(column.name.clone(), column.ty.clone()),
             };
+            terms.push((component, receiver));
+        }
+        let mut values = Vec::new();
+        for (component, receiver) in terms {
             let compiled = compiler.compile(component, &receiver)?;
             let value = compiled.evaluate(environment)?;
             let Some(bytes) = value.bytes() else { return Ok(None) };

@@ -220,6 +220,15 @@ impl Aggregator {
         self.pause(position)
     }
 
+    /// Records that the read has paused by itself, at a place that need not have a row.
+    pub(super) fn pause_at(&mut self, key: PartitionKey, position: Option<&[u8]>) {
+        if self.key.as_ref().or(self.resumed_partition.as_ref()) != Some(&key) {
+            self.partition_groups = 0;
+        }
+        self.key = Some(key);
+        self.pause(position);
+    }
+
     #[cold]
     fn pause(&mut self, position: Option<&[u8]>) -> Flow {
         let open_group = match (self.query.aggregates.grouping, self.groups.last()) {

@@ -10,7 +10,7 @@ use helenus_consensus::remove_filter_for_paxos;
 use helenus_coordinator::Partition;
 use helenus_coordinator::read::ReadReplica;
 use helenus_request::error::Result;
-use helenus_schema::{ColumnKind, TableSource};
+use helenus_schema::{Column, ColumnKind, TableSource, ViewMapping};
 use helenus_storage::index::Similarity;
 use helenus_storage::model::{PartitionBound, PositionRange};
 use helenus_storage::{Partitions, RowSelection};
@@ -30,8 +30,10 @@ use crate::explain::{
 use crate::guardrails::statement::check_select;
 use crate::masks::ColumnMasks;
 use crate::request::Request;
-use crate::restriction::Filter;
+use crate::restriction::{Filter, find_column};
 use crate::term::Environment;
+
+const ON_POINTERS: &str = "on the view's keys, before any base row is read";
 
 /// A `SELECT` that is being explained.
 struct SelectExplainer<'a> {
@@ -60,7 +62,9 @@ pub(crate) fn explain(
     }
     let environment = request.environment(bindings);
     let mut bound = BoundSelect::new(request, plan, &environment, masks, writer)?;
-    remove_filter_for_paxos(&mut bound.command, bound.consistency);
+    if !plan.table.is_view() {
+        remove_filter_for_paxos(&mut bound.command, bound.consistency);
+    }
     // Slices do not affect the route, and each subread would copy them.
     let slices = std::mem::take(&mut bound.command.slices);
     // The replicas of a view hold no cells to filter.
@@ -289,9 +293,77 @@ impl SelectExplainer<'_> {
             text.push_str(", after completing its transactions");
         }
         out.push("base", text);
+        if let Some(mapping) = self.request.schema.view_mapping(table.id) {
+            let filtered = mapping.filter().map_or(&[][..], |filter| &filter.columns[..]);
+            let is_filtered = |column: &&Column| filtered.contains(&column.id);
+            let is_read = |column: &&Column| {
+                self.bound.command.columns.contains(column.id)
+                    || mapping.key_column() == Some(*column)
+                    || is_filtered(column)
+            };
+            let cells = || mapping.base.statics.iter().chain(&mapping.base.regulars);
+            match column_names(cells().filter(is_read)).as_str() {
+                "" => out.push("columns", "only whether the base row exists"),
+                names => out.push("columns", format!("{names} of the base row")),
+            }
+            if !filtered.is_empty() {
+                let names = column_names(cells().filter(is_filtered));
+                out.push("filter", format!("the view's restriction of {names}, on each base row"));
+            }
+        }
         if let Err(error) = self.request.services.coordinator.check_view_built(table.id) {
             out.push("rejected", error.message);
         }
+    }
+
+    fn is_on_pointers(&self, filter: &Filter) -> bool {
+        self.plan.table.is_view()
+            && filter.column.kind.is_key()
+            && matches!(self.bound.command.selection, RowSelection::Filter(_))
+    }
+
+    /// Returns whether the query names partitions of a view that has all the columns that it reads.
+    fn is_served_by(&self, mapping: &ViewMapping) -> bool {
+        let table = &self.plan.table;
+        let restrictions = &self.plan.restrictions;
+        let reference = |column: &Column| Some(find_column(table, &column.name).ok()?.0);
+        let is_listed = |column: &Column| {
+            let Some(column) = reference(column) else { return false };
+            restrictions.has_equality(column)
+                || restrictions.filters.iter().any(|f| f.column == column && f.lists_values())
+        };
+        let is_missing = |column: &Column| {
+            self.bound.command.columns.contains(column.id)
+                && mapping.view.column_by_id(column.id).is_none()
+        };
+        mapping.view.partition_key.iter().all(is_listed)
+            && !table.statics.iter().chain(&table.regulars).any(is_missing)
+    }
+
+    /// Proposes the views that avoid a scan. Returns whether one is certain to have all rows.
+    fn push_view_advice(&self, out: &mut Explanation) -> bool {
+        let views = self.request.schema.views_of(self.plan.table.id).iter();
+        let mut has_complete_view = false;
+        for mapping in views.filter(|mapping| self.is_served_by(mapping)).take(LISTED_MAX) {
+            let view = &mapping.view;
+            let key = column_names(view.partition_key.iter());
+            let mut text = format!("the view {} is partitioned by {key}", table_name(view));
+            let omits_nulls = mapping
+                .key_column()
+                .is_some_and(|column| view.clustering.iter().any(|other| other.id == column.id));
+            match &view.view {
+                Some(definition) if omits_nulls || !definition.restrictions.is_empty() => {
+                    text =
+                        format!("{text}, but has only the rows where {}", definition.where_clause);
+                }
+                _ => {
+                    text.push_str("; query it instead");
+                    has_complete_view = true;
+                }
+            }
+            out.push("advice", text);
+        }
+        has_complete_view
     }
 
     fn push_filters(&self, is_pushed_down: bool, out: &mut Explanation) {
@@ -315,6 +387,7 @@ impl SelectExplainer<'_> {
         };
         let place = if is_pushed_down { "on the replicas" } else { post_filter_place };
         for filter in self.unindexed.iter().take(LISTED_MAX) {
+            let place = if self.is_on_pointers(filter) { ON_POINTERS } else { place };
             out.push("filter", format!("{}, {place}", filter.describe()));
         }
         out.end_list("filter", self.unindexed.len());
@@ -324,7 +397,10 @@ impl SelectExplainer<'_> {
             // Replicas test the static row apart from the other rows.
             let reads_both = reads(ColumnKind::Static)
                 && (reads(ColumnKind::Clustering) || reads(ColumnKind::Regular));
-            let place = if reads_both { post_filter_place } else { place };
+            let mut place = if reads_both { post_filter_place } else { place };
+            if disjunction.leaves().all(|filter| self.is_on_pointers(filter)) {
+                place = ON_POINTERS;
+            }
             out.push("filter", format!("{}, {place}", disjunction.map(Filter::describe)));
         }
         out.end_list("filter", disjunctions.len());
@@ -381,17 +457,22 @@ impl SelectExplainer<'_> {
         } else if self.is_whole_table() && self.plan.restrictions.nearest.is_none() {
             out.push("advice", format!("to search only one partition, restrict {key} with ="));
         }
+        let has_view = self.is_range_read() && !is_searched && self.push_view_advice(out);
         if self.unindexed.is_empty() && self.plan.restrictions.disjunctions.is_empty() {
             return;
         }
         out.push("advice", "the rows that a filter discards are still read, whatever the LIMIT");
-        if self.is_range_read() && !table.is_view() {
+        if self.is_range_read() && !table.is_view() && !has_view {
             let suggestions = self.unindexed.iter().take(LISTED_MAX);
             for statement in suggestions.filter_map(|filter| filter.suggest_index(table)) {
                 out.push("advice", format!("if few rows match: {statement}"));
             }
         }
     }
+}
+
+fn column_names<'c>(columns: impl Iterator<Item = &'c Column>) -> String {
+    columns.map(|column| maybe_quote(&column.name)).collect::<Vec<_>>().join(", ")
 }
 
 fn node_names(placement: &Placement, replicas: &[ReadReplica]) -> String {

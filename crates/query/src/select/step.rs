@@ -140,7 +140,12 @@ impl AggregateStep {
         let mut command = self.command.clone();
         // A step can pause only at a row that reaches its sink. Unfiltered pages cost little here,
         // since the other replicas send only digests.
-        if is_replica && self.query.filter.as_ref().is_some_and(|f| f.lookups().is_empty()) {
+        // A view can pause anywhere, and needs the filter for its pointers.
+        let is_view = self.query.plan.table.is_view();
+        if is_replica
+            && !is_view
+            && self.query.filter.as_ref().is_some_and(|f| f.lookups().is_empty())
+        {
             command.selection = RowSelection::All;
         }
         let params = self.read_params();
@@ -176,15 +181,23 @@ impl AggregateStep {
                 return Err(coordinator.too_many_tombstones(self.consistency));
             }
             pages.update(read, aggregator.rows_read, self.page_rows);
-            if aggregator.key.is_some() {
+            if aggregator.key.is_some() || is_view {
                 let now = coordinator.clock.monotonic();
                 if now >= *pause_at.get_or_insert(now + STEP_DURATION) {
-                    aggregator.rows_max = 0;
+                    if is_view {
+                        // Stopping at the next row would discard the rest of its batch.
+                        read.pause();
+                    } else {
+                        aggregator.rows_max = 0;
+                    }
                 }
             }
             Ok(status)
         });
-        let (read, (aggregator, pages, memory)) = read.await?;
+        let (read, (mut aggregator, pages, memory)) = read.await?;
+        if is_view && let Some((key, position)) = read.paused_at() {
+            aggregator.pause_at(key, position.as_deref());
+        }
         let stats = pages.stats(&read, aggregator.rows_read);
         services.aggregate_metrics.steps.increment();
         services.aggregate_metrics.rows.add(stats.rows);

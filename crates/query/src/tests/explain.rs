@@ -181,3 +181,32 @@ SELECT k FROM t HAVING sum(n) > 1 ALLOW FILTERING => having: sum(n) > ?, on the 
 ",
     );
 }
+
+#[test]
+fn views_are_proposed_and_their_filters_are_placed() {
+    let node = TestNode::with_keyspace();
+    for statement in [
+        "CREATE TABLE u (id int PRIMARY KEY, city text, age int, photo blob)",
+        "CREATE MATERIALIZED VIEW by_city AS SELECT age FROM u WHERE city IS NOT NULL \
+         PRIMARY KEY (city, id)",
+        "CREATE MATERIALIZED VIEW oslo AS SELECT * FROM u WHERE age IS NOT NULL AND city = 'Oslo' \
+         PRIMARY KEY (age, id)",
+    ] {
+        node.run(statement).unwrap();
+    }
+    assert!(!explain(&node, "SELECT age FROM u WHERE city = 'a'").contains("CREATE INDEX"));
+    check(
+        &node,
+        "
+        SELECT age FROM u WHERE city = 'a' => by_city is partitioned by city; query it instead
+        SELECT age FROM u WHERE city IN ('a', 'b') => query it instead
+        SELECT photo FROM u WHERE city = 'a' => CREATE INDEX
+        SELECT id FROM u WHERE age = 1 => only the rows where age IS NOT NULL AND city = 'Oslo'
+        SELECT id FROM u WHERE age = 1 => CREATE INDEX
+        SELECT id FROM oslo => columns: age, city of the base row
+        SELECT id FROM oslo => filter: the view's restriction of city, on each base row
+        SELECT id FROM oslo WHERE age > 1 => filter: age > ?, on the view's keys
+        SELECT id FROM by_city WHERE age > 1 => filter: age > ?, on the coordinator
+        ",
+    );
+}

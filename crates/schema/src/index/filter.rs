@@ -462,6 +462,13 @@ impl BoundFilter {
         Ok(BoundFilter::decode(&mut Reader::new(&bytes))?)
     }
 
+    /// Returns the conjuncts that read only the primary key, or `None` if there are none.
+    pub fn on_primary_key(mut self) -> Option<BoundFilter> {
+        self.predicates.retain(|predicate| !predicate.is_on_cell());
+        self.disjunctions.retain(|part| !part.expression.leaves().any(Predicate::is_on_cell));
+        (self.predicate_count() > 0).then_some(self)
+    }
+
     /// Tests a partition, and sets `static_matches` for testing its rows.
     ///
     /// # Errors

@@ -35,16 +35,23 @@ pub(super) enum Shape {
     ByColumn,
     /// Swaps the base key, omits the rows with `c = 0`, and does not select `k`.
     Permuted,
+    /// Like `ByColumn`, without `k = 1` and the rows whose `v` is null. A write of `v` thus adds a
+    /// row without writing its pointer.
+    Filtered,
 }
 
 impl Shape {
-    pub(super) const ALL: [Shape; 2] = [Shape::ByColumn, Shape::Permuted];
+    pub(super) const ALL: [Shape; 3] = [Shape::ByColumn, Shape::Permuted, Shape::Filtered];
 
     pub(super) fn definition(self) -> &'static str {
         match self {
             Shape::ByColumn => {
                 "SELECT k, p, c, v FROM sim.items \
                  WHERE k IS NOT NULL AND p IS NOT NULL AND c IS NOT NULL PRIMARY KEY (k, p, c)"
+            }
+            Shape::Filtered => {
+                "SELECT v FROM sim.items WHERE k != 1 AND v > '' AND c IS NOT NULL \
+                 PRIMARY KEY (k, p, c) WITH CLUSTERING ORDER BY (c DESC)"
             }
             Shape::Permuted => {
                 "SELECT c, p, v FROM sim.items WHERE c > 0 AND p IS NOT NULL PRIMARY KEY (c, p) \
@@ -55,7 +62,7 @@ impl Shape {
 
     pub(super) fn partition_column(self) -> &'static str {
         match self {
-            Shape::ByColumn => "k",
+            Shape::ByColumn | Shape::Filtered => "k",
             Shape::Permuted => "c",
         }
     }
@@ -63,17 +70,34 @@ impl Shape {
     /// Returns the values that the view's partition key column has in the base table.
     pub(super) fn partitions(self) -> Range<u64> {
         match self {
-            Shape::ByColumn => 0..KEY_VALUES,
+            Shape::ByColumn | Shape::Filtered => 0..KEY_VALUES,
             Shape::Permuted => 0..ROWS_PER_PARTITION,
+        }
+    }
+
+    /// Returns whether `first` precedes `second` in a partition of the view.
+    pub(super) fn precedes(self, first: RowId, second: RowId) -> bool {
+        match self {
+            Shape::ByColumn => first < second,
+            Shape::Permuted => first > second,
+            Shape::Filtered => (first.0, second.1) < (second.0, first.1),
         }
     }
 
     /// Returns the view of `base`.
     pub(super) fn project(self, base: &BaseRows) -> ViewRows {
+        let mut rows = self.pointers(base);
+        rows.retain(|_, v| self != Shape::Filtered || v.is_some());
+        rows
+    }
+
+    /// Returns the rows of `base` that need a pointer.
+    pub(super) fn pointers(self, base: &BaseRows) -> ViewRows {
         let mut rows = ViewRows::new();
         for (&(p, c), &(k, v)) in base {
             let partition = match self {
                 Shape::ByColumn => k,
+                Shape::Filtered => k.filter(|k| *k != 1),
                 Shape::Permuted => (c > 0).then_some(c),
             };
             if let Some(partition) = partition {
@@ -288,7 +312,7 @@ impl ViewModel {
             let cells = Column::ALL.map(|column| self.candidates(&start.floors, now, row, column));
             let promised = Column::ALL.map(|column| self.candidates(promised, now, row, column));
             let [_, keys, values] = &cells;
-            let [_, promised_keys, _] = &promised;
+            let [_, promised_keys, promised_values] = &promised;
             for partition in partitions.clone() {
                 let (is_allowed, is_required) = match shape {
                     Shape::ByColumn => {
@@ -300,12 +324,18 @@ impl ViewModel {
                         let may_be_live = cells.iter().flatten().any(is_live);
                         (may_be_live, promised.iter().any(|cell| cell.iter().all(is_live)))
                     }
-                    Shape::Permuted => (false, false),
+                    Shape::Filtered if partition != 1 => {
+                        let is_match = |(_, key): &Candidate| *key == Some(partition);
+                        let has_value = promised_values.iter().all(|(_, value)| value.is_some());
+                        (keys.iter().any(is_match), has_value && promised_keys.iter().all(is_match))
+                    }
+                    Shape::Permuted | Shape::Filtered => (false, false),
                 };
                 required_count += u64::from(is_required);
                 let problem = match unexplained.remove(&(partition, row)) {
                     None if is_required => "missing view row",
                     Some(_) if !is_allowed => "superseded view row",
+                    Some(None) if shape == Shape::Filtered => "unfiltered view row",
                     Some(v) if values.iter().all(|(_, value)| *value != v) => "stale view row",
                     _ => continue,
                 };

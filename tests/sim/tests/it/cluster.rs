@@ -316,6 +316,21 @@ fn views_match_their_base_table() {
     }
 }
 
+#[test]
+fn sweep_that_applies_the_filter_of_a_view_is_detected() {
+    let is_detected = |seed| {
+        let options = Options {
+            nodes: 3,
+            duration: Duration::from_secs(6),
+            workloads: Workload::Views.into(),
+            ..Options::new(seed)
+        };
+        let report = InjectedFault::SweepFilteredRows.scope(|| run_plan(&options, &[]));
+        report.violations.iter().any(|message| message.contains("missing view row"))
+    };
+    assert!((0..10).any(is_detected));
+}
+
 /// Coordinators are killed in turn. Slow links keep many of their writes between the two steps.
 #[test]
 fn base_row_before_its_pointer_is_detected() {

@@ -267,8 +267,16 @@ impl ClientTask {
         let filter = partition.map_or_else(String::new, |key| format!(" WHERE {column} = {key}"));
         let cql = format!("SELECT {column}, p, c, v FROM sim.{name}{filter}");
         let mut rows = ViewRows::new();
+        let mut previous: Option<(u64, RowId)> = None;
         for row @ [partition, p, c, v] in self.fetch_items(&cql, Consistency::Quorum, now).await? {
             let key = partition.zip(p.zip(c));
+            if let Some((last, next)) = std::mem::replace(&mut previous, key).zip(key)
+                && last.0 == next.0
+                && !shape.precedes(last.1, next.1)
+            {
+                let message = format!("{cql} returned {next:?} after {last:?}");
+                locked(&self.context.oracle).record_violation(message);
+            }
             if key.is_none_or(|key| rows.insert(key, v).is_some()) {
                 let message = format!("{cql} returned the duplicate or incomplete row {row:?}");
                 locked(&self.context.oracle).record_violation(message);
@@ -322,7 +330,7 @@ impl ClientTask {
     /// Creates the missing views. Afterwards, occasionally replaces one or truncates the table.
     async fn administer_views(&mut self) {
         self.context.runtime.sleep(Duration::from_millis(300)).await;
-        let shape = Shape::ALL[self.random.below(2) as usize];
+        let shape = Shape::ALL[self.random.below(Shape::ALL.len() as u64) as usize];
         let mut views = locked(&self.context.oracle).views.views.clone();
         for shape in Shape::ALL {
             if views.iter().all(|(_, other)| *other != shape) {

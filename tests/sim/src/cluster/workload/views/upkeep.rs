@@ -135,7 +135,7 @@ impl ClientTask {
         }
         let now = now - EXPIRY_MARGIN_SECONDS;
         let base = self.fetch_base("", Consistency::All, now).await.map_err(|e| e.to_string())?;
-        let live = shape.project(&base);
+        let live = shape.pointers(&base);
         let coordinator = nodes.first().ok_or("no node is serving")?;
         let runtime: Arc<dyn Runtime> = Arc::new(self.context.runtime.clone());
         let sweep = Box::pin(helenus_admin::execute(coordinator, sweep_command("sim", name)));

@@ -1,0 +1,81 @@
+//! The restrictions of a materialized view on columns outside its primary key.
+//!
+//! Only reads may apply them. A write to such a column cannot derive the row's pointer, so the
+//! pointer must exist, and survive every sweep, while the row does not match.
+
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+
+use cql_lite::types::CqlType;
+use cql_lite::types::key::path;
+use helenus_storage::model::ColumnId;
+
+use crate::{
+    BoundFilter, Column, ColumnKind, ColumnReader, Condition, IndexTarget, LikeKind, Predicate,
+    Table, ViewOperator, ViewRestriction,
+};
+
+/// The test that a base row must pass when it is read through a view.
+#[derive(Debug)]
+pub struct ViewFilter {
+    /// The predicates, on rows of the base table.
+    pub predicates: BoundFilter,
+    /// The columns that they read.
+    pub columns: Vec<ColumnId>,
+    /// Whether one of those is static.
+    pub reads_static_row: bool,
+}
+
+impl ViewFilter {
+    /// Returns `None` if a restriction does not fit `base`.
+    pub(crate) fn new(base: &Table, restrictions: &[&ViewRestriction]) -> Option<ViewFilter> {
+        let mut predicates = Vec::new();
+        let mut columns = Vec::new();
+        let mut reads_static_row = false;
+        for restriction in restrictions {
+            let [id] = restriction.columns[..] else { return None };
+            let column = base.column_by_id(id)?;
+            let target = match restriction.operator {
+                ViewOperator::Contains => IndexTarget::Values,
+                ViewOperator::ContainsKey => IndexTarget::Keys,
+                ViewOperator::Entry => IndexTarget::Entries,
+                _ => IndexTarget::Simple,
+            };
+            let reader = Arc::new(ColumnReader::new(base, column, target));
+            predicates.extend(Predicate::analyze(&reader, None, condition(restriction, column)?));
+            columns.push(id);
+            reads_static_row |= column.kind == ColumnKind::Static;
+        }
+        let predicates = BoundFilter::new(predicates, None);
+        Some(ViewFilter { predicates, columns, reads_static_row })
+    }
+}
+
+fn condition(restriction: &ViewRestriction, column: &Column) -> Option<Condition> {
+    use ViewOperator as Operator;
+    let values: Vec<Vec<u8>> =
+        restriction.operands.iter().flatten().map(|value| value.to_vec()).collect();
+    let last = values.last().cloned();
+    Some(match (restriction.operator, restriction.is_negated, last) {
+        (Operator::IsNull, false, _) => Condition::IsNull,
+        (Operator::IsNull, true, _) => Condition::IsNotNull,
+        (Operator::Equal, true, _) => Condition::NotIn(values),
+        // A comparison with null has no operand, and holds for no row.
+        (Operator::Equal | Operator::Contains | Operator::ContainsKey, false, _) | (_, _, None) => {
+            Condition::In(values)
+        }
+        (Operator::Contains | Operator::ContainsKey, true, Some(v)) => Condition::NotContains(v),
+        (Operator::Less, _, Some(v)) => Condition::Range(Unbounded, Excluded(v)),
+        (Operator::LessOrEqual, _, Some(v)) => Condition::Range(Unbounded, Included(v)),
+        (Operator::Greater, _, Some(v)) => Condition::Range(Excluded(v), Unbounded),
+        (Operator::GreaterOrEqual, _, Some(v)) => Condition::Range(Included(v), Unbounded),
+        (Operator::StartsWith, _, Some(v)) => Condition::Like(LikeKind::Prefix, v),
+        (Operator::EndsWith, _, Some(v)) => Condition::Like(LikeKind::Suffix, v),
+        (Operator::HasSubstring, _, Some(v)) => Condition::Like(LikeKind::Contains, v),
+        (Operator::Entry, is_negated, Some(v)) => {
+            let CqlType::Map(key_type, _) = column.ty.unfrozen() else { return None };
+            let path = path::element(key_type, values.first()?).ok()?;
+            if is_negated { Condition::UnequalEntry(path, v) } else { Condition::Entry(path, v) }
+        }
+    })
+}
