@@ -3,21 +3,30 @@
 //! A row holds its values in column order: partition key, clustering key, then the remaining
 //! columns by name.
 
+#[cfg(feature = "server")]
+mod activities;
 mod annotations;
 mod clients;
 mod estimates;
 mod gossip;
+mod hints;
 mod indexes;
+mod internode;
 mod peers;
+mod snapshots;
 mod stats;
 mod traces;
 mod views;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::ast::AnnotationKind;
 use helenus_config::Settings;
 use helenus_coordinator::Coordinator;
+use helenus_coordinator::read::pool_error;
+use helenus_data_dir::snapshots::Snapshots;
+use helenus_internode::Direction;
 use helenus_storage::model::PartitionKey;
 
 use crate::handler::RequestState;
@@ -27,8 +36,9 @@ use helenus_cluster::identity::{Identity, IdentityFile};
 use helenus_jobs::task::{TaskRegistry, TaskStatus};
 use helenus_membership::Addresses;
 use helenus_node_config::Config;
-use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
+use helenus_query::source::{DeferredRows, VirtualRow, VirtualTableProvider};
 use helenus_query::system_auth;
+use helenus_request::context::RequestContext;
 use helenus_request::error::Result;
 use helenus_request::{CQL_VERSION, NATIVE_PROTOCOL_VERSION, PARTITIONER, RELEASE_VERSION};
 use helenus_schema::system::values::{Cell, bigint, inet, int, text, texts, uuid};
@@ -49,6 +59,11 @@ pub struct NodeVirtualTables {
     pub clients: Arc<Clients>,
     pub gossip: Option<GossipReader>,
     pub task_registry: Arc<TaskRegistry>,
+    pub snapshots: Arc<Snapshots>,
+    #[cfg(feature = "server")]
+    pub repair: Option<Arc<helenus_repair::RepairService>>,
+    #[cfg(feature = "server")]
+    pub streams: Option<Arc<helenus_streaming::StreamService>>,
 }
 
 impl VirtualTableProvider for NodeVirtualTables {
@@ -86,6 +101,7 @@ impl VirtualTableProvider for NodeVirtualTables {
             ("system_traces", "events") => self.trace_events(keys),
             ("system_views", "settings") => self.settings(),
             ("system", "prepared_statements") => self.prepared_statements(),
+            ("system", "compaction_history") => self.compaction_history(schema),
             ("system_views", "clients") => self.clients(),
             ("system_views", "caches") => self.caches(),
             ("system_views", "thread_pools") => self.thread_pools(),
@@ -124,18 +140,70 @@ impl VirtualTableProvider for NodeVirtualTables {
             ("system_views", "system_properties") => system_properties(),
             ("system_views", "helenus") => self.helenus_rows(),
             ("system_views", "gossip_info") => self.gossip_info(table),
+            ("system_views", "max_sstable_size") => self.max_sstable_size(schema),
+            ("system_views", "rows_per_read") => self.rows_per_read(schema),
+            ("system_views", "tombstones_per_read") => self.tombstones_per_read(schema),
+            ("system_views", "cql_metrics") => self.cql_metrics(),
+            ("system_views", "internode_inbound") => self.internode(table, Direction::Inbound),
+            ("system_views", "internode_outbound") => self.internode(table, Direction::Outbound),
             _ => Vec::new(),
         })
     }
 
-    fn remote_rows(&self, table: &Arc<Table>, keys: &[PartitionKey]) -> Option<RemoteRows> {
+    fn deferred_rows(
+        &self,
+        context: &RequestContext,
+        table: &Arc<Table>,
+        keys: Option<&[PartitionKey]>,
+    ) -> Option<DeferredRows> {
+        if table.keyspace == "system_views" {
+            let compute = self.blocking_rows(table)?;
+            let workers = self.coordinator.workers.clone();
+            let client = context.client;
+            return Some(Box::pin(async move {
+                workers.disk().run_for(client, compute).await.map_err(pool_error)?
+            }));
+        }
         let Coordinator { metadata, locator, timeouts, .. } = &*self.coordinator;
         let internode = &self.coordinator.peers()?.internode;
-        remote_traces::fetch(metadata, internode, locator, timeouts.read, table, keys)
+        remote_traces::fetch(metadata, internode, locator, timeouts.read, table, keys?)
     }
 }
 
+type BlockingRows = Box<dyn FnOnce() -> Result<Vec<VirtualRow>> + Send>;
+
 impl NodeVirtualTables {
+    /// Returns the computation of a table in `system_views` that may wait for the disk or be large.
+    fn blocking_rows(&self, table: &Arc<Table>) -> Option<BlockingRows> {
+        let coordinator = self.coordinator.clone();
+        let table = table.clone();
+        Some(match table.name.as_str() {
+            "snapshots" => {
+                let snapshots = self.snapshots.clone();
+                Box::new(move || snapshots::rows(&table, &snapshots))
+            }
+            "pending_hints" => Box::new(move || Ok(hints::rows(&table, &coordinator))),
+            #[cfg(feature = "server")]
+            "streaming" => {
+                let streams = self.streams.clone()?;
+                Box::new(move || Ok(activities::streaming(&table, &streams)))
+            }
+            #[cfg(feature = "server")]
+            "repairs" => {
+                let repair = self.repair.clone()?;
+                Box::new(move || Ok(activities::repairs(&table, &repair, &coordinator.metadata)))
+            }
+            #[cfg(feature = "server")]
+            "repair_sessions" => {
+                let repair = self.repair.clone()?;
+                Box::new(move || {
+                    Ok(activities::repair_sessions(&table, &repair, &coordinator.metadata))
+                })
+            }
+            _ => return None,
+        })
+    }
+
     fn identity(&self) -> Identity {
         self.identity.get()
     }
@@ -195,9 +263,22 @@ impl NodeVirtualTables {
             ("metadata_epoch", state.epoch.to_string()),
             ("metadata_leader", leader.map(|host| host.to_string()).unwrap_or_default()),
             ("metadata_voters", voters.to_string()),
+            ("ranges_moving", state.transition.is_some().to_string()),
         ];
         rows.into_iter().map(|(name, value)| vec![text(name), text(value)]).collect()
     }
+}
+
+/// Builds a row from values by column name. The other columns are null.
+fn named_row<'a>(table: &Table, cells: impl IntoIterator<Item = (&'a str, Cell)>) -> VirtualRow {
+    let mut cells = BTreeMap::from_iter(cells);
+    let row = table.columns().map(|column| cells.remove(column.name.as_str()).flatten()).collect();
+    debug_assert!(cells.is_empty(), "{} has no columns {:?}", table.name, cells.keys());
+    row
+}
+
+fn timestamp(micros: i64) -> Cell {
+    bigint(micros.div_euclid(1000))
 }
 
 fn task_row(task: &TaskStatus) -> Vec<Cell> {

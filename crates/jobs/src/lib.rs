@@ -7,9 +7,11 @@
 //! | [`PolledJobs`] | Holds the work that this node does for a coordinator on another one |
 //! | [`Wait`] | Explains a wait of work that has no task of its own |
 //! | [`task`] | Shows progress to operators, and lets them cancel |
+//! | [`activity`] | Remembers the details of recent work for virtual tables |
 //!
 //! CONTRIBUTING.md shows how to add a job.
 
+pub mod activity;
 mod polled;
 mod runner;
 pub mod task;

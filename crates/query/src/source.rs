@@ -21,6 +21,7 @@ use helenus_storage::model::{
 };
 use helenus_storage::{Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
+use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, Schema, Table};
 
@@ -30,8 +31,8 @@ use super::restriction::decorate_key;
 /// A virtual table row: serialized values in the order of [`Table::columns`].
 pub type VirtualRow = Vec<Option<Vec<u8>>>;
 
-/// Virtual table rows being fetched from other nodes.
-pub type RemoteRows = BoxFuture<'static, Result<Vec<VirtualRow>>>;
+/// Virtual table rows that other nodes or a worker thread will provide.
+pub type DeferredRows = BoxFuture<'static, Result<Vec<VirtualRow>>>;
 
 /// Exposes a node's live state as virtual tables.
 pub trait VirtualTableProvider: Send + Sync {
@@ -44,9 +45,14 @@ pub trait VirtualTableProvider: Send + Sync {
         keys: Option<&[PartitionKey]>,
     ) -> Result<Vec<VirtualRow>>;
 
-    /// Fetches rows of the partitions `keys` from other nodes. Returns `None` if other nodes cannot
-    /// have any.
-    fn remote_rows(&self, _table: &Arc<Table>, _keys: &[PartitionKey]) -> Option<RemoteRows> {
+    /// Fetches the rows for which a request must wait, because they are on other nodes or on disk.
+    /// Returns `None` if there cannot be any. `keys` is as in [`Self::rows`].
+    fn deferred_rows(
+        &self,
+        _context: &RequestContext,
+        _table: &Arc<Table>,
+        _keys: Option<&[PartitionKey]>,
+    ) -> Option<DeferredRows> {
         None
     }
 }
@@ -169,7 +175,11 @@ impl VirtualTableRead {
                 let is_in_range = |key: &&PartitionKey| {
                     start.is_before(key.as_ref()) && !PartitionBound::is_before(end, key.as_ref())
                 };
-                self.partitions.keys().filter(is_in_range).collect()
+                // The last partition of the previous page may be gone.
+                let is_unread = |key: &&PartitionKey| {
+                    self.resume_after.as_ref().is_none_or(|(last, _)| *key >= last)
+                };
+                self.partitions.keys().filter(is_in_range).filter(is_unread).collect()
             }
         };
         let mut resume_key = self.resume_after.as_ref();

@@ -9,6 +9,7 @@
 //! | `scheduler` | Decides which jobs are due |
 //! | `availability` | Decides which replicas can take part |
 //! | `missed_writes` | Reports replicas whose hints were lost |
+//! | `report` | Describes recent repairs for the virtual tables |
 //!
 //! # Stale data directories
 //!
@@ -25,6 +26,7 @@ mod job;
 mod message;
 mod missed_writes;
 mod participant;
+mod report;
 mod requested;
 mod scheduler;
 mod session;
@@ -46,6 +48,7 @@ use helenus_cluster::table_set::TableSet;
 use helenus_coordinator::hints::Hints;
 use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Internode, Payload, Rpc, Target};
+use helenus_jobs::activity::{Activity, ActivityLog};
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
@@ -68,6 +71,7 @@ use self::error::Result;
 use self::job::{RepairKind, Tokens, replicated_ranges};
 use self::message::{ExchangeSequences, Header, Request, Response};
 pub use self::message::{RepairRequest, RepairResponse};
+pub use self::report::{KeyspaceRepair, RepairJobReport, RepairReport};
 use self::requested::RequestedRepair;
 use self::scheduler::Scheduler;
 use self::state_file::RepairStateFile;
@@ -81,6 +85,10 @@ pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
 
 const SCAN_THREADS: usize = 2;
 const SCAN_QUEUE_CAPACITY: usize = 256;
+/// The finished repairs that are reported, for each kind and outcome.
+const REPORTS_MAX: usize = 20;
+/// The same for their jobs.
+const JOB_REPORTS_MAX: usize = 100;
 /// Covers the wait for a scan thread.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Covers a batch many times over, since the I/O budget leaves a stream at least 1 MiB/s.
@@ -217,6 +225,8 @@ pub struct RepairService {
     part_bytes: u64,
     // Internally synchronized.
     metrics: RepairMetrics,
+    reports: Arc<ActivityLog<RepairReport>>,
+    job_reports: Arc<ActivityLog<RepairJobReport>>,
     pool: BlockingPool,
     /// Shared by the pool's jobs, so that shutdown can wait for them.
     running_work: RwLock<()>,
@@ -245,6 +255,8 @@ impl RepairService {
             SCAN_QUEUE_CAPACITY,
         );
         let service = RepairService {
+            reports: ActivityLog::new(cluster.clock.clone(), REPORTS_MAX),
+            job_reports: ActivityLog::new(cluster.clock.clone(), JOB_REPORTS_MAX),
             cluster,
             paxos_tombstone_bound: context.paxos_tombstone_bound,
             internode,
@@ -361,6 +373,16 @@ impl RepairService {
                 ..summary.into_inner()
             })
         })
+    }
+
+    /// Returns the running and recent repairs that this node has coordinated, oldest first.
+    pub fn reports(&self) -> Vec<Activity<RepairReport>> {
+        self.reports.list()
+    }
+
+    /// Returns the running and recent jobs of those repairs, oldest first.
+    pub fn job_reports(&self) -> Vec<Activity<RepairJobReport>> {
+        self.job_reports.list()
     }
 
     /// Returns the repair age of each member that shares a range with another replica, or only that

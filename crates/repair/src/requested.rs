@@ -14,7 +14,6 @@ use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_storage::model::TokenRanges;
 
-use super::comparison::Mode;
 use super::error::{RepairError, Result};
 use super::job::{self, RepairJob, RepairKind, ReplicatedRange, clip, intersection};
 use super::message::ITEMS_MAX;
@@ -87,8 +86,8 @@ impl<'a> RequestedRepair<'a> {
         task: &'a Task,
     ) -> RequestedRepair<'a> {
         let tables: TableSet = scope.tables.iter().map(|table| table.id).collect();
-        let mode = if scope.is_preview { Mode::Preview } else { Mode::Synchronize };
-        let mut session = RepairSession::new(service, service.metadata().state(), task, mode, None);
+        let state = service.metadata().state();
+        let mut session = RepairSession::new(service, state, task, Self::KIND, scope.clone(), None);
         if scope.is_full && !scope.is_preview {
             session.resume_full_repair(service.load_checkpoint(&tables));
         }
@@ -118,6 +117,9 @@ impl<'a> RequestedRepair<'a> {
         let jobs = self.remaining.iter().map(|(job, _)| job);
         self.replicas = jobs.clone().flat_map(|job| job.replicas.iter().copied()).collect();
         self.session.set_plan(state, jobs);
+        for (job, _) in &self.remaining {
+            self.session.report_job(job, &self.participants(job));
+        }
         self.blockers.clear();
         self.blocked_tables = None;
     }

@@ -21,11 +21,10 @@ use helenus_platform::io_budget::Work;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
 
-use super::comparison::Mode;
 use super::error::{RepairError, Result};
 use super::job::{RepairJob, RepairKind, Tokens, jobs, replicated_ranges};
 use super::session::RepairSession;
-use super::{RepairService, RepairSummary};
+use super::{RepairScope, RepairService, RepairSummary};
 
 const PLAN_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// A plan visits every table, so this bounds its share of the CPU while the metadata keeps changing.
@@ -363,8 +362,9 @@ impl<'a> Scheduler<'a> {
         let noun = if tables.len() == 1 { "table" } else { "tables" };
         let task = service.task_registry.start(Self::KIND, format!("{} {noun}", tables.len()));
         let throughput = Some(service.config.throughput).filter(|rate| *rate > 0);
+        let scope = RepairScope::default();
         let mut session =
-            RepairSession::new(service, state.clone(), &task, Mode::Synchronize, throughput);
+            RepairSession::new(service, state.clone(), &task, Self::KIND, scope, throughput);
         session.set_plan(state.clone(), jobs);
         session.stop_for_returning_replicas();
         let started_at = self.now();

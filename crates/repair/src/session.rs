@@ -24,6 +24,7 @@ use helenus_cluster::repair_history::{FullRepair, unmoved_ranges};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
+use helenus_jobs::activity::{ActivityGuard, ActivityState};
 use helenus_jobs::task::Task;
 use helenus_schema::Table;
 use helenus_storage::UnrepairedData;
@@ -35,8 +36,9 @@ use super::error::{RepairError, Result};
 use super::job::{RepairJob, RepairKind, Tokens, divide};
 use super::message::{Prepare, Prepared, Request, Response};
 use super::participant::{INCOMPLETE_RANGE, PENDING_CLEANUP};
+use super::report::{KeyspaceRepair, RepairJobReport, RepairReport};
 use super::table_ranges::TableRanges;
-use super::{RepairService, RepairSummary};
+use super::{RepairScope, RepairService, RepairSummary};
 
 /// Completed jobs are recorded at least this often, so that a failure loses little work.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(60);
@@ -90,6 +92,9 @@ pub(super) struct RepairSession<'a> {
     full_progress: TableRanges,
     tables: TableSet,
     summary: Mutex<RepairSummary>,
+    /// Separates the reports of scheduled repairs from those of requested ones.
+    report_kind: &'static str,
+    report: ActivityGuard<RepairReport>,
 }
 
 impl<'a> RepairSession<'a> {
@@ -97,9 +102,12 @@ impl<'a> RepairSession<'a> {
         service: &'a Arc<RepairService>,
         state: Arc<ClusterState>,
         task: &'a Task,
-        mode: Mode,
+        report_kind: &'static str,
+        scope: RepairScope,
         throughput: Option<u64>,
     ) -> RepairSession<'a> {
+        let mode = if scope.is_preview { Mode::Preview } else { Mode::Synchronize };
+        let report = RepairReport::new(task.id(), &state.schema, scope);
         let summary = RepairSummary { is_preview: mode == Mode::Preview, ..Default::default() };
         RepairSession {
             service,
@@ -115,6 +123,8 @@ impl<'a> RepairSession<'a> {
             full_progress: TableRanges::default(),
             tables: TableSet::default(),
             summary: Mutex::new(summary),
+            report_kind,
+            report: service.reports.start(report_kind, report),
         }
     }
 
@@ -129,6 +139,30 @@ impl<'a> RepairSession<'a> {
         let ranges = jobs.into_iter().map(|job| range_count(&job.tables, &job.tokens));
         self.task.set_completed(0);
         self.task.set_total(ranges.sum(), "ranges");
+    }
+
+    /// Includes a job of the current plan in the repair's report.
+    pub(super) fn report_job(&self, job: &RepairJob, participants: &BTreeSet<HostId>) {
+        self.report.update(|report| report.add_job(&self.state.schema, job, participants));
+    }
+
+    fn start_job_report(
+        &self,
+        job: &RepairJob,
+        participants: &BTreeSet<HostId>,
+    ) -> ActivityGuard<RepairJobReport> {
+        self.report_job(job, participants);
+        let (keyspace_id, mut keyspace) = KeyspaceRepair::of_job(&self.state.schema, job);
+        keyspace.tables.clone_from(&job.tables);
+        keyspace.participants.clone_from(participants);
+        let report = RepairJobReport {
+            repair_id: self.report.id,
+            repair_started_at_micros: self.report.started_at_micros,
+            keyspace_id,
+            keyspace,
+            ranges: job.tokens.clone(),
+        };
+        self.service.job_reports.start(self.report_kind, report)
     }
 
     /// Makes a large job that omits replicas stop once all are available. It compares all data and
@@ -181,13 +215,21 @@ impl<'a> RepairSession<'a> {
             let peer = self.service.describe(absent);
             self.warn(format!("{peer} did not take part, so its ranges do not count as repaired"));
         }
+        let report = self.start_job_report(job, participants);
         if participants.len() < 2 {
+            report.finish(ActivityState::Skipped, Some("no other replica took part"));
             self.skip_job(job);
             return Ok(false);
         }
         // An absent replica may be the only one that knows of a late write.
         let kind = if *participants == job.replicas { kind } else { RepairKind::Full };
-        match self.repair_job(job, participants, kind).await {
+        let result = self.repair_job(job, participants, kind).await;
+        match &result {
+            Ok(true) => report.finish(ActivityState::Succeeded, None),
+            Ok(false) => report.finish(ActivityState::Skipped, Some("some ranges were skipped")),
+            Err(error) => report.fail(error),
+        }
+        match result {
             // A ring change also fails streams and the requests to former replicas.
             Err(error) if error.is_retryable() && self.is_outdated() => {
                 tracing::debug!(%error, "a ring change has interrupted a repair");
@@ -576,6 +618,12 @@ impl<'a> RepairSession<'a> {
     pub(super) fn finish(self, outcome: Result<()>) -> Result<RepairSummary> {
         let summary =
             RepairSummary { tables: self.tables.len() as u64, ..self.summary.into_inner() };
+        match &outcome {
+            Ok(()) => {
+                self.report.finish(ActivityState::Succeeded, Some(&success_message(&summary)))
+            }
+            Err(error) => self.report.fail(error),
+        }
         let metrics = &self.service.metrics;
         match &outcome {
             Ok(()) => {
@@ -599,6 +647,18 @@ impl<'a> RepairSession<'a> {
         }
         outcome.map(|()| summary)
     }
+}
+
+fn success_message(summary: &RepairSummary) -> String {
+    let RepairSummary { ranges_compared, ranges_recorded, bytes_differing, .. } = summary;
+    let mut message = format!(
+        "{ranges_compared} ranges compared, {ranges_recorded} recorded as repaired, \
+         {bytes_differing} bytes differed"
+    );
+    for warning in &summary.warnings {
+        message.extend(["; ", warning]);
+    }
+    message
 }
 
 fn range_count(tables: &TableSet, tokens: &[Tokens]) -> u64 {

@@ -18,12 +18,14 @@
 mod ingest_guard;
 mod message;
 mod receiver;
+mod report;
 mod sender;
 
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
+use helenus_jobs::activity::{Activity, ActivityLog};
 use helenus_jobs::task::Task;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
@@ -35,6 +37,7 @@ use helenus_telemetry::{Counter, Registry};
 use message::{EstimateRequest, Purpose};
 pub use message::{StreamChunk, StreamRequest};
 pub use receiver::StreamError;
+pub use report::StreamReport;
 use sender::StreamSender;
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
@@ -47,6 +50,8 @@ pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
 const WORKER_THREADS: usize = 4;
 /// Each outbound session queues at most one job, and each fetch two.
 const WORKER_QUEUE_CAPACITY: usize = 1024;
+/// The finished transfers that are reported, for each operation and outcome.
+const REPORTS_MAX: usize = 100;
 
 /// Transfers all bulk data between replicas. There is one per node.
 pub struct StreamService {
@@ -54,6 +59,7 @@ pub struct StreamService {
     runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
     sender: Arc<StreamSender>,
+    reports: Arc<ActivityLog<StreamReport>>,
     bytes_received: Arc<Counter>,
     whole_file_bytes_received: Arc<Counter>,
 }
@@ -77,13 +83,21 @@ impl StreamService {
         );
         let workers = Arc::new(workers);
         let context = Arc::new(context);
-        let sender = StreamSender::new(context.clone(), runtime.clone(), workers.clone(), registry);
+        let reports = ActivityLog::new(context.clock.clone(), REPORTS_MAX);
+        let sender = StreamSender::new(
+            context.clone(),
+            runtime.clone(),
+            workers.clone(),
+            reports.clone(),
+            registry,
+        );
         let counter = |name, help| registry.counter(name, help, Vec::new());
         Arc::new(StreamService {
             context,
             runtime,
             workers,
             sender: Arc::new(sender),
+            reports,
             bytes_received: counter(
                 "helenus_stream_sessions_received_bytes_total",
                 "Bytes received by streaming.",
@@ -160,6 +174,11 @@ impl StreamService {
         task: &Task,
     ) -> Result<u64, StreamError> {
         self.fetch_with_purpose(source, table, spans, Purpose::RecordedRepair, task).await
+    }
+
+    /// Returns the running and recent transfers in both directions, oldest first.
+    pub fn reports(&self) -> Vec<Activity<StreamReport>> {
+        self.reports.list()
     }
 
     /// Returns the bytes sent to each peer since the last ring change, including retries.

@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures_util::future::{OptionFuture, join};
 use helenus_encoding as encoding;
 use helenus_gossip::HostId;
-use helenus_internode::{Call, Encoded, Internode, RequestError, Target};
+use helenus_internode::{Call, Direction, Encoded, Internode, RequestError, Target};
+use helenus_jobs::activity::{ActivityGuard, ActivityState};
 use helenus_jobs::task::Task;
 use helenus_platform::io_budget::Work;
 use helenus_platform::runtime::BoxFuture;
@@ -19,13 +20,13 @@ use helenus_storage::{
     Engine, ErrorKind, ExportedFile, Ingest, IngestOutcome, SpanBound, TableSpan,
 };
 
-use super::StreamService;
 use super::ingest_guard::IngestGuard;
 use super::message::{
     CHUNK_BYTES_MAX, EstimateRequest, Purpose, RequestKind, SPANS_BYTES_TARGET, SessionOptions,
     SessionStatus, StreamChunk, StreamRequest, WINDOW,
 };
 use super::sender::UNKNOWN_SESSION;
+use super::{StreamReport, StreamService};
 
 /// Includes the wait for the earlier requests of the window.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -146,6 +147,7 @@ struct Fetch<'a> {
     /// Normalized.
     spans: Vec<TableSpan>,
     task: &'a Task,
+    report: ActivityGuard<StreamReport>,
     /// Disk space that must be available before a session starts. It is zero at first, so that a
     /// small transfer fits a nearly full disk, and doubles with each session that does not fit.
     disk_headroom_bytes: AtomicU64,
@@ -212,14 +214,38 @@ impl StreamService {
         Box::pin(async move {
             let spans = TableSpan::normalize(spans.iter().cloned());
             let disk_headroom_bytes = AtomicU64::new(0);
-            let fetch =
-                Fetch { receiver: self, source, table, purpose, spans, task, disk_headroom_bytes };
+            let report = StreamReport::start(
+                &self.reports,
+                &self.context,
+                source,
+                purpose,
+                Direction::Inbound,
+            );
+            let fetch = Fetch {
+                receiver: self,
+                source,
+                table,
+                purpose,
+                spans,
+                task,
+                report,
+                disk_headroom_bytes,
+            };
             let outcome = self
                 .context
                 .tasks
                 .unless_stopped(task.unless_cancelled(Box::pin(fetch.run())))
                 .await;
-            outcome.map_err(|_| StreamError::Stopping)?.ok_or(StreamError::Cancelled)?
+            let result = match outcome {
+                Ok(Some(result)) => result,
+                Ok(None) => Err(StreamError::Cancelled),
+                Err(_) => Err(StreamError::Stopping),
+            };
+            match &result {
+                Ok(_) => fetch.report.finish(ActivityState::Succeeded, None),
+                Err(error) => fetch.report.fail(error),
+            }
+            result
         })
     }
 
@@ -429,6 +455,7 @@ impl Fetch<'_> {
             file_bytes += chunk_bytes;
             receiver.bytes_received.add(chunk_bytes);
             self.task.add_bytes(chunk_bytes);
+            self.report.update(|report| report.add_chunk(chunk_bytes, chunk.file_end.is_some()));
             let write = move || {
                 check_disk_space(&engine, purpose, bytes - chunk_bytes, chunk_bytes)?;
                 ingest.update(|ingest| ingest.write(&data))

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
-use helenus_internode::{Caller, Encoded, Failure, Responder, Served};
+use helenus_internode::{Caller, Direction, Encoded, Failure, Responder, Served};
+use helenus_jobs::activity::{ActivityGuard, ActivityLog, ActivityState};
 use helenus_platform::io_budget::Work;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
@@ -17,6 +18,7 @@ use helenus_storage::{ErrorKind, ExportMode, RangeExport, TableSpan};
 use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
+use super::StreamReport;
 use super::message::{
     ChunkBuilder, EstimateRequest, Estimates, Purpose, RequestKind, SessionOptions, SessionStatus,
     StreamChunk, StreamRequest, WINDOW,
@@ -40,6 +42,7 @@ pub(super) struct StreamSender {
     context: Arc<ClusterContext>,
     runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
+    reports: Arc<ActivityLog<StreamReport>>,
     sessions: Mutex<BTreeMap<SessionId, SessionSlot>>,
     /// Notified when a session starts, ends or becomes ready for its next chunk.
     sessions_changed: Signal,
@@ -61,6 +64,7 @@ struct Session {
     /// The ring epoch at which the export started.
     ring_epoch: u64,
     export: RangeExport,
+    report: ActivityGuard<StreamReport>,
 }
 
 /// A request's exclusive use of a session. Dropping it ends the session, since a lost chunk cannot
@@ -97,6 +101,7 @@ impl StreamSender {
         context: Arc<ClusterContext>,
         runtime: Arc<dyn Runtime>,
         workers: Arc<BlockingPool>,
+        reports: Arc<ActivityLog<StreamReport>>,
         registry: &Registry,
     ) -> StreamSender {
         let bytes_sent = registry.counter(
@@ -110,6 +115,7 @@ impl StreamSender {
             context,
             runtime,
             workers,
+            reports,
             sessions,
             sessions_changed,
             bytes_sent,
@@ -136,7 +142,7 @@ impl StreamSender {
                 let turn = self.reserve(id);
                 self.defer(responder, timeout, async move {
                     let turn = turn?;
-                    let session = sender.open(id.1, options, timeout / 2).await?;
+                    let session = sender.open(id, options, timeout / 2).await?;
                     sender.next_chunk(turn, session).await
                 })
             }
@@ -240,7 +246,7 @@ impl StreamSender {
 
     async fn open(
         &self,
-        file: SsTableId,
+        (peer, file): SessionId,
         options: SessionOptions,
         catch_up_timeout: Duration,
     ) -> Result<Box<Session>, Failure> {
@@ -263,7 +269,14 @@ impl StreamSender {
         };
         let spans = spans.clone();
         let export = self.run(move || engine.export(table, &spans, mode, file, file_bytes)).await?;
-        Ok(Box::new(Session { options, ring_epoch, export }))
+        let report = StreamReport::start(
+            &self.reports,
+            &self.context,
+            peer,
+            options.purpose,
+            Direction::Outbound,
+        );
+        Ok(Box::new(Session { options, ring_epoch, export, report }))
     }
 
     /// Checks that this node may serve the session. Returns whether it is a natural replica of all
@@ -347,6 +360,7 @@ impl StreamSender {
                 let (data, file_end) = session.export.next_chunk(bytes_max)?;
                 let response = ChunkBuilder::new(data, file_end);
                 let bytes = data.len() as u64;
+                session.report.update(|report| report.add_chunk(bytes, file_end.is_some()));
                 Ok((session, response, bytes))
             })
             .await?;
@@ -367,6 +381,7 @@ impl StreamSender {
         // The receiver must not keep a write, above all a counter shard, that this node could lose.
         let replica = &self.context.replica;
         replica.wait_until_logged(session.export.newest_log_position()).await?;
+        session.report.finish(ActivityState::Succeeded, None);
         let resume_from = session.export.resume_from().cloned();
         Ok(response.finish(&resume_from.map_or(SessionStatus::Complete, SessionStatus::Split)))
     }

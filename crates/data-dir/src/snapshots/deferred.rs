@@ -392,6 +392,7 @@ impl Snapshots {
                     true_size: bytes,
                     size_on_disk: bytes,
                     creation_time: "deferred".to_owned(),
+                    created_at_micros: manifest.created_at_micros,
                 });
             }
         }

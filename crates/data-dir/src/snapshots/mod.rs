@@ -125,6 +125,9 @@ pub struct ListedSnapshot {
     pub size_on_disk: u64,
     /// The time at which the snapshot was taken.
     pub creation_time: String,
+    /// The same in microseconds since the Unix epoch, or the time at which it was deferred.
+    #[serde(skip)]
+    pub created_at_micros: i64,
 }
 
 /// Checks that `tag` is a portable directory name.
@@ -367,7 +370,11 @@ impl Snapshots {
             if !is_complete {
                 continue;
             }
-            let manifest = Manifest::load_snapshot(self.disk.as_ref(), &dir)?;
+            let manifest = match Manifest::load_snapshot(self.disk.as_ref(), &dir) {
+                // The snapshot has just been cleared.
+                Err(_) if matches!(self.is_complete(&dir), Ok(false)) => continue,
+                result => result?,
+            };
             for table in manifest.nodes.iter().flat_map(|node| &node.tables) {
                 let live_files = self.engine.table_files(TableId(table.id));
                 let is_live = |file: &&FileEntry| {
@@ -383,6 +390,7 @@ impl Snapshots {
                     true_size: size_on_disk - shared_bytes,
                     size_on_disk,
                     creation_time: manifest.created_at(),
+                    created_at_micros: manifest.created_at_micros,
                 });
             }
         }

@@ -3,6 +3,6 @@
 mod sstable_tasks;
 mod statements;
 
-pub(crate) use sstable_tasks::index_status;
 pub use sstable_tasks::{ActiveCompaction, pending_build, sstable_tasks};
+pub(crate) use sstable_tasks::{index_status, task_id};
 pub use statements::{StatementSummary, statement_summaries};

@@ -31,6 +31,11 @@ pub struct ActiveCompaction {
     pub remaining_seconds: Option<f64>,
 }
 
+/// Returns the timeuuid that identifies work by its start time and a number below 2^62.
+pub(crate) fn task_id(started_at_micros: i64, number: u64) -> [u8; 16] {
+    timeuuid_at(started_at_micros.saturating_mul(10), number.to_be_bytes())
+}
+
 /// Returns Cassandra's compaction type name for `reason`.
 fn compaction_type(reason: Reason) -> &'static str {
     match reason {
@@ -46,7 +51,7 @@ fn compaction_type(reason: Reason) -> &'static str {
 pub fn sstable_tasks(engine: &Engine, schema: &Schema) -> Vec<([u8; 16], ActiveCompaction)> {
     let compaction = |compaction: RunningCompaction| {
         let table = schema.tables().get(&compaction.table)?;
-        let id = timeuuid_at(compaction.started_at.saturating_mul(10), compaction.id.to_be_bytes());
+        let id = task_id(compaction.started_at, compaction.id);
         let task = ActiveCompaction {
             id: print_uuid(&id),
             compaction_type: compaction_type(compaction.reason).to_owned(),
@@ -62,7 +67,7 @@ pub fn sstable_tasks(engine: &Engine, schema: &Schema) -> Vec<([u8; 16], ActiveC
     let index_build = |table: &Arc<Table>| {
         let status = pending_build(engine, table)?;
         // A build has no start time: it spans many jobs, and restarts.
-        let id = timeuuid_at(0, u64::from(table.id.0).to_be_bytes());
+        let id = task_id(0, u64::from(table.id.0));
         let task = ActiveCompaction {
             id: print_uuid(&id),
             compaction_type: "secondary index build".to_owned(),

@@ -7,12 +7,15 @@ use std::time::Duration;
 use cql_lite::types::text::parse_uuid;
 use helenus_platform::histogram::DecayedSnapshot;
 use helenus_platform::pool::PoolStats;
-use helenus_storage::TableStats;
+use helenus_storage::compaction::Reason;
+use helenus_storage::{FinishedCompaction, TableLatencies, TableStats};
 
-use super::{NodeVirtualTables, saturating_i64};
+use super::{NodeVirtualTables, saturating_i64, timestamp};
 use crate::handler::RunningRequest;
-use crate::reports::{ActiveCompaction, StatementSummary, sstable_tasks, statement_summaries};
-use helenus_schema::system::values::{Cell, bigint, double, int, text, uuid};
+use crate::reports::{
+    ActiveCompaction, StatementSummary, sstable_tasks, statement_summaries, task_id,
+};
+use helenus_schema::system::values::{Cell, bigint, double, int, map, text, uuid};
 use helenus_schema::{Schema, Table, TableSource};
 use helenus_telemetry::OperationType;
 
@@ -68,6 +71,67 @@ impl NodeVirtualTables {
 
     pub(super) fn max_partition_size(&self, schema: &Schema) -> Vec<Vec<Cell>> {
         self.rows_per_table(schema, |_, stats| Some(vec![mebibytes(stats.largest_partition_bytes)]))
+    }
+
+    pub(super) fn max_sstable_size(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        self.rows_per_table(schema, |table, _| {
+            let files = self.coordinator.replica.engine().table_files(table.id);
+            Some(vec![mebibytes(files.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0))])
+        })
+    }
+
+    pub(super) fn rows_per_read(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        self.per_read(schema, |histograms| histograms.rows_per_read)
+    }
+
+    pub(super) fn tombstones_per_read(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        self.per_read(schema, |histograms| histograms.tombstones_per_read)
+    }
+
+    fn per_read(
+        &self,
+        schema: &Schema,
+        select: fn(TableLatencies) -> DecayedSnapshot,
+    ) -> Vec<Vec<Cell>> {
+        self.rows_per_table(schema, |table, stats| {
+            let histograms = self.coordinator.replica.engine().table_latencies(table.id)?;
+            let weights = select(histograms).weights;
+            Some(vec![
+                bigint(saturating_i64(stats.reads + stats.scans)),
+                double(weights.max() as f64),
+                double(weights.quantile(0.5) as f64),
+                double(weights.quantile(0.99) as f64),
+            ])
+        })
+    }
+
+    pub(super) fn cql_metrics(&self) -> Vec<Vec<Cell>> {
+        let prepared = self.requests.statements.count();
+        vec![vec![text("prepared_statements_count"), double(prepared as f64)]]
+    }
+
+    /// Returns the recent compactions of the tables that still exist.
+    pub(super) fn compaction_history(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+        let row = |compaction: FinishedCompaction| {
+            let table = schema.tables().get(&compaction.table)?;
+            let compaction_type = match compaction.reason {
+                Reason::Tombstones | Reason::ExpiredRows => "Tombstone Compaction",
+                Reason::Manual => "Major compaction",
+                Reason::Cleanup | Reason::Unowned => "Cleanup",
+                _ => "Compaction",
+            };
+            Some(vec![
+                uuid(task_id(compaction.started_at, compaction.id)),
+                bigint(saturating_i64(compaction.bytes_in)),
+                bigint(saturating_i64(compaction.bytes_out)),
+                text(&table.name),
+                timestamp(compaction.finished_at),
+                map([("compaction_type", compaction_type)]),
+                text(&table.keyspace),
+                None,
+            ])
+        };
+        self.coordinator.replica.engine().compaction_history().into_iter().filter_map(row).collect()
     }
 
     /// Returns the storage engine's latency for each table.
@@ -134,7 +198,21 @@ impl NodeVirtualTables {
             let ratio = double(task.completed as f64 / task.total.max(1) as f64);
             let [total, progress] =
                 [task.total, task.completed].map(|bytes| bigint(saturating_i64(bytes)));
-            vec![keyspace, table, uuid(id), ratio, kind, progress, sstables, None, total, unit]
+            // Progress is measured in bytes on disk.
+            let total_compressed = total.clone();
+            vec![
+                keyspace,
+                table,
+                uuid(id),
+                ratio,
+                kind,
+                progress,
+                sstables,
+                None,
+                total,
+                total_compressed,
+                unit,
+            ]
         };
         sstable_tasks(self.coordinator.replica.engine(), schema).into_iter().map(row).collect()
     }

@@ -33,7 +33,7 @@ use crate::restriction::{
 };
 use crate::row::PooledRow;
 use crate::services::Services;
-use crate::source::{RemoteRows, VirtualTableRead, virtual_rows};
+use crate::source::{DeferredRows, VirtualTableRead, virtual_rows};
 use crate::term::{Environment, Term, TermValue};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_finished};
@@ -65,7 +65,7 @@ const EXPENSIVE_BUFFER_BYTES: usize = 2 << 20;
 enum RowSource {
     Stored(Read),
     /// A virtual table, with the rows that other nodes have yet to contribute.
-    Virtual(VirtualTableRead, Option<RemoteRows>),
+    Virtual(VirtualTableRead, Option<DeferredRows>),
     /// The groups of a token range, which replicas compute in parallel.
     Scan(Box<RangeScan>),
 }
@@ -305,10 +305,10 @@ impl SelectExecution {
         context: &RequestContext,
         output: &mut impl DeferredOutput,
     ) -> Result<Option<LogPosition>> {
-        if let RowSource::Virtual(read, remote_rows) = &mut self.source
-            && let Some(remote_rows) = remote_rows.take()
+        if let RowSource::Virtual(read, deferred_rows) = &mut self.source
+            && let Some(deferred_rows) = deferred_rows.take()
         {
-            let rows = remote_rows.await?;
+            let rows = deferred_rows.await?;
             read.extend(&self.plan.table, rows)?;
         }
         let task = SelectTask { select: self, services: Arc::clone(services) };
@@ -842,11 +842,11 @@ fn open_virtual_table(
     let mut rows = virtual_rows(request, &plan.table, keys, &command.slices)?;
     rows.retain(|row| visibility.includes_row(row));
     super::client_addresses::translate(request, &plan.table, &mut rows);
-    let remote = keys.and_then(|keys| virtual_tables.remote_rows(&plan.table, keys));
+    let deferred = virtual_tables.deferred_rows(request.context, &plan.table, keys);
     // Each row is compared with each slice.
     request.meter.charge(8 * rows.len() * command.slices.len())?;
     let read = VirtualTableRead::new(&plan.table, command, rows, progress.last_emitted.clone())?;
-    Ok(RowSource::Virtual(read, remote))
+    Ok(RowSource::Virtual(read, deferred))
 }
 
 /// Returns the trace event for the start of a read.

@@ -47,14 +47,14 @@ const TABLES: &[&str] = &[
     "system.peers_v2 (peer inet) (peer_port int) data_center text, host_id uuid, \
      native_address inet, native_port int, preferred_ip inet, preferred_port int, rack text, \
      release_version text, schema_version uuid, tokens set<text>",
-    "system.peer_events (peer inet) () hints_dropped map<uuid,int>",
-    "system.peer_events_v2 (peer inet) (peer_port int) hints_dropped map<uuid,int>",
+    "system.peer_events (peer inet) () hints_dropped map<timeuuid,int>",
+    "system.peer_events_v2 (peer inet) (peer_port int) hints_dropped map<timeuuid,int>",
     "system.IndexInfo (table_name text) (index_name text) value blob",
     "system.available_ranges_v2 (keyspace_name text) () full_ranges set<blob>, \
      transient_ranges set<blob>",
     "system.batches (id timeuuid) () mutations list<blob>, version int",
     "system.built_views (keyspace_name text) (view_name text) status_replicated boolean",
-    "system.compaction_history (id uuid) () bytes_in bigint, bytes_out bigint, \
+    "system.compaction_history (id timeuuid) () bytes_in bigint, bytes_out bigint, \
      columnfamily_name text, compacted_at timestamp, compaction_properties \
      frozen<map<text,text>>, keyspace_name text, rows_merged map<int,bigint>",
     "system.paxos (row_key blob) (cf_id uuid) in_progress_ballot timeuuid, \
@@ -72,7 +72,7 @@ const TABLES: &[&str] = &[
      rate_120m double, rate_15m double",
     "system.table_estimates (keyspace_name text) (table_name text, range_type text, \
      range_start text, range_end text) mean_partition_size bigint, partitions_count bigint",
-    "system.top_partitions (keyspace_name text, table_name text) (top_type text) \
+    "system.top_partitions (keyspace_name text) (table_name text, top_type text) \
      last_update timestamp, top frozen<list<frozen<tuple<text,bigint>>>>",
     "system.transferred_ranges_v2 (operation text, keyspace_name text) (peer inet, peer_port int) \
      ranges set<blob>",
@@ -135,7 +135,7 @@ const TABLES: &[&str] = &[
      pending_tasks int",
     "system_views.sstable_tasks (keyspace_name text) (table_name text, task_id timeuuid) \
      completion_ratio double, kind text, progress bigint, sstables int, target_directory text, \
-     total bigint, unit text",
+     total bigint, unit text, total_compressed bigint",
     "system_views.tasks (id bigint) () activity text, bytes bigint, completed bigint, \
      description text, elapsed_millis bigint, error text, kind text, started_at timestamp, \
      state text, total bigint, unit text, waiting text",
@@ -182,6 +182,60 @@ const TABLES: &[&str] = &[
      column_name text, udt_name text, field_name text) comment text",
     "system_views.schema_security_labels (object_type text, keyspace_name text) (table_name text, \
      column_name text, udt_name text, field_name text) security_label text",
+    "system_views.snapshots (name text) (keyspace_name text, table_name text) \
+     created_at timestamp, ephemeral boolean, expires_at timestamp, size_on_disk bigint, \
+     true_size bigint",
+    "system_views.pending_hints (host_id uuid) () address inet, dc text, files int, \
+     newest timestamp, oldest timestamp, port int, rack text, status text",
+    "system_views.streaming (id timeuuid) () bytes_received bigint, bytes_sent bigint, \
+     bytes_to_receive bigint, bytes_to_send bigint, duration_millis bigint, failure_cause text, \
+     files_received bigint, files_sent bigint, files_to_receive bigint, files_to_send bigint, \
+     follower boolean, last_updated_at timestamp, operation text, peers frozen<list<text>>, \
+     progress_percentage float, status text, status_failure_timestamp timestamp, \
+     status_init_timestamp timestamp, status_start_timestamp timestamp, \
+     status_success_timestamp timestamp, success_message text",
+    "system_views.repairs (id timeuuid) () command_id int, completed boolean, \
+     duration_millis bigint, failure_cause text, keyspace_name text, last_updated_at timestamp, \
+     options_column_families frozen<set<text>>, options_data_centers frozen<set<text>>, \
+     options_force_repair boolean, options_hosts frozen<set<text>>, \
+     options_ignore_unreplicated_keyspaces boolean, options_incremental boolean, \
+     options_job_threads int, options_optimise_streams boolean, options_parallelism text, \
+     options_preview_kind text, options_primary_range boolean, options_pull_repair boolean, \
+     options_ranges frozen<set<text>>, options_subrange_repair boolean, options_trace boolean, \
+     participants frozen<list<text>>, ranges frozen<list<frozen<list<text>>>>, \
+     sessions frozen<set<timeuuid>>, state_failure_timestamp timestamp, \
+     state_init_timestamp timestamp, state_prepare_complete_timestamp timestamp, \
+     state_prepare_start_timestamp timestamp, state_repair_complete_timestamp timestamp, \
+     state_repair_start_timestamp timestamp, state_setup_timestamp timestamp, \
+     state_skipped_timestamp timestamp, state_start_timestamp timestamp, \
+     state_success_timestamp timestamp, status text, success_message text, \
+     table_names frozen<list<text>>, type text, \
+     unfiltered_ranges frozen<list<frozen<list<text>>>>",
+    "system_views.repair_sessions (id timeuuid) () completed boolean, duration_millis bigint, \
+     failure_cause text, jobs frozen<set<uuid>>, keyspace_name text, last_updated_at timestamp, \
+     participants frozen<list<text>>, ranges frozen<list<text>>, repair_id timeuuid, \
+     state_failure_timestamp timestamp, state_init_timestamp timestamp, \
+     state_jobs_start_timestamp timestamp, state_skipped_timestamp timestamp, \
+     state_start_timestamp timestamp, state_success_timestamp timestamp, status text, \
+     success_message text, table_names frozen<list<text>>",
+    "system_views.rows_per_read (keyspace_name text, table_name text) () count bigint, \
+     max double, p50th double, p99th double",
+    "system_views.tombstones_per_read (keyspace_name text, table_name text) () count bigint, \
+     max double, p50th double, p99th double",
+    "system_views.max_sstable_size (keyspace_name text, table_name text) () mebibytes bigint",
+    "system_views.internode_inbound (address inet, port int) (dc text, rack text) \
+     corrupt_frames_recovered bigint, corrupt_frames_unrecovered bigint, error_bytes bigint, \
+     error_count bigint, expired_bytes bigint, expired_count bigint, processed_bytes bigint, \
+     processed_count bigint, received_bytes bigint, received_count bigint, \
+     scheduled_bytes bigint, scheduled_count bigint, throttled_count bigint, \
+     throttled_nanos bigint, using_bytes bigint, using_reserve_bytes bigint",
+    "system_views.internode_outbound (address inet, port int) (dc text, rack text) \
+     active_connections bigint, connection_attempts bigint, error_bytes bigint, \
+     error_count bigint, expired_bytes bigint, expired_count bigint, overload_bytes bigint, \
+     overload_count bigint, pending_bytes bigint, pending_count bigint, sent_bytes bigint, \
+     sent_count bigint, successful_connection_attempts bigint, using_bytes bigint, \
+     using_reserve_bytes bigint",
+    "system_views.cql_metrics (name text) () value double",
 ];
 
 /// A parsed table definition.

@@ -140,6 +140,7 @@ fn parse_type(name: &str) -> CqlType {
         "blob" => CqlType::Blob,
         "boolean" => CqlType::Boolean,
         "double" => CqlType::Double,
+        "float" => CqlType::Float,
         "inet" => CqlType::Inet,
         "int" => CqlType::Int,
         "smallint" => CqlType::Smallint,

@@ -34,6 +34,12 @@ pub fn bigint(value: i64) -> Cell {
     Some(bytes)
 }
 
+/// Serializes a `float`.
+#[must_use]
+pub fn float(value: f32) -> Cell {
+    int(value.to_bits().cast_signed())
+}
+
 /// Serializes a `double`.
 #[must_use]
 pub fn double(value: f64) -> Cell {
@@ -66,6 +72,12 @@ fn collection(count: usize, elements: impl Iterator<Item = Vec<u8>>) -> Cell {
         bytes.put_bytes(&element);
     }
     Some(bytes)
+}
+
+/// Serializes a list of serialized values, or a set if they are sorted. Omits nulls.
+pub fn list(values: impl IntoIterator<Item = Cell>) -> Cell {
+    let elements: Vec<Vec<u8>> = values.into_iter().flatten().collect();
+    collection(elements.len(), elements.into_iter())
 }
 
 /// Serializes a `list<text>`, or a `set<text>` if the values are sorted.

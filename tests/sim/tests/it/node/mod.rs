@@ -42,6 +42,7 @@ mod view_cost;
 mod view_outages;
 mod view_upkeep;
 mod view_writes;
+mod virtual_tables;
 mod whole_files;
 
 use std::path::PathBuf;

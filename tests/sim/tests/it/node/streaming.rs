@@ -12,6 +12,7 @@ use helenus_sim::SimCluster;
 use helenus_storage::model::{PartitionBound, RowRef, TableId, Token};
 use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, TableSpan};
 
+use super::virtual_tables::select;
 use super::{flush, insert_mutation};
 
 const ROWS: usize = 200;
@@ -141,6 +142,21 @@ fn ring_change_discards_the_file_in_flight() {
     let reason = task.status().waiting.unwrap();
     assert!(reason.contains("the ring changed") && outcome.get().is_none(), "{reason}");
     assert_eq!(file_count(&cluster), 0);
+}
+
+#[test]
+fn both_nodes_show_a_running_and_a_cancelled_stream() {
+    let cluster = setup(8, SLOW);
+    let (task, outcome) = start_fetch(&cluster, 0, vec![TableSpan::ALL]);
+    cluster.run_for(Duration::from_secs(2));
+    let status = |node| select(&cluster, node, "status, follower, failure_cause FROM streaming");
+    assert_eq!([status(0), status(1)], ["'start' false null", "'start' true null"]);
+    assert_ne!(select(&cluster, 0, "bytes_received FROM streaming"), "0");
+    task.cancel();
+    finish(&cluster, &outcome).unwrap_err();
+    cluster.run_for(Duration::from_secs(2));
+    assert_eq!(status(0), "'failure' false 'streaming was cancelled'");
+    assert_eq!(status(1), "'failure' true 'interrupted before it was complete'");
 }
 
 #[test]
