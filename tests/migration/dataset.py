@@ -1,4 +1,4 @@
-"""The data of the import tests, for Cassandra 3.11 to 5.0: every type and every kind of deletion.
+"""The data of the import tests, for Cassandra 3.11 to 6.0: every type and every kind of deletion.
 
 As a program, it records a fixture from a running, empty Cassandra:
 
@@ -235,6 +235,21 @@ def wide(table, options):
     yield f"DELETE FROM {table} WHERE k = 1 AND c > 1 AND c < 4"
 
 
+def trained(nodetool):
+    """Cassandra 6 writes one SSTable before the table has a dictionary, and one with it."""
+    options = compression("ZstdDictionary", ", 'training_max_dictionary_size': '2KiB'")
+    yield f"CREATE TABLE trained (k int PRIMARY KEY, v text) WITH {options}"
+
+    def insert(key):
+        text = " ".join(f"order {key * line % 17} has left warehouse {line}." for line in range(40))
+        return f"INSERT INTO trained (k, v) VALUES ({key}, '{text}')"
+
+    yield from map(insert, range(100))
+    yield FLUSH
+    nodetool("compressiondictionary", "train", "--force", KEYSPACE, "trained")
+    yield from map(insert, range(99, 102))
+
+
 def major_version(session):
     return int(session.execute("SELECT release_version FROM system.local").one()[0].split(".")[0])
 
@@ -259,6 +274,8 @@ def populate(session, nodetool, replication_factor=1):
         wide("wide", compression("LZ4", ", 'min_compress_ratio': 1.5" if version >= 4 else "")),
         wide("wide_plain", "compression = {'enabled': false}"),
     ]
+    if version >= 6:
+        tables.append(trained(nodetool))
 
     def write_and_flush():
         for statements in tables:
@@ -326,7 +343,7 @@ def record(address, data_directory, output, *nodetool):
         expected = json.dumps(read_all(session)).encode()
     with tarfile.open(output, "w:xz") as archive:
         for path in sorted(pathlib.Path(data_directory).glob(f"{KEYSPACE}/*/snapshots/{TAG}/*")):
-            if path.name.endswith(("Data.db", "Statistics.db", "Info.db", "CRC.db", ".crc32", ".cql")):
+            if path.name.endswith(("Data.db", "Statistics.db", "Info.db", "CRC.db", ".crc32", ".cql", ".json")):
                 archive.add(path, path.relative_to(data_directory))
         entry = tarfile.TarInfo("expected.json")
         entry.size = len(expected)

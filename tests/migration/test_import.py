@@ -11,13 +11,15 @@ import time
 
 import dataset
 import pytest
+import scylla_files
 from cassandra import ConsistencyLevel
 from conftest import BINARY, CASSANDRA, ROWS, SOURCE, connect, run_cassandra
 from dataset import KEYSPACE, TAG
 from launcher import Cluster, Subnet
 from test_migration import EVERY_TYPE, assert_same, with_write_times
 
-# Recorded with dataset.py, from the versions and formats that the suite does not run.
+# Recorded with dataset.py, from the versions and formats that the suite does not run. Cassandra
+# 6 had `flush_compression: table`, without which only compactions use a dictionary.
 SNAPSHOTS = sorted((pathlib.Path(__file__).parent / "snapshots").glob("*.tar.xz"))
 BULK_ROWS = int(os.environ.get("IMPORT_ROWS", ROWS // 20))
 
@@ -75,9 +77,25 @@ def test_recorded_snapshot(node, session, archive, tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / KEYSPACE).symlink_to(tmp_path / KEYSPACE)
     output = node.command(*import_arguments(tmp_path / "data"))
-    assert "into 9 tables" in output and "Warning" not in output
+    has_dictionary = archive.name.startswith("cassandra-6")
+    assert f"into {10 if has_dictionary else 9} tables" in output
+    warned = {line.split()[1] for line in output.splitlines() if line.startswith("Warning")}
+    assert warned == ({f"{KEYSPACE}.trained:"} if has_dictionary else set())
     dataset.assert_matches(session, expected)
     assert not (node.data_dir / "snapshots" / "cassandra-import").exists()
+
+
+@pytest.mark.parametrize("dictionary_bytes", [110 << 10, pytest.param(0, marks=extended)])
+def test_snapshot_in_the_layout_of_scylladb(node, session, dictionary_bytes, tmp_path):
+    expected = extract(SNAPSHOTS[0], tmp_path)
+    for directory in list(tmp_path.glob(f"*/*/snapshots/{TAG}")):
+        scylla_files.rewrite(directory, dictionary_bytes)
+    assert {path.name[:2] for path in tmp_path.rglob("*-Data.db")} == {"ms", "mt"}
+    output = node.command(*import_arguments(tmp_path))
+    assert "into 9 tables" in output and "Scylla.db" not in output
+    dataset.assert_matches(session, expected)
+    indexes = session.execute(f"SELECT index_name FROM system_schema.indexes WHERE keyspace_name = '{KEYSPACE}'")
+    assert [name for (name,) in indexes] == ["by_smallint"]
 
 
 def test_snapshot_of_a_running_cassandra_can_be_imported_twice(source, source_directory, node, session):

@@ -1,23 +1,33 @@
-//! Reads the `schema.cql` of a Cassandra snapshot with the node's DDL planner.
+//! Reads the `schema.cql` of a snapshot with the node's DDL planner.
 //!
 //! The script creates the types, the table with all the columns that it has had, and its indexes.
 //! It then drops columns with their original timestamps, and adds some of them again.
+//! ScyllaDB omits the types, and gives each index a directory and a script of its own.
 
 use std::collections::BTreeMap;
 
-use cql_lite::ast::{QualifiedName, Statement, TableOption};
+use cql_lite::ast::{QualifiedName, Statement, TableAlteration, TableOption};
 use cql_lite::parser::parse_statements;
 use helenus_platform::meter::Meter;
 use helenus_query::config::GuardrailConfig;
-use helenus_query::ddl::{self, DdlContext};
+use helenus_query::ddl::{self, DdlContext, DdlPlan};
 use helenus_schema::{Change, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Schema, Table};
 
 /// The statements of a `schema.cql`.
 pub(crate) struct Script {
     pub(crate) keyspace: String,
+    /// The table or view, or the table of the index.
     pub(crate) table: String,
-    pub(crate) is_view: bool,
+    pub(crate) kind: ScriptKind,
     statements: Vec<Statement>,
+}
+
+/// What a script creates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ScriptKind {
+    Table,
+    View,
+    Index,
 }
 
 /// Returns the table that the text of a `schema.cql` defines, without its options and indexes.
@@ -48,6 +58,14 @@ pub(crate) fn apply(
     keyspace: &str,
     statement: &Statement,
 ) -> Result<Schema, String> {
+    plan_and_apply(schema, keyspace, statement).map(|(_, schema)| schema)
+}
+
+fn plan_and_apply(
+    schema: &Schema,
+    keyspace: &str,
+    statement: &Statement,
+) -> Result<(DdlPlan, Schema), String> {
     let context = DdlContext {
         keyspace: Some(keyspace),
         now: 0,
@@ -58,7 +76,13 @@ pub(crate) fn apply(
         meter: &Meter::unlimited(),
     };
     let plan = ddl::plan(schema, &context, statement).map_err(|error| error.message)?;
-    schema.apply_all(&plan.changes, schema.epoch + 1).map_err(|error| error.to_string())
+    if plan.requires_encryption {
+        return Err("an import cannot check that the cluster encrypts its files, which \
+                    scylla_encryption_options asks for"
+            .to_owned());
+    }
+    let next = schema.apply_all(&plan.changes, schema.epoch + 1);
+    Ok((plan, next.map_err(|error| error.to_string())?))
 }
 
 /// Returns the options of a keyspace that only holds definitions and is never created.
@@ -73,23 +97,55 @@ impl Script {
     pub(crate) fn parse(text: &str) -> Result<Script, String> {
         let text = ddl::executable_description(text);
         let statements = parse_statements(&text).map_err(|error| error.to_string())?;
-        let statements: Vec<_> = statements.into_iter().map(|parsed| parsed.statement).collect();
+        let mut statements: Vec<_> =
+            statements.into_iter().map(|parsed| parsed.statement).collect();
         let created = statements.iter().find_map(|statement| match statement {
-            Statement::CreateTable(create) => Some((&create.table, false)),
-            Statement::CreateView(create) => Some((&create.view, true)),
+            Statement::CreateTable(create) => Some((&create.table, ScriptKind::Table)),
+            Statement::CreateView(create) => Some((&create.view, ScriptKind::View)),
+            Statement::CreateIndex(create) => Some((&create.table, ScriptKind::Index)),
             _ => None,
         });
-        let Some((QualifiedName { keyspace: Some(keyspace), name }, is_view)) = created else {
+        let Some((QualifiedName { keyspace: Some(keyspace), name }, kind)) = created else {
             return Err("it has no CREATE TABLE statement with a keyspace".to_owned());
         };
         let keyspace = keyspace.name.clone();
         let table = name.name.clone();
-        Ok(Script { keyspace, table, is_view, statements })
+        // The output of `DESCRIBE TABLE` may replace the file. It includes the views.
+        statements.retain(|statement| !matches!(statement, Statement::CreateView(_)));
+        declare_added_columns(&mut statements);
+        Ok(Script { keyspace, table, kind, statements })
+    }
+
+    /// Appends the statement of an index's script, unless it has an index of that name.
+    pub(crate) fn add_index(&mut self, index: Script) {
+        for statement in index.statements {
+            let Some(name) = created_index(&statement) else { continue };
+            if !self.statements.iter().any(|other| created_index(other) == Some(name)) {
+                self.statements.push(statement);
+            }
+        }
+    }
+
+    /// Returns whether the script has the table's id, and so also has its dropped columns.
+    pub(crate) fn has_internals(&self) -> bool {
+        let is_id = |option: &TableOption| match option {
+            TableOption::Property(property) => property.name.as_str() == "id",
+            _ => false,
+        };
+        self.statements.iter().any(|statement| match statement {
+            Statement::CreateTable(create) => create.options.iter().any(is_id),
+            _ => false,
+        })
     }
 
     /// Omits the options and indexes, which do not affect how the SSTables are read.
     pub(crate) fn columns_only(mut self) -> Script {
-        self.statements.retain(|statement| !matches!(statement, Statement::CreateIndex(_)));
+        self.statements.retain(|statement| match statement {
+            Statement::CreateIndex(_) => false,
+            // ScyllaDB describes the options of a table's CDC log in this way.
+            Statement::AlterTable(alter) => alter.table.name.as_str() == self.table,
+            _ => true,
+        });
         for statement in &mut self.statements {
             if let Statement::CreateTable(create) = statement {
                 create.options.retain(|option| !matches!(option, TableOption::Property(_)));
@@ -114,8 +170,16 @@ impl Script {
             {
                 continue;
             }
-            match apply(&schema, keyspace, statement) {
-                Ok(next) => schema = next,
+            match plan_and_apply(&schema, keyspace, statement) {
+                Ok((plan, next)) => {
+                    // Every table of Cassandra 3 has obsolete options, which deserve no warning.
+                    if plan.extended_cql.is_some() {
+                        for warning in plan.warnings {
+                            warnings.push(format!("{keyspace}.{table}: {warning}"));
+                        }
+                    }
+                    schema = next;
+                }
                 Err(reason) if matches!(statement, Statement::CreateIndex(_)) => {
                     warnings.push(format!("skipped an index of {keyspace}.{table}: {reason}"));
                 }
@@ -124,6 +188,38 @@ impl Script {
         }
         let table = schema.table(keyspace, table).ok_or("it drops its table")?;
         Ok(Table::clone(table))
+    }
+}
+
+/// Declares each column that is dropped and added again with its final type and kind. ScyllaDB lets
+/// the type change, and does not record that a dropped column was static.
+fn declare_added_columns(statements: &mut [Statement]) {
+    let mut added = BTreeMap::new();
+    for statement in statements.iter() {
+        if let Statement::AlterTable(alter) = statement
+            && let TableAlteration::Add { columns, .. } = &alter.alteration
+        {
+            added.extend(columns.iter().map(|column| (column.name.name.clone(), column.clone())));
+        }
+    }
+    for statement in statements {
+        let Statement::CreateTable(create) = statement else { continue };
+        for column in &mut create.columns {
+            if let Some(last) = added.remove(&column.name.name) {
+                column.type_name = last.type_name;
+                column.is_static = last.is_static;
+            }
+        }
+    }
+}
+
+/// Returns the name of the index that `statement` creates, which is empty if it gives none.
+fn created_index(statement: &Statement) -> Option<&str> {
+    match statement {
+        Statement::CreateIndex(create) => {
+            Some(create.name.as_ref().map_or("", |name| name.as_str()))
+        }
+        _ => None,
     }
 }
 

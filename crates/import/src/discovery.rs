@@ -1,10 +1,13 @@
-//! Finds SSTables in Cassandra's directory layout.
+//! Finds SSTables in the directory layout of Cassandra and ScyllaDB.
 //!
 //! ```text
 //! <keyspace>/<table>-<id>/                     live SSTables
 //! <keyspace>/<table>-<id>/.<index>/            the SSTables of a secondary index
 //! <keyspace>/<table>-<id>/backups/             incremental backups
 //! <keyspace>/<table>-<id>/snapshots/<tag>/     a snapshot, with schema.cql
+//! <keyspace>/<table>-<id>/upload/              ScyllaDB: files that it has not loaded
+//! <keyspace>/<table>-<id>/<name>.sstable/      ScyllaDB: an SSTable that it is writing
+//! <keyspace>/<table>-<id>/pending_delete/      ScyllaDB: lists of SSTables that it is deleting
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +25,22 @@ use crate::sstable::Descriptor;
 
 const SNAPSHOTS: &str = "snapshots";
 const BACKUPS: &str = "backups";
+const UPLOAD: &str = "upload";
+const PENDING_DELETE: &str = "pending_delete";
 const SCHEMA_FILE_NAME: &str = "schema.cql";
 const MANIFEST_FILE_NAME: &str = "manifest.json";
-const SYSTEM_KEYSPACES: [&str; 5] =
-    ["system", "system_auth", "system_distributed", "system_schema", "system_traces"];
+const SYSTEM_KEYSPACES: [&str; 10] = [
+    "system",
+    "system_accord",
+    "system_auth",
+    "system_auth_v2",
+    "system_cluster_metadata",
+    "system_distributed",
+    "system_distributed_everywhere",
+    "system_replicated_keys",
+    "system_schema",
+    "system_traces",
+];
 /// Hexadecimal digits of the id in the name of a table's directory.
 const TABLE_ID_DIGITS: usize = 32;
 /// Maximum depth of a directory below one that the command names.
@@ -43,11 +58,31 @@ pub(crate) struct TableDirectory {
     pub(crate) sstables: Vec<Descriptor>,
 }
 
-/// The `manifest.json` of a Cassandra snapshot.
+/// The `manifest.json` of a snapshot.
 #[derive(Deserialize)]
 struct SnapshotManifest {
-    /// The data file of each SSTable, relative to the snapshot.
-    files: Vec<String>,
+    /// The data file of each SSTable, relative to the snapshot. Beside `sstables`, it lists other
+    /// kinds of files.
+    files: Option<Vec<String>>,
+    /// The list in recent releases of ScyllaDB.
+    sstables: Option<Vec<ManifestEntry>>,
+}
+
+#[derive(Deserialize)]
+struct ManifestEntry {
+    toc_name: String,
+}
+
+impl SnapshotManifest {
+    /// Returns the data files of the table's SSTables, or `None` if there is no list.
+    fn data_files(self) -> Option<Vec<String>> {
+        if let Some(sstables) = self.sstables {
+            let data_file = |entry: &ManifestEntry| entry.toc_name.replace("-TOC.txt", "-Data.db");
+            return Some(sstables.iter().map(data_file).collect());
+        }
+        // The files of an index are in a subdirectory.
+        Some(self.files?.into_iter().filter(|file| !file.contains('/')).collect())
+    }
 }
 
 /// Returns the table directories at or below `options.directories`, ordered by path.
@@ -102,7 +137,7 @@ impl Search<'_> {
         for entry in entries.iter().filter(|entry| entry.is_dir) {
             if holds_snapshots && self.tag != Some(&entry.name) {
                 self.other_tags.insert(entry.name.clone());
-            } else if !(entry.name.starts_with('.') || is_table && entry.name == BACKUPS) {
+            } else if !(entry.name.starts_with('.') || is_table && is_not_live(&entry.name)) {
                 self.visit(&dir.join(&entry.name), depth + 1)?;
             }
         }
@@ -112,7 +147,7 @@ impl Search<'_> {
 
         let mut sstables = Vec::new();
         for entry in entries.iter().filter(|entry| !entry.is_dir) {
-            if entry.name.contains("_txn_") && entry.name.ends_with(".log") {
+            if marks_unfinished_work(dir, &entry.name) {
                 return Err(ImportError::Rejected(format!(
                     "{} holds an unfinished flush or compaction ({}): import a snapshot instead",
                     dir.display(),
@@ -155,14 +190,16 @@ impl Search<'_> {
             ImportError::Rejected(format!("a snapshot's manifest is invalid ({error}): {remedy}"))
         })?;
         let present: BTreeSet<&str> = sstables.iter().map(|input| input.name.as_str()).collect();
-        let mut missing = Vec::new();
-        for file in &manifest.files {
-            let is_of_index = file.contains('/');
-            let name = file.strip_suffix("-Data.db").unwrap_or(file);
-            if !is_of_index && !present.contains(name) {
-                missing.push(file.as_str());
+        let mut missing = match manifest.data_files() {
+            Some(files) => files,
+            // ScyllaDB may omit an empty list.
+            None if sstables.is_empty() => return Ok(()),
+            None => {
+                let message = format!("a snapshot's manifest has no list of SSTables: {remedy}");
+                return Err(ImportError::Rejected(message));
             }
-        }
+        };
+        missing.retain(|file| !present.contains(file.strip_suffix("-Data.db").unwrap_or(file)));
         if missing.is_empty() {
             return Ok(());
         }
@@ -181,6 +218,18 @@ impl Search<'_> {
         }
         ImportError::Rejected(message)
     }
+}
+
+/// Returns whether the source does not read the SSTables in this subdirectory of a table.
+fn is_not_live(name: &str) -> bool {
+    name == BACKUPS || name == UPLOAD || name.ends_with(".sstable")
+}
+
+/// Returns whether the file shows that some SSTables are incomplete, or are partly deleted inputs
+/// of a compaction, whose rows may have lost their tombstones.
+fn marks_unfinished_work(dir: &Path, name: &str) -> bool {
+    let is_log = name.contains("_txn_") || file_name(dir) == Some(PENDING_DELETE);
+    (is_log && name.ends_with(".log")) || name.ends_with("-TOC.txt.tmp")
 }
 
 fn file_name(path: &Path) -> Option<&str> {

@@ -49,7 +49,7 @@ impl ImportError {
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum SsTableError {
-    #[error("is corrupt or truncated: {0}")]
+    #[error("is corrupt or truncated: {0}; copy it again, or run `nodetool scrub` on the source")]
     Corrupt(String),
     #[error("is not supported: {0}")]
     Unsupported(String),

@@ -1,4 +1,4 @@
-//! `helenus import`: loads the SSTables of Cassandra 3.11 to 5.0 into a cluster.
+//! `helenus import`: loads the SSTables of Cassandra 3.11 to 6.0 and of ScyllaDB into a cluster.
 //!
 //! The node that receives the command converts the files to a snapshot in its own data directory.
 //! The cluster then restores that snapshot, so nothing changes unless every file is intact.
@@ -66,7 +66,7 @@ pub struct ImportSummary {
     pub resumed_sstables: usize,
     /// Size of their `Data.db` files.
     pub bytes: u64,
-    /// Skipped views and indexes, renamed indexes, and types that no `schema.cql` defines.
+    /// What was skipped or renamed, and what the `schema.cql` files leave uncertain.
     pub warnings: Vec<String>,
 }
 

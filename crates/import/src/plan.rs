@@ -15,7 +15,7 @@ use helenus_storage::model::{KeyspaceId, TableId};
 use twox_hash::XxHash3_128;
 
 use crate::ImportOptions;
-use crate::definition::{Script, placeholder_options};
+use crate::definition::{Script, ScriptKind, placeholder_options};
 use crate::discovery::{self, TableDirectory};
 use crate::error::{ImportError, Result};
 use crate::sstable::Descriptor;
@@ -56,6 +56,10 @@ impl ImportPlan {
     pub(crate) fn new(disk: &dyn Disk, schema: &Schema, options: &ImportOptions) -> Result<Self> {
         let mut plan = ImportPlan { tables: Vec::new(), warnings: Vec::new() };
         let groups = plan.group(discovery::find(disk, options)?, schema, options)?;
+        if groups.is_empty() {
+            let skipped = plan.warnings.join("; ");
+            return rejected(format!("{skipped}: pass the directory of the base table"));
+        }
         let keyspaces = plan.keyspaces(disk, schema, &groups, options)?;
         let mut originals = BTreeMap::new();
         for (id, (original, group)) in (FIRST_USER_TABLE_ID..).zip(groups) {
@@ -69,6 +73,7 @@ impl ImportPlan {
                     other.0, other.1, original.0, original.1
                 ));
             }
+            plan.check_scylla_files(disk, &original, &group);
             let existing = schema.table(&keyspace, &name);
             let defined = match keyspaces.get(&original.0) {
                 Some(base) => plan.define(base, group.scripts, existing.is_some())?,
@@ -103,7 +108,14 @@ impl ImportPlan {
         options: &ImportOptions,
     ) -> Result<BTreeMap<Name, TableDirectories>> {
         let mut groups: BTreeMap<Name, TableDirectories> = BTreeMap::new();
+        let mut indexes = Vec::new();
         for TableDirectory { path, name, table_id, schema, sstables } in dirs {
+            if let Some((keyspace, table)) = &name
+                && let Some(kind) = internal_table_kind(table, schema.as_deref())
+            {
+                self.warn_once(format!("skipped ScyllaDB's {kind} {keyspace}.{table}"));
+                continue;
+            }
             let script = schema.as_deref().map(Script::parse).transpose();
             let script = script.map_err(|reason| invalid_script(&path, &reason))?;
             let defined = script.as_ref().map(|s| (s.keyspace.clone(), s.table.clone()));
@@ -114,16 +126,18 @@ impl ImportPlan {
                     path.display()
                 ));
             };
-            // Only a snapshot has a script. Otherwise the cluster's schema identifies a view.
-            let (keyspace, table) = target_name(&name, options);
-            let target = cluster.table(&keyspace, &table).filter(|_| table == name.1);
-            let is_target_view = target.is_some_and(|target| target.is_view());
-            if script.as_ref().map_or(is_target_view, |script| script.is_view) {
-                let warning = format!("skipped the materialized view {}.{}", name.0, name.1);
-                if !self.warnings.contains(&warning) {
-                    self.warnings.push(warning);
+            let kind = script.as_ref().map(|script| script.kind);
+            match kind.unwrap_or_else(|| kind_in_cluster(&name, cluster, options)) {
+                ScriptKind::Table => {}
+                ScriptKind::View => {
+                    self.warn_once(format!("skipped the materialized view {}.{}", name.0, name.1));
+                    continue;
                 }
-                continue;
+                // The cluster builds the index from the table's rows.
+                ScriptKind::Index => {
+                    indexes.push((name, script));
+                    continue;
+                }
             }
             let group = groups.entry(name.clone()).or_default();
             if let Some(id) = table_id {
@@ -131,7 +145,7 @@ impl ImportPlan {
                 if *first_id != id {
                     return rejected(format!(
                         "{} and {} belong to two tables named {}.{}, one of which was dropped: \
-                         pass only the directories with the id that Cassandra's \
+                         pass only the directories with the id that the source's \
                          system_schema.tables shows",
                         first.display(),
                         path.display(),
@@ -143,7 +157,39 @@ impl ImportPlan {
             group.scripts.extend(script.map(|script| (path, script)));
             group.sstables.extend(sstables);
         }
+        for (name, index) in indexes {
+            let base = groups.get_mut(&name).and_then(|group| group.scripts.first_mut());
+            let (keyspace, table) = name;
+            match (index, base) {
+                (Some(index), Some((_, base))) => base.add_index(index),
+                (Some(_), None) => self.warn_once(format!(
+                    "skipped an index of {keyspace}.{table}, whose snapshot is not in this import"
+                )),
+                (None, _) => self.warn_once(format!("skipped the index table {keyspace}.{table}")),
+            }
+        }
         Ok(groups)
+    }
+
+    /// Adds a warning that the directory of every node would repeat.
+    fn warn_once(&mut self, warning: String) {
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
+
+    fn check_scylla_files(&mut self, disk: &dyn Disk, name: &Name, group: &TableDirectories) {
+        let TableDirectories { scripts, sstables, .. } = group;
+        self.warnings.extend(sstables.iter().filter_map(|input| input.metadata_warning(disk)));
+        let may_omit_drops = scripts.iter().any(|(_, script)| !script.has_internals());
+        if may_omit_drops && sstables.iter().any(|input| input.is_from_scylla(disk)) {
+            self.warnings.push(format!(
+                "ScyllaDB's schema.cql of {0}.{1} omits dropped columns. If a column was dropped \
+                 and added again, its old values are back: drop the table, replace each schema.cql \
+                 with the output of DESCRIBE TABLE {0}.{1} WITH INTERNALS, and import again",
+                name.0, name.1
+            ));
+        }
     }
 
     /// Returns, for each original keyspace that has a script, a schema with its user-defined types.
@@ -232,6 +278,30 @@ impl ImportPlan {
             let keyspace = Keyspace::new(KeyspaceId(id), name.clone(), KeyspaceKind::User, options);
             manifest.add_keyspace(state, &keyspace, &tables);
         }
+    }
+}
+
+/// Names the kind of a table that ScyllaDB keeps beside a user's table.
+fn internal_table_kind(table: &str, script: Option<&str>) -> Option<&'static str> {
+    if table.ends_with("$paxos") {
+        return Some("Paxos table");
+    }
+    let has_log_columns = script.is_none_or(|script| script.contains("cdc$stream_id"));
+    (table.ends_with("_scylla_cdc_log") && has_log_columns).then_some("CDC log")
+}
+
+/// Classifies a directory without a script by the cluster's view or index of the same name.
+fn kind_in_cluster(name: &Name, cluster: &Schema, options: &ImportOptions) -> ScriptKind {
+    let (keyspace, table) = target_name(name, options);
+    if table != name.1 {
+        return ScriptKind::Table;
+    }
+    let index = table.strip_suffix("_index");
+    let index = index.and_then(|index| cluster.keyspace(&keyspace)?.index(index));
+    match cluster.table(&keyspace, &table) {
+        Some(target) if target.is_view() => ScriptKind::View,
+        None if index.is_some() => ScriptKind::Index,
+        _ => ScriptKind::Table,
     }
 }
 

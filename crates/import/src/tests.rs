@@ -1,5 +1,7 @@
 //! Tests on SSTables that Cassandra wrote. tests/migration compares their rows with Cassandra's.
 
+mod scylla;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,7 +22,7 @@ use super::*;
 const ID: &str = "0123456789abcdef0123456789abcdef";
 const SNAPSHOT_DIR: &str = "/helenus/snapshots/cassandra-import";
 /// One table in each format. `deletions` and `counters` are not compressed.
-const FIXTURES: [&str; 4] = ["deletions", "descending", "counters", "paths"];
+const FIXTURES: [&str; 5] = ["deletions", "descending", "counters", "paths", "trained"];
 
 struct Setup {
     disk: Arc<dyn Disk>,
@@ -86,6 +88,17 @@ impl Setup {
             manifest: Manifest::new(SNAPSHOT_TAG, 0, ClusterId([1; 16]), &state),
         };
         staging.convert(&self.plan()?, available_bytes, task)
+    }
+
+    fn stage_error(&self) -> String {
+        self.stage(u64::MAX, &Task::detached()).unwrap_err().to_string()
+    }
+
+    /// Replaces the first occurrence of `from` in a file.
+    fn replace(&self, path: &Path, from: &str, to: &str) {
+        let bytes = self.read(path);
+        let start = bytes.windows(from.len()).position(|part| part == from.as_bytes()).unwrap();
+        self.write(path, &[&bytes[..start], to.as_bytes(), &bytes[start + from.len()..]].concat());
     }
 
     fn staged_files(&self) -> Vec<String> {
@@ -172,6 +185,11 @@ fn compact_tables_keep_their_layout_and_rows() {
     assert_eq!(names, ["k", "a", "b"]);
     assert!(table.dropped.contains_key("c"));
     assert_eq!(setup.convert(&plan, 0, u64::MAX).unwrap().len(), 1);
+
+    // Cassandra 6 abbreviates the id.
+    let path = table_dir("compact_named").join("schema.cql");
+    setup.replace(&path, "ID = fc383360-03cc-11f2-8ea0-67bcb938db19", "ID = tid:1f");
+    setup.plan().unwrap();
 }
 
 #[test]
@@ -209,6 +227,18 @@ fn flipped_bits_and_truncations_are_detected() {
             setup.write(&path, &original);
         }
     }
+}
+
+#[test]
+fn the_dictionary_of_cassandra_6_is_used_and_verified() {
+    let setup = Setup::new(&["trained"]);
+    assert_eq!(setup.converted_rows(u64::MAX).1.len(), 3);
+    let path = table_dir("trained").join("ea-2-bti-CompressionInfo.db");
+    let mut bytes = setup.read(&path);
+    let in_dictionary = bytes.len() - 100;
+    bytes[in_dictionary] ^= 1;
+    setup.write(&path, &bytes);
+    assert!(setup.stage_error().contains("a dictionary that fails its checksum"));
 }
 
 #[test]
@@ -302,12 +332,8 @@ fn an_sstable_must_match_the_table_and_the_partitioner() {
         ("me-1-big-Statistics.db", "Murmur3", "Ordered", "but Helenus uses Murmur3Partitioner"),
     ] {
         let setup = Setup::new(&["deletions"]);
-        let path = table_dir("deletions").join(file);
-        let bytes = setup.read(&path);
-        let start = bytes.windows(from.len()).position(|part| part == from.as_bytes()).unwrap();
-        setup
-            .write(&path, &[&bytes[..start], to.as_bytes(), &bytes[start + from.len()..]].concat());
-        let message = setup.stage(u64::MAX, &Task::detached()).unwrap_err().to_string();
+        setup.replace(&table_dir("deletions").join(file), from, to);
+        let message = setup.stage_error();
         assert!(message.contains(expected), "{message}");
     }
 }

@@ -1,7 +1,8 @@
 //! Collects the user-defined types of a Cassandra keyspace.
 //!
-//! A `schema.cql` omits the types that its table uses only inside collections. They come from
-//! another table's script, else from the target keyspace, else from the headers of the SSTables.
+//! A `schema.cql` omits the types that its table uses only inside collections, and ScyllaDB's
+//! omits all. They come from another table's script, else from the target keyspace, else from the
+//! headers of the SSTables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,7 +62,7 @@ impl UserTypes {
         if let Some(name) = self.stored.keys().find(|name| self.renamed.contains(*name)) {
             return Err(format!(
                 "type {keyspace}.{name} is in no schema.cql, and the SSTables disagree on the \
-                 names of its fields: create the keyspace and the type first, as Cassandra's \
+                 names of its fields: create the keyspace and the type first, as the source's \
                  DESCRIBE shows them"
             ));
         }

@@ -1,7 +1,8 @@
-//! Fuzzes the reader of Cassandra's SSTables.
+//! Fuzzes the reader of Cassandra's and ScyllaDB's SSTables.
 //!
-//! Input: the SSTable's name, `schema.cql`, `Statistics.db` and `CompressionInfo.db`, each after its
-//! 16-bit length, and then `Data.db`. If the fourth part is empty, the data is not compressed.
+//! Input: the SSTable's name, `schema.cql`, `Statistics.db`, `CompressionInfo.db` and `Scylla.db`,
+//! each after its 16-bit length, and then `Data.db`. If the fourth part is empty, the data is not
+//! compressed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,6 +18,8 @@ use crate::fixture::{read_all_files, write};
 
 const CHUNK_BYTES: usize = 1024;
 const CHECKSUM: [u8; 4] = [0; 4];
+/// A `Scylla.db` with one attribute, two digests and its own checksum.
+const SCYLLA_METADATA: [u32; 14] = [2, 3, 12, 1, 0, 0, 12, 20, 2, 1, 0, 8, 0, 0];
 /// Cassandra omits this from the script of a table that has the type only inside a collection.
 const TYPE_STATEMENT: &[u8] = b"CREATE TYPE imported.point (x int, label text);";
 
@@ -32,12 +35,12 @@ pub fn converts(data: &[u8]) -> bool {
         let length = reader.u16_be().ok()?;
         reader.bytes(length.into()).ok()
     };
-    let [Some(name), Some(schema), Some(statistics), Some(compression)] =
-        [part(), part(), part(), part()]
+    let [Some(name), Some(schema), Some(statistics), Some(compression), Some(scylla)] =
+        [part(), part(), part(), part(), part()]
     else {
         return false;
     };
-    if !name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'-') {
+    if !name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte)) {
         return false;
     }
     let Ok(table) = parse_table(&String::from_utf8_lossy(schema)) else { return false };
@@ -50,6 +53,9 @@ pub fn converts(data: &[u8]) -> bool {
     checksums.extend(CHECKSUM.repeat(reader.remaining().div_ceil(CHUNK_BYTES)));
     put("Data.db", reader.rest());
     put("Statistics.db", statistics);
+    if !scylla.is_empty() {
+        put("Scylla.db", scylla);
+    }
     if compression.is_empty() {
         put("CRC.db", &checksums);
     } else {
@@ -84,8 +90,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
         }
         let compression = sibling(&format!("{name}-CompressionInfo.db"));
         let schema = [TYPE_STATEMENT, &sibling("schema.cql")].concat();
+        let mut scylla = sibling(&format!("{name}-Scylla.db"));
+        if !scylla.is_empty() {
+            scylla = SCYLLA_METADATA.map(u32::to_be_bytes).concat();
+        }
         let mut seed = Vec::new();
-        for part in [name.as_bytes(), &schema, &statistics, &compression] {
+        for part in [name.as_bytes(), &schema, &statistics, &compression, &scylla] {
             seed.put_u16_be(part.len().try_into().unwrap());
             seed.extend(part);
         }

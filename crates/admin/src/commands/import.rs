@@ -64,11 +64,11 @@ impl Command for Import {
     }
 }
 
-/// Load the SSTables of Cassandra 3.11 to 5.0 into the running cluster
+/// Load the SSTables of Cassandra 3.11 to 6.0 or ScyllaDB into the cluster
 #[derive(Debug, Args)]
 #[command(after_help = IMPORT_HELP)]
 pub(crate) struct ImportArgs {
-    /// Cassandra's snapshot, table, keyspace or data directories
+    /// The source's snapshot, table, keyspace or data directories
     #[arg(required = true, value_name = "DIRECTORY")]
     directories: Vec<String>,
     /// Read this snapshot of each table instead of its live SSTables
@@ -100,7 +100,7 @@ impl Invoke for ImportArgs {
 }
 
 const IMPORT_HELP: &str = "The directories must be on the node that runs the command. Pass \
-    the snapshots of all Cassandra nodes at once; their copies are merged. Missing tables are \
+    the snapshots of all source nodes at once; their copies are merged. Missing tables are \
     created from schema.cql. Every file is verified before anything changes, and all replicas must \
     be up. Repeat an interrupted command to resume it.\n\nExamples:\n  helenus import /mnt/node1 \
     /mnt/node2 /mnt/node3 --snapshot export --replication-factor 3\n  helenus import ./orders \

@@ -1,134 +1,26 @@
 //! `Data.db` as a stream of bytes. Each chunk is verified before any of it is returned.
 
-use std::sync::Arc;
-
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::codec::Reader;
-use helenus_platform::disk::{Disk, File};
-use miniz_oxide::inflate::decompress_slice_iter_to_slice;
+use helenus_platform::disk::Disk;
 
-use super::statistics::read_java_string;
+use super::component::Component;
+use super::compression::CompressionInfo;
 use super::{CHUNK_CHECKSUMS, COMPRESSION_INFO, DATA, DIGEST, Descriptor, Result, Version, vint};
 use crate::error::SsTableError;
 use crate::files;
 
 /// Maximum uncompressed size of a chunk. Cassandra's defaults are 16 and 64 KiB.
 const CHUNK_BYTES_MAX: usize = 128 << 20;
-/// Maximum size of the fields that precede the offsets in `CompressionInfo.db`.
-const COMPRESSION_HEADER_BYTES_MAX: u64 = 64 << 10;
-const READ_BYTES_MIN: u64 = 256 << 10;
 const CHECKSUM_BYTES: usize = 4;
-
-/// A buffered, sequential reader of one of the SSTable's files.
-struct Component {
-    name: &'static str,
-    file: Arc<dyn File>,
-    length: u64,
-    /// The offset of the next byte to return.
-    offset: u64,
-    buffer: Vec<u8>,
-    /// The index of that byte in `buffer`.
-    start: usize,
-}
-
-impl Component {
-    fn open(disk: &dyn Disk, input: &Descriptor, name: &'static str) -> Result<Component> {
-        let file = disk.open(&input.path(name)).map_err(SsTableError::io(name))?;
-        let length = file.len().map_err(SsTableError::io(name))?;
-        Ok(Component { name, file, length, offset: 0, buffer: Vec::new(), start: 0 })
-    }
-
-    fn remaining(&self) -> u64 {
-        self.length - self.offset
-    }
-
-    /// Returns the next `count` bytes without consuming them. The caller bounds `count`.
-    fn peek(&mut self, count: usize) -> Result<&[u8]> {
-        if count as u64 > self.remaining() {
-            return Err(SsTableError::corrupt(format!("{} ends too early", self.name)));
-        }
-        if self.buffer.len() - self.start < count {
-            self.buffer.resize(self.remaining().min(READ_BYTES_MIN.max(count as u64)) as usize, 0);
-            self.start = 0;
-            let result = self.file.read_exact_at(self.offset, &mut self.buffer);
-            result.map_err(SsTableError::io(self.name))?;
-        }
-        Ok(Reader::new(self.buffer.split_at(self.start).1).bytes(count)?)
-    }
-
-    fn read(&mut self, count: usize) -> Result<&[u8]> {
-        self.peek(count)?;
-        let start = self.start;
-        self.start += count;
-        self.offset += count as u64;
-        Ok(Reader::new(self.buffer.split_at(start).1).bytes(count)?)
-    }
-
-    fn u32(&mut self) -> Result<u32> {
-        Ok(Reader::new(self.read(4)?).u32_be()?)
-    }
-
-    fn u64(&mut self) -> Result<u64> {
-        Ok(Reader::new(self.read(8)?).u64_be()?)
-    }
-}
-
-enum Codec {
-    Lz4,
-    Snappy,
-    Deflate,
-    Zstd(zstd::bulk::Decompressor<'static>),
-    Noop,
-}
-
-impl Codec {
-    fn new(class: &str) -> Result<Codec> {
-        Ok(match class.rsplit('.').next() {
-            Some("LZ4Compressor") => Codec::Lz4,
-            Some("SnappyCompressor") => Codec::Snappy,
-            Some("DeflateCompressor") => Codec::Deflate,
-            Some("ZstdCompressor") => {
-                Codec::Zstd(zstd::bulk::Decompressor::new().map_err(SsTableError::io(DATA))?)
-            }
-            Some("NoopCompressor") => Codec::Noop,
-            _ => return Err(SsTableError::Unsupported(format!("it is compressed with {class}"))),
-        })
-    }
-
-    /// Returns the decompressed size, or `None` if `stored` is malformed or exceeds `out`.
-    fn decompress(&mut self, stored: &[u8], out: &mut [u8]) -> Option<usize> {
-        if stored.is_empty() {
-            return Some(0);
-        }
-        match self {
-            // The block follows its decompressed size.
-            Codec::Lz4 => lz4_flex::block::decompress_into(stored.get(4..)?, out).ok(),
-            Codec::Snappy => snap::raw::Decoder::new().decompress(stored, out).ok(),
-            Codec::Deflate => {
-                decompress_slice_iter_to_slice(out, std::iter::once(stored), true, false).ok()
-            }
-            Codec::Zstd(decoder) => decoder.decompress_to_buffer(stored, out).ok(),
-            Codec::Noop => {
-                out.get_mut(..stored.len())?.copy_from_slice(stored);
-                Some(stored.len())
-            }
-        }
-    }
-}
 
 /// How the data file is divided into chunks.
 enum Framing {
     /// `CRC.db` lists the checksums.
     Uncompressed { checksums: Component },
     /// `CompressionInfo.db` lists the offsets, and each chunk ends with its checksum.
-    Compressed {
-        /// The offsets of the chunks after the next one.
-        offsets: Component,
-        codec: Codec,
-        /// A chunk of at least this size is not compressed.
-        raw_bytes_min: usize,
-    },
+    Compressed(CompressionInfo),
 }
 
 pub(super) struct DataStream<'a> {
@@ -156,7 +48,10 @@ impl<'a> DataStream<'a> {
         let data = Component::open(disk, input, DATA)?;
         let exists = |name| disk.exists(&input.path(name)).map_err(SsTableError::io(name));
         let (framing, chunk_bytes, unread_bytes) = if exists(COMPRESSION_INFO)? {
-            read_compression_info(Component::open(disk, input, COMPRESSION_INFO)?, version)?
+            let file = Component::open(disk, input, COMPRESSION_INFO)?;
+            let info = CompressionInfo::read(file, version)?;
+            let CompressionInfo { chunk_bytes, total_bytes, .. } = info;
+            (Framing::Compressed(info), chunk_bytes, total_bytes)
         } else if exists(CHUNK_CHECKSUMS)? {
             let mut checksums = Component::open(disk, input, CHUNK_CHECKSUMS)?;
             let chunk_bytes = checksums.u32()? as usize;
@@ -243,7 +138,7 @@ impl<'a> DataStream<'a> {
                 }
                 self.buffer.extend_from_slice(chunk);
             }
-            Framing::Compressed { offsets, codec, raw_bytes_min } => {
+            Framing::Compressed(CompressionInfo { offsets, codec, raw_bytes_min, .. }) => {
                 let end = if offsets.remaining() > 0 { offsets.u64()? } else { self.data.length };
                 // No codec expands its input by this much.
                 let sizes = CHECKSUM_BYTES as u64..=2 * self.chunk_bytes as u64 + 1024;
@@ -284,7 +179,7 @@ impl<'a> DataStream<'a> {
             self.read_chunk()?;
         }
         let lists_more_chunks = match &mut self.framing {
-            Framing::Compressed { offsets, .. } => offsets.remaining() > 0,
+            Framing::Compressed(info) => info.offsets.remaining() > 0,
             Framing::Uncompressed { checksums } => {
                 // The checksum of an empty chunk is zero.
                 let mut has_more = false;
@@ -303,27 +198,4 @@ impl<'a> DataStream<'a> {
         }
         Ok(())
     }
-}
-
-/// Returns the framing, the uncompressed size of a chunk, and that of the whole file.
-fn read_compression_info(mut file: Component, version: Version) -> Result<(Framing, usize, u64)> {
-    let header_bytes = file.length.min(COMPRESSION_HEADER_BYTES_MAX) as usize;
-    let mut reader = Reader::new(file.peek(header_bytes)?);
-    let class = read_java_string(&mut reader)?.to_owned();
-    for _ in 0..reader.u32_be()? {
-        // No option affects decompression.
-        read_java_string(&mut reader)?;
-        read_java_string(&mut reader)?;
-    }
-    let chunk_bytes = reader.u32_be()? as usize;
-    let raw_bytes_min = if version >= Version::V4 { reader.u32_be()? as usize } else { usize::MAX };
-    let total_bytes = reader.u64_be()?;
-    let chunk_count = reader.u32_be()?;
-    let header_bytes = reader.position();
-    file.read(header_bytes)?;
-    if file.remaining() != u64::from(chunk_count) * 8 || (chunk_count > 0 && file.u64()? != 0) {
-        return Err(SsTableError::corrupt(format!("{COMPRESSION_INFO} has invalid offsets")));
-    }
-    let framing = Framing::Compressed { offsets: file, codec: Codec::new(&class)?, raw_bytes_min };
-    Ok((framing, chunk_bytes, total_bytes))
 }

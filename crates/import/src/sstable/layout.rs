@@ -5,11 +5,11 @@
 use cql_lite::types::CqlType;
 use cql_lite::types::key::clustering::KeyColumn;
 use cql_lite::wire::class_name;
-use helenus_schema::{Column, ColumnKind, Table};
+use helenus_schema::{Column, ColumnKind, CompactLayout, Table};
 use helenus_storage::model::ColumnId;
 
 use super::statistics::{Header, TimeBases};
-use super::{Result, Version};
+use super::{REWRITE, Result, Version};
 use crate::error::SsTableError;
 
 const COMPOSITE_PREFIX: &str = "org.apache.cassandra.db.marshal.CompositeType(";
@@ -23,8 +23,21 @@ pub(super) struct Layout<'a> {
     pub(super) clustering: Vec<KeyColumn<'a>>,
     /// The stored size of each clustering value that has no length prefix.
     pub(super) clustering_lengths: Vec<Option<usize>>,
+    pub(super) rows: RowLayout,
+    /// The columns in the order in which rows store them.
     pub(super) statics: Vec<StoredColumn>,
     pub(super) regulars: Vec<StoredColumn>,
+}
+
+/// The rows of a partition. A compact table without clustering columns keeps its data in the static
+/// row, and ScyllaDB's headers omit its hidden clustering column.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RowLayout {
+    Clustered,
+    /// ScyllaDB's form of such a table.
+    StaticOnly,
+    /// The same before ScyllaDB 3.1, which stored the static row as an ordinary row.
+    StaticAsRegular,
 }
 
 /// A static or regular column in the header.
@@ -45,13 +58,23 @@ pub(super) enum Shape {
     Fields,
 }
 
+impl Shape {
+    pub(super) fn is_multi_cell(&self) -> bool {
+        matches!(self, Shape::Collection(_) | Shape::Fields)
+    }
+}
+
 fn mismatch<T>(detail: String) -> Result<T> {
     Err(SsTableError::Mismatch(detail))
 }
 
 fn parse_type(class: &str) -> Result<CqlType> {
-    class_name::parse(class)
-        .ok_or_else(|| SsTableError::Unsupported(format!("it uses type {class}")))
+    class_name::parse(class).ok_or_else(|| {
+        SsTableError::Unsupported(format!(
+            "it uses type {class}; export the table with cqlsh's COPY TO, and load it with COPY \
+             FROM into a table with a CQL type"
+        ))
+    })
 }
 
 /// Returns the types of the partition key's columns, or the components of its only column if that
@@ -81,8 +104,18 @@ impl<'a> Layout<'a> {
             [Column { ty: CqlType::Legacy(_), .. }] => vec![parse_type(header.key_type)?],
             _ => key_types(header)?,
         };
+        let is_static_compact = table.compact == Some(CompactLayout::Static);
+        let rows = if !is_static_compact || !header.clustering_types.is_empty() {
+            RowLayout::Clustered
+        } else if header.statics.is_empty() {
+            RowLayout::StaticAsRegular
+        } else {
+            RowLayout::StaticOnly
+        };
+        let clustering_count =
+            if rows == RowLayout::Clustered { table.clustering.len() } else { 0 };
         if key_types.len() != table.partition_key.len()
-            || header.clustering_types.len() != table.clustering.len()
+            || header.clustering_types.len() != clustering_count
         {
             return mismatch("its primary key has a different number of columns".to_owned());
         }
@@ -102,7 +135,14 @@ impl<'a> Layout<'a> {
         }
         let map_columns = |columns: &[(&str, &str)], kind: ColumnKind| -> Result<Vec<_>> {
             let map = |(name, class): &(&str, &str)| map_column(table, name, class, kind, version);
-            columns.iter().map(map).collect()
+            let mut columns = columns.iter().map(map).collect::<Result<Vec<_>>>()?;
+            columns.sort_by_key(|column| column.shape.is_multi_cell());
+            Ok(columns)
+        };
+        let (statics, regulars) = match rows {
+            RowLayout::Clustered => (&header.statics, header.regulars.as_slice()),
+            RowLayout::StaticOnly => (&header.statics, [].as_slice()),
+            RowLayout::StaticAsRegular => (&header.regulars, [].as_slice()),
         };
         Ok(Layout {
             version,
@@ -110,8 +150,9 @@ impl<'a> Layout<'a> {
             key_components: key_types.len(),
             clustering,
             clustering_lengths,
-            statics: map_columns(&header.statics, ColumnKind::Static)?,
-            regulars: map_columns(&header.regulars, ColumnKind::Regular)?,
+            rows,
+            statics: map_columns(statics, ColumnKind::Static)?,
+            regulars: map_columns(regulars, ColumnKind::Regular)?,
         })
     }
 }
@@ -131,8 +172,8 @@ fn map_column(
             return Ok(StoredColumn { id: None, shape: shape(&stored, &stored) });
         }
         return mismatch(format!(
-            "it has a column {name}, which the table lacks; add the column, and drop it again if \
-             its data is not wanted"
+            "it has a column {name}, which the table lacks; add it to schema.cql, or to the table \
+             if there is none. If the source has dropped the column, {REWRITE}"
         ));
     };
     if column.kind != kind {
@@ -146,7 +187,16 @@ fn map_column(
     if version == Version::V3 && stored.is_udt() && column.ty.is_frozen() {
         stored = stored.frozen();
     }
-    check_type(column, &stored)?;
+    if let Err(error) = check_type(column, &stored) {
+        if !table.dropped.contains_key(name) {
+            return Err(error);
+        }
+        return mismatch(format!(
+            "its column {name} has type {stored}, but was dropped and added again as {}; on the \
+             source, {REWRITE}",
+            column.ty
+        ));
+    }
     Ok(StoredColumn { id: Some(column.id), shape: shape(&column.ty, &stored) })
 }
 

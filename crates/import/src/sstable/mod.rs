@@ -1,19 +1,24 @@
-//! A sequential reader of Cassandra's SSTables. docs/format/cassandra.md describes the formats.
+//! A sequential reader of Cassandra's and ScyllaDB's SSTables; see docs/format/cassandra.md.
 //!
 //! It needs no index, so BIG and BTI differ only in details. Memory use is bounded by the largest
-//! row and the chunk size.
+//! row, the chunk size and the dictionary.
 //!
 //! | Module | Reads |
 //! | --- | --- |
 //! | `statistics` | The partitioner and the serialization header in `Statistics.db` |
 //! | `layout` | The header's types, which it matches with the table's columns |
-//! | `chunks` | `Data.db` as verified and decompressed bytes |
+//! | `scylla` | The checksums and the mark of encryption in `Scylla.db` |
+//! | `compression` | The codec and its dictionary in `CompressionInfo.db` |
+//! | `component`, `chunks` | `Data.db` as verified and decompressed bytes |
 //! | `partitions`, `rows` | The partitions, range tombstones, rows and cells in those bytes |
 
 mod chunks;
+mod component;
+mod compression;
 mod layout;
 mod partitions;
 mod rows;
+mod scylla;
 mod statistics;
 mod vint;
 
@@ -32,6 +37,7 @@ use crate::files;
 use crate::output::{Destination, Output};
 use chunks::DataStream;
 use layout::Layout;
+use scylla::ScyllaMetadata;
 use statistics::Header;
 
 type Result<T> = std::result::Result<T, SsTableError>;
@@ -41,8 +47,13 @@ const STATISTICS: &str = "Statistics.db";
 const COMPRESSION_INFO: &str = "CompressionInfo.db";
 const CHUNK_CHECKSUMS: &str = "CRC.db";
 const DIGEST: &str = "Digest.crc32";
+const SCYLLA: &str = "Scylla.db";
 
-/// Identifies the files of one Cassandra SSTable.
+/// Ends a remedy. Both Cassandra and ScyllaDB have the command.
+const REWRITE: &str =
+    "run `nodetool upgradesstables --include-all-sstables` and take a new snapshot";
+
+/// Identifies the files of one SSTable of Cassandra or ScyllaDB.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Descriptor {
     /// The directory.
@@ -82,24 +93,48 @@ impl Descriptor {
     /// Returns the types of the columns in the header. Blocks on disk I/O.
     pub(crate) fn types(&self, disk: &dyn Disk) -> Result<Vec<CqlType>> {
         let statistics = self.read_statistics(disk)?;
-        layout::header_types(&Header::decode(&statistics, self.version()?)?)
+        layout::header_types(&Header::decode(&statistics, self.version(disk)?)?)
+    }
+
+    /// Returns whether ScyllaDB is known to have written the SSTable. Blocks on disk I/O.
+    pub(crate) fn is_from_scylla(&self, disk: &dyn Disk) -> bool {
+        disk.exists(&self.path(SCYLLA)).unwrap_or(false)
+    }
+
+    /// Returns a warning if `Scylla.db` is malformed. The rows do not depend on that file.
+    pub(crate) fn metadata_warning(&self, disk: &dyn Disk) -> Option<String> {
+        // The conversion reports a file that cannot be read.
+        let is_malformed = matches!(ScyllaMetadata::read(disk, self), Ok(None));
+        let path = self.path(SCYLLA);
+        is_malformed.then(|| {
+            format!(
+                "{} is malformed, so its checksums of {STATISTICS} and {COMPRESSION_INFO} were not \
+                 used",
+                path.display()
+            )
+        })
     }
 
     fn read_statistics(&self, disk: &dyn Disk) -> Result<Vec<u8>> {
         files::read(disk, &self.path(STATISTICS)).map_err(SsTableError::io(STATISTICS))
     }
 
-    fn version(&self) -> Result<Version> {
+    fn version(&self, disk: &dyn Disk) -> Result<Version> {
         let parts: Vec<&str> = self.name.split('-').collect();
         match parts.as_slice() {
-            ["ma" | "mb" | "mc" | "md" | "me", _, "big"] => Ok(Version::V3),
+            // ScyllaDB's `ms` and `mt` are `me` with another index.
+            ["ma" | "mb" | "mc" | "md" | "me" | "ms" | "mt", _, "big"] => Ok(Version::V3),
             ["na" | "nb", _, "big"] => Ok(Version::V4),
-            ["oa", _, "big"] | ["da", _, "bti"] => Ok(Version::V5),
-            _ => Err(SsTableError::Unsupported(
-                "its format is none of ma to me, na, nb and oa (BIG) or da (BTI); rewrite it with \
-                 `nodetool upgradesstables` of Cassandra 3.11 to 5.0"
-                    .to_owned(),
-            )),
+            // Cassandra 6's `pa` and `ea` add only an optional dictionary.
+            ["oa" | "pa", _, "big"] | ["da" | "ea", _, "bti"] => Ok(Version::V5),
+            _ if self.is_from_scylla(disk) => Err(SsTableError::Unsupported(format!(
+                "its format is none of ScyllaDB's mc, md, me, ms and mt; use `helenus migrate`, or \
+                 restart the source with `sstable_format: me` in scylla.yaml, {REWRITE}"
+            ))),
+            _ => Err(SsTableError::Unsupported(format!(
+                "its format is none of ma to me, ms, mt, na, nb, oa and pa (BIG) or da and ea \
+                 (BTI); use `helenus migrate` or, with Cassandra 3.11 to 6.0 or ScyllaDB, {REWRITE}"
+            ))),
         }
     }
 }
@@ -129,7 +164,10 @@ pub fn convert(
     task: &Task,
 ) -> Result<Vec<FileEntry>> {
     let disk = &**destination.disk;
-    let version = input.version()?;
+    let version = input.version(disk)?;
+    if let Some(metadata) = ScyllaMetadata::read(disk, input)? {
+        metadata.check(disk, input)?;
+    }
     let statistics = input.read_statistics(disk)?;
     let header = Header::decode(&statistics, version)?;
     let layout = Layout::new(&header, table, version)?;

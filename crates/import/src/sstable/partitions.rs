@@ -7,7 +7,7 @@ use helenus_storage::model::{Deletion, MAX_KEY_BYTES, PartitionHeader, Partition
 use helenus_storage::sstable::{ROW_BYTES_MAX, murmur3_token};
 
 use super::chunks::DataStream;
-use super::layout::Layout;
+use super::layout::{Layout, RowLayout};
 use super::statistics::deletion;
 use super::{Result, Version, rows, vint};
 use crate::error::SsTableError;
@@ -16,7 +16,7 @@ use crate::output::{Output, PartitionWriter};
 const END_OF_PARTITION: u8 = 0x01;
 const IS_MARKER: u8 = 0x02;
 const HAS_EXTENDED_FLAGS: u8 = 0x80;
-/// The only extended flag that a table's rows use. Another marks the deletions of views.
+/// The only extended flag that a table's rows use. Others mark the deletions of views.
 const IS_STATIC: u8 = 0x01;
 /// Replaces a partition deletion from Cassandra 5.0 onwards, if there is none.
 const NO_DELETION: u8 = 0x80;
@@ -32,23 +32,41 @@ pub(super) fn convert(
     let mut decoder = Decoder { data, layout };
     let mut previous_key = None;
     while decoder.data.remaining() > 0 {
-        let header = decoder.partition_header()?;
+        let mut header = decoder.partition_header()?;
         // The writer checks the order only within one of its files.
         if previous_key.is_some_and(|previous| previous >= header.key) {
             return Err(SsTableError::corrupt("its partitions are out of order"));
         }
         previous_key = Some(header.key.clone());
+        let mut flags = decoder.data.u8()?;
+        if layout.rows == RowLayout::StaticAsRegular && flags & !rows::HAS_ALL_COLUMNS == 0 {
+            let row = rows::convert(decoder.body()?, flags, None, &layout.statics, layout.bases)?;
+            header.static_row = row.map(Slice::from);
+            flags = decoder.data.u8()?;
+        }
         let mut partition = output.partition(header);
-        loop {
-            match decoder.data.u8()? {
-                END_OF_PARTITION => break,
-                IS_MARKER => decoder.marker(&mut partition)?,
-                flags => decoder.row(flags, &mut partition)?,
+        while flags != END_OF_PARTITION {
+            if layout.rows != RowLayout::Clustered {
+                let detail = "it has a row that a table with COMPACT STORAGE cannot have";
+                return Err(SsTableError::Mismatch(detail.to_owned()));
             }
+            if flags == IS_MARKER {
+                decoder.marker(&mut partition)?;
+            } else {
+                decoder.row(flags, &mut partition)?;
+            }
+            flags = decoder.data.u8()?;
         }
         partition.finish()?;
     }
     Ok(())
+}
+
+fn belongs_to_view(what: &str) -> SsTableError {
+    SsTableError::Unsupported(format!(
+        "it has {what}, which only materialized views and indexes use; import the base table \
+         without this directory, and create the view or index"
+    ))
 }
 
 struct Decoder<'a, 'b> {
@@ -60,7 +78,10 @@ impl Decoder<'_, '_> {
     fn partition_header(&mut self) -> Result<PartitionHeader> {
         let key_bytes = self.data.reader(2)?.u16_be()?;
         let key = self.data.bytes(key_bytes.into())?;
-        if key.is_empty() || partition_key::split(key, self.layout.key_components).is_err() {
+        if key.is_empty() {
+            return Err(belongs_to_view("an empty partition key"));
+        }
+        if partition_key::split(key, self.layout.key_components).is_err() {
             return Err(SsTableError::corrupt("a partition key is malformed"));
         }
         let key = PartitionKey { token: murmur3_token(key), key: Slice::copy(key) };
@@ -88,7 +109,7 @@ impl Decoder<'_, '_> {
     /// Every partition has a static row, which may be empty, if the header has static columns.
     fn static_row(&mut self) -> Result<Option<Vec<u8>>> {
         let layout = self.layout;
-        if layout.statics.is_empty() {
+        if layout.statics.is_empty() || layout.rows == RowLayout::StaticAsRegular {
             return Ok(None);
         }
         let flags = self.data.u8()?;
@@ -105,8 +126,7 @@ impl Decoder<'_, '_> {
             return Err(SsTableError::corrupt("a row has invalid flags"));
         }
         if flags & HAS_EXTENDED_FLAGS != 0 && self.data.u8()? != 0 {
-            let reason = "it has a kind of row that only materialized views use";
-            return Err(SsTableError::Unsupported(reason.to_owned()));
+            return Err(belongs_to_view("a shadowable deletion"));
         }
         let values = self.clustering_values(layout.clustering.len())?;
         let values: Vec<_> = values.iter().map(Option::as_deref).collect();
@@ -173,7 +193,10 @@ impl Decoder<'_, '_> {
     fn body(&mut self) -> Result<Reader<'_>> {
         let size = self.data.vint()?;
         if size > ROW_BYTES_MAX as u64 {
-            let reason = format!("a row of {size} bytes exceeds the limit of {ROW_BYTES_MAX}");
+            let reason = format!(
+                "a row of {size} bytes exceeds the limit of {ROW_BYTES_MAX}; on the source, delete \
+                 or divide the row, run `nodetool compact` and take a new snapshot"
+            );
             return Err(SsTableError::Unsupported(reason));
         }
         let mut body = self.data.reader(size as usize)?;

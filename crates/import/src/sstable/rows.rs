@@ -14,7 +14,7 @@ use crate::error::SsTableError;
 const HAS_TIMESTAMP: u8 = 0x04;
 const HAS_TTL: u8 = 0x08;
 const HAS_DELETION: u8 = 0x10;
-const HAS_ALL_COLUMNS: u8 = 0x20;
+pub(super) const HAS_ALL_COLUMNS: u8 = 0x20;
 const HAS_COLUMN_DELETIONS: u8 = 0x40;
 
 // The flags of a cell.
@@ -23,6 +23,9 @@ const IS_EXPIRING: u8 = 0x02;
 const HAS_EMPTY_VALUE: u8 = 0x04;
 const USES_ROW_TIMESTAMP: u8 = 0x08;
 const USES_ROW_TTL: u8 = 0x10;
+
+/// The TTL of a row whose liveness is a tombstone. Its expiry time is the time of the deletion.
+const EXPIRED_TTL: u32 = i32::MAX as u32;
 
 /// From this many columns onwards, a row lists its columns by index instead of in a bitmap.
 const INDEXED_COLUMNS_MIN: usize = 64;
@@ -97,6 +100,8 @@ impl<'a> RowDecoder<'a> {
             if flags & HAS_TTL != 0 {
                 let ttl = self.bases.ttl(&mut self.body)?;
                 let expiry = self.bases.local_time(&mut self.body)?;
+                // The grace period starts at the expiry time minus the TTL.
+                let ttl = if ttl == EXPIRED_TTL { 1 } else { ttl };
                 liveness = Liveness::expiring(timestamp, ttl, expiry);
             }
             self.liveness = Some(liveness);
@@ -109,7 +114,7 @@ impl<'a> RowDecoder<'a> {
     }
 
     fn column(&mut self, column: &StoredColumn, has_deletion: bool) -> Result<()> {
-        if matches!(column.shape, Shape::Single(_) | Shape::Counter) {
+        if !column.shape.is_multi_cell() {
             return self.cell(column);
         }
         if has_deletion {
@@ -219,7 +224,8 @@ impl<'a> RowDecoder<'a> {
 /// clocks, which order the versions of a shard where cell timestamps do not.
 fn read_shards(context: &[u8], timestamp: i64) -> Result<Vec<Shard>> {
     let mut reader = Reader::new(context);
-    for _ in 0..reader.i16_be()?.unsigned_abs() {
+    let header_entries = if context.is_empty() { 0 } else { reader.i16_be()?.unsigned_abs() };
+    for _ in 0..header_entries {
         // The versions of a local shard add up instead of replacing each other.
         let is_local = reader.i16_be()? >= 0;
         if is_local {
@@ -232,8 +238,13 @@ fn read_shards(context: &[u8], timestamp: i64) -> Result<Vec<Shard>> {
         let id = CounterId { host: reader.array()?, generation: CounterId::IMPORTED_GENERATION };
         shards.push(Shard { id, clock: reader.i64_be()?, count: reader.i64_be()?, timestamp });
     }
+    if shards.len() < usize::from(header_entries) {
+        return Err(SsTableError::corrupt("a counter lacks some of its shards"));
+    }
     if shards.is_empty() {
-        return Err(SsTableError::corrupt("a counter is empty"));
+        // ScyllaDB reads a counter without shards as zero, not as null.
+        let id = CounterId { host: [0; 16], generation: CounterId::IMPORTED_GENERATION };
+        shards.push(Shard { id, clock: 0, count: 0, timestamp });
     }
     shards.sort_by_key(|shard| shard.id);
     if !shards.is_sorted_by(|a, b| a.id < b.id) {
@@ -265,5 +276,14 @@ mod tests {
         assert!(matches!(local, Err(SsTableError::Unsupported(_))));
         let duplicate = read_shards(&context(&[0], &[1, 1]), 5);
         assert!(matches!(duplicate, Err(SsTableError::Corrupt(_))));
+    }
+
+    #[test]
+    fn a_counter_without_shards_is_zero() {
+        for empty in [Vec::new(), context(&[0], &[])] {
+            let shards = read_shards(&empty, 5).unwrap();
+            assert!(matches!(shards[..], [Shard { count: 0, timestamp: 5, .. }]));
+        }
+        assert!(read_shards(&context(&[1, i16::MIN], &[]), 5).is_err());
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct Header<'a> {
     pub(super) bases: TimeBases,
     pub(super) key_type: &'a str,
     pub(super) clustering_types: Vec<&'a str>,
-    /// Names and types, in the order in which rows store them.
+    /// Names and types. Cassandra lists single-cell columns first, but ScyllaDB does not.
     pub(super) statics: Vec<(&'a str, &'a str)>,
     pub(super) regulars: Vec<(&'a str, &'a str)>,
 }
@@ -77,7 +77,8 @@ impl<'a> Header<'a> {
         let partitioner = read_java_string(&mut section(VALIDATION_SECTION)?)?;
         if !partitioner.ends_with(".Murmur3Partitioner") {
             return Err(SsTableError::Unsupported(format!(
-                "it was written with {partitioner}, but Helenus uses Murmur3Partitioner"
+                "it was written with {partitioner}, but Helenus uses Murmur3Partitioner; export \
+                 the table with cqlsh's COPY TO, and load it with COPY FROM"
             )));
         }
 
@@ -124,13 +125,18 @@ fn sections(file: &[u8], version: Version) -> Result<Vec<(u32, &[u8])>> {
     crc.update(contents);
     check(&mut reader, crc.finish())?;
 
-    let mut sections = Vec::new();
+    let mut entries = Vec::new();
     let mut contents = Reader::new(contents);
     while !contents.is_empty() {
-        let kind = contents.u32_be()?;
-        let start = contents.u32_be()? as usize;
-        let mut next = contents.clone();
-        let end = if next.skip(4).is_ok() { next.u32_be()? as usize } else { file.len() };
+        entries.push((contents.u32_be()?, contents.u32_be()?));
+    }
+    // Old releases of ScyllaDB list the sections in any order.
+    entries.sort_unstable_by_key(|(_, start)| *start);
+
+    let mut sections = Vec::new();
+    for (index, &(kind, start)) in entries.iter().enumerate() {
+        let start = start as usize;
+        let end = entries.get(index + 1).map_or(file.len(), |(_, next)| *next as usize);
         let trailer_bytes = if has_checksums { CHECKSUM_BYTES } else { 0 };
         let length = end.checked_sub(start).and_then(|length| length.checked_sub(trailer_bytes));
         let length = match length {
@@ -149,7 +155,7 @@ fn utf8(bytes: &[u8]) -> Result<&str> {
 }
 
 /// Reads a string that is prefixed with a 16-bit length.
-pub(super) fn read_java_string<'a>(reader: &mut Reader<'a>) -> Result<&'a str> {
+fn read_java_string<'a>(reader: &mut Reader<'a>) -> Result<&'a str> {
     let length = reader.u16_be()?;
     utf8(reader.bytes(length.into())?)
 }

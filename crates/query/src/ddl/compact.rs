@@ -68,13 +68,23 @@ pub(super) fn check_indexable(table: &Table, column: &Column) -> Result<()> {
     )))
 }
 
+/// Removes the option `ID = tid:15`, which Cassandra 6 prints for a compact table and is not CQL.
+fn without_abbreviated_id(script: String) -> String {
+    let Some((before, id)) = script.split_once("COMPACT STORAGE\n    AND ID = tid:") else {
+        return script;
+    };
+    let after = id.trim_start_matches(|character: char| character.is_ascii_hexdigit());
+    format!("{before}COMPACT STORAGE{after}")
+}
+
 /// Returns the statements that recreate a table, given the output of `DESCRIBE TABLE` or the
 /// `schema.cql` of a snapshot.
 ///
 /// Those of a compact table are in a comment, and are not valid if it has no clustering columns:
 /// they order its hidden column, and declare its dropped columns as static.
 pub fn executable_description(description: &str) -> String {
-    let script = uncomment_compact_table(description).unwrap_or_else(|| description.to_owned());
+    let script = uncomment_compact_table(description).map(without_abbreviated_id);
+    let script = script.unwrap_or_else(|| description.to_owned());
     // The caller reports a syntax error when it parses the result.
     let Ok(parsed) = parse_statements(&script) else { return script };
     let mut statements: Vec<Statement> = parsed.into_iter().map(|item| item.statement).collect();
