@@ -19,8 +19,8 @@ TARGET = SUBNET.address(2)
 
 
 @contextlib.contextmanager
-def connect(address):
-    options = {"schema_metadata_enabled": False, "token_metadata_enabled": False}
+def connect(address, **options):
+    options |= {"schema_metadata_enabled": False, "token_metadata_enabled": False}
     with Cluster([address], protocol_version=5, connect_timeout=30, control_connection_timeout=30, **options) as cluster:
         session = cluster.connect()
         session.default_timeout = 120
@@ -48,7 +48,9 @@ def run_cassandra(directory, address, seed, *settings, is_small=True, version=No
         (directory / "jmx_port").write_text(str(jmx_port))
         yield
     finally:
-        os.kill(int((directory / "pid").read_text()), 9)
+        # A test may have stopped or restarted the node.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            os.kill(int((directory / "pid").read_text()), 9)
 
 
 @pytest.fixture(scope="session")

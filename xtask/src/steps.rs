@@ -460,7 +460,7 @@ pub(crate) const EXTENDED: &[Step] = &[
     },
     Step {
         name: "migration",
-        summary: "Migration of a million rows and from Cassandra 6, and import from three nodes",
+        summary: "Migration of a million rows; migration and import from Cassandra 6 and 3 nodes",
         needs: &["packages", "build"],
         after: &[],
         commands: &["tests/migration/run target/release/helenus --extended"],

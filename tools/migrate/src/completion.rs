@@ -8,12 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cql_lite::types::names::maybe_quote;
-use cql_lite::wire::QueryOptions;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_schema::{Column, Table};
 
-use super::layout::{Layout, qualified_name};
+use super::layout::{HiddenTimes, Layout, qualified_name};
 use super::scan::RecordScanner;
 use super::schema::{SchemaPlan, create_object};
 use super::session::Session;
@@ -146,20 +145,22 @@ impl Migration<'_> {
         let target_rows = AtomicU64::new(0);
         let page_rows = self.options.rate.map_or(KEY_PAGE_ROWS, |rate| rate.min(KEY_PAGE_ROWS));
         let page_size = i32::try_from(page_rows).ok();
-        for layout in Layout::of(&keys) {
+        for layout in Layout::of(&keys, &HiddenTimes::default()) {
             self.for_each_range(&layout, "counted", async |job, sessions, range| {
-                let now = job.migration.now();
-                let options = QueryOptions { page_size, ..sessions.source.options(now) };
+                let clock = || job.migration.now();
                 let mut scan = RecordScanner::new(job.layout, range).rows;
-                while let Some(page) = sessions.source.next_page(&mut scan, options).await? {
+                while let Some((page, _)) =
+                    sessions.source.next_page(&mut scan, page_size, clock).await?
+                {
                     source_rows.fetch_add(page.len() as u64, Ordering::Relaxed);
                     if !job.advance(page.len()).await {
                         return Ok(());
                     }
                 }
-                let options = QueryOptions { page_size, ..sessions.target.options(now) };
                 let mut scan = RecordScanner::new(job.layout, range).rows;
-                while let Some(page) = sessions.target.next_page(&mut scan, options).await? {
+                while let Some((page, _)) =
+                    sessions.target.next_page(&mut scan, page_size, clock).await?
+                {
                     target_rows.fetch_add(page.len() as u64, Ordering::Relaxed);
                 }
                 Ok(())

@@ -4,6 +4,7 @@
 //! and list appends are not, so they are never repeated blindly: the target is read, the difference
 //! to the source is written, and the target is read again until both agree.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cql_lite::types::serialization::CollectionBuilder;
@@ -14,7 +15,9 @@ use helenus_platform::runtime::Runtime;
 use helenus_schema::MAX_TTL_SECONDS;
 
 use super::checkpoint::{Checkpoint, Position};
-use super::layout::{Cell, Layout, NEVER, Record, SlotKind, fixed, key_values};
+use super::layout::{
+    Cell, Layout, NEVER, Record, SlotKind, UNKNOWN_EXPIRY, UNKNOWN_TIMESTAMP, fixed, key_values,
+};
 use super::scan::{Page, RecordScanner, lookup};
 use super::{Job, MigrateError, Result, Sessions};
 
@@ -25,9 +28,6 @@ const RECONCILE_ROUNDS_MAX: u32 = 12;
 /// A row with more data, or with more distinct write times, is split over several requests.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_STATEMENTS_MAX: usize = 100;
-/// CQL does not expose the write time of a row marker. With this one, any deletion or `INSERT` by
-/// the application takes precedence.
-const MARKER_TIMESTAMP: i64 = 0;
 
 /// Copies the part of `range` that the checkpoint does not cover.
 pub(super) async fn copy_range(
@@ -49,6 +49,8 @@ pub(super) async fn copy_range(
         if layout.needs_reconciliation() {
             reconcile(job, sessions, &page).await?;
         }
+        let unknown = page.records.iter().filter(|row| row.marker_expiry == Some(UNKNOWN_EXPIRY));
+        job.unknown_markers.fetch_add(unknown.count() as u64, Ordering::Relaxed);
         let now = job.migration.clock.monotonic();
         checkpoint.advance(layout, range, scanner.rows.paging_state(), now)?;
         if !job.advance(page.records.len()).await {
@@ -59,15 +61,24 @@ pub(super) async fn copy_range(
 }
 
 /// Returns the TTL that yields `expiry` when it is written as of `now`.
-fn ttl(expiry: i64, now: i32) -> i32 {
+fn ttl(layout: &Layout, expiry: i64, now: i32) -> i32 {
     match expiry {
         NEVER => 0,
+        UNKNOWN_EXPIRY => layout.default_ttl,
         _ => (expiry - i64::from(now)).clamp(1, i64::from(MAX_TTL_SECONDS)) as i32,
     }
 }
 
 fn has_same_times(a: &&Cell, b: &&Cell) -> bool {
     (a.timestamp, a.expiry) == (b.timestamp, b.expiry)
+}
+
+/// Ignores the expiries, since a source without `now_in_seconds` cannot repeat a read's TTLs.
+fn has_same_writes(a: &Record, b: &Record) -> bool {
+    fn write(cell: &Cell) -> (usize, &[u8], &[u8], i64) {
+        (cell.slot, &cell.key, &cell.value, cell.timestamp)
+    }
+    a.cells.iter().map(write).eq(b.cells.iter().map(write))
 }
 
 fn cell_bytes(cell: &&Cell) -> usize {
@@ -95,7 +106,7 @@ fn bind_update<'a>(
         values[cells[0].slot] = Some(serialize(layout, cells));
     }
     let timestamp = cells[0].timestamp.to_be_bytes();
-    let ttl = ttl(cells[0].expiry, now);
+    let ttl = ttl(layout, cells[0].expiry, now);
     let ttl = ttl.to_be_bytes();
     let using = [BoundValue::Bytes(&timestamp), BoundValue::Bytes(&ttl)];
     let using = using.into_iter().filter(|_| !layout.is_counter);
@@ -132,8 +143,8 @@ fn idempotent_writes<'a>(
         let mut statements = Vec::new();
         let mut bytes = 0;
         if let Some(expiry) = record.marker_expiry {
-            let timestamp = MARKER_TIMESTAMP.to_be_bytes();
-            let ttl = ttl(expiry, page.now).to_be_bytes();
+            let timestamp = UNKNOWN_TIMESTAMP.to_be_bytes();
+            let ttl = ttl(layout, expiry, page.now).to_be_bytes();
             let using = [BoundValue::Bytes(&timestamp), BoundValue::Bytes(&ttl)];
             let insert = &layout.statements(&record.key).insert_marker;
             statements.push(bind(insert, key_values(&record.key).chain(using))?);
@@ -170,7 +181,7 @@ async fn reconcile(job: &Job<'_>, sessions: &Sessions, page: &Page) -> Result<()
             let options = source.options(page.now);
             let mut current = lookup(layout, source, keys, options).await?.into_iter();
             pending.retain(|record| {
-                current.next().flatten().is_some_and(|now| now.cells == record.cells)
+                current.next().flatten().is_some_and(|now| has_same_writes(&now, record))
             });
         }
         let keys = pending.iter().map(|record| &record.key);

@@ -29,6 +29,17 @@ pub enum MigrateError {
     SameCluster,
     #[error("--to is not a Helenus node; are --from and --to swapped?")]
     TargetIsNotHelenus,
+    #[error(
+        "{0}; DESCRIBE needs Cassandra 4.0 or ScyllaDB 5.2, so upgrade the source, or load its \
+         snapshots with `helenus import`"
+    )]
+    NoDescribe(Box<MigrateError>),
+    #[error(
+        "cannot attach service level {}; everything else is finished, so create the roles that \
+         you need and run --finish again",
+        .0.join(", ")
+    )]
+    Attach(Vec<String>),
     #[error("the source has no user keyspace named {keyspace}")]
     UnknownKeyspace { keyspace: String },
     #[error("the source has no table named {keyspace}.{table}")]
@@ -106,6 +117,14 @@ pub enum MigrateError {
 }
 
 impl MigrateError {
+    /// Returns the kind of the error with which a node answered the request, if it did.
+    pub(crate) fn rejection(&self) -> Option<&ErrorKind> {
+        let (Self::Source(error) | Self::Target(error)) = self else { return None };
+        let ClusterError::Pool(PoolError::Request(_, cause)) = error else { return None };
+        let ClientError::Server(body) = &**cause else { return None };
+        Some(&body.kind)
+    }
+
     /// Returns whether a retry may succeed. If so, a write may or may not have been applied.
     pub(crate) fn is_transient(&self) -> bool {
         if let Self::NeedsAllReplicas(cause) = self {
@@ -160,7 +179,6 @@ fn describe(error: &PoolError) -> String {
         PoolError::ConnectTimeout(_, limit) | PoolError::RequestTimeout(_, limit) => {
             format!("no response within {} s", limit.as_secs())
         }
-        PoolError::OldProtocol(_) => format!("{error} (Cassandra 4.0 or later)"),
         _ => error.to_string(),
     }
 }
@@ -188,10 +206,14 @@ pub enum Unsupported {
     )]
     Masked,
     #[error(
-        "cannot read the write times and TTLs of all cells, which needs Cassandra 5.0 for \
-         collections and UDTs"
+        "the source does not expose {0}; load the table with `helenus import`, which keeps them, \
+         or pass --approximate-times"
     )]
-    NoWriteTimes,
-    #[error("{reason} ({0})", reason = Unsupported::NoWriteTimes)]
+    HiddenTimes(String),
+    #[error("cannot read its cells ({0})")]
     ScanRejected(Box<MigrateError>),
+    #[error("the source's DESCRIBE has no statement that creates it; move it by hand")]
+    Undescribed,
+    #[error("it stores a table of Alternator, and Helenus has no DynamoDB API")]
+    Alternator,
 }

@@ -9,12 +9,34 @@ use cql_lite::types::serialization::{
 use cql_lite::types::text::{hex, to_literal};
 use cql_lite::types::{CqlType, ValueError, compare, normalize};
 use cql_lite::wire::{BoundValue, Rows};
-use helenus_schema::{Column, CompactLayout, Table};
+use helenus_schema::{Column, CompactLayout, ReadRepair, Table};
 
 use super::{MigrateError, Result};
 
 /// The expiry of a cell or row without a TTL.
 pub(super) const NEVER: i64 = i64::MAX;
+/// An expiry that the source does not expose. The copy gets the table's default TTL.
+pub(super) const UNKNOWN_EXPIRY: i64 = NEVER - 1;
+/// Replaces a write time that the source does not expose, such as that of any row marker. With this
+/// one, every write and deletion by the application takes precedence.
+pub(super) const UNKNOWN_TIMESTAMP: i64 = 0;
+
+/// The times in a table that the source does not expose. They are not read from the target either,
+/// so that the records of both clusters are comparable.
+#[derive(Clone, Default)]
+pub(super) struct HiddenTimes {
+    /// The columns that lack a `WRITETIME` and a `TTL` for each cell.
+    pub(super) columns: Vec<String>,
+    /// Whether the expiry of row markers is hidden, for lack of `now_in_seconds`.
+    pub(super) row_markers: bool,
+}
+
+impl HiddenTimes {
+    /// Returns whether the `WRITETIME` and `TTL` of `column` are selected after its value.
+    fn selects_times(&self, column: &Column) -> bool {
+        !column.ty.is_counter() && !self.columns.contains(&column.name)
+    }
+}
 
 /// How the cells of a [`Slot`] are written.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,9 +67,9 @@ pub(super) struct Cell {
     pub(super) key: Vec<u8>,
     /// The value, or the element of a set or list.
     pub(super) value: Vec<u8>,
-    /// The write time in microseconds; 0 for a counter.
+    /// The write time in microseconds; [`UNKNOWN_TIMESTAMP`] for a counter.
     pub(super) timestamp: i64,
-    /// The first second at which the cell is dead, or [`NEVER`].
+    /// The first second at which the cell is dead, [`NEVER`] or [`UNKNOWN_EXPIRY`].
     pub(super) expiry: i64,
 }
 
@@ -85,6 +107,9 @@ pub(super) struct Layout {
     pub(super) slots: Vec<Slot>,
     pub(super) is_counter: bool,
     pub(super) has_row_markers: bool,
+    pub(super) hidden: HiddenTimes,
+    pub(super) default_ttl: i32,
+    pub(super) source_read_repair: ReadRepair,
     /// Selects the records of a token range. Binds the exclusive start and the inclusive end.
     pub(super) scan: String,
     /// For the whole key, and then for each shorter prefix that a row of a compact table may have.
@@ -137,16 +162,16 @@ fn slots_of(column: &Column) -> Vec<Slot> {
 
 impl Layout {
     /// Returns the layouts that together cover `table`.
-    pub(super) fn of(table: &Table) -> Vec<Layout> {
+    pub(super) fn of(table: &Table, hidden: &HiddenTimes) -> Vec<Layout> {
         let is_counter = table.columns().any(|column| column.ty.is_counter());
         let has_rows = !is_counter || !table.regulars.is_empty();
         let rows = (has_rows && table.compact != Some(CompactLayout::Static)).then_some(false);
         let statics = (!table.statics.is_empty()).then_some(true);
-        let layout = |is_static| Layout::new(table, is_static, is_counter);
+        let layout = |is_static| Layout::new(table, hidden, is_static, is_counter);
         rows.into_iter().chain(statics).map(layout).collect()
     }
 
-    fn new(table: &Table, is_static: bool, is_counter: bool) -> Layout {
+    fn new(table: &Table, hidden: &HiddenTimes, is_static: bool, is_counter: bool) -> Layout {
         let name = qualified_name(table);
         let (key, mut columns) = if is_static {
             (table.partition_key.clone(), table.statics.clone())
@@ -159,11 +184,12 @@ impl Layout {
         let key_names = join(key.iter().map(quoted), ", ");
         let relations =
             |key: &[Column]| join(key.iter().map(|c| format!("{} = ?", quoted(c))), " AND ");
-        let selectors = columns.iter().map(quoted).map(|column| {
-            if is_counter {
-                format!(", {column}")
+        let selectors = columns.iter().map(|column| {
+            let name = quoted(column);
+            if hidden.selects_times(column) {
+                format!(", {name}, WRITETIME({name}), TTL({name})")
             } else {
-                format!(", {column}, WRITETIME({column}), TTL({column})")
+                format!(", {name}")
             }
         });
         let distinct = if is_static { "DISTINCT " } else { "" };
@@ -209,6 +235,9 @@ impl Layout {
             is_counter,
             // The hidden value column of a compact table acts as its row marker.
             has_row_markers: !is_static && !is_counter && (!is_dense || columns.is_empty()),
+            hidden: hidden.clone(),
+            default_ttl: table.options.default_time_to_live,
+            source_read_repair: table.options.read_repair,
             scan: format!("{select} WHERE {token} > ? AND {token} <= ?"),
             by_key,
             remove_elements: format!(
@@ -238,13 +267,15 @@ impl Layout {
 
     /// Decodes a result of [`Layout::scan`] or [`KeyStatements::lookup`] that was evaluated at `now`.
     pub(super) fn decode(&self, rows: &Rows, now: i32) -> Result<Vec<Record>> {
-        let width = if self.is_counter { 1 } else { 3 };
+        let width = |column: &Column| if self.hidden.selects_times(column) { 3 } else { 1 };
+        let widths: Vec<usize> = self.columns.iter().map(width).collect();
+        let row_width = 1 + self.key.len() + widths.iter().sum::<usize>();
         let mut records = Vec::with_capacity(rows.len());
         for row in rows.iter() {
-            if row.len() != 1 + self.key.len() + width * self.columns.len() {
+            if row.len() != row_width {
                 return Err(MigrateError::ColumnCount);
             }
-            let (key, values) = row[1..].split_at(self.key.len());
+            let (key, mut remaining) = row[1..].split_at(self.key.len());
             let key: Vec<_> = key.iter().map_while(|value| value.map(<[u8]>::to_vec)).collect();
             // A partition that has only static cells appears as a row with a null clustering.
             if key.len() < self.key.len() && key.len() <= self.partition_key_len {
@@ -256,7 +287,9 @@ impl Layout {
             let token = i64::from_be_bytes(fixed(row[0])?);
             let mut record = Record { token, key, cells: Vec::new(), marker_expiry: None };
             let mut slot = 0;
-            for (column, values) in self.columns.iter().zip(values.chunks(width)) {
+            for (column, width) in self.columns.iter().zip(&widths) {
+                let (values, rest) = remaining.split_at(*width);
+                remaining = rest;
                 decode_column(&column.ty, values, slot, now, &mut record.cells).map_err(
                     |cause| MigrateError::Decode {
                         column: column.name.clone(),
@@ -316,7 +349,7 @@ pub(super) fn fixed<const N: usize>(bytes: Option<&[u8]>) -> Result<[u8; N], Val
     array.ok_or_else(|| ValueError::invalid(format!("expected a number of {N} bytes")))
 }
 
-/// Appends the cells of one column, given its value, `WRITETIME` and `TTL`.
+/// Appends the cells of one column, given its value and, if selected, its `WRITETIME` and `TTL`.
 fn decode_column(
     ty: &CqlType,
     selected: &[Option<&[u8]>],
@@ -325,15 +358,15 @@ fn decode_column(
     cells: &mut Vec<Cell>,
 ) -> Result<(), ValueError> {
     let Some(value) = selected[0] else { return Ok(()) };
-    let &[_, timestamps, ttls] = selected else {
-        cells.push(Cell { slot, key: vec![], value: value.to_vec(), timestamp: 0, expiry: NEVER });
-        return Ok(());
-    };
+    let has_times = selected.len() > 1;
+    let [timestamps, ttls] = [1, 2].map(|index| selected.get(index).copied().flatten());
     let mut push = |slot, key: &[u8], value: &[u8], timestamp, ttl: Option<&[u8]>| {
-        let timestamp = i64::from_be_bytes(fixed(timestamp)?);
+        let timestamp =
+            if has_times { i64::from_be_bytes(fixed(timestamp)?) } else { UNKNOWN_TIMESTAMP };
         let expiry = match ttl {
             Some(_) => i64::from(now) + i64::from(i32::from_be_bytes(fixed(ttl)?)),
-            None => NEVER,
+            None if has_times || ty.is_counter() => NEVER,
+            None => UNKNOWN_EXPIRY,
         };
         cells.push(Cell { slot, key: key.to_vec(), value: value.to_vec(), timestamp, expiry });
         Ok::<(), ValueError>(())

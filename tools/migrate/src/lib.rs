@@ -1,4 +1,4 @@
-//! `helenus migrate`: copies schema and data from a running Cassandra cluster over CQL.
+//! `helenus migrate`: copies schema and data from a Cassandra or ScyllaDB cluster over CQL.
 //!
 //! The command is a client of both clusters. Every cell keeps its write time and expiry, and the
 //! copy writes no tombstone that could shadow another write, so it commutes with the application's
@@ -6,6 +6,8 @@
 //! docs/migration.md has the procedure.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the command reports to its user")]
 
+mod access;
+mod catalog;
 mod checkpoint;
 mod completion;
 mod copy;
@@ -37,7 +39,7 @@ pub use error::MigrateError;
 use layout::Layout;
 use scan::RANGES;
 use schema::SchemaPlan;
-use session::Session;
+use session::{Session, Side};
 
 /// The text that follows the options in `--help`.
 pub const HELP: &str = "Without a step option, creates the missing schema, copies the \
@@ -64,7 +66,7 @@ pub struct MigrateOptions {
     /// Keyspaces or tables to migrate, case-sensitive [default: all but the system keyspaces]
     #[arg(value_name = "KEYSPACE[.TABLE]")]
     names: Vec<String>,
-    /// A node of the source cluster (Cassandra 4.0 or later)
+    /// A node of the source cluster (Cassandra 4.0, ScyllaDB 5.2 or later)
     #[arg(long, value_name = "HOST[:PORT]")]
     from: Host,
     /// A node of the target cluster
@@ -93,6 +95,9 @@ pub struct MigrateOptions {
     /// Leave out the objects that --check reports as unsupported, instead of failing
     #[arg(long)]
     skip_unsupported: bool,
+    /// Use write time 0 and the table's default TTL where the source does not expose the real ones
+    #[arg(long)]
+    approximate_times: bool,
     /// Confirm that both roles have the UNMASK permission on tables with masked columns
     #[arg(long)]
     unmasked: bool,
@@ -105,7 +110,7 @@ pub struct MigrateOptions {
     /// Compare the values, write times and expiry times of both clusters
     #[arg(long, group = "step", help_heading = STEPS)]
     verify: bool,
-    /// Resume tombstone purging after the cutover, with the source's gc_grace_seconds
+    /// Resume tombstone purging with the source's gc_grace_seconds, and attach service levels
     #[arg(long, group = "step", help_heading = STEPS)]
     finish: bool,
     #[command(flatten)]
@@ -168,6 +173,8 @@ struct Job<'a> {
     layout: &'a Layout,
     migration: &'a Migration<'a>,
     rows: AtomicU64,
+    /// The copied rows that consist of a row marker whose expiry is hidden.
+    unknown_markers: AtomicU64,
     completed_ranges: AtomicU64,
     has_failed: AtomicBool,
     /// The progress bar, and the time of the last progress line.
@@ -231,6 +238,7 @@ impl Migration<'_> {
             layout,
             migration: self,
             rows: AtomicU64::new(0),
+            unknown_markers: AtomicU64::new(0),
             completed_ranges: AtomicU64::new(0),
             has_failed: AtomicBool::new(false),
             progress: Mutex::new((bar, start)),
@@ -264,6 +272,10 @@ impl Migration<'_> {
             });
         }
         print!("{}: {summary}", layout.label);
+        let unknown = job.unknown_markers.into_inner();
+        if unknown > 0 {
+            println!("{}: rows without values, given the default TTL: {unknown}", layout.label);
+        }
         Ok(())
     }
 
@@ -341,20 +353,20 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
     let runtime = Arc::new(runtime.map_err(MigrateError::Threads)?);
     let source_args = options.source.to_connection_args();
     let sessions = &Sessions {
-        source: Session::new(
-            MigrateError::Source,
+        source: runtime.block_on(Session::connect(
+            Side::Source,
             &options.from,
             &source_args,
             options.from_consistency,
             runtime.clone(),
-        )?,
-        target: Session::new(
-            MigrateError::Target,
+        ))?,
+        target: runtime.block_on(Session::connect(
+            Side::Target,
             &options.to,
             &options.target,
             options.consistency,
             runtime.clone(),
-        )?,
+        ))?,
     };
     let mut plan = runtime.block_on(SchemaPlan::load(sessions, options))?;
     let is_copy = !(options.check || options.schema || options.verify || options.finish);
@@ -403,7 +415,9 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
         plan.require_tables()?;
         runtime.block_on(migration.complete_schema(&plan))?;
         runtime.block_on(plan.enable_transactions(&sessions.target))?;
-        return runtime.block_on(plan.resume_purging(&sessions.target));
+        runtime.block_on(plan.resume_purging(&sessions.target))?;
+        runtime.block_on(plan.create_service_levels(&sessions.target))?;
+        return runtime.block_on(plan.attach_service_levels(&sessions.target));
     }
     plan.require_suspended_purging()?;
     runtime.block_on(plan.create(&sessions.target))?;

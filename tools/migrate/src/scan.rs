@@ -2,9 +2,10 @@
 
 use cql_lite::wire::{BoundValue, Consistency, QueryOptions, Rows};
 use helenus_client::{Call, RangeScanner, TokenRange, bind};
+use helenus_schema::ReadRepair;
 
-use super::layout::{Layout, NEVER, Record, key_values};
-use super::session::Session;
+use super::layout::{Layout, NEVER, Record, UNKNOWN_EXPIRY, key_values};
+use super::session::{Session, Side};
 use super::{Job, MigrateError, Result};
 
 /// The number of equal token ranges into which the ring is split. Checkpoints depend on it.
@@ -37,18 +38,20 @@ impl<'a> RecordScanner<'a> {
 
     /// Returns the next page, which may be empty, or `None` at the end of the range.
     pub(super) async fn next(&mut self, job: &Job<'_>, session: &Session) -> Result<Option<Page>> {
-        let now = job.migration.now();
         let rate = job.migration.options.rate.map_or(usize::MAX, |rate| rate as usize);
         let page_size = Some(self.page_rows.min(rate) as i32);
-        let options = QueryOptions { page_size, ..session.options(now) };
-        let Some(rows) = session.next_page(&mut self.rows, options).await? else { return Ok(None) };
+        let page = session.next_page(&mut self.rows, page_size, || job.migration.now()).await?;
+        let Some((rows, now)) = page else { return Ok(None) };
         let mut records = job.layout.decode(&rows, now)?;
         find_row_markers(job.layout, session, &mut records, now).await?;
 
-        let count = rows.len().max(1);
+        let count = rows.len();
         let (_, _, bytes) = rows.into_parts();
-        let fitting_rows = PAGE_BYTES / (bytes.len() / count).max(1);
-        self.page_rows = fitting_rows.clamp(1, PAGE_ROWS_MAX.min(self.page_rows * 8));
+        // ScyllaDB returns empty pages while it skips tombstones.
+        if let Some(row_bytes) = bytes.len().checked_div(count) {
+            let fitting_rows = PAGE_BYTES / row_bytes.max(1);
+            self.page_rows = fitting_rows.clamp(1, PAGE_ROWS_MAX.min(self.page_rows * 8));
+        }
         Ok(Some(Page { records, now }))
     }
 }
@@ -106,6 +109,9 @@ impl MarkerSearch {
 /// still alive then. Such a read must use one replica: with more, a read repair could turn cells
 /// that have not expired yet into tombstones. It is a range read, because a read by key may add a
 /// second replica speculatively even at `LOCAL_ONE`.
+///
+/// That relies on the scan to have repaired the replica. If the source's table has no read repair,
+/// the replica may be stale, but the probes can then safely use the scan's consistency level.
 pub(super) async fn find_row_markers(
     layout: &Layout,
     session: &Session,
@@ -113,6 +119,13 @@ pub(super) async fn find_row_markers(
     now: i32,
 ) -> Result<()> {
     if !layout.has_row_markers {
+        return Ok(());
+    }
+    if layout.hidden.row_markers {
+        // Only a row without cells proves that it has a marker.
+        for record in records.iter_mut().filter(|record| record.cells.is_empty()) {
+            record.marker_expiry = Some(UNKNOWN_EXPIRY);
+        }
         return Ok(());
     }
     let mut searches = Vec::new();
@@ -143,8 +156,10 @@ pub(super) async fn find_row_markers(
         let mut calls = Vec::new();
         for search in &mut searches {
             let Some(time) = search.next_probe() else { continue };
-            let consistency = Consistency::LocalOne;
-            let options = QueryOptions { consistency, ..session.options(time) };
+            let mut options = session.options(time);
+            if session.side == Side::Target || layout.source_read_repair == ReadRepair::Blocking {
+                options.consistency = Consistency::LocalOne;
+            }
             calls.push(probe(&records[search.record], options)?);
             pending.push((search, time));
         }

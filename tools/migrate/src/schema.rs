@@ -7,43 +7,41 @@ use std::sync::Arc;
 use cql_lite::parser::parse_statements;
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
+use cql_lite::wire::ErrorKind;
 use helenus_platform::random::SeededRandom;
 use helenus_query::config::GuardrailConfig;
 use helenus_query::ddl::{self, DdlContext};
-use helenus_schema::{ColumnKind, Schema, Table};
+use helenus_schema::{ColumnKind, Schema, Table, TableOptions, TombstoneGc};
 
+use super::catalog::{Catalog, Object, SCYLLA_KEYSPACES, VIEW_KIND, describe, user_keyspaces};
 use super::completion::{ViewPlan, check_clauses};
 use super::error::Unsupported;
-use super::layout::{Layout, qualified_name};
+use super::layout::{HiddenTimes, Layout, qualified_name};
 use super::session::Session;
 use super::{MigrateError, MigrateOptions, Result, Sessions};
 
 /// The `gc_grace_seconds` of a target table until the cutover. If a dual-written tombstone were
 /// purged, the copy could resurrect the data that it deleted.
 const SUSPENDED_GC_GRACE: i32 = i32::MAX;
-const VIEW_KIND: &str = "materialized_view";
 /// The kinds of objects in the target whose definitions are compared with the source's.
 const PLANNED_KINDS: [&str; 3] = ["type", "table", VIEW_KIND];
-const SYSTEM_KEYSPACES: [&str; 7] = [
-    "system",
-    "system_accord",
-    "system_auth",
-    "system_cluster_metadata",
-    "system_distributed",
-    "system_schema",
-    "system_traces",
-];
 
 /// Applies DDL to a schema in memory.
 struct Planner<'a> {
     schema: Schema,
     datacenters: &'a BTreeMap<String, usize>,
+    /// Whether the last script asks for encryption, which the schema does not record.
+    requires_encryption: bool,
 }
 
 impl<'a> Planner<'a> {
+    fn new(datacenters: &'a BTreeMap<String, usize>) -> Self {
+        Planner { schema: Schema::new(), datacenters, requires_encryption: false }
+    }
+
     /// Starts with an empty keyspace, so that its contents are checked whatever its replication.
     fn with_keyspace(name: &str, datacenters: &'a BTreeMap<String, usize>) -> Result<Self> {
-        let mut planner = Planner { schema: Schema::new(), datacenters };
+        let mut planner = Planner::new(datacenters);
         let replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
         let name = maybe_quote(name);
         planner.apply(&format!("CREATE KEYSPACE {name} WITH replication = {replication}"))?;
@@ -54,6 +52,7 @@ impl<'a> Planner<'a> {
     fn apply(&mut self, script: &str) -> Result<Vec<String>, Unsupported> {
         let mut schema = self.schema.clone();
         let mut warnings = Vec::new();
+        self.requires_encryption = false;
         for parsed in parse_statements(script)? {
             let epoch = schema.epoch + 1;
             let context = DdlContext {
@@ -70,40 +69,11 @@ impl<'a> Planner<'a> {
             let changes = schema.with_derived_changes(plan.changes, &SeededRandom::new(epoch))?;
             schema = schema.apply_all(&changes, epoch)?;
             warnings.extend(plan.warnings);
+            self.requires_encryption |= plan.requires_encryption;
         }
         self.schema = schema;
         Ok(warnings)
     }
-}
-
-/// A row of `DESCRIBE KEYSPACE`.
-struct Object {
-    kind: String,
-    name: String,
-    statement: String,
-}
-
-async fn describe(session: &Session, keyspace: &str) -> Result<Vec<Object>> {
-    let rows = session.query_text(&format!("DESCRIBE KEYSPACE {}", maybe_quote(keyspace))).await?;
-    let object = |[_, kind, name, statement]: [String; 4]| Object {
-        statement: if kind == "table" {
-            ddl::executable_description(&statement)
-        } else {
-            statement
-        },
-        kind,
-        name: name
-            .strip_prefix('"')
-            .and_then(|rest| rest.strip_suffix('"'))
-            .unwrap_or(&name)
-            .to_owned(),
-    };
-    Ok(rows.into_iter().map(object).collect())
-}
-
-async fn user_keyspaces(session: &Session) -> Result<BTreeSet<String>> {
-    let rows = session.query_text::<1>("SELECT keyspace_name FROM system_schema.keyspaces").await?;
-    Ok(rows.into_iter().flatten().filter(|name| !SYSTEM_KEYSPACES.contains(&&**name)).collect())
 }
 
 /// A table that can be migrated.
@@ -111,8 +81,8 @@ pub(super) struct TablePlan {
     pub(super) source: Arc<Table>,
     /// Whether the table existed in the target before this run, without some of its constraints.
     pub(super) lacks_constraints: bool,
-    /// The target's `gc_grace_seconds`, if the table existed there before this run.
-    target_gc_grace: Option<i32>,
+    /// The target's options, if the table existed there before this run.
+    target_options: Option<TableOptions>,
     /// Whether the table existed in the target before this run, with its mode on.
     is_target_transactional: bool,
     pub(super) layouts: Vec<Layout>,
@@ -127,6 +97,12 @@ pub(super) struct SchemaPlan {
     pub(super) views: Vec<ViewPlan>,
     /// The other objects that the target lacks and their statements, in dependency order.
     missing: Vec<(String, String)>,
+    /// The qualified names of the tables that the source encrypts.
+    encrypted: Vec<String>,
+    /// The service levels that the target lacks, and their statements.
+    pub(super) missing_levels: Vec<(String, String)>,
+    /// The roles that have no service level in the target, and their level in the source.
+    pub(super) missing_attachments: Vec<(String, String)>,
     /// Objects that cannot be migrated, with the reasons.
     pub(super) unsupported: Vec<String>,
     pub(super) notes: Vec<String>,
@@ -136,21 +112,22 @@ impl SchemaPlan {
     /// Reads both schemas, without changing either.
     pub(super) async fn load(sessions: &Sessions, options: &MigrateOptions) -> Result<Self> {
         let Sessions { source, target } = sessions;
-        let local = "SELECT partitioner, CAST(host_id AS text), data_center FROM system.local";
+        let local = "SELECT partitioner, host_id, data_center FROM system.local";
         let [partitioner, source_host] = source.query_text(local).await?.pop().unwrap_or_default();
         let [_, target_host, datacenter] =
             target.query_text(local).await?.pop().unwrap_or_default();
         if !partitioner.ends_with("Murmur3Partitioner") {
             return Err(MigrateError::Partitioner { partitioner });
         }
-        let mut target_hosts =
-            target.query_text("SELECT CAST(host_id AS text) FROM system.peers").await?;
+        let mut target_hosts = target.query_text("SELECT host_id FROM system.peers").await?;
         target_hosts.push([target_host]);
         if target_hosts.contains(&[source_host]) {
             return Err(MigrateError::SameCluster);
         }
         let tables = "SELECT table_name FROM system_virtual_schema.tables";
-        if !target.query_text(tables).await?.contains(&["helenus".to_owned()]) {
+        if !target.has_now_in_seconds
+            || !target.query_text(tables).await?.contains(&["helenus".to_owned()])
+        {
             return Err(MigrateError::TargetIsNotHelenus);
         }
         let mut datacenters = BTreeMap::from([(datacenter, 1)]);
@@ -173,27 +150,88 @@ impl SchemaPlan {
             if !keyspaces.contains(keyspace) {
                 return Err(MigrateError::UnknownKeyspace { keyspace: keyspace.clone() });
             }
+            if options.names.is_empty() && SCYLLA_KEYSPACES.contains(&keyspace.as_str()) {
+                plan.notes.push(format!(
+                    "keyspace {keyspace} is skipped: it is ScyllaDB's own; name it to copy it"
+                ));
+                continue;
+            }
             plan.add_keyspace(sessions, options, &datacenters, keyspace, tables).await?;
         }
+        if !source.has_now_in_seconds {
+            let note = "the source lacks protocol v5, so the TTL of a row itself is hidden: a row \
+                        expires with its last value, and one without values gets the default TTL";
+            plan.notes.push(note.to_owned());
+        }
+        plan.add_service_levels(sessions, options).await?;
+        plan.add_roles(sessions).await?;
         Ok(plan)
     }
 
     async fn add_keyspace(
         &mut self,
-        Sessions { source, target }: &Sessions,
+        sessions: &Sessions,
         options: &MigrateOptions,
         datacenters: &BTreeMap<String, usize>,
         keyspace: &str,
         tables: &BTreeSet<&str>,
     ) -> Result<()> {
-        let objects = describe(source, keyspace).await?;
-        let has_table = |name| objects.iter().any(|o| o.kind == "table" && o.name == name);
-        if let Some(name) = tables.iter().find(|name| !has_table(**name)) {
+        let catalog = Catalog::load(&sessions.source, keyspace, &options.names).await?;
+        if catalog.is_alternator(keyspace) {
+            self.unsupported.push(format!("keyspace {keyspace}: {}", Unsupported::Alternator));
+            return Ok(());
+        }
+        let has_table = |name: &str| {
+            catalog.objects.iter().any(|object| object.kind == "table" && object.name == name)
+                || catalog.internal.iter().any(|(table, _)| table == name)
+                || catalog.undescribed.iter().any(|table| table == name)
+        };
+        if let Some(name) = tables.iter().find(|name| !has_table(name)) {
             return Err(MigrateError::UnknownTable {
                 keyspace: keyspace.to_owned(),
                 table: (*name).to_owned(),
             });
         }
+        let is_selected = |table: &str| tables.is_empty() || tables.contains(table);
+        for (name, contents) in catalog.internal.iter().filter(|(name, _)| is_selected(name)) {
+            self.notes.push(format!("table {keyspace}.{name} is skipped: it is {contents}"));
+        }
+        if catalog.is_internal() {
+            return Ok(());
+        }
+        let mut planner = match Planner::with_keyspace(keyspace, datacenters) {
+            Ok(planner) => planner,
+            Err(error) => {
+                self.unsupported.push(format!("keyspace {keyspace}: {error}"));
+                return Ok(());
+            }
+        };
+        self.add_objects(sessions, options, &mut planner, keyspace, tables, catalog.objects)
+            .await?;
+        for name in catalog.undescribed.iter().filter(|name| is_selected(name)) {
+            // The planner derives the CDC tables of a Helenus source from their base table.
+            if planner.schema.table(keyspace, name).is_none() {
+                let reason = Unsupported::Undescribed;
+                self.unsupported.push(format!("table or view {keyspace}.{name}: {reason}"));
+            }
+        }
+        for [table, name] in catalog.triggers.iter().filter(|[table, _]| is_selected(table)) {
+            let reason = "triggers are not supported by Helenus";
+            self.unsupported.push(format!("trigger {name} on {keyspace}.{table}: {reason}"));
+        }
+        Ok(())
+    }
+
+    async fn add_objects(
+        &mut self,
+        Sessions { source, target }: &Sessions,
+        options: &MigrateOptions,
+        planner: &mut Planner<'_>,
+        keyspace: &str,
+        tables: &BTreeSet<&str>,
+        objects: Vec<Object>,
+    ) -> Result<()> {
+        let datacenters = planner.datacenters;
         let existing = if user_keyspaces(target).await?.contains(keyspace) {
             describe(target, keyspace).await?
         } else {
@@ -204,13 +242,11 @@ impl SchemaPlan {
             target_planner.apply(&object.statement)?;
         }
 
-        let mut planner = Planner::with_keyspace(keyspace, datacenters)?;
-        let is_selected = |table: &str| tables.is_empty() || tables.contains(table);
         // Indexes and views follow their table.
         let mut is_table_included = tables.is_empty();
         for Object { kind, name, mut statement } in objects {
             if kind == "table" {
-                is_table_included = is_selected(&name);
+                is_table_included = tables.is_empty() || tables.contains(name.as_str());
             }
             let exists = existing.iter().any(|other| other.kind == kind && other.name == name);
             let mut label = format!("{} {keyspace}.{name}", kind.replace('_', " "));
@@ -218,10 +254,10 @@ impl SchemaPlan {
                 "keyspace" if exists => continue,
                 "keyspace" => {
                     label = format!("keyspace {keyspace}");
-                    let result = Planner { schema: Schema::new(), datacenters }.apply(&statement);
+                    let result = Planner::new(datacenters).apply(&statement);
                     result.map_err(|error| Unsupported::Keyspace(Box::new(error)))
                 }
-                // Only Cassandra 6 describes these. They are reported below.
+                // Only Cassandra 6 describes these. The caller reports them.
                 "trigger" => continue,
                 _ if kind == "type" || is_table_included => planner.apply(&statement),
                 _ => continue,
@@ -229,13 +265,24 @@ impl SchemaPlan {
             let planned = planner.schema.table(keyspace, &name).filter(|_| result.is_ok());
             let copy = target_planner.schema.table(keyspace, &name).map(Arc::as_ref);
             if let Some(view) = planned.filter(|_| kind == VIEW_KIND) {
+                if copy.is_none() {
+                    let warnings = result.iter().flatten();
+                    self.notes.extend(warnings.map(|text| format!("{label}: {text}")));
+                }
                 self.add_view(view, copy, &label, statement);
                 continue;
             }
             if let Some(table) = planned.filter(|_| kind == "table") {
-                match table_problem(source, options, table, copy).await? {
+                let hidden = hidden_times(source, table).await?;
+                match table_problem(source, options, table, copy, &hidden).await? {
                     Some(problem) => result = Err(problem),
-                    None => statement = self.add_table(table, copy),
+                    None => statement = self.add_table(table, copy, &hidden),
+                }
+                if planner.requires_encryption && result.is_ok() {
+                    self.notes.push(format!(
+                        "{label} is encrypted: the copy starts only if the target is encrypted too"
+                    ));
+                    self.encrypted.push(qualified_name(table));
                 }
             }
             match result {
@@ -251,13 +298,6 @@ impl SchemaPlan {
                         return Ok(());
                     }
                 }
-            }
-        }
-        let triggers = "SELECT keyspace_name, table_name, trigger_name FROM system_schema.triggers";
-        for [trigger_keyspace, table, name] in source.query_text(triggers).await? {
-            if trigger_keyspace == keyspace && is_selected(&table) {
-                let reason = "triggers are not supported by Helenus";
-                self.unsupported.push(format!("trigger {name} on {keyspace}.{table}: {reason}"));
             }
         }
         Ok(())
@@ -286,7 +326,18 @@ impl SchemaPlan {
     }
 
     /// Includes a table, and returns the statement that creates it with purging suspended.
-    fn add_table(&mut self, table: &Arc<Table>, copy: Option<&Table>) -> String {
+    fn add_table(
+        &mut self,
+        table: &Arc<Table>,
+        copy: Option<&Table>,
+        hidden: &HiddenTimes,
+    ) -> String {
+        if let Some(times) = approximated_times(table, hidden) {
+            self.notes.push(format!(
+                "table {}: write time 0 and the default TTL replace {times}",
+                qualified_name(table)
+            ));
+        }
         if table.options.cdc && copy.is_none() {
             self.notes.push(format!(
                 "table {} has cdc = true: every copied row is also written to its change log",
@@ -300,7 +351,7 @@ impl SchemaPlan {
                 qualified_name(table)
             ));
         }
-        let layouts = Layout::of(table);
+        let layouts = Layout::of(table, hidden);
         if layouts.iter().any(Layout::needs_reconciliation) {
             self.notes.push(format!(
                 "table {} has counters or non-frozen lists: pause its writers for its final copy",
@@ -310,7 +361,7 @@ impl SchemaPlan {
         self.tables.push(TablePlan {
             source: table.clone(),
             lacks_constraints: copy.is_some_and(|copy| !includes_constraints(copy, table)),
-            target_gc_grace: copy.map(|copy| copy.options.gc_grace_seconds),
+            target_options: copy.map(|copy| copy.options.clone()),
             is_target_transactional: copy.is_some_and(Table::is_transactional),
             layouts,
             identity: String::new(),
@@ -318,6 +369,10 @@ impl SchemaPlan {
         let mut suspended = Table::clone(table);
         suspended.options.gc_grace_seconds = SUSPENDED_GC_GRACE;
         suspended.options.transactional_mode = None;
+        suspended.options.per_partition_rate_limit = None;
+        if table.options.tombstone_gc == TombstoneGc::Immediate {
+            suspended.options.tombstone_gc = TombstoneGc::Repair;
+        }
         ddl::executable_description(&suspended.create_statement(false))
     }
 
@@ -327,7 +382,19 @@ impl SchemaPlan {
 
     /// Creates the objects that the target lacks, except for views.
     pub(super) async fn create(&self, target: &Session) -> Result<()> {
+        self.create_service_levels(target).await?;
         for (label, statement) in &self.missing {
+            create_object(target, label, statement).await?;
+        }
+        for table in &self.encrypted {
+            // This changes nothing, but a target without encryption rejects it.
+            alter_table(target, table, "scylla_encryption_options = {}").await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn create_service_levels(&self, target: &Session) -> Result<()> {
+        for (label, statement) in &self.missing_levels {
             create_object(target, label, statement).await?;
         }
         Ok(())
@@ -338,8 +405,7 @@ impl SchemaPlan {
         for session in [&sessions.source, &sessions.target] {
             let names = session.query_text("SELECT cluster_name FROM system.local").await?;
             let [cluster] = names.into_iter().next().unwrap_or_default();
-            let query =
-                "SELECT keyspace_name, table_name, CAST(id AS text) FROM system_schema.tables";
+            let query = "SELECT keyspace_name, table_name, id FROM system_schema.tables";
             let ids = session.query_text::<3>(query).await?;
             for TablePlan { source: table, identity, .. } in &mut self.tables {
                 let row = ids.iter().find(|row| row[0] == table.keyspace && row[1] == table.name);
@@ -353,15 +419,17 @@ impl SchemaPlan {
 
     /// Fails if the target lacks one of the tables.
     pub(super) fn require_tables(&self) -> Result<()> {
-        match self.tables.iter().find(|table| table.target_gc_grace.is_none()) {
+        match self.tables.iter().find(|table| table.target_options.is_none()) {
             Some(table) => Err(MigrateError::NotMigrated { table: qualified_name(&table.source) }),
             None => Ok(()),
         }
     }
 
     fn purging_tables(&self) -> impl Iterator<Item = &Table> {
-        let is_purging =
-            |table: &&TablePlan| table.target_gc_grace.is_some_and(|s| s != SUSPENDED_GC_GRACE);
+        let is_purging = |table: &&TablePlan| {
+            let options = table.target_options.as_ref();
+            options.is_some_and(|options| options.assured_grace_seconds() != SUSPENDED_GC_GRACE)
+        };
         self.tables.iter().filter(is_purging).map(|table| &*table.source)
     }
 
@@ -394,25 +462,39 @@ impl SchemaPlan {
         Ok(())
     }
 
-    /// Suspends tombstone purging in the tables that already existed in the target.
+    /// Suspends tombstone purging and rate limits in the tables that already existed in the target.
     pub(super) async fn suspend_purging(&self, target: &Session) -> Result<()> {
         for table in self.purging_tables() {
             set_gc_grace(target, table, SUSPENDED_GC_GRACE).await?;
+        }
+        for TablePlan { source, target_options, .. } in &self.tables {
+            let Some(current) = target_options else { continue };
+            if current.tombstone_gc == TombstoneGc::Immediate {
+                set_option(target, source, "tombstone_gc", "{'mode': 'repair'}").await?;
+            }
+            // Only the source's limit can be restored.
+            let limit = current.per_partition_rate_limit;
+            if limit.is_some() && limit == source.options.per_partition_rate_limit {
+                set_option(target, source, "per_partition_rate_limit", "{}").await?;
+            }
         }
         println!("The schema is ready. Tombstone purging is suspended until you run --finish.");
         Ok(())
     }
 
-    /// Gives each suspended table the source's `gc_grace_seconds`.
+    /// Gives each suspended table the source's options for purging, and its rate limit.
     pub(super) async fn resume_purging(&self, target: &Session) -> Result<()> {
-        for TablePlan { source, target_gc_grace, .. } in &self.tables {
-            if source.options.gc_grace_seconds == SUSPENDED_GC_GRACE {
+        for TablePlan { source, target_options, .. } in &self.tables {
+            if let Some(current) = target_options
+                && current.gc_grace_seconds == SUSPENDED_GC_GRACE
+            {
+                restore_options(target, source, current).await?;
+            }
+            if source.options.grace_seconds() == SUSPENDED_GC_GRACE {
                 println!(
                     "note: {} never purges tombstones, as in the source",
                     qualified_name(source)
                 );
-            } else if *target_gc_grace == Some(SUSPENDED_GC_GRACE) {
-                set_gc_grace(target, source, source.options.gc_grace_seconds).await?;
             }
         }
         println!("Tombstone purging has resumed.");
@@ -443,17 +525,34 @@ fn includes_constraints(table: &Table, other: &Table) -> bool {
     })
 }
 
+/// Sets `gc_grace_seconds` last, because it marks the table as suspended.
+async fn restore_options(target: &Session, source: &Table, current: &TableOptions) -> Result<()> {
+    if let Some(limit) = source.options.per_partition_rate_limit
+        && current.per_partition_rate_limit.is_none()
+    {
+        let entries: Vec<String> =
+            limit.as_map().iter().map(|(name, max)| format!("'{name}': {max}")).collect();
+        let value = format!("{{{}}}", entries.join(", "));
+        set_option(target, source, "per_partition_rate_limit", &value).await?;
+    }
+    if source.options.tombstone_gc == TombstoneGc::Immediate {
+        set_option(target, source, "tombstone_gc", "{'mode': 'immediate'}").await?;
+    }
+    set_gc_grace(target, source, source.options.gc_grace_seconds).await
+}
+
+async fn alter_table(target: &Session, name: &str, option: &str) -> Result<()> {
+    let result = target.query(&format!("ALTER TABLE {name} WITH {option}")).await;
+    result.map_err(|cause| MigrateError::Alter { table: name.to_owned(), cause: Box::new(cause) })
+}
+
 async fn set_gc_grace(target: &Session, table: &Table, seconds: i32) -> Result<()> {
     set_option(target, table, "gc_grace_seconds", &seconds.to_string()).await
 }
 
 async fn set_option(target: &Session, table: &Table, option: &str, value: &str) -> Result<()> {
     let name = qualified_name(table);
-    let statement = format!("ALTER TABLE {name} WITH {option} = {value}");
-    target
-        .query(&statement)
-        .await
-        .map_err(|cause| MigrateError::Alter { table: name.clone(), cause: Box::new(cause) })?;
+    alter_table(target, &name, &format!("{option} = {value}")).await?;
     println!("Set {option} of {name} to {value}.");
     Ok(())
 }
@@ -464,6 +563,7 @@ async fn table_problem(
     options: &MigrateOptions,
     table: &Table,
     copy: Option<&Table>,
+    hidden: &HiddenTimes,
 ) -> Result<Option<Unsupported>> {
     if copy.is_some_and(|copy| shape(copy) != shape(table) || copy.compact != table.compact) {
         return Ok(Some(Unsupported::OtherColumns));
@@ -474,20 +574,56 @@ async fn table_problem(
     if !table.masks.is_empty() && !options.unmasked {
         return Ok(Some(Unsupported::Masked));
     }
-    let mut write_time_lists = 0;
-    for layout in Layout::of(table) {
+    for layout in Layout::of(table, hidden) {
         match source.prepare(&layout.scan).await {
-            Ok(prepared) => {
-                let is_list =
-                    |ty: &CqlType| *ty.unfrozen() == CqlType::List(CqlType::Bigint.into());
-                let columns = prepared.columns.iter().flatten();
-                write_time_lists +=
-                    columns.filter(|c| c.name.starts_with("writetime(") && is_list(&c.ty)).count();
-            }
+            Ok(_) => {}
             Err(failure) if failure.is_transient() => return Err(failure),
             Err(failure) => return Ok(Some(Unsupported::ScanRejected(Box::new(failure)))),
         }
     }
-    let multi_cell_columns = table.columns().filter(|column| column.ty.is_multi_cell()).count();
-    Ok((write_time_lists < multi_cell_columns).then_some(Unsupported::NoWriteTimes))
+    if options.approximate_times {
+        return Ok(None);
+    }
+    Ok(approximated_times(table, hidden).map(Unsupported::HiddenTimes))
+}
+
+/// Asks the source which times it exposes. Cassandra 5.0 is the first to expose all of them.
+async fn hidden_times(source: &Session, table: &Table) -> Result<HiddenTimes> {
+    let mut columns = Vec::new();
+    for column in table.statics.iter().chain(&table.regulars) {
+        if !column.ty.is_collection() && !column.ty.is_udt() {
+            continue;
+        }
+        let name = maybe_quote(&column.name);
+        let query = format!("SELECT WRITETIME({name}), TTL({name}) FROM {}", qualified_name(table));
+        let is_exposed = match source.prepare(&query).await {
+            // Some versions return a single time for all cells of a column.
+            Ok(prepared) if column.ty.is_multi_cell() => {
+                let write_time = prepared.columns.iter().flatten().next();
+                write_time.is_some_and(|times| matches!(times.ty.unfrozen(), CqlType::List(_)))
+            }
+            Ok(_) => true,
+            Err(error) if error.rejection() == Some(&ErrorKind::Invalid) => false,
+            Err(error) if error.is_transient() => return Err(error),
+            // The scan is rejected likewise, which makes the table unsupported.
+            Err(_) => true,
+        };
+        if !is_exposed {
+            columns.push(column.name.clone());
+        }
+    }
+    Ok(HiddenTimes { columns, row_markers: !source.has_now_in_seconds })
+}
+
+/// Names the hidden times for which a copy of `table` needs `--approximate-times`, if any.
+fn approximated_times(table: &Table, hidden: &HiddenTimes) -> Option<String> {
+    let mut times = Vec::new();
+    if !hidden.columns.is_empty() {
+        times.push(format!("the write times and TTLs of {}", hidden.columns.join(", ")));
+    }
+    let has_only_keys = |layout: &Layout| layout.has_row_markers && layout.slots.is_empty();
+    if hidden.row_markers && Layout::of(table, hidden).iter().any(has_only_keys) {
+        times.push("the TTLs of rows that have only a primary key".to_owned());
+    }
+    (!times.is_empty()).then(|| times.join(" and "))
 }
