@@ -5,7 +5,9 @@ import itertools
 import json
 import os
 import pathlib
+import re
 import subprocess
+import urllib.request
 
 import pytest
 from cassandra import ConsistencyLevel
@@ -22,6 +24,7 @@ KAFKA = pathlib.Path(__file__).parent.parent / "tools" / "kafka"
 SUBNET = Subnet()
 NODE = SUBNET.address(1)
 BROKER = SUBNET.address(9)
+METRICS = f"{SUBNET.address(8)}:9180"
 PASSWORD = "kafka-secret"
 PARTITIONS = 3
 
@@ -33,6 +36,13 @@ def helenus(*arguments, code=0):
     result = subprocess.run([BINARY, *arguments], capture_output=True, text=True, timeout=120)
     assert result.returncode == code, result.stdout + result.stderr
     return result.stderr if code else result.stdout
+
+
+def metric(name):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    text = opener.open(f"http://{METRICS}/metrics").read().decode()
+    match = re.search(rf"^{name}{{.*}} (.*)$", text, re.MULTILINE)
+    return match and float(match[1])
 
 
 class Process:
@@ -77,8 +87,8 @@ class Process:
 
 
 @contextlib.contextmanager
-def connect(*addresses, password=None):
-    profile = ExecutionProfile(RoundRobinPolicy(), consistency_level=ConsistencyLevel.QUORUM, request_timeout=60)
+def connect(*addresses, password=None, level=ConsistencyLevel.QUORUM):
+    profile = ExecutionProfile(RoundRobinPolicy(), consistency_level=level, request_timeout=60)
     with Cluster(
         addresses,
         protocol_version=5,

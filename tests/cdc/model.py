@@ -113,7 +113,8 @@ class Writer(threading.Thread):
 
     def finish(self):
         self.is_stopped = True
-        self.join()
+        if self.is_alive():
+            self.join()
         assert not self.error
         time.sleep(SHORT_TTL + 1)
 

@@ -4,24 +4,16 @@ import contextlib
 import re
 import subprocess
 import time
-import urllib.request
 
 import pytest
 from conftest import (
-    BINARY, BROKER, PARTITIONS, PASSWORD, SUBNET, connect, create_keyspace, execute, extended, helenus,
+    BINARY, BROKER, METRICS, PARTITIONS, PASSWORD, SUBNET, connect, create_keyspace, execute,
+    extended, helenus, metric,
 )
 from launcher import DEADLINE_SECONDS, wait_for
 from model import SCHEMA, Writer, read_table
 
 SIMPLE = "CREATE TABLE t (k int PRIMARY KEY, v text) WITH cdc = true"
-METRICS = f"{SUBNET.address(8)}:9180"
-
-
-def metric(name):
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    text = opener.open(f"http://{METRICS}/metrics").read().decode()
-    match = re.search(rf"^{name}{{.*}} (.*)$", text, re.MULTILINE)
-    return match and float(match[1])
 
 
 def keys(events):
@@ -251,7 +243,7 @@ def test_batches_are_split_and_an_oversized_record_can_be_skipped(cdc, node, bro
     snapshot = ["--consumer", "copy", "--snapshot"]
     bridge = cdc.start("kafka", "--brokers", f"{BROKER}:9092", *snapshot)
     assert bridge.process.wait(DEADLINE_SECONDS) == 1
-    assert 'the snapshot row with the key {"k":7}' in bridge.err.read_text()
+    assert 'the row with the key {"k":7}' in bridge.err.read_text()
     bridge = cdc.bridge(*snapshot, "--skip-undeliverable")
     bridge.wait_for_log("snapshot completed")
     bridge.wait_for_log(f"skipped the event at {location} with the key")

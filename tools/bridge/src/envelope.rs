@@ -158,8 +158,8 @@ fn serialize(value: &impl Serialize) -> serde_json::Result<String> {
     String::from_utf8(serializer.into_inner()).map_err(serde::ser::Error::custom)
 }
 
-/// Formats a partition key as a JSON object.
-pub(super) fn format_key(fields: &[Field<'_>]) -> serde_json::Result<String> {
+/// Formats a key or a row as a JSON object.
+pub(super) fn format_object(fields: &[Field<'_>]) -> serde_json::Result<String> {
     serialize(&Key(fields))
 }
 
@@ -208,7 +208,7 @@ impl Envelope {
             range = Some(Range { start: bound(start)?, end: bound(end)? });
         }
         let partition_key = fields(&change.partition_key)?;
-        let key = format_key(&partition_key)?;
+        let key = format_object(&partition_key)?;
         let clustering = fields(&change.clustering)?;
         let mut after: Vec<_> = partition_key.into_iter().chain(clustering).map(written).collect();
         for cell in &change.cells {
@@ -240,13 +240,13 @@ impl Envelope {
         let origin = Origin::Snapshot { snapshot: true, generation, times };
         let after = key.iter().chain(clustering).chain(cells).cloned().map(written).collect();
         let value = self.format("r", origin, Body::Row { scope: None, range: None, after })?;
-        Ok(Message { key: Some(format_key(key)?), value, location: None })
+        Ok(Message { key: Some(format_object(key)?), value, location: None })
     }
 }
 
 /// Returns the partition key of `change` as a JSON object, unless it cannot be formatted.
 pub(super) fn partition_key(change: &Change) -> Option<String> {
-    format_key(&fields(&change.partition_key).ok()?).ok()
+    format_object(&fields(&change.partition_key).ok()?).ok()
 }
 
 /// Returns a member of `after` that is not a deletion.

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use cql_lite::types::ValueError;
 use helenus_client::PoolError;
@@ -47,6 +48,29 @@ pub enum BridgeError {
     Undeliverable(#[from] Box<Undeliverable>),
     #[error("cannot publish to the Kafka topic {topic}: {cause}")]
     Kafka { topic: String, cause: KafkaError },
+    #[error("--state-dir is only for --mode rows")]
+    StateWithoutRows,
+    #[error("cannot read the table's rows: {0}")]
+    ReadRows(helenus_driver::Error),
+    #[error(
+        "cannot use the state directory {}: {cause}. If it is damaged, delete it: the bridge \
+         rebuilds it from the topic",
+        directory.display()
+    )]
+    State { directory: PathBuf, cause: helenus_driver::Error },
+    #[error("{} holds the state of {owner}; choose another --state-dir", directory.display())]
+    StateOwner { directory: PathBuf, owner: String },
+    #[error(
+        "offset {offset} in partition {partition} of the Kafka topic {topic} was not written by \
+         --mode rows for this table; choose another --topic, or ignore such records with \
+         --skip-undeliverable"
+    )]
+    ForeignRecord { topic: String, partition: usize, offset: i64 },
+    #[error(
+        "the number of partitions of the Kafka topic {topic} has changed, so the records of a key \
+         would lose their order; choose a new --topic and --state-dir"
+    )]
+    Repartitioned { topic: String },
     #[error("failed to write output: {0}")]
     Output(io::Error),
     /// Ends the command successfully: the reader of standard output has exited.

@@ -1,6 +1,7 @@
 //! The Kafka producer: partitions messages as the Java client does, and retries without limit.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +18,9 @@ use helenus_tls::ClientTls;
 use rskafka::BackoffConfig;
 use rskafka::chrono::DateTime;
 use rskafka::client::error::{Error, ProtocolError};
-use rskafka::client::partition::{Compression, PartitionClient, UnknownTopicHandling};
+use rskafka::client::partition::{Compression, OffsetAt, PartitionClient, UnknownTopicHandling};
 use rskafka::client::{ClientBuilder, Credentials, SaslConfig};
-use rskafka::record::Record;
+use rskafka::record::{Record, RecordAndOffset};
 
 use super::envelope::Message;
 use super::error::EventError;
@@ -31,6 +32,7 @@ const HEADING: &str = "Kafka options";
 const REQUEST_BYTES_MAX: usize = 512 << 10;
 /// Longer than the 30 seconds for which a broker waits for its replicas.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+const FETCH_BYTES_MAX: i32 = 1 << 20;
 const CREATE_TOPIC_TIMEOUT_MILLIS: i32 = 30_000;
 const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(5));
 
@@ -108,9 +110,31 @@ pub enum KafkaError {
 
 /// A record that Kafka has not acknowledged.
 #[derive(Clone)]
-struct PendingRecord {
+pub(super) struct PendingRecord {
     record: Record,
     location: Option<Location>,
+}
+
+impl PendingRecord {
+    /// A record without a key goes to every partition. One without a value is a tombstone.
+    pub(super) fn new(
+        key: Option<String>,
+        value: Option<String>,
+        location: Option<Location>,
+    ) -> Self {
+        let record = Record {
+            key: key.map(String::into_bytes),
+            value: value.map(String::into_bytes),
+            headers: BTreeMap::new(),
+            timestamp: DateTime::default(),
+        };
+        Self { record, location }
+    }
+
+    pub(super) fn with_header(mut self, name: String, value: Vec<u8>) -> Self {
+        self.record.headers.insert(name, value);
+        self
+    }
 }
 
 impl From<Error> for KafkaError {
@@ -173,6 +197,8 @@ pub(super) struct Producer {
     /// The unacknowledged records of each partition. Empty until the first connection, which fixes
     /// the number of partitions.
     queues: Vec<VecDeque<PendingRecord>>,
+    /// The offsets that the last `send` was assigned in each partition.
+    appended: Vec<Vec<Range<i64>>>,
     /// A client for each partition, or none while disconnected.
     clients: Vec<PartitionClient>,
     records: Arc<Counter>,
@@ -217,6 +243,7 @@ impl Producer {
             sasl,
             runtime,
             queues: Vec::new(),
+            appended: Vec::new(),
             clients: Vec::new(),
             records: counter("helenus_cdc_kafka_records_total", "Records that Kafka acknowledged"),
             failures: counter("helenus_cdc_kafka_failures_total", "Failed attempts to reach Kafka"),
@@ -224,15 +251,72 @@ impl Producer {
     }
 
     /// Returns once each of `messages` is acknowledged or skipped. Connects even if there are none.
-    pub(super) async fn send(
+    pub(super) async fn send(&mut self, messages: Vec<Message>, skips: &SkipArgs) -> Result<()> {
+        let record =
+            |Message { key, value, location }| PendingRecord::new(key, Some(value), location);
+        self.send_records(messages.into_iter().map(record).collect(), skips).await
+    }
+
+    /// Like [`Self::send`], for records that are not events.
+    pub(super) async fn send_records(
         &mut self,
-        mut messages: Vec<Message>,
+        mut records: Vec<PendingRecord>,
         skips: &SkipArgs,
     ) -> Result<()> {
+        self.appended.fill(Vec::new());
+        self.retry(async |producer| producer.produce(&mut records, skips).await).await
+    }
+
+    pub(super) fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the offsets that Kafka acknowledged during the last send, for each partition.
+    pub(super) fn appended(&self) -> &[Vec<Range<i64>>] {
+        &self.appended
+    }
+
+    /// Returns the partition of `key`. The producer must have been connected.
+    pub(super) fn partition_of(&self, key: &[u8]) -> usize {
+        (murmur2(key) & 0x7fff_ffff) as usize % self.queues.len()
+    }
+
+    /// Returns the offset after the last record of each partition.
+    pub(super) async fn end_offsets(&mut self) -> Result<Vec<i64>> {
+        self.retry(async |producer| {
+            let requests =
+                producer.clients.iter().map(|client| client.get_offset(OffsetAt::Latest));
+            Ok(with_timeout(&*producer.runtime, try_join_all(requests)).await??)
+        })
+        .await
+    }
+
+    /// Returns some of the retained records from `offset` on, and the offset to continue at.
+    pub(super) async fn fetch(
+        &mut self,
+        partition: usize,
+        offset: i64,
+    ) -> Result<(Vec<RecordAndOffset>, i64)> {
+        self.retry(async |producer| {
+            let request = fetch(&producer.clients[partition], offset);
+            with_timeout(&*producer.runtime, request).await?
+        })
+        .await
+    }
+
+    /// Connects if necessary and runs `request`, for as long as their errors are transient.
+    async fn retry<T>(
+        &mut self,
+        mut request: impl AsyncFnMut(&mut Self) -> Result<T, KafkaError>,
+    ) -> Result<T> {
         let mut backoff = BACKOFF;
         loop {
-            let error = match self.attempt(&mut messages, skips).await {
-                Ok(()) => return Ok(()),
+            let result = match self.ensure_connected().await {
+                Ok(()) => request(self).await,
+                Err(error) => Err(error),
+            };
+            let error = match result {
+                Ok(output) => return Ok(output),
                 Err(error) if error.is_transient() => error,
                 Err(KafkaError::Rejected(event)) => return Err(event.into()),
                 Err(cause) => return Err(BridgeError::Kafka { topic: self.topic.clone(), cause }),
@@ -254,46 +338,45 @@ impl Producer {
         self.queues.iter().flatten().map(|pending| pending.location).collect()
     }
 
-    async fn attempt(
-        &mut self,
-        messages: &mut Vec<Message>,
-        skips: &SkipArgs,
-    ) -> Result<(), KafkaError> {
+    async fn ensure_connected(&mut self) -> Result<(), KafkaError> {
         if self.clients.is_empty() {
             self.clients = with_timeout(&*self.runtime, self.connect()).await??;
             self.queues.resize_with(self.clients.len(), VecDeque::new);
+            self.appended.resize_with(self.clients.len(), Vec::new);
             tracing::info!(
                 topic = self.topic,
                 partitions = self.clients.len(),
                 "connected to Kafka"
             );
         }
+        Ok(())
+    }
+
+    async fn produce(
+        &mut self,
+        records: &mut Vec<PendingRecord>,
+        skips: &SkipArgs,
+    ) -> Result<(), KafkaError> {
         let timestamp = DateTime::from_timestamp_micros(RealClock::new().wall_micros());
-        for Message { key, value, location } in messages.drain(..) {
-            let record = Record {
-                key: key.map(String::into_bytes),
-                value: Some(value.into_bytes()),
-                headers: BTreeMap::new(),
-                timestamp: timestamp.unwrap_or_default(),
-            };
-            let hash = record.key.as_ref().map(|key| (murmur2(key) & 0x7fff_ffff) as usize);
-            let pending = PendingRecord { record, location };
-            match hash {
-                Some(hash) => self.queues[hash % self.clients.len()].push_back(pending),
+        for mut pending in records.drain(..) {
+            pending.record.timestamp = timestamp.unwrap_or_default();
+            match pending.record.key.as_ref().map(|key| self.partition_of(key)) {
+                Some(partition) => self.queues[partition].push_back(pending),
                 None => self.queues.iter_mut().for_each(|queue| queue.push_back(pending.clone())),
             }
         }
-        let partitions = self.clients.iter().zip(&mut self.queues);
+        let partitions = self.clients.iter().zip(&mut self.queues).zip(&mut self.appended);
         let runtime = &*self.runtime;
         let records = &*self.records;
         // A request that is abandoned in flight could be appended after later records.
-        let drains =
-            partitions.map(|(client, queue)| drain(client, queue, runtime, records, skips));
+        let drains = partitions.map(|((client, queue), appended)| {
+            drain(client, queue, appended, runtime, records, skips)
+        });
         join_all(drains).await.into_iter().collect()
     }
 
     async fn connect(&self) -> Result<Vec<PartitionClient>, KafkaError> {
-        // `send` does the retrying, so that it can log every failure.
+        // `retry` does the retrying, so that it can log every failure.
         let backoff = BackoffConfig { deadline: Some(Duration::ZERO), ..BackoffConfig::default() };
         let mut builder = ClientBuilder::new(self.brokers.clone())
             .client_id("helenus-cdc")
@@ -337,10 +420,25 @@ async fn with_timeout<F: Future>(
     output.ok_or(KafkaError::Timeout)
 }
 
+async fn fetch(
+    client: &PartitionClient,
+    offset: i64,
+) -> Result<(Vec<RecordAndOffset>, i64), KafkaError> {
+    let start = offset.max(client.get_offset(OffsetAt::Earliest).await?);
+    if start >= client.get_offset(OffsetAt::Latest).await? {
+        return Ok((Vec::new(), start));
+    }
+    let (records, end) = client.fetch_records(start, 1..FETCH_BYTES_MAX, 0).await?;
+    // Compaction can leave a batch without records.
+    let next = records.last().map_or(start, |record| record.offset).saturating_add(1);
+    Ok((records, next.min(end)))
+}
+
 /// Produces the records of `queue` in order, and removes those that are acknowledged or skipped.
 async fn drain(
     client: &PartitionClient,
     queue: &mut VecDeque<PendingRecord>,
+    appended: &mut Vec<Range<i64>>,
     runtime: &(dyn Runtime + 'static),
     acknowledged: &Counter,
     skips: &SkipArgs,
@@ -358,10 +456,14 @@ async fn drain(
         }
         let records = queue.range(..count).map(|pending| pending.record.clone()).collect();
         let request = client.produce(records, Compression::NoCompression);
-        let Err(error) = with_timeout(runtime, request).await? else {
-            queue.drain(..count);
-            acknowledged.add(count as u64);
-            continue;
+        let error = match with_timeout(runtime, request).await? {
+            Ok(offsets) => {
+                appended.extend(offsets.first().map(|&first| first..first + count as i64));
+                queue.drain(..count);
+                acknowledged.add(count as u64);
+                continue;
+            }
+            Err(error) => error,
         };
         let reason = match protocol_error(&error) {
             Some(ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge) => {

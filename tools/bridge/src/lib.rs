@@ -8,11 +8,13 @@ mod envelope;
 mod error;
 mod kafka;
 mod pipeline;
+mod rows;
 mod skip;
 mod snapshot;
 mod source;
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +30,7 @@ use envelope::Envelope;
 pub use error::BridgeError;
 use kafka::{KafkaArgs, Producer};
 use pipeline::{Acknowledged, Pipeline, Sink};
+use rows::RowOptions;
 use skip::SkipArgs;
 use source::Nodes;
 
@@ -36,6 +39,7 @@ pub const HELP: &str = "The table needs WITH cdc = true. Delivery is at least on
     docs/cdc.md for the guarantees and the JSON format.\n\nExamples:\n  \
     helenus cdc tail shop.orders\n  \
     helenus cdc kafka shop.orders --host db1,db2,db3 --brokers kafka1:9092 --snapshot\n  \
+    helenus cdc kafka shop.orders --brokers kafka1:9092 --mode rows --state-dir orders-state\n  \
     helenus cdc consumers shop.orders\n  \
     helenus cdc reset shop.orders --consumer kafka";
 
@@ -80,9 +84,16 @@ pub struct TailArgs {
 /// Options for `helenus cdc kafka`.
 #[derive(Debug, Args)]
 pub struct BridgeArgs {
-    /// Name under which the offsets are stored
-    #[arg(long, value_name = "NAME", default_value = "kafka")]
-    consumer: String,
+    /// What a record holds
+    #[arg(long, default_value = "changes")]
+    mode: Mode,
+    /// Directory in which --mode rows keeps its keys; rebuilt from the topic if it is lost
+    #[arg(long, value_name = "DIR", required_if_eq("mode", "rows"))]
+    #[arg(conflicts_with_all = ["from", "snapshot"])]
+    state_dir: Option<PathBuf>,
+    /// Name under which the offsets are stored [default: kafka, or kafka-rows for --mode rows]
+    #[arg(long, value_name = "NAME")]
+    consumer: Option<String>,
     /// Where to start without stored offsets
     #[arg(long, default_value = "earliest")]
     from: Origin,
@@ -135,6 +146,14 @@ struct TableArgs {
     host: Vec<Host>,
     #[command(flatten)]
     connection: ConnectionArgs,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Mode {
+    /// The cells that one write changed, in no particular order
+    Changes,
+    /// The current row under its primary key, or a tombstone, starting with the existing rows
+    Rows,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -237,27 +256,40 @@ impl Client<'_> {
     }
 
     async fn bridge(&self, args: &BridgeArgs) -> Result<()> {
+        let default_consumer = match args.mode {
+            Mode::Changes if args.state_dir.is_some() => return Err(BridgeError::StateWithoutRows),
+            Mode::Changes => "kafka",
+            Mode::Rows => "kafka-rows",
+        };
+        let consumer = args.consumer.as_deref().unwrap_or(default_consumer);
         let registry = Arc::new(Registry::new());
         let runtime = &self.runtime;
         let labels = vec![
             ("keyspace", self.name.keyspace.clone()),
             ("table", self.name.table.clone()),
-            ("consumer", args.consumer.clone()),
+            ("consumer", consumer.to_owned()),
         ];
         let producer =
             Producer::new(&args.kafka, self.log.to_string(), runtime.clone(), &registry, &labels)?;
-        let sink = Sink::Kafka(Box::new(producer));
-        let pipeline = self
-            .pipeline(Some(&args.consumer), args.from, args.snapshot, &args.skips, sink)
-            .await?;
+        let acknowledged = Acknowledged::default();
         if let Some(address) = args.metrics {
             let listener = TokioNetwork.bind(address).await;
             let listener = listener.map_err(|error| BridgeError::Listen(address, error))?;
-            export_lag(&registry, &labels, pipeline.acknowledged.clone(), runtime);
-            let server = helenus_console::serve_metrics(listener, registry, runtime.clone());
+            export_lag(&registry, &labels, acknowledged.clone(), runtime);
+            let server =
+                helenus_console::serve_metrics(listener, registry.clone(), runtime.clone());
             runtime.spawn("http", Box::pin(server));
         }
-        pipeline.run(runtime).await
+        let skips = &args.skips;
+        if let Some(state_dir) = &args.state_dir {
+            let help = "1 during a resync, and while keys wait for a read from all replicas";
+            let pending = registry.gauge("helenus_cdc_rows_pending", help, labels);
+            let options = RowOptions { consumer, state_dir, skips, acknowledged, pending };
+            return Box::pin(rows::run(self, producer, options)).await;
+        }
+        let sink = Sink::Kafka(Box::new(producer));
+        let pipeline = self.pipeline(Some(consumer), args.from, args.snapshot, skips, sink).await?;
+        Pipeline { acknowledged, ..pipeline }.run(runtime).await
     }
 
     async fn print_consumers(&self, json: bool) -> Result<()> {

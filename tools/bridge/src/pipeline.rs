@@ -10,11 +10,10 @@ use futures_util::future::{Either, select, select_all};
 use helenus_driver::cdc::{ChangeLog, ChangeStream, Checkpoint, Event, Location};
 use helenus_platform::clock::RealClock;
 use helenus_platform::pool::BlockingPool;
-use helenus_platform::runtime::{Runtime, shutdown_signal};
+use helenus_platform::runtime::{BoxFuture, Runtime, shutdown_signal};
 use parking_lot::Mutex;
 
 use super::envelope::{Envelope, Message, partition_key};
-use super::error::EventError;
 use super::kafka::Producer;
 use super::skip::{SkipArgs, Undeliverable};
 use super::source::Nodes;
@@ -85,32 +84,8 @@ pub(super) struct Pipeline<'a> {
 impl Pipeline<'_> {
     /// Runs until SIGTERM, Ctrl-C or an error that a retry cannot fix.
     pub(super) async fn run(mut self, runtime: &Arc<dyn Runtime>) -> Result<()> {
-        let listen = || shutdown_signal().map_err(BridgeError::Signals);
-        let stop = listen()?;
-        let start_deadline = listen()?;
-        exit_eventually(listen()?, runtime);
-        let runtime = &**runtime;
         let acknowledged = self.acknowledged.clone();
-        let deadline = async {
-            start_deadline.await;
-            runtime.sleep(SHUTDOWN_TIMEOUT).await;
-            tracing::warn!(
-                "stopping without an acknowledgement; the next start repeats those events"
-            );
-            Ok(())
-        };
-        let tasks = [
-            self.forward(stop, runtime).boxed_local(),
-            commit_periodically(&acknowledged, runtime).boxed_local(),
-            deadline.boxed_local(),
-        ];
-        let result = match select_all(tasks).await.0 {
-            Err(BridgeError::OutputClosed) => Ok(()),
-            result => result,
-        };
-        let last = acknowledged.lock().clone();
-        let commit = runtime.timeout(SHUTDOWN_TIMEOUT, commit(last.as_ref())).await;
-        result.and(commit.unwrap_or(Err(BridgeError::CommitTimeout)))
+        supervise(&acknowledged, runtime, async |stop| self.forward(stop, &**runtime).await).await
     }
 
     async fn forward(
@@ -175,7 +150,9 @@ impl Pipeline<'_> {
                     batch.needs_snapshot = self.takes_snapshots;
                     break;
                 }
-                Err(error) => batch.failure = self.skip_undecodable(error).err(),
+                Err(error) => {
+                    batch.failure = self.skips.skip_undecodable(&mut self.stream, error).err()
+                }
             }
             if batch.failure.is_some() || bytes >= BATCH_BYTES_MAX {
                 break;
@@ -183,19 +160,6 @@ impl Pipeline<'_> {
             next = self.stream.next().now_or_never().flatten();
         }
         Ok(batch)
-    }
-
-    /// Fails with the stream's `error`, unless its cause is an event that may be skipped.
-    fn skip_undecodable(&mut self, error: helenus_driver::Error) -> Result<()> {
-        let Some(location) = self.stream.undecodable() else { return Err(error.into()) };
-        let event = Undeliverable {
-            location: Some(location),
-            key: None,
-            reason: EventError::Decode(error),
-        };
-        self.skips.skip_or_fail(event)?;
-        self.stream.skip_undecodable();
-        Ok(())
     }
 
     /// Sends a batch. After a failure, acknowledges the events before the undelivered ones.
@@ -236,6 +200,37 @@ impl Pipeline<'_> {
             }
         })
     }
+}
+
+/// Runs `forward` and commits what it acknowledges. Its argument completes on SIGTERM or Ctrl-C.
+pub(super) async fn supervise(
+    acknowledged: &Acknowledged,
+    runtime: &Arc<dyn Runtime>,
+    forward: impl AsyncFnOnce(BoxFuture<'static, ()>) -> Result<()>,
+) -> Result<()> {
+    let listen = || shutdown_signal().map_err(BridgeError::Signals);
+    let stop = listen()?;
+    let start_deadline = listen()?;
+    exit_eventually(listen()?, runtime);
+    let runtime = &**runtime;
+    let deadline = async {
+        start_deadline.await;
+        runtime.sleep(SHUTDOWN_TIMEOUT).await;
+        tracing::warn!("stopping without an acknowledgement; the next start repeats those events");
+        Ok(())
+    };
+    let tasks = [
+        forward(Box::pin(stop)).boxed_local(),
+        commit_periodically(acknowledged, runtime).boxed_local(),
+        deadline.boxed_local(),
+    ];
+    let result = match select_all(tasks).await.0 {
+        Err(BridgeError::OutputClosed) => Ok(()),
+        result => result,
+    };
+    let last = acknowledged.lock().clone();
+    let commit = runtime.timeout(SHUTDOWN_TIMEOUT, commit(last.as_ref())).await;
+    result.and(commit.unwrap_or(Err(BridgeError::CommitTimeout)))
 }
 
 /// Ends the process [`EXIT_TIMEOUT`] after `signal`.

@@ -3,8 +3,9 @@
 use std::fmt;
 
 use clap::Args;
-use helenus_driver::cdc::Location;
+use helenus_driver::cdc::{ChangeStream, Location};
 
+use super::BridgeError;
 use super::error::EventError;
 
 /// Keys can have 64 KiB. Messages show this many characters.
@@ -16,15 +17,15 @@ pub(super) struct SkipArgs {
     /// Skip the event at this offset if it cannot be delivered; may be repeated
     #[arg(long, value_name = "STREAM:OFFSET")]
     skip: Vec<Location>,
-    /// Skip every event and snapshot row that cannot be delivered, and log its key
+    /// Skip every event and row that cannot be delivered, and log its key
     #[arg(long)]
     skip_undeliverable: bool,
 }
 
-/// A change or a snapshot row that cannot be delivered.
+/// A change or a row that cannot be delivered.
 #[derive(Debug, thiserror::Error)]
 pub struct Undeliverable {
-    /// `None` for a snapshot row.
+    /// `None` for a row that was read from the table.
     pub(super) location: Option<Location>,
     /// The partition key as JSON, if it is known.
     pub(super) key: Option<String>,
@@ -45,7 +46,7 @@ impl fmt::Display for Undeliverable {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.location {
             Some(location) => write!(formatter, "the event at {location}")?,
-            None => formatter.write_str("the snapshot row")?,
+            None => formatter.write_str("the row")?,
         }
         if let Some(key) = &self.key {
             let shown: String = key.chars().take(KEY_CHARS_MAX).collect();
@@ -57,6 +58,23 @@ impl fmt::Display for Undeliverable {
 }
 
 impl SkipArgs {
+    pub(super) fn skips_all(&self) -> bool {
+        self.skip_undeliverable
+    }
+
+    /// Fails with the stream's `error`, unless its cause is an event that may be skipped.
+    pub(super) fn skip_undecodable(
+        &self,
+        stream: &mut ChangeStream,
+        error: helenus_driver::Error,
+    ) -> Result<(), BridgeError> {
+        let Some(location) = stream.undecodable() else { return Err(error.into()) };
+        let reason = EventError::Decode(error);
+        self.skip_or_fail(Undeliverable { location: Some(location), key: None, reason })?;
+        stream.skip_undecodable();
+        Ok(())
+    }
+
     /// Logs that `event` is skipped, or fails with it if the options do not allow that.
     pub(super) fn skip_or_fail(&self, event: Undeliverable) -> Result<(), Box<Undeliverable>> {
         if self.skip_undeliverable || event.location.is_some_and(|at| self.skip.contains(&at)) {

@@ -14,7 +14,7 @@ use helenus_client::RangeScanner;
 use helenus_driver::schema::{Column, ColumnKind};
 use helenus_driver::{Error, ErrorKind};
 
-use super::envelope::{Field, Message, format_key, to_json};
+use super::envelope::{Field, Message, format_object, to_json};
 use super::error::EventError;
 use super::pipeline::Pipeline;
 use super::skip::Undeliverable;
@@ -139,7 +139,7 @@ impl Scan<'_> {
                 Ok(row_messages) => messages.extend(row_messages),
                 Err(reason) => {
                     let key = key_fields(specs, &row, self.partition_key.len());
-                    let key = key.ok().and_then(|key| format_key(&key).ok());
+                    let key = key.ok().and_then(|key| format_object(&key).ok());
                     let row = Undeliverable { location: None, key, reason };
                     pipeline.skips.skip_or_fail(row)?;
                 }

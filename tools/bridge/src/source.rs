@@ -6,8 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cql_lite::wire::{self, Consistency, QueryOptions};
-use helenus_client::{ClientError, ContactPoint, Pool, PoolError, PoolOptions, RangeScanner};
+use cql_lite::wire::{self, BoundValue, ColumnSpec, Consistency, QueryOptions};
+use helenus_client::{
+    Call, ClientError, ContactPoint, Pool, PoolError, PoolOptions, RangeScanner, bind,
+};
 use helenus_driver::cdc::Source;
 use helenus_driver::{Error, ErrorKind, PagingState, Result, Rows};
 use helenus_platform::runtime::{BoxFuture, Runtime};
@@ -19,7 +21,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_ROWS: i32 = 1000;
 
-/// Reads pages at `QUORUM`, and reports failures as the driver does.
+/// One page of a query with bound values.
+#[derive(Clone, Copy)]
+pub(super) struct PageRequest<'a> {
+    pub(super) text: &'a str,
+    pub(super) values: &'a [Vec<u8>],
+    /// The paging state, which is empty for the first page.
+    pub(super) cursor: &'a [u8],
+}
+
+/// Reads pages, by default at `QUORUM`, and reports failures as the driver does.
 pub(super) struct Nodes {
     pool: Pool,
 }
@@ -47,6 +58,28 @@ impl Nodes {
         let pool = Pool::new(runtime, nodes, options);
         pool.warm_up().await?;
         Ok(Nodes { pool })
+    }
+
+    pub(super) async fn result_columns(&self, select: &str) -> Result<Vec<ColumnSpec>> {
+        Ok(self.pool.prepare(select).await.map_err(driver_error)?.columns.unwrap_or_default())
+    }
+
+    /// Sends all `requests` to one node, and returns a page for each.
+    pub(super) async fn read_pages(
+        &self,
+        requests: &[PageRequest<'_>],
+        consistency: Consistency,
+    ) -> Result<Vec<wire::Rows>> {
+        assert!(requests.len() <= Pool::IN_FLIGHT_MAX);
+        let mut calls = Vec::with_capacity(requests.len());
+        for &PageRequest { text, values, cursor } in requests {
+            let statement = bind(text, values.iter().map(|value| BoundValue::Bytes(value)));
+            let statement = statement.map_err(|error| driver_error(error.into()))?;
+            let paging_state = (!cursor.is_empty()).then_some(cursor);
+            let options = QueryOptions { consistency, ..page_options(paging_state) };
+            calls.push(Call { statements: vec![statement], options });
+        }
+        self.pool.execute(&calls).await.map_err(driver_error)
     }
 
     pub(super) async fn next_page(
