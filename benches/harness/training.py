@@ -15,10 +15,10 @@ import time
 from pathlib import Path
 
 import launcher
-from harness.common import BenchmarkError, progress
+from harness.common import BenchmarkError, progress, wait_until
 from harness.pipeline import (
     CONSISTENCY_CODES, EXECUTE, INT, PREPARE, SERIAL_CONSISTENCY, SKIP_METADATA, VALUES, Session,
-    query, value,
+    query, succeeds, value,
 )
 
 CLUSTER_SIZES = [1, 3]
@@ -142,6 +142,11 @@ SCANS = [
     (1, "SELECT id, price FROM shop.products WHERE kind = $word"),
     (1, "SELECT id FROM shop.products WHERE price > $double LIMIT 25"),
 ]
+VIEW_READS = [
+    "SELECT name FROM shop.users_by_age WHERE age = $int LIMIT 25",
+    "SELECT age, avg(score) FROM shop.users_by_age GROUP BY age",
+    "SELECT id FROM shop.users_by_age WHERE age > $int ALLOW FILTERING",
+]
 VECTOR_SEARCHES = [
     "SELECT id FROM shop.products ORDER BY shape ANN OF $vector LIMIT 6",
     "SELECT id FROM shop.products WHERE price > $double ORDER BY shape ANN OF $vector LIMIT 6",
@@ -257,6 +262,17 @@ def saturate(binary, address, consistency):
             raise BenchmarkError(f"`helenus bench {workload}` failed: {result.stderr}")
 
 
+def read_view(address, consistency):
+    """Runs last, because any view changes the path of all writes."""
+    definition = "SELECT * FROM shop.users WHERE age IS NOT NULL AND id IS NOT NULL PRIMARY KEY (age, id)"
+    query(address, f"CREATE MATERIALIZED VIEW shop.users_by_age AS {definition}", "ONE")
+    wait_until(lambda: succeeds(address, "SELECT id FROM shop.users_by_age LIMIT 1", "ONE"), "the view")
+    with Session([address], allow_warnings=True) as session:
+        Statement(session, INSERT_USER).run(time_slices(1), consistency)
+        for template in VIEW_READS:
+            Statement(session, template).run(time_slices(2), consistency, in_flight=1)
+
+
 def train(binary, cluster):
     size = len(cluster.members)
     address = cluster.addresses[0]
@@ -284,6 +300,7 @@ def train(binary, cluster):
     if size > 1:
         cluster.members[0].command("repair", "shop")
     saturate(binary, address, usual)
+    read_view(address, usual)
 
 
 def run(binary, wrapper):
