@@ -439,7 +439,7 @@ impl Restore<'_> {
             return Err(BackupError::Rejected("--roles cannot be combined with --only".to_owned()));
         }
         let roles = self.source.manifest.roles()?;
-        if roles.is_empty() {
+        if roles.is_empty() && roles.service_levels().iter().next().is_none() {
             let name = &self.source.manifest.name;
             return Err(BackupError::Rejected(format!("{name} contains no roles: omit --roles")));
         }
