@@ -99,7 +99,12 @@ pub(super) fn header_types(header: &Header<'_>) -> Result<Vec<CqlType>> {
 }
 
 impl<'a> Layout<'a> {
-    pub(super) fn new(header: &Header<'_>, table: &'a Table, version: Version) -> Result<Self> {
+    pub(super) fn new(
+        header: &Header<'_>,
+        table: &'a Table,
+        version: Version,
+        is_from_scylla: bool,
+    ) -> Result<Self> {
         let key_types = match table.partition_key.as_slice() {
             [Column { ty: CqlType::Legacy(_), .. }] => vec![parse_type(header.key_type)?],
             _ => key_types(header)?,
@@ -136,6 +141,18 @@ impl<'a> Layout<'a> {
         let map_columns = |columns: &[(&str, &str)], kind: ColumnKind| -> Result<Vec<_>> {
             let map = |(name, class): &(&str, &str)| map_column(table, name, class, kind, version);
             let mut columns = columns.iter().map(map).collect::<Result<Vec<_>>>()?;
+            // Rows store the multi-cell columns last, and so do Cassandra's headers. An exception
+            // is a frozen type that Cassandra 3.0 has not marked as such (CASSANDRA-15035).
+            let is_dropped_udt =
+                |c: &StoredColumn| c.id.is_none() && matches!(c.shape, Shape::Fields);
+            if !is_from_scylla
+                && !columns.is_sorted_by_key(|column| column.shape.is_multi_cell())
+                && columns.iter().any(is_dropped_udt)
+            {
+                return mismatch(format!(
+                    "it does not say whether a dropped column was frozen; on the source, {REWRITE}"
+                ));
+            }
             columns.sort_by_key(|column| column.shape.is_multi_cell());
             Ok(columns)
         };

@@ -170,7 +170,7 @@ pub fn convert(
     }
     let statistics = input.read_statistics(disk)?;
     let header = Header::decode(&statistics, version)?;
-    let layout = Layout::new(&header, table, version)?;
+    let layout = Layout::new(&header, table, version, input.is_from_scylla(disk))?;
     let mut data = DataStream::open(disk, input, version, task)?;
     let mut output = Output::new(destination, table.id);
     partitions::convert(&mut data, &layout, &mut output)?;

@@ -99,6 +99,17 @@ fn a_compact_table_without_clustering_columns_has_two_more_layouts() {
 }
 
 #[test]
+fn a_dropped_column_of_cassandra_3_0_does_not_shift_the_others() {
+    let schema = "CREATE TABLE k.t (k int PRIMARY KEY, a frozen<tuple<int>>, b int, c int);
+        ALTER TABLE k.t DROP a USING TIMESTAMP 1";
+    let regulars = &[["a", "UserType(k,75,66:Int32Type)"], ["b", "Int32Type"], ["c", "Int32Type"]];
+    let only_b = &[0, 8, 0, 0b101, 0, 5, 0, 0, 0, 42];
+    let result = SsTable { regulars, rows: only_b, ..SsTable::default() }.convert(schema);
+    let message = result.unwrap_err().to_string();
+    assert!(message.contains("whether a dropped column was frozen"), "{message}");
+}
+
+#[test]
 fn an_expired_row_keeps_its_grace_period_and_a_row_of_a_view_is_rejected() {
     let convert = |rows: &[u8]| {
         SsTable { rows, ..SsTable::default() }.convert("CREATE TABLE k.t (k int PRIMARY KEY)")
