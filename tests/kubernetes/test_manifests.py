@@ -32,7 +32,7 @@ def test_network_policy_protects_the_internode_port():
     policy = objects["NetworkPolicy/helenus"]["spec"]
     assert selects(policy["podSelector"]["matchLabels"], objects["StatefulSet/helenus"])
     internode, clients = policy["ingress"]
-    assert internode["ports"] == [{"port": 7000}]
+    assert internode["ports"] == [{"port": 7000}, {"port": 7001}]
     nodes, jobs, other = internode["from"]
     assert nodes == {"podSelector": policy["podSelector"]}
     assert selects(jobs["podSelector"]["matchLabels"], objects["Job/helenus-check"])

@@ -1,8 +1,10 @@
 """Changes of `replicas`, and changes that must be refused."""
 
+import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 
-from kube import CHART, VALUES, refusal, wait_until
+from kube import CHART, VALUES, attempt, refusal, wait_until
 from load import Load
 
 
@@ -81,10 +83,60 @@ def test_pod_that_restarts_during_a_scale_down_does_not_join_again(release):
     # The hooks succeed, and then Kubernetes rejects the StatefulSet, so the pod remains.
     assert "Forbidden" in release.upgrade("--set=replicas=1,persistence.size=1Gi", via=refusal)
     release.delete(1)
-    time.sleep(30)
+    wait_until("it has started", lambda: "does not join as a new member" in release.logs(1))
+    time.sleep(40)
     assert len(release.members()) == 1
-    assert "does not join as a new member" in release.logs(1)
     release.scale(2)
+
+
+def add_paused_pod(release):
+    """Installs one pod, and adds one that pauses after it has read its settings.
+
+    Returns a function that resumes it.
+    """
+    marker = "/var/lib/cassandra/resume"
+    # Bash expands this variable before it runs the first line of a script.
+    pause = f"`while [[ $POD_NAME == helenus-1 && ! -e {marker} ]]; do sleep 1; done`"
+    env = json.dumps([{"name": "BASH_ENV", "value": pause}])
+    release.install("--set=replicas=1", f"--set-json=env={env}")
+    release.wait_healthy(1)
+    release.upgrade("--set=replicas=2")
+    wait_until("the new pod has its settings", lambda: 1 in release.containers())
+    return lambda: release.exec(1, "touch", marker)
+
+
+def test_starting_pod_does_not_join_after_a_scale_down(release):
+    def is_job_waiting():
+        return "helenus-1 is not about to join" in job_log()
+
+    def job_log():
+        return release.kubectl("logs", "job/helenus-scaledown", via=attempt).stdout
+
+    resume = add_paused_pod(release)
+    with ThreadPoolExecutor() as executor:
+        # Kubernetes rejects the StatefulSet, which prolongs the moment before the pod's removal.
+        change = "--set=replicas=1,persistence.size=1Gi"
+        upgrade = executor.submit(release.upgrade, change, via=refusal)
+        wait_until("the Job ends or waits", lambda: upgrade.done() or is_job_waiting())
+        time.sleep(5)
+        resume()
+    wait_until("it has joined", lambda: "registered with the cluster" in release.logs(1))
+    if "Forbidden" in upgrade.result():
+        assert len(release.members()) == 1, "the Job has allowed the removal of a member"
+    else:
+        assert "joining" in job_log()
+        release.wait_healthy(2)
+    release.scale(1)
+
+
+def test_silent_pod_blocks_a_rollback_until_it_confirms(release):
+    resume = add_paused_pod(release)
+    assert "helenus-1 is down, or may still join" in release.helm("rollback", via=refusal)
+    release.crash(1)
+    wait_until("it has the new settings", lambda: 1 in release.containers())
+    resume()
+    release.helm("rollback", "1")
+    release.wait_healthy(1)
 
 
 def test_rejected_scale_down_leaves_the_pods_able_to_heal(cluster):

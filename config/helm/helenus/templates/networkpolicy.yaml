@@ -12,7 +12,7 @@ spec:
       {{- include "helenus.selector" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{ port: 7000 }]
+    - ports: [{ port: 7000 }, { port: 7001 }]
       from:
         - podSelector:
             matchLabels:

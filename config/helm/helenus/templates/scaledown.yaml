@@ -54,6 +54,9 @@ spec:
             - {{ $replicas | quote }}
             - {{ $name }}-{{ $replicas }}.{{ $name }}-nodes
             {{- end }}
+            {{- include "helenus.script" (list . "await-surplus") | nindent 12 }}
+            - {{ $name }}
+            - {{ $replicas | quote }}
             - helenus
             - scaledown
             - {{ printf "--prefix=%s%s-" (include "helenus.nodeNamePrefix" .) $name | quote }}

@@ -98,6 +98,7 @@ spec:
           ports:
             - { name: cql, containerPort: 9042 }
             - { name: internode, containerPort: 7000 }
+            - { name: scaledown, containerPort: 7001 }
             - { name: http, containerPort: 9180 }
           readinessProbe:
             exec: { command: [helenus, ready] }
