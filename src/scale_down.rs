@@ -13,8 +13,9 @@ use crate::serve::{ServeError, new_runtime, real_platform};
 
 pub(super) const HELP: &str = "The Helm chart runs this before it removes pods. It needs no login: \
     it reads the same configuration as a node, and contacts the seeds with the cluster's secret or \
-    certificate. Nothing changes if a member is down or joining, or if fewer nodes than a \
-    replication factor would remain. The decommissions continue if the command is interrupted.\
+    certificate. Nothing changes if a member is down or joining, if one that remains is \
+    drained, or if fewer nodes than a replication factor would remain. The decommissions \
+    continue if the command is interrupted.\
     \n\nExamples:\n  helenus scaledown --config helenus.toml --prefix db- --replicas 3";
 
 #[derive(Debug, Args)]

@@ -15,7 +15,8 @@ fn scaled_down_node_waits_and_joins_again_at_its_next_start() {
     let dir = |index: usize| cluster.dirs[index].path();
     let spawn = |index: usize| {
         let name = format!("node_name=db-{index}");
-        Node::spawn_member(dir(index), cluster.addresses[index], &[&seeds, &name, SECRET])
+        let settings = [&seeds, &name, SECRET, "audit.enabled=true"];
+        Node::spawn_member(dir(index), cluster.addresses[index], &settings)
     };
     let scale_down = |replicas| {
         let target = ["scaledown", "--prefix", "db-", "--replicas", replicas];
@@ -25,7 +26,7 @@ fn scaled_down_node_waits_and_joins_again_at_its_next_start() {
     for node in &mut nodes {
         node.wait_until_ready();
     }
-    let [first, _second, third] = nodes;
+    let [first, second, third] = nodes;
     let session = Session::connect([first.address.to_string()]).unwrap();
     let schema = "CREATE KEYSPACE app
         WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 2};
@@ -36,6 +37,16 @@ fn scaled_down_node_waits_and_joins_again_at_its_next_start() {
     assert!(code == 1 && error.contains("keyspace app has replication factor 2"), "{error}");
     await_status(&cluster, 0, 3, 0);
 
+    helenus_ok(dir(1), &["drain"]);
+    let (code, _, error) = scale_down("2");
+    assert!(code == 1 && error.contains("db-1 is drained"), "{error}");
+    second.stop();
+    let mut second = spawn(1);
+    second.wait_until_ready();
+    await_status(&cluster, 0, 3, 0);
+
+    // A drained member can still hand over its own data.
+    helenus_ok(dir(2), &["drain"]);
     let (code, _, error) = scale_down("2");
     assert_eq!(code, 0, "{error}");
     third.wait_for_log("waits to be stopped");
@@ -49,6 +60,21 @@ fn scaled_down_node_waits_and_joins_again_at_its_next_start() {
     third.wait_until_ready();
     await_status(&cluster, 0, 3, 0);
     assert!(dir(2).join("data/abandoned").exists());
+
+    for node in [first, second, third] {
+        node.stop();
+    }
+    let mut log = String::new();
+    for index in 0..3 {
+        for file in std::fs::read_dir(dir(index).join("data/audit")).unwrap() {
+            log.push_str(&std::fs::read_to_string(file.unwrap().path()).unwrap());
+        }
+    }
+    for (replicas, outcome) in [(1, "failed"), (2, "failed"), (2, "changed")] {
+        let command = format!("scaledown --prefix db- --replicas {replicas}");
+        let records = log.lines().filter(|line| line.contains(&command) && line.contains(outcome));
+        assert_eq!(records.count(), 1, "{command}, {outcome}: {log}");
+    }
 }
 
 #[test]

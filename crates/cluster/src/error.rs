@@ -104,6 +104,10 @@ pub enum MembershipError {
     UnknownPrefix { prefix: String, data_center: String },
     #[error("{0} is down: start it, or remove it with `helenus removenode`, and try again")]
     MemberIsDown(String),
+    #[error("{0} is drained, so it cannot take over data: restart it")]
+    MemberIsDrained(String),
+    #[error("{0} cannot take over data, because its disk is full or failing: see `helenus status`")]
+    MemberCannotWrite(String),
     #[error("{0} is joining: try again once `helenus operations` shows that it has finished")]
     MemberIsJoining(String),
     #[error(

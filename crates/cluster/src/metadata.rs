@@ -657,7 +657,7 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
             or_reject(join::register(inner, request.cluster_id, *join).await)
         }
         RequestBody::ScaleDown { target, has_started } => {
-            or_reject(scale_down::handle(inner, &target, has_started).await)
+            or_reject(scale_down::handle(inner, request.from_address, &target, has_started).await)
         }
         RequestBody::Survey { suspects } => survey::local_report(inner, &suspects).await,
         RequestBody::Recover { lost } => or_reject(recovery::handle_forwarded(inner, &lost).await),

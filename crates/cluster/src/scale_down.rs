@@ -38,10 +38,14 @@ impl ScaleDown {
         member.name.as_ref()?.strip_prefix(&self.prefix)?.parse().ok()
     }
 
+    pub(crate) fn is_surplus(&self, member: &Member) -> bool {
+        self.ordinal(member) >= Some(self.replicas)
+    }
+
     /// Returns the members that have yet to leave.
     pub(crate) fn surplus<'a>(&self, state: &'a ClusterState) -> Vec<&'a Member> {
         let members = state.members.active().map(|member| &**member);
-        members.filter(|member| self.ordinal(member) >= Some(self.replicas)).collect()
+        members.filter(|member| self.is_surplus(member)).collect()
     }
 
     /// Returns whether a surplus member is normal again, other than in order to be replaced.

@@ -151,6 +151,10 @@ impl Applier for EngineApplier {
         self.disk_full.load(Ordering::SeqCst)
     }
 
+    fn is_drained(&self) -> bool {
+        self.engine.is_drained()
+    }
+
     fn stop_node(&self, reason: String) {
         self.disk_full.store(false, Ordering::SeqCst);
         self.engine.drain();

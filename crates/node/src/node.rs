@@ -213,6 +213,7 @@ impl Node {
             applier,
             transport: membership.transport(),
             liveness: membership.liveness.clone(),
+            audit: self.services().audit.clone(),
             local_member: local_member(config, &self.identity(), &membership.addresses),
             raft_timeouts: RaftTimeouts::default(),
             config: config.cluster.metadata.clone(),

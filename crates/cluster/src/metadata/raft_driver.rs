@@ -167,7 +167,9 @@ impl RaftDriver {
                 let config = Config::clone(self.raft.config());
                 let last_entry = self.last_entry();
                 let feature_level = self.context.local_member.feature_level;
-                let report = MemberReport { term, last_entry, config, reached, feature_level };
+                let is_drained = Some(self.context.applier.is_drained());
+                let report =
+                    MemberReport { term, last_entry, config, reached, feature_level, is_drained };
                 PendingResponse::Proposal(reply, Response::Report(report))
             }
             Input::Recover { last_entry, term, survivors, reply } => {

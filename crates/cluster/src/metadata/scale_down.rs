@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use helenus_auth::audit::{AuditEvent, Category, Outcome};
 use helenus_gossip::HostId;
 use helenus_platform::runtime::Runtime;
 
@@ -13,11 +14,12 @@ use super::join::call_seed;
 use super::propose::{COMMIT_TIMEOUT, Proposer};
 use super::shared::{Inner, Result};
 use super::survey::Survey;
-use crate::error::MetadataError;
+use crate::error::{MembershipError, MetadataError};
+use crate::health::Condition;
 use crate::members::Member;
 use crate::scale_down::ScaleDown;
 use crate::state::ClusterState;
-use crate::transport::{MetadataTransport, RequestBody, Response, ScaleDownStatus};
+use crate::transport::{Liveness, MetadataTransport, RequestBody, Response, ScaleDownStatus};
 
 /// Asks the member at `seed` to decommission the surplus members. The request is idempotent.
 /// With `has_started`, it does not start an aborted decommission again.
@@ -45,6 +47,7 @@ pub async fn request_scale_down(
 
 pub(super) async fn handle(
     inner: &Inner,
+    sender: SocketAddr,
     target: &ScaleDown,
     has_started: bool,
 ) -> Result<Response> {
@@ -62,19 +65,43 @@ pub(super) async fn handle(
         return Err(MetadataError::Rejected("its metadata is out of date".to_owned()));
     }
     let is_aborted = |state: &ClusterState| has_started && target.is_aborted(state);
-    let plan = |state: &ClusterState| {
+    let liveness = &*proposer.context.liveness;
+    let plan = |state: &ClusterState| -> Result<Vec<_>> {
         if is_aborted(state) {
             return Ok(Vec::new());
         }
-        target.plan(state, &live).map_err(MetadataError::from)
+        let changes = target.plan(state, &live)?;
+        // Once the decommissions have started, the sender reports a rejection and keeps waiting.
+        if has_started || !changes.is_empty() {
+            check_receivers(state, target, &survey, liveness)?;
+        }
+        Ok(changes)
+    };
+    let audit = |outcome, error| {
+        let Some(log) = proposer.context.audit.enabled() else { return };
+        let ScaleDown { prefix, replicas, .. } = target;
+        let command = format!("scaledown --prefix {prefix} --replicas {replicas}");
+        let event = AuditEvent::new(Category::Admin, command, outcome);
+        log.record(AuditEvent { address: Some(sender), error, ..event });
     };
     match proposer.commit(COMMIT_TIMEOUT, plan).await {
         Ok(None) => {}
-        Ok(Some(_)) => tracing::warn!("scaling {}* down to {}", target.prefix, target.replicas),
+        Ok(Some(_)) => {
+            tracing::warn!("scaling {}* down to {}", target.prefix, target.replicas);
+            audit(Outcome::Changed, None);
+        }
         Err(MetadataError::Membership(reason)) => {
+            if !has_started {
+                audit(Outcome::Failed, Some(reason.to_string()));
+            }
             return Ok(Response::ScaleDown(ScaleDownStatus::Rejected(reason.to_string())));
         }
-        Err(error) => return Err(error),
+        Err(error) => {
+            if !has_started {
+                audit(Outcome::Unknown, Some(error.to_string()));
+            }
+            return Err(error);
+        }
     }
     let state = inner.state.load_full();
     if is_aborted(&state) {
@@ -86,4 +113,26 @@ pub(super) async fn handle(
         return Ok(Response::ScaleDown(ScaleDownStatus::Complete));
     }
     Ok(Response::ScaleDown(ScaleDownStatus::Leaving(names.join(", "))))
+}
+
+/// Checks that the members that remain can store the data of those that have yet to leave.
+fn check_receivers(
+    state: &ClusterState,
+    target: &ScaleDown,
+    survey: &Survey,
+    liveness: &dyn Liveness,
+) -> Result<(), MembershipError> {
+    if target.surplus(state).is_empty() {
+        return Ok(());
+    }
+    for member in state.members.active().filter(|member| !target.is_surplus(member)) {
+        if survey.is_drained(&member.host_id) {
+            return Err(MembershipError::MemberIsDrained(member.label()));
+        }
+        let conditions = liveness.conditions(&member.host_id);
+        if conditions.contains(Condition::DiskFull) || conditions.contains(Condition::DiskFailed) {
+            return Err(MembershipError::MemberCannotWrite(member.label()));
+        }
+    }
+    Ok(())
 }

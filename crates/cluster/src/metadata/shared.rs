@@ -11,6 +11,7 @@ use crate::health::Condition;
 use arc_swap::ArcSwap;
 use async_lock::{Semaphore, SemaphoreGuard};
 use bytes::Bytes;
+use helenus_auth::audit::AuditSwitch;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::Target;
 use helenus_platform::channel::{self, Sender};
@@ -89,6 +90,11 @@ pub trait Applier: Send + Sync {
         false
     }
 
+    /// Returns whether the node rejects writes until it is restarted.
+    fn is_drained(&self) -> bool {
+        false
+    }
+
     /// Stops the node for good, because it cannot follow the log. Must not block.
     fn stop_node(&self, _reason: String) {}
 
@@ -113,6 +119,8 @@ pub struct MetadataContext {
     pub transport: Arc<dyn MetadataTransport>,
     /// Reports which members are up.
     pub liveness: Arc<dyn Liveness>,
+    /// Records requests to scale down.
+    pub audit: Arc<AuditSwitch>,
     /// This node's desired member record: addresses, location and feature level. Tokens, state and
     /// voter flag are assigned by the cluster and ignored here.
     pub local_member: Member,

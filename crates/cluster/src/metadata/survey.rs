@@ -52,6 +52,11 @@ impl Survey {
         self.0.get(host).map(|report| report.feature_level)
     }
 
+    /// Returns whether `host` responded that it is drained.
+    pub(super) fn is_drained(&self, host: &HostId) -> bool {
+        self.0.get(host).is_some_and(|report| report.is_drained == Some(true))
+    }
+
     /// Returns whether any member reached the suspect `host`.
     pub(super) fn has_reached(&self, host: &HostId) -> bool {
         self.0.values().any(|report| report.reached.contains(host))

@@ -175,6 +175,7 @@ impl TestNode {
             applier: Arc::new(EngineApplier(engine.clone())),
             transport: Arc::new(NoTransport),
             liveness: Arc::new(AlwaysUp),
+            audit: Arc::default(),
             local_member: member,
             raft_timeouts: Default::default(),
             config: Default::default(),
