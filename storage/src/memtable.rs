@@ -348,6 +348,7 @@ struct HeapChange {
 }
 
 impl ShardState {
+    #[inline(always)]
     fn find(&self, key: PartitionKeyRef<'_>) -> Option<&StoredPartition> {
         let slot = self.partitions.get(key.token)?;
         if slot.key() == key.key {

@@ -24,6 +24,7 @@ pub struct PartitionKey {
 
 impl PartitionKey {
     /// Borrows the key.
+    #[inline]
     pub fn as_ref(&self) -> PartitionKeyRef<'_> {
         PartitionKeyRef { token: self.token, key: &self.key }
     }

@@ -16,6 +16,7 @@ use super::format::top_index::TopIndex;
 use super::metadata::PinnedMetadata;
 use super::table::SsTable;
 use crate::error::Error;
+use crate::model::Token;
 
 /// A pinned index block.
 struct PinnedIndexBlock {
@@ -113,6 +114,13 @@ impl BlockCursor {
         let (entry, location) = location.map_err(|e| self.corruption_error(block_ref, e))?;
         self.enter_block(access, leaf_index, entry, location, 0)?;
         Ok(true)
+    }
+
+    /// Returns a token such that no later block has a smaller one, if the index block shows that.
+    #[inline]
+    pub(super) fn next_token_floor(&self) -> Option<Token> {
+        let current = self.current.as_ref()?;
+        current.leaf.block.index().ok()?.token_floor(current.entry + 1)
     }
 
     /// Moves to a data block of a pinned index block. See [`BlockRef::steps`].

@@ -7,12 +7,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use helenus_platform::codec::CodecError;
+use smallvec::SmallVec;
 
 use super::access::{BlockAccess, ReadStop};
 use super::block::{Block, BlockRef};
 use super::block_cursor::BlockCursor;
 use super::format::composite::put_partition;
-use super::format::data_block::DataBlock;
+use super::format::data_block::{DataBlock, Runs};
 use super::metadata::{LoadWholeFilter, PinnedMetadata, Probe};
 use super::slice_read::with_data_block;
 use super::table::SsTable;
@@ -22,14 +23,15 @@ use crate::model::{Deletion, PartitionKeyRef, RowKeyRef, RowVersions, Token};
 /// Covers the start of a partition, without loading a large value that may not be selected.
 const PREFETCH_BYTES: usize = 96;
 
-/// The state of the search for one row.
-struct RowSearch {
-    /// Indexes into the group, into [`RowFinder::blocks`], and into that block's partitions.
-    row: usize,
+/// The search for the rows that one partition has in one block.
+struct PartitionSearch {
+    /// Indexes into [`RowFinder::blocks`], and into that block's partitions.
     block: usize,
     partition: usize,
-    /// The bytes of the only run that can have the row.
-    run: Range<usize>,
+    /// The rows of the group.
+    rows: Range<usize>,
+    /// Empty if the block lacks the partition.
+    runs: Runs,
 }
 
 /// Finds rows in ascending order, and keeps the filter page and the blocks of the last one.
@@ -39,7 +41,7 @@ pub(crate) struct RowFinder {
     block_end: Token,
     target: Vec<u8>,
     blocks: Vec<(BlockRef, Arc<Block>)>,
-    searches: Vec<RowSearch>,
+    searches: Vec<PartitionSearch>,
 }
 
 impl RowFinder {
@@ -74,7 +76,10 @@ impl RowFinder {
                 continue;
             }
             if self.table().stats().partition_deletions > 0 && partition != Some(key.partition) {
-                partition = Some(key.partition);
+                if partition.replace(key.partition).is_none() {
+                    // The previous group may have left the partition's first block.
+                    self.block_end = Token(i64::MIN);
+                }
                 deletion = self.partition_deletion(access, key.partition)?;
             }
             rows[row].cover(deletion);
@@ -82,20 +87,41 @@ impl RowFinder {
             let Some(current) = &self.cursor.current else { continue };
             if self.blocks.last().is_none_or(|(last, _)| !last.is_same_block(current.block_ref)) {
                 self.blocks.push((current.block_ref, current.data.clone()));
-                if let Ok(data) = current.data.data() {
-                    data.prefetch_directory();
-                }
             }
             let block = self.blocks.len() - 1;
-            self.searches.push(RowSearch { row, block, partition: 0, run: 0..0 });
+            if let Some(last) = self.searches.last_mut()
+                && (last.block, last.rows.end) == (block, row)
+                && keys[row - 1].partition == key.partition
+            {
+                last.rows.end += 1;
+                continue;
+            }
+            let runs = Runs::default();
+            self.searches.push(PartitionSearch { block, partition: 0, rows: row..row + 1, runs });
         }
-        self.run_stage(|search, data| search.find_partition(data, &keys[search.row]))?;
-        self.run_stage(|search, data| search.find_run(data, &keys[search.row]))?;
+        for (_, block) in &self.blocks {
+            if let Ok(data) = block.data() {
+                data.prefetch_directory();
+            }
+        }
+        self.run_stage(|search, data| search.find_partition(data, &keys[search.rows.start]))?;
+        self.run_stage(|search, data| search.find_runs(data, &keys[search.rows.start]))?;
+        self.searches.retain(|search| search.runs.count() > 0);
+        // For each row, the bytes of the only run that can have it.
+        let mut runs = SmallVec::<[Range<usize>; 32]>::from_elem(0..0, keys.len());
         self.run_stage(|search, data| {
-            let (row, deletion) = data.find_row(search.run.clone(), keys[search.row].position)?;
-            rows[search.row].cover(deletion);
-            if let Some(row) = row {
-                rows[search.row].versions.push(data.content().subslice(row));
+            for row in search.rows.clone() {
+                runs[row] = search.find_run(data, keys[row].position)?;
+            }
+            Ok(())
+        })?;
+        self.run_stage(|search, data| {
+            for row in search.rows.clone() {
+                let (version, deletion) = data.find_row(runs[row].clone(), keys[row].position)?;
+                rows[row].cover(deletion);
+                if let Some(version) = version {
+                    rows[row].versions.push(data.content().subslice(version));
+                }
             }
             Ok(())
         })?;
@@ -112,7 +138,7 @@ impl RowFinder {
         let stats = table.stats();
         let token = key.partition.token;
         // The filter cannot save a block here.
-        if token < self.block_end {
+        if token <= self.block_end {
             return Ok(true);
         }
         let spans_token = stats
@@ -129,6 +155,7 @@ impl RowFinder {
     }
 
     /// Moves to the block for `position` in `partition`, which must not precede the previous one.
+    #[inline(always)]
     fn seek(
         &mut self,
         access: &dyn BlockAccess,
@@ -138,16 +165,11 @@ impl RowFinder {
         if partition.token < self.block_end {
             return Ok(());
         }
-        let offset = |cursor: &BlockCursor| Some(cursor.current.as_ref()?.block_ref.offset);
-        let previous = offset(&self.cursor);
         self.target.clear();
         put_partition(&mut self.target, partition);
         self.target.extend_from_slice(position);
-        // Reading the last token waits for memory, which pays only if keys share the block.
-        if self.cursor.seek(access, &self.target)? && offset(&self.cursor) == previous {
-            self.block_end =
-                with_data_block(&self.cursor, |data| data.token(data.partition_count() - 1))?;
-        }
+        self.cursor.seek(access, &self.target)?;
+        self.block_end = self.cursor.next_token_floor().unwrap_or(partition.token);
         Ok(())
     }
 
@@ -156,8 +178,6 @@ impl RowFinder {
         access: &dyn BlockAccess,
         key: PartitionKeyRef<'_>,
     ) -> Result<Deletion, ReadStop> {
-        // The previous group may have left the partition's first block.
-        self.block_end = Token(i64::MIN);
         self.seek(access, key, &[])?;
         with_data_block(&self.cursor, |data| match data.find(key.token, key.key)? {
             Some(partition) => Ok(data.partition(partition)?.deletion),
@@ -168,7 +188,7 @@ impl RowFinder {
     #[inline(always)]
     fn run_stage(
         &mut self,
-        mut stage: impl FnMut(&mut RowSearch, &DataBlock) -> Result<(), CodecError>,
+        mut stage: impl FnMut(&mut PartitionSearch, &DataBlock) -> Result<(), CodecError>,
     ) -> Result<(), ReadStop> {
         for search in &mut self.searches {
             let (block_ref, block) = &self.blocks[search.block];
@@ -179,7 +199,7 @@ impl RowFinder {
     }
 }
 
-impl RowSearch {
+impl PartitionSearch {
     fn find_partition(&mut self, data: &DataBlock, key: &RowKeyRef<'_>) -> Result<(), CodecError> {
         self.partition = data.token_lower_bound(key.partition.token)?;
         if self.partition < data.partition_count() {
@@ -191,19 +211,22 @@ impl RowSearch {
         Ok(())
     }
 
-    fn find_run(&mut self, data: &DataBlock, key: &RowKeyRef<'_>) -> Result<(), CodecError> {
+    fn find_runs(&mut self, data: &DataBlock, key: &RowKeyRef<'_>) -> Result<(), CodecError> {
         let (partition, is_match) =
             data.key_lower_bound(self.partition, key.partition.token, key.partition.key)?;
-        if !is_match {
-            return Ok(());
-        }
-        let runs = data.runs(partition, data.partition(partition)?.entries_start)?;
-        if runs.count() > 0 {
-            self.run = data.run(&runs, data.find_run(&runs, key.position)?)?;
-        }
-        if runs.count() > 1 {
-            prefetch_slice(data.bytes(self.run.clone()));
+        if is_match {
+            self.runs = data.runs(partition, data.partition(partition)?.entries_start)?;
+            data.prefetch_run_starts(&self.runs)?;
         }
         Ok(())
+    }
+
+    fn find_run(&self, data: &DataBlock, position: &[u8]) -> Result<Range<usize>, CodecError> {
+        if self.runs.count() == 1 {
+            return data.run(&self.runs, 0);
+        }
+        let run = data.run(&self.runs, data.find_run(&self.runs, position)?)?;
+        prefetch_slice(data.bytes(run.clone()));
+        Ok(run)
     }
 }

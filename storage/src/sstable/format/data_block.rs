@@ -119,6 +119,25 @@ fn read_range(
     Ok(end - length..end)
 }
 
+/// Returns what follows the first of `entries`, if one byte shows that it is a row before `position`.
+/// The previous entry shares `matched` bytes with `position`, and then so does this one.
+#[inline(always)]
+fn skip_earlier_row<'a>(entries: &'a [u8], position: &[u8], matched: usize) -> Option<&'a [u8]> {
+    // No flags, and varints of one byte.
+    let [0, shared @ ..0x80, suffix_len @ 1..0x80, rest @ ..] = entries else { return None };
+    let is_earlier = match usize::from(*shared).cmp(&matched) {
+        Ordering::Greater => true,
+        Ordering::Equal => rest.first()? < position.get(matched)?,
+        Ordering::Less => false,
+    };
+    if !is_earlier {
+        return None;
+    }
+    let mut reader = Reader::new(rest.get(usize::from(*suffix_len)..)?);
+    reader.bytes_varint(usize::MAX).ok()?;
+    Some(reader.rest())
+}
+
 impl DataBlock {
     /// Parses a block's content and validates its trailer.
     pub(crate) fn parse(content: Slice) -> Result<DataBlock, CodecError> {
@@ -244,6 +263,7 @@ impl DataBlock {
         self.read_offset(self.partition_starts_offset..self.runs_offset, partition)
     }
 
+    #[inline(always)]
     fn run_offset(&self, run: usize) -> Result<usize, CodecError> {
         self.read_offset(self.runs_offset..self.content.len() - TRAILER_BYTES, run)
     }
@@ -311,17 +331,14 @@ impl DataBlock {
     /// Returns the index of the first partition at or after `token`.
     #[inline(always)]
     pub(crate) fn token_lower_bound(&self, token: Token) -> Result<usize, CodecError> {
-        let mut partition = 0;
-        let mut end = self.partition_count;
-        while partition < end {
-            let middle = partition.midpoint(end);
-            if self.token(middle)? < token {
-                partition = middle + 1;
-            } else {
-                end = middle;
-            }
+        let mut first = 0;
+        let mut count = self.partition_count;
+        while count > 1 {
+            let middle = first + count / 2;
+            first = std::hint::select_unpredictable(self.token(middle)? < token, middle, first);
+            count -= count / 2;
         }
-        Ok(partition)
+        Ok(first + usize::from(self.token(first)? < token))
     }
 
     /// Completes [`Self::lower_bound`], given the `partition` that the token has led to.
@@ -413,6 +430,7 @@ impl DataBlock {
     }
 
     /// Returns the byte range of a run.
+    #[inline(always)]
     pub(crate) fn run(&self, runs: &Runs, run: usize) -> Result<Range<usize>, CodecError> {
         let run_start_offset = |run: usize| match run {
             0 => Ok(runs.start),
@@ -427,6 +445,16 @@ impl DataBlock {
         } else {
             Err(self.error("empty or inverted run in data block"))
         }
+    }
+
+    /// Prefetches the entries that [`Self::find_run`] compares.
+    #[inline]
+    pub(crate) fn prefetch_run_starts(&self, runs: &Runs) -> Result<(), CodecError> {
+        for index in runs.offset_indexes.clone() {
+            let start = self.run_offset(index)?;
+            prefetch_slice(self.bytes(start..start + 1));
+        }
+        Ok(())
     }
 
     /// Returns the last run that starts at or before `position`, or the first run if there is none.
@@ -480,7 +508,11 @@ impl DataBlock {
                 (Ordering::Equal, EntryBody::Row(row)) => return Ok((Some(row), open_deletion)),
                 (Ordering::Less, EntryBody::Row(_)) => {}
             }
-            offset = entry.next_offset;
+            let mut rest = self.bytes(entry.next_offset..run.end);
+            while let Some(after) = skip_earlier_row(rest, position, matched) {
+                rest = after;
+            }
+            offset = run.end - rest.len();
         }
         Ok((None, open_deletion))
     }

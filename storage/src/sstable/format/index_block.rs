@@ -23,9 +23,9 @@ use std::cmp::Ordering;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-use super::composite::shared_prefix_len;
-use crate::model::Slice;
+use super::composite::{TOKEN_BYTES, read_token, shared_prefix_len};
 use crate::model::memory::prefetch_slice;
+use crate::model::{Slice, Token};
 
 /// Restart interval: every 16th separator is stored in full.
 const RUN_ENTRIES: usize = 16;
@@ -119,6 +119,8 @@ pub(crate) struct IndexBlock {
     content: Slice,
     /// Length of the prefix common to all separators.
     common_prefix_len: usize,
+    /// The first eight bytes of that prefix.
+    abbreviated_prefix: u64,
     /// The eight bytes of each separator after the common prefix, as integers for binary search.
     /// Ties require comparing the full separators.
     abbreviations: Box<[u64]>,
@@ -168,6 +170,7 @@ impl IndexBlock {
         let mut block = IndexBlock {
             content,
             common_prefix_len: 0,
+            abbreviated_prefix: 0,
             abbreviations: Box::default(),
             abbreviation_range: (0, 0),
             runs_start,
@@ -189,6 +192,8 @@ impl IndexBlock {
         self.entry(self.count - 1, &mut separator)?;
         // Separators are sorted, so the common prefix of the first and last is common to all.
         self.common_prefix_len = shared_prefix_len(&first, &separator);
+        first.truncate(self.common_prefix_len);
+        self.abbreviated_prefix = abbreviate(&first);
         // The allocation is bounded by the content size: each entry takes at least two bytes.
         let mut abbreviations = Vec::with_capacity(self.count);
         for run in 0..self.count.div_ceil(RUN_ENTRIES) {
@@ -256,6 +261,14 @@ impl IndexBlock {
             offset: self.offsets_start,
             expected: "invalid data block location",
         })
+    }
+
+    /// Returns a token such that all smaller ones precede the separator at `index`, if that exists.
+    #[inline]
+    pub(crate) fn token_floor(&self, index: usize) -> Option<Token> {
+        let rest = self.abbreviations.get(index)?;
+        let rest = rest.unbounded_shr(8 * self.common_prefix_len.min(TOKEN_BYTES) as u32);
+        read_token(&mut Reader::new(&(self.abbreviated_prefix | rest).to_be_bytes())).ok()
     }
 
     /// Returns the last data block whose separator is at or before `target`, or the first block if
@@ -438,6 +451,28 @@ mod tests {
                 assert_eq!(separator, separators[entry_index]);
             }
             assert!(block.entry(count as usize, &mut Vec::new()).is_err());
+        }
+    }
+
+    #[test]
+    fn token_floor_is_the_padded_start_of_the_separator() {
+        for prefix_len in 0..12 {
+            let rests: [&[u8]; 3] = [b"a", b"bcd", b"cdefghijkl"];
+            let separators = rests.map(|rest| [&b"0123456789ab"[..prefix_len], rest].concat());
+            let mut builder = IndexBuilder::default();
+            for (offset, separator) in (0..).zip(&separators) {
+                let entry = IndexEntry { offset, stored_len: 1, rows_before: offset, rows: 1 };
+                builder.add(separator, entry);
+            }
+            let mut content = Vec::new();
+            builder.finish(&mut content);
+            let block = IndexBlock::parse(Slice::from(content)).unwrap();
+            for (index, mut separator) in separators.into_iter().enumerate() {
+                separator.resize(TOKEN_BYTES, 0);
+                let expected = read_token(&mut Reader::new(&separator)).unwrap();
+                assert_eq!(block.token_floor(index), Some(expected));
+            }
+            assert_eq!(block.token_floor(3), None);
         }
     }
 
