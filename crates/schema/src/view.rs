@@ -206,7 +206,7 @@ pub struct RowKey {
     pub clustering: Vec<u8>,
 }
 
-/// The base row to which a pointer refers, as ranges of a buffer.
+/// The base row to which a pointer refers, as adjacent ranges of a buffer, in this order.
 #[derive(Debug, Clone)]
 pub struct PointerTarget {
     /// The serialized partition key.

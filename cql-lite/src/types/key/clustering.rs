@@ -95,11 +95,14 @@ pub struct ClusteringReader<'a> {
 
 impl<'a> ClusteringReader<'a> {
     /// Creates a reader for a row or prefix position and its stored original key.
+    #[inline]
     pub fn new(position: &'a [u8], original_key: Option<&'a [u8]>) -> Result<ClusteringReader<'a>> {
         let original_key = Reader::new(original_key.unwrap_or_default());
         let mut reader =
             ClusteringReader { rest: position, original_key, index: 0, pending_original: None };
-        reader.read_next_original()?;
+        if !reader.original_key.is_empty() {
+            reader.read_next_original()?;
+        }
         Ok(reader)
     }
 
@@ -125,6 +128,7 @@ impl<'a> ClusteringReader<'a> {
 
     /// Appends the next component to `out`, in the client's original encoding. Returns `false` for
     /// null. Columns must be passed in order.
+    #[inline]
     pub fn next(&mut self, column: KeyColumn<'_>, out: &mut Vec<u8>) -> Result<bool> {
         let start = out.len();
         let mut source = KeyReader::new(self.rest, column.descending);

@@ -13,7 +13,7 @@ use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{
-    ColumnId, ColumnSet, Entry, PartitionKey, RowBuilder, RowKeyRef, RowRef, Slice, Token,
+    ColumnId, ColumnSet, Entry, PartitionKey, RowBuilder, RowKeyRef, RowRef, Slice,
 };
 use helenus_storage::read::{LookupKeys, LookupStatus, RowFilter, RowKey, RowList, RowLookup};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
@@ -70,22 +70,30 @@ impl ResolvedRows {
         Some(&self.bytes[range.start as usize..range.end as usize])
     }
 
+    #[inline(always)]
     fn push(&mut self, reader: &ViewReader, row: &[u8]) -> Result<Resolution> {
         let start = self.bytes.len();
         let end = start + row.len();
-        let capacity = self.bytes.capacity();
-        if end > capacity {
-            let expected = (row.len() * self.resolutions.len()).min(UNRESERVED_BYTES);
-            let grown = (2 * capacity).clamp(expected, BUFFER_BYTES_MAX).max(end);
-            let missing = grown.saturating_sub(capacity.max(UNRESERVED_BYTES));
-            if missing > 0 {
-                self.memory.extend(reserve(reader, missing)?);
-            }
-            self.bytes.reserve_exact(grown - start);
+        if end > self.bytes.capacity() {
+            self.grow(reader, row.len())?;
         }
         self.bytes.extend_from_slice(row);
         self.matches += 1;
         Ok(Resolution::Row(start as u32..end as u32))
+    }
+
+    #[cold]
+    fn grow(&mut self, reader: &ViewReader, row_bytes: usize) -> Result<()> {
+        let len = self.bytes.len();
+        let capacity = self.bytes.capacity();
+        let expected = (row_bytes * self.resolutions.len()).min(UNRESERVED_BYTES);
+        let grown = (2 * capacity).clamp(expected, BUFFER_BYTES_MAX).max(len + row_bytes);
+        let missing = grown.saturating_sub(capacity.max(UNRESERVED_BYTES));
+        if missing > 0 {
+            self.memory.extend(reserve(reader, missing)?);
+        }
+        self.bytes.reserve_exact(grown - len);
+        Ok(())
     }
 }
 
@@ -100,20 +108,25 @@ pub(super) fn reserve(reader: &ViewReader, bytes: usize) -> Result<Option<Memory
 /// Some pointers of a list, ordered by base key. Several may have the same.
 struct SortedPointers {
     list: Arc<PointerList>,
-    /// The base token and the index of each.
-    order: Vec<(Token, usize)>,
+    /// The index of each.
+    order: Vec<u32>,
 }
 
 impl SortedPointers {
     fn new(list: &Arc<PointerList>, indexes: Range<usize>) -> SortedPointers {
-        let mut order: Vec<_> =
-            indexes.map(|index| (list.pointers[index].base_token, index)).collect();
-        // A stable sort, because the rows of one base partition are often in order already.
-        order.sort_by_key(|(token, _)| token.0);
-        for same_token in order.chunk_by_mut(|a, b| a.0 == b.0) {
-            same_token.sort_by_key(|(_, index)| list.base_key(&list.pointers[*index]));
+        // Integers sort fastest. Each has the upper half of a base token, and then an index.
+        let pack = |index: usize| (list.pointers[index].base_token.0 >> 32 << 32) | index as i64;
+        let mut packed: Vec<i64> = indexes.map(pack).collect();
+        packed.sort_unstable();
+        for ties in packed.chunk_by_mut(|a, b| a >> 32 == b >> 32) {
+            ties.sort_by_key(|entry| list.base_key(&list.pointers[*entry as u32 as usize]));
         }
+        let order = packed.iter().map(|entry| *entry as u32).collect();
         SortedPointers { list: Arc::clone(list), order }
+    }
+
+    fn base_key(&self, index: u32) -> RowKeyRef<'_> {
+        self.list.base_key(&self.list.pointers[index as usize])
     }
 
     /// Returns the part of `ranks` whose keys `compare` as equal.
@@ -122,18 +135,17 @@ impl SortedPointers {
         ranks: &Range<usize>,
         compare: impl Fn(RowKeyRef<'_>) -> Ordering,
     ) -> Range<usize> {
-        let compare = |index: usize| compare(self.list.base_key(&self.list.pointers[index]));
+        let compare = |index: u32| compare(self.base_key(index));
         let order = &self.order[ranks.clone()];
-        let start = order.partition_point(|(_, index)| compare(*index).is_lt());
-        let equal = order[start..].iter().take_while(|(_, index)| compare(*index).is_eq());
+        let start = order.partition_point(|index| compare(*index).is_lt());
+        let equal = order[start..].iter().take_while(|index| compare(**index).is_eq());
         ranks.start + start..ranks.start + start + equal.count()
     }
 }
 
 impl LookupKeys for SortedPointers {
     fn key(&self, rank: usize) -> Option<RowKeyRef<'_>> {
-        let (_, index) = self.order.get(rank)?;
-        Some(self.list.base_key(&self.list.pointers[*index]))
+        Some(self.base_key(*self.order.get(rank)?))
     }
 }
 
@@ -154,7 +166,7 @@ impl RowMatcher {
             self.resolved.has_overflowed = true;
             return Flow::Stop;
         }
-        let (_, index) = sorted.order[rank];
+        let index = sorted.order[rank] as usize;
         match self.resolve(&sorted.list, &sorted.list.pointers[index], row) {
             Ok(resolution) => self.resolved.resolutions[index - self.resolved.start] = resolution,
             Err(error) => return self.fail(error),

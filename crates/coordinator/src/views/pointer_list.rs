@@ -1,7 +1,5 @@
 //! Pointers with the keys of their base rows, in a few shared buffers.
 
-use std::ops::Range;
-
 use helenus_platform::murmur3;
 use helenus_request::error::Result;
 use helenus_schema::ViewMapping;
@@ -26,7 +24,7 @@ impl Pointer {
     }
 }
 
-/// A pointer in a [`PointerList`], whose buffer its ranges refer to.
+/// A pointer in a [`PointerList`].
 pub(super) struct ListedPointer {
     /// An index into [`PointerList::partitions`].
     pub(super) partition: u32,
@@ -35,10 +33,9 @@ pub(super) struct ListedPointer {
     pub(super) is_canonical: bool,
     /// Whether the read's per-partition limit ended the partition here.
     pub(super) is_at_limit: bool,
-    position: Range<u32>,
-    base_partition: Range<u32>,
-    base_position: Range<u32>,
-    key_value: Range<u32>,
+    /// The bounds of four adjacent parts of the buffer: the base row's partition key and position,
+    /// the value of the key column, and the position in the view.
+    offsets: [u32; 5],
 }
 
 /// Pointers in read order.
@@ -62,18 +59,20 @@ impl PointerList {
             self.partitions.push(partition.to_key());
         }
         let target = mapping.target(partition.key, position, &mut self.scratch, &mut self.keys)?;
-        let start = self.keys.len();
         self.keys.extend_from_slice(position);
-        let narrow = |range: Range<usize>| range.start as u32..range.end as u32;
+        let offsets = [
+            target.partition.start,
+            target.clustering.start,
+            target.key_value.start,
+            target.key_value.end,
+            self.keys.len(),
+        ];
         self.pointers.push(ListedPointer {
             partition: self.partitions.len() as u32 - 1,
-            base_token: Token(murmur3::token(&self.keys[target.partition.clone()])),
+            base_token: Token(murmur3::token(&self.keys[target.partition])),
             is_canonical: target.is_canonical,
             is_at_limit,
-            position: narrow(start..self.keys.len()),
-            base_partition: narrow(target.partition),
-            base_position: narrow(target.clustering),
-            key_value: narrow(target.key_value),
+            offsets: offsets.map(|offset| offset as u32),
         });
         Ok(())
     }
@@ -92,18 +91,18 @@ impl PointerList {
     }
 
     pub(super) fn position(&self, pointer: &ListedPointer) -> &[u8] {
-        self.bytes(&pointer.position)
+        self.part(pointer, 3)
     }
 
     /// Returns the value that the pointer expects in [`ViewMapping::key_column`].
     pub(super) fn key_value(&self, pointer: &ListedPointer) -> &[u8] {
-        self.bytes(&pointer.key_value)
+        self.part(pointer, 2)
     }
 
     pub(super) fn base_key(&self, pointer: &ListedPointer) -> RowKeyRef<'_> {
-        let key = self.bytes(&pointer.base_partition);
+        let key = self.part(pointer, 0);
         let partition = PartitionKeyRef { token: pointer.base_token, key };
-        RowKeyRef { partition, position: self.bytes(&pointer.base_position) }
+        RowKeyRef { partition, position: self.part(pointer, 1) }
     }
 
     pub(super) fn to_pointer(&self, pointer: &ListedPointer, timestamp: i64) -> Pointer {
@@ -115,7 +114,7 @@ impl PointerList {
         }
     }
 
-    fn bytes(&self, range: &Range<u32>) -> &[u8] {
-        &self.keys[range.start as usize..range.end as usize]
+    fn part(&self, pointer: &ListedPointer, index: usize) -> &[u8] {
+        &self.keys[pointer.offsets[index] as usize..pointer.offsets[index + 1] as usize]
     }
 }

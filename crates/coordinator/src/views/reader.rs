@@ -65,7 +65,10 @@ impl ViewReader {
         if helenus_fault_injection::InjectedFault::SweepFilteredRows.is_active() {
             return self.mapping.filter();
         }
-        self.mapping.filter().filter(|_| self.sweep_replicas.is_none())
+        if self.sweep_replicas.is_some() {
+            return None;
+        }
+        self.mapping.filter()
     }
 
     /// Returns whether the local engine's lookup can fetch the base rows.
