@@ -54,13 +54,20 @@ fn hash(key: &[u8]) -> i64 {
     fmix(h1).wrapping_add(fmix(h2)) as i64
 }
 
-/// Reads `bytes` as a little-endian integer, sign-extending each byte before it is shifted and
-/// XORed in.
+/// Reads up to eight `bytes` as a little-endian integer, as if each were sign-extended before it is
+/// shifted and XORed in.
 fn signed_tail(bytes: &[u8]) -> u64 {
-    bytes
-        .iter()
-        .enumerate()
-        .fold(0, |sum, (index, byte)| sum ^ ((i64::from(*byte as i8) as u64) << (8 * index)))
+    const LOW_BITS: u64 = 0x0101_0101_0101_0101;
+    let word = match (bytes.first_chunk(), bytes.last_chunk()) {
+        (Some(low), Some(high)) => {
+            let [low, high] = [low, high].map(|half| u64::from(u32::from_le_bytes(*half)));
+            low | high << (8 * (bytes.len() - 4))
+        }
+        _ => bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)),
+    };
+    // A negative byte inverts all higher ones. The product counts those below each byte.
+    let negatives_below = (word >> 7 & LOW_BITS).wrapping_mul(LOW_BITS << 8);
+    word ^ ((negatives_below & LOW_BITS) * 0xff)
 }
 
 fn mix_k1(k1: u64) -> u64 {
@@ -98,6 +105,20 @@ mod tests {
         ];
         for (key, expected) in cases {
             assert_eq!(token(key), expected, "key {key:?}");
+        }
+    }
+
+    #[test]
+    fn tail_bytes_are_sign_extended() {
+        for len in 0..=8u8 {
+            for signs in 0..=u8::MAX {
+                let bytes = Vec::from_iter((0..len).map(|at| (signs >> at << 7) | (17 * at + 1)));
+                let mut expected = 0;
+                for (at, byte) in bytes.iter().enumerate() {
+                    expected ^= (i64::from(*byte as i8) as u64) << (8 * at);
+                }
+                assert_eq!(signed_tail(&bytes), expected, "{bytes:?}");
+            }
         }
     }
 

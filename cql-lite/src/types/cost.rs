@@ -13,6 +13,10 @@ const JSON_VALUE_BYTES: usize = 96;
 /// Returns the number of types that `ty` consists of, which is 1 for a native type.
 #[inline]
 pub fn component_count(ty: &CqlType) -> usize {
+    if ty.is_nested() { nested_component_count(ty) } else { 1 }
+}
+
+fn nested_component_count(ty: &CqlType) -> usize {
     match ty {
         CqlType::List(inner)
         | CqlType::Set(inner)

@@ -260,6 +260,16 @@ impl CqlType {
         predicate(self) || self.children().iter().any(|child| child.any(predicate))
     }
 
+    /// Returns whether this type is defined in terms of other types.
+    #[inline]
+    pub(crate) fn is_nested(&self) -> bool {
+        use CqlType::*;
+        matches!(
+            self,
+            List(_) | Set(_) | Map(..) | Tuple(_) | Udt(_) | Vector(..) | Frozen(_) | Legacy(_)
+        )
+    }
+
     /// Returns the directly nested types, in order.
     pub fn children(&self) -> Vec<&CqlType> {
         match self {

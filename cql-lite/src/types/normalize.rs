@@ -13,7 +13,12 @@ use super::{CqlType, serialization};
 
 /// Sorts every set and map within a valid serialized value of type `ty`. Borrows the input if it is
 /// already normalized.
+#[inline]
 pub fn normalize<'a>(ty: &CqlType, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+    if ty.is_nested() { normalize_nested(ty, bytes) } else { Ok(Cow::Borrowed(bytes)) }
+}
+
+fn normalize_nested<'a>(ty: &CqlType, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>> {
     if !contains_set_or_map(ty) {
         return Ok(Cow::Borrowed(bytes));
     }

@@ -104,6 +104,7 @@ impl<'a> Values<'a> {
 
 /// Validates and skips one \[value\]. Before v4, negative lengths mean null, except that unset (-2)
 /// is rejected.
+#[inline(always)]
 fn check_value(reader: &mut Reader<'_>, version: ProtocolVersion) -> Result<()> {
     let length = reader.i32_be()?;
     match usize::try_from(length) {
@@ -129,6 +130,7 @@ pub struct ValuesIter<'a> {
 impl<'a> Iterator for ValuesIter<'a> {
     type Item = (Option<&'a str>, BoundValue<'a>);
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.remaining == 0 {
             return None;
