@@ -8,6 +8,7 @@ pub mod simulated;
 mod slots;
 #[cfg(test)]
 mod tests;
+mod tokio_io;
 #[cfg(unix)]
 mod unix;
 
@@ -24,6 +25,7 @@ pub use real::TokioNetwork;
 #[cfg(feature = "simulation")]
 pub use simulated::{Latency, SimHost, SimNetwork};
 pub use slots::{ConnectionSlot, ConnectionSlots};
+pub use tokio_io::TokioIo;
 #[cfg(unix)]
 pub use unix::{bind_unix, connect_unix};
 

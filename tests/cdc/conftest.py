@@ -137,6 +137,12 @@ class Broker:
             f"num.partitions={PARTITIONS}",
             "auto.create.topics.enable=false",
             "message.max.bytes=100000",
+            "log.cleaner.enable=true",
+            "log.cleaner.backoff.ms=500",
+            "log.cleaner.dedupe.buffer.size=4000000",
+            "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+            "allow.everyone.if.no.acl.found=true",
+            "super.users=User:ANONYMOUS",
         ]
         users = " ".join(f"--add-scram {name}=[name=bridge,password={PASSWORD}]" for name in scram)
         command = [KAFKA, "start", self.directory, BROKER, *properties]

@@ -12,16 +12,44 @@ import pytest
 from cassandra import ConsistencyLevel
 from cassandra.query import SimpleStatement
 from conftest import (
-    BROKER, METRICS, PARTITIONS, SUBNET, Topic, connect, create_keyspace, execute, extended,
-    helenus, metric,
+    BROKER, METRICS, PARTITIONS, PASSWORD, SUBNET, Topic, connect, create_keyspace, execute,
+    extended, helenus, metric,
 )
-from kafka import KafkaAdminClient, KafkaProducer
+from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
+from kafka.admin import (
+    ACL, ACLOperation, ACLPermissionType, ConfigResource, ResourcePattern, ResourceType,
+)
 from kafka.partitioner.default import murmur2
 from launcher import retry, wait_for
 from model import SCHEMA, Writer
 
 SIMPLE = "CREATE TABLE t (k int PRIMARY KEY, v text) WITH cdc = true"
 WIDE = "CREATE TABLE t (k int, c int, s int STATIC, v int, PRIMARY KEY (k, c)) WITH cdc = true"
+# Verification would conceal a change that was missed, so most tests turn it off.
+NEVER = ["--verify-percent=0"]
+OFTEN = ["--verify-interval=1s", "--verify-percent=50"]
+
+
+@pytest.fixture
+def admin(broker):
+    with contextlib.closing(KafkaAdminClient(bootstrap_servers=f"{BROKER}:9092")) as client:
+        yield client
+
+
+def configure(admin, topic, settings):
+    admin.alter_configs([ConfigResource("TOPIC", topic, settings)])
+    wait_for(lambda: settings.items() <= topic_settings(admin, topic).items())
+
+
+def topic_settings(admin, topic):
+    (topics,) = admin.describe_configs([ConfigResource("TOPIC", topic)]).values()
+    return {name: setting["value"] for name, setting in topics[topic].items()}
+
+
+def insert_rows(session, keys, value):
+    inserts = (f"INSERT INTO t (k, v) VALUES ({key}, '{value}')" for key in keys)
+    while batch := list(itertools.islice(inserts, 100)):
+        session.execute(f"BEGIN UNLOGGED BATCH {';'.join(batch)} APPLY BATCH")
 
 
 def ordered(rows):
@@ -36,10 +64,11 @@ def table_rows(session, level=ConsistencyLevel.QUORUM):
 class Copy:
     """A bridge, and what an upsert consumer makes of its topic."""
 
-    def __init__(self, cdc, *options):
+    def __init__(self, cdc, *options, verify=NEVER, port=9092):
         self.cdc, self.state = cdc, cdc.directory / "state"
         self.bridge = cdc.bridge(
-            "--mode", "rows", "--state-dir", self.state, "--metrics", METRICS, *options
+            "--mode", "rows", "--state-dir", self.state, *verify, *options, "--metrics", METRICS,
+            port=port,
         )
         self.subscribe()
 
@@ -83,6 +112,7 @@ class Copy:
         def lag():
             return retry(self.cdc.consumers)["kafka-rows"]["lag_rows"]
 
+        self.bridge.wait_for(lambda: "kafka-rows" in retry(self.cdc.consumers))
         while previous := lag():
             self.bridge.wait_for(lambda: lag() != previous)
 
@@ -122,12 +152,13 @@ def test_rows_converge_although_the_bridge_is_killed(cdc, node, broker):
 
 
 @extended
-def test_rows_converge_although_nodes_and_the_bridge_are_killed(cdc, broker):
+@pytest.mark.parametrize("verify", [NEVER, OFTEN], ids=["events", "verified"])
+def test_rows_converge_although_nodes_and_the_bridge_are_killed(cdc, broker, verify):
     nodes, session = start_cluster(cdc)
     execute(session, f"{SCHEMA} AND cdc = true")
     weak = cdc.stack.enter_context(connect(*cdc.hosts.split(","), level=ConsistencyLevel.ONE))
     weak.set_keyspace(cdc.keyspace)
-    copy, writers = Copy(cdc), [Writer(session), Writer(session), Writer(weak)]
+    copy, writers = Copy(cdc, verify=verify), [Writer(session), Writer(session), Writer(weak)]
     for writer in writers:
         writer.start()
 
@@ -307,7 +338,7 @@ def test_rows_follow_schema_changes_drops_and_restores(cdc, node, data_dir, brok
 
 
 @extended
-def test_rows_recover_from_expired_changes_and_a_lost_topic(cdc, node, broker):
+def test_rows_recover_from_expired_changes_and_a_lost_topic(cdc, node, admin):
     execute(node, SIMPLE.replace("true", "{'enabled': true, 'ttl': 2}"))
     copy = Copy(cdc)
     copy.follow(node, "INSERT INTO t (k) VALUES (1)")
@@ -319,12 +350,176 @@ def test_rows_recover_from_expired_changes_and_a_lost_topic(cdc, node, broker):
     copy.follow(node, "")
     copy.settle()
     copy.bridge.stop()
-    with contextlib.closing(KafkaAdminClient(bootstrap_servers=f"{BROKER}:9092")) as admin:
-        admin.delete_topics([cdc.table])
+    admin.delete_topics([cdc.table])
     copy.bridge.start()
     copy.bridge.wait_for_log("Kafka has lost records")
     copy.subscribe()
     copy.follow(node, "")
+
+
+def test_verification_finds_a_row_that_expires_without_an_event(cdc, node, broker):
+    execute(node, SIMPLE.replace("true", "false"))
+    insert_rows(node, range(1, 4), "a")
+    execute(node, "INSERT INTO t (k) VALUES (0) USING TTL 6; ALTER TABLE t WITH cdc = true")
+    copy = Copy(cdc, verify=OFTEN)
+    copy.settle()
+    copy.converge(lambda: [{"k": k, "v": "a"} for k in range(1, 4)])
+    assert sum(record.key != b'{"k":0}' for record in copy.records) == 3
+
+
+@extended
+def test_verification_undoes_writes_that_were_lost_with_their_replica(cdc, broker):
+    nodes, session = start_cluster(cdc, "cluster.max_hint_window=0s", "repair.enabled=false")
+    execute(session, f"{SIMPLE} AND read_repair = 'NONE'")
+    insert_rows(session, range(5), "a")
+    before = table_rows(session)
+    with connect(nodes[0].address, level=ConsistencyLevel.ONE) as alone:
+        alone.set_keyspace(cdc.keyspace)
+        for member in nodes[1:]:
+            member.kill()
+        execute(alone, """
+            DELETE FROM t WHERE k = 0;
+            UPDATE t SET v = 'b' WHERE k = 1;
+            INSERT INTO t (k) VALUES (9)
+        """)
+        after = table_rows(alone, ConsistencyLevel.ONE)
+    for member in nodes[1:]:
+        member.start()
+    for member in nodes[1:]:
+        member.wait()
+    tail = cdc.start("tail", "--from", "earliest")
+    tail.events(5 + 3)
+    tail.kill()
+    copy = Copy(cdc, verify=OFTEN)
+    copy.converge(lambda: after)
+    copy.settle()
+    copy.wait_for_commit()
+
+    nodes[0].kill()
+    copy.converge(lambda: before)
+    copy.bridge.wait_for(lambda: metric("helenus_cdc_rows_verification_records_total") == 3)
+    # The writes return without an event, as they do with a late hint.
+    nodes[0].start()
+    copy.converge(lambda: after)
+    copy.settle()
+
+
+@extended
+def test_verification_yields_to_changes_and_resumes_after_a_restart(cdc, node, broker):
+    def scanned():
+        return retry(lambda: metric("helenus_cdc_rows_verification_scanned"), OSError) or 0
+
+    execute(node, SIMPLE.replace("true", "false"))
+    insert_rows(node, range(5000), "a")
+    execute(node, "ALTER TABLE t WITH cdc = true")
+    copy = Copy(cdc, verify=["--verify-interval=1s", "--verify-percent=2"])
+    copy.bridge.wait_for(scanned)
+    copy.follow(node, "UPDATE t SET v = 'b' WHERE k = 1")
+    copy.bridge.kill()
+    assert "verification completed" not in copy.bridge.err.read_text()
+
+    # With this interval, only a pass that is resumed can complete.
+    copy = Copy(cdc, verify=["--verify-interval=1h", "--verify-percent=50"])
+    copy.bridge.wait_for_log("verification completed")
+    assert '"rows":5000' in copy.bridge.err.read_text()
+    assert len(copy.rows()) == 5000 and len(copy.records) == 5001
+    assert abs(metric("helenus_cdc_rows_verified_timestamp_seconds") - time.time()) < 600
+
+
+def test_topic_that_deletes_rows_is_refused(cdc, node, admin):
+    execute(node, SIMPLE)
+    copy = Copy(cdc)
+    assert topic_settings(admin, cdc.table) == {"cleanup.policy": "compact"}
+    copy.follow(node, "INSERT INTO t (k) VALUES (1)")
+    copy.settle()
+    copy.bridge.stop()
+    (record,) = copy.records
+    for policy in ["compact,delete", "delete"]:
+        configure(admin, cdc.table, {"cleanup.policy": policy})
+        assert "--add-config cleanup.policy=compact" in helenus(*copy.bridge.arguments, code=1)
+
+    # The rows that Kafka has deleted return once the topic is fixed.
+    admin.delete_records({TopicPartition(cdc.table, record.partition): record.offset + 1})
+    configure(admin, cdc.table, {"retention.ms": "-1"})
+    copy = Copy(cdc)
+    copy.follow(node, "")
+    copy.bridge.stop()
+    configure(admin, cdc.table, {"retention.ms": "3600000"})
+    Copy(cdc, "--allow-retention").follow(node, "INSERT INTO t (k) VALUES (2)")
+
+
+@extended
+def test_lost_state_is_rebuilt_from_a_topic_that_kafka_has_compacted(cdc, node, admin):
+    execute(node, SIMPLE)
+    copy = Copy(cdc)
+    eager = {"segment.ms": "100", "min.cleanable.dirty.ratio": "0.0", "delete.retention.ms": "0"}
+    configure(admin, cdc.table, eager)
+    for keys, value in [(range(60), "old"), (range(0, 60, 2), "new")]:
+        insert_rows(node, keys, value)
+        copy.follow(node, "")
+    copy.follow(node, f"DELETE FROM t WHERE k IN {tuple(range(40, 60))}")
+
+    def is_compacted():
+        # Kafka only compacts a segment once a later record has closed it.
+        insert_rows(node, range(100, 120), time.time())
+        copy.subscribe()
+        copy.follow(node, "")
+        return sum(json.loads(record.key)["k"] < 100 for record in copy.records) == 40
+
+    wait_for(is_compacted, interval=1)
+    copy.bridge.kill()
+    shutil.rmtree(copy.state)
+    count = len(copy.records)
+    execute(node, """
+        ALTER TABLE t WITH cdc = false;
+        DELETE FROM t WHERE k IN (0, 1);
+        UPDATE t SET v = 'last' WHERE k IN (2, 50);
+        ALTER TABLE t WITH cdc = true
+    """)
+    copy.bridge.start()
+    copy.follow(node, "")
+    copy.settle()
+    assert len(copy.rows()) == 59 and len(copy.records) == count + 4
+
+
+@extended
+def test_rows_need_only_the_documented_permissions(cdc, broker, admin):
+    def allow(*operations):
+        topic = ResourcePattern(ResourceType.TOPIC, cdc.table)
+        for operation in operations:
+            admin.create_acls([ACL("User:bridge", "*", operation, ACLPermissionType.ALLOW, topic)])
+
+    allow(ACLOperation.CREATE, ACLOperation.READ, ACLOperation.WRITE)
+    cdc.hosts = SUBNET.address(6)
+    settings = ["auth.authenticator=password", f"auth.superuser_password={PASSWORD}"]
+    cdc.start_node(cdc.hosts, *settings).wait()
+    session = cdc.stack.enter_context(connect(cdc.hosts, password=PASSWORD))
+    create_keyspace(session, cdc.keyspace)
+    execute(session, f"""
+        {SIMPLE};
+        INSERT INTO t (k, v) VALUES (1, 'a');
+        CREATE ROLE bridge WITH LOGIN = true AND PASSWORD = '{PASSWORD}';
+        GRANT SELECT ON t TO bridge;
+        GRANT SELECT ON cdc_consumers TO bridge;
+        GRANT MODIFY ON cdc_consumers TO bridge
+    """)
+    password = cdc.directory / "password"
+    password.write_text(PASSWORD)
+    login = [
+        "-u", "bridge", "-p", PASSWORD, "--kafka-ca-file", broker.ca_file,
+        "--sasl-mechanism", "scram-sha-512", "--sasl-username", "bridge",
+        "--sasl-password-file", password,
+    ]
+    rows = ["--mode", "rows", "--state-dir", cdc.directory / "state"]
+    command = cdc.command("kafka", "--brokers", f"{BROKER}:9094", *rows, *login)
+    assert "grant DescribeConfigs" in helenus(*command, code=1)
+    allow(ACLOperation.DESCRIBE_CONFIGS)
+    assert "system_views.helenus" in helenus(*command, code=1)
+    session.execute("GRANT SELECT ON system_views.helenus TO bridge")
+    copy = Copy(cdc, *login, verify=OFTEN, port=9094)
+    copy.follow(session, "", "DELETE FROM t WHERE k = 1; INSERT INTO t (k) VALUES (2)")
+    copy.bridge.wait_for_log("verification completed")
+    assert topic_settings(admin, cdc.table) == {"cleanup.policy": "compact"}
 
 
 LONG = "x" * 20_000

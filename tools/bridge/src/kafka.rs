@@ -24,16 +24,17 @@ use rskafka::record::{Record, RecordAndOffset};
 
 use super::envelope::Message;
 use super::error::EventError;
+use super::kafka_admin::KafkaAdmin;
 use super::skip::{SkipArgs, Undeliverable};
-use super::{BridgeError, Result};
+use super::{BridgeError, Mode, Result};
 
+pub(super) const CLIENT_ID: &str = "helenus-cdc";
 const HEADING: &str = "Kafka options";
 /// Half of the broker's default `message.max.bytes`, which limits a record batch.
 const REQUEST_BYTES_MAX: usize = 512 << 10;
 /// Longer than the 30 seconds for which a broker waits for its replicas.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const FETCH_BYTES_MAX: i32 = 1 << 20;
-const CREATE_TOPIC_TIMEOUT_MILLIS: i32 = 30_000;
 const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(5));
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -59,6 +60,9 @@ pub(super) struct KafkaArgs {
     /// Number of partitions of a new topic [default: the broker's num.partitions]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
     partitions: Option<i32>,
+    /// With --mode rows, accept a topic from which Kafka deletes rows by their age or its size
+    #[arg(long, requires = "state_dir")]
+    allow_retention: bool,
     /// Connect with TLS, trusting the system's certificate authorities by default
     #[arg(long)]
     kafka_tls: bool,
@@ -95,6 +99,21 @@ fn parse_broker(text: &str) -> Result<String, &'static str> {
 pub enum KafkaError {
     #[error("{}", describe(.0))]
     Client(Box<Error>),
+    #[error("cannot connect to {0}: {1}")]
+    Connect(String, std::io::Error),
+    #[error("the cluster has no controller")]
+    NoController,
+    #[error(
+        "with cleanup.policy={policy}, Kafka would delete the rows that have not changed for a \
+         while. Run `kafka-configs.sh --bootstrap-server {brokers} --alter --topic {topic} \
+         --add-config cleanup.policy=compact`, or accept that with --allow-retention"
+    )]
+    DeletesRows { policy: String, brokers: String, topic: String },
+    #[error(
+        "cannot check that it is compacted; grant DescribeConfigs on the topic, or skip the check \
+         with --allow-retention"
+    )]
+    SettingsDenied,
     #[error("the topic has no partitions yet")]
     NoPartitions,
     #[error("no response within {REQUEST_TIMEOUT:?}")]
@@ -147,8 +166,14 @@ impl KafkaError {
     fn is_transient(&self) -> bool {
         match self {
             KafkaError::Client(error) => !is_refused(error) && !is_handshake_failure(error),
-            KafkaError::NoPartitions | KafkaError::Timeout => true,
-            KafkaError::SignalRejected(_) | KafkaError::Rejected(_) => false,
+            KafkaError::Connect(..)
+            | KafkaError::NoController
+            | KafkaError::NoPartitions
+            | KafkaError::Timeout => true,
+            KafkaError::DeletesRows { .. }
+            | KafkaError::SettingsDenied
+            | KafkaError::SignalRejected(_)
+            | KafkaError::Rejected(_) => false,
         }
     }
 }
@@ -160,6 +185,7 @@ fn is_refused(error: &Error) -> bool {
             ProtocolError::TopicAuthorizationFailed
                 | ProtocolError::ClusterAuthorizationFailed
                 | ProtocolError::InvalidTopicException
+                | ProtocolError::InvalidConfig
                 | ProtocolError::InvalidPartitions
                 | ProtocolError::InvalidRecord
                 | ProtocolError::PolicyViolation
@@ -191,6 +217,9 @@ pub(super) struct Producer {
     topic: String,
     /// The number of partitions of a new topic, or -1 for the broker's default.
     new_partitions: i32,
+    mode: Mode,
+    allows_retention: bool,
+    tls_files: Option<ClientTls>,
     tls: Option<Arc<rustls::ClientConfig>>,
     sasl: Option<SaslConfig>,
     runtime: Arc<dyn Runtime>,
@@ -209,6 +238,7 @@ impl Producer {
     /// Reads the TLS and password files, but does not connect.
     pub(super) fn new(
         args: &KafkaArgs,
+        mode: Mode,
         default_topic: String,
         runtime: Arc<dyn Runtime>,
         registry: &Registry,
@@ -219,7 +249,7 @@ impl Producer {
             certificate_file: args.kafka_cert_file.clone(),
             key_file: args.kafka_key_file.clone(),
         };
-        let tls = (args.kafka_tls || tls != ClientTls::default()).then(|| tls.config());
+        let tls = (args.kafka_tls || tls != ClientTls::default()).then_some(tls);
         let sasl = match (args.sasl_mechanism, &args.sasl_username, &args.sasl_password_file) {
             (Some(mechanism), Some(username), Some(file)) => {
                 let credentials = Credentials::new(username.clone(), read_password(file)?);
@@ -239,7 +269,10 @@ impl Producer {
             brokers: args.brokers.clone(),
             topic: args.topic.clone().unwrap_or(default_topic),
             new_partitions: args.partitions.unwrap_or(-1),
-            tls: tls.transpose()?,
+            mode,
+            allows_retention: args.allow_retention,
+            tls: tls.as_ref().map(ClientTls::config).transpose()?,
+            tls_files: tls,
             sasl,
             runtime,
             queues: Vec::new(),
@@ -340,7 +373,7 @@ impl Producer {
 
     async fn ensure_connected(&mut self) -> Result<(), KafkaError> {
         if self.clients.is_empty() {
-            self.clients = with_timeout(&*self.runtime, self.connect()).await??;
+            self.clients = with_timeout(&*self.runtime, Box::pin(self.connect())).await??;
             self.queues.resize_with(self.clients.len(), VecDeque::new);
             self.appended.resize_with(self.clients.len(), Vec::new);
             tracing::info!(
@@ -378,9 +411,8 @@ impl Producer {
     async fn connect(&self) -> Result<Vec<PartitionClient>, KafkaError> {
         // `retry` does the retrying, so that it can log every failure.
         let backoff = BackoffConfig { deadline: Some(Duration::ZERO), ..BackoffConfig::default() };
-        let mut builder = ClientBuilder::new(self.brokers.clone())
-            .client_id("helenus-cdc")
-            .backoff_config(backoff);
+        let mut builder =
+            ClientBuilder::new(self.brokers.clone()).client_id(CLIENT_ID).backoff_config(backoff);
         if let Some(tls) = &self.tls {
             builder = builder.tls_config(tls.clone());
         }
@@ -388,6 +420,12 @@ impl Producer {
             builder = builder.sasl_config(sasl.clone());
         }
         let client = builder.build().await?;
+        let admin = KafkaAdmin {
+            brokers: &self.brokers,
+            tls: self.tls_files.as_ref(),
+            sasl: self.sasl.as_ref(),
+            topic: &self.topic,
+        };
         let mut count = self.queues.len();
         if count == 0 {
             let find = || async {
@@ -395,15 +433,20 @@ impl Producer {
                 Ok::<_, Error>(topic.map_or(0, |topic| topic.partitions.len()))
             };
             if find().await? == 0 {
-                let controller = client.controller_client()?;
-                let timeout = CREATE_TOPIC_TIMEOUT_MILLIS;
-                controller.create_topic(&self.topic, self.new_partitions, -1, timeout).await?;
-                tracing::info!(topic = self.topic, "created the Kafka topic");
+                let cleanup_policy = match self.mode {
+                    Mode::Changes => "delete",
+                    Mode::Rows => "compact",
+                };
+                admin.create_topic(self.new_partitions, cleanup_policy).await?;
+                tracing::info!(topic = self.topic, cleanup_policy, "created the Kafka topic");
             }
             count = find().await?;
         }
         if count == 0 {
             return Err(KafkaError::NoPartitions);
+        }
+        if matches!(self.mode, Mode::Rows) && !self.allows_retention {
+            admin.check_retention().await?;
         }
         let open = |partition| {
             client.partition_client(&self.topic, partition, UnknownTopicHandling::Error)

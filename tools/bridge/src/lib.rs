@@ -7,6 +7,7 @@
 mod envelope;
 mod error;
 mod kafka;
+mod kafka_admin;
 mod pipeline;
 mod rows;
 mod skip;
@@ -30,7 +31,7 @@ use envelope::Envelope;
 pub use error::BridgeError;
 use kafka::{KafkaArgs, Producer};
 use pipeline::{Acknowledged, Pipeline, Sink};
-use rows::RowOptions;
+use rows::{RowOptions, VerificationArgs, Verifier};
 use skip::SkipArgs;
 use source::Nodes;
 
@@ -103,6 +104,8 @@ pub struct BridgeArgs {
     /// Serve Prometheus metrics, including the lag, at this address
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
+    #[command(flatten)]
+    verification: VerificationArgs,
     #[command(flatten)]
     skips: SkipArgs,
     #[command(flatten)]
@@ -269,8 +272,14 @@ impl Client<'_> {
             ("table", self.name.table.clone()),
             ("consumer", consumer.to_owned()),
         ];
-        let producer =
-            Producer::new(&args.kafka, self.log.to_string(), runtime.clone(), &registry, &labels)?;
+        let producer = Producer::new(
+            &args.kafka,
+            args.mode,
+            self.log.to_string(),
+            runtime.clone(),
+            &registry,
+            &labels,
+        )?;
         let acknowledged = Acknowledged::default();
         if let Some(address) = args.metrics {
             let listener = TokioNetwork.bind(address).await;
@@ -282,10 +291,11 @@ impl Client<'_> {
         }
         let skips = &args.skips;
         if let Some(state_dir) = &args.state_dir {
+            let verifier = Verifier::new(&args.verification, &registry, &labels);
             let help = "1 during a resync, and while keys wait for a read from all replicas";
             let pending = registry.gauge("helenus_cdc_rows_pending", help, labels);
             let options = RowOptions { consumer, state_dir, skips, acknowledged, pending };
-            return Box::pin(rows::run(self, producer, options)).await;
+            return Box::pin(rows::run(self, producer, verifier, options)).await;
         }
         let sink = Sink::Kafka(Box::new(producer));
         let pipeline = self.pipeline(Some(consumer), args.from, args.snapshot, skips, sink).await?;

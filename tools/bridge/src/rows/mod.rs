@@ -9,10 +9,10 @@ mod layout;
 mod reader;
 mod state;
 mod topic;
+mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,16 +24,17 @@ use helenus_driver::cdc::{Change, ChangeStream, Event, Operation, Start};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_telemetry::Gauge;
 
-use crate::kafka::Producer;
+use crate::kafka::{KafkaError, Producer};
 use crate::pipeline::{Acknowledged, supervise};
 use crate::skip::{SkipArgs, Undeliverable};
 use crate::source::PageRequest;
 use crate::{BridgeError, Client, Result};
 use key::RowKey;
 use layout::{Layout, Row};
-use reader::RowReader;
+use reader::{Purpose, RowReader};
 use state::{BATCH_KEYS, Cursor, State, Update};
 use topic::{EXPIRY_MARGIN_SECONDS, Observation, Topic};
+pub(super) use verification::{VerificationArgs, Verifier};
 
 /// How often the schema, the clock and the end of the topic are read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +58,7 @@ pub(super) struct RowOptions<'a> {
 pub(super) async fn run(
     client: &Client<'_>,
     producer: Producer,
+    verifier: Verifier<'_>,
     options: RowOptions<'_>,
 ) -> Result<()> {
     let Client { log, nodes, runtime, .. } = client;
@@ -76,17 +78,24 @@ pub(super) async fn run(
         reader: RowReader::new(nodes, log),
         topic: Topic { producer, header: format!("helenus:{log}"), skips },
         state,
+        verifier,
         pending_cursor: None,
         has_new_pending: true,
     };
     let result = supervise(&options.acknowledged, runtime, async |stop| {
-        match select(stop, pin!(bridge.run())).await {
+        match select(stop, Box::pin(bridge.run())).await {
             Either::Left(_) => Ok(()),
             Either::Right((result, _)) => result,
         }
     })
     .await;
     result.and(bridge.state.close().await)
+}
+
+struct ScannedPage {
+    rows: usize,
+    next: Option<Cursor>,
+    is_confirmed: bool,
 }
 
 struct RowBridge<'a> {
@@ -101,6 +110,7 @@ struct RowBridge<'a> {
     reader: RowReader<'a>,
     topic: Topic<'a>,
     state: State,
+    verifier: Verifier<'a>,
     /// The position of the current round over the pending keys.
     pending_cursor: Option<Cursor>,
     /// Whether a read was unconfirmed since that round began.
@@ -126,6 +136,12 @@ impl RowBridge<'_> {
                 Err(BridgeError::ReadRows(_)) if rejections < REJECTIONS_MAX => {
                     rejections += 1;
                     self.client.runtime.sleep(REJECTION_DELAY).await;
+                }
+                Err(error @ BridgeError::Kafka { cause: KafkaError::DeletesRows { .. }, .. }) => {
+                    // Rows may be gone already, so the next start must publish them again.
+                    self.state.progress.start_republishing();
+                    self.state.save_progress().await?;
+                    return Err(error);
                 }
                 Err(error) => return Err(error),
             }
@@ -163,7 +179,8 @@ impl RowBridge<'_> {
             while is_busy && clock.monotonic() < yield_at {
                 is_busy = self.work_off_backlog().await?;
             }
-            let remaining = end.saturating_sub(clock.monotonic());
+            let pause = self.verify().await?;
+            let remaining = end.saturating_sub(clock.monotonic()).min(pause);
             self.receive(if is_busy { BUSY_WAIT } else { remaining.max(BUSY_WAIT) }).await?;
             if self.needs_rewind || clock.monotonic() >= end {
                 return Ok(());
@@ -268,11 +285,12 @@ impl RowBridge<'_> {
                 keys.extend(page.keys);
                 next = page.next;
                 if keys.len() > BATCH_EVENTS_MAX {
-                    self.refresh(&Vec::from_iter(std::mem::take(&mut keys))).await?;
+                    let batch = Vec::from_iter(std::mem::take(&mut keys));
+                    self.refresh(&batch, Purpose::Change).await?;
                 }
             }
         }
-        self.refresh(&Vec::from_iter(keys)).await?;
+        self.refresh(&Vec::from_iter(keys), Purpose::Change).await?;
         self.changes.clear();
         self.state.progress.log_offset_sum = self.log_offset_sum();
         self.state.save_progress().await?;
@@ -288,7 +306,7 @@ impl RowBridge<'_> {
             is_busy |= self.retry_pending().await?;
         }
         if let Some((keys, last_slot)) = self.state.due_keys(self.reader.cluster_time()).await? {
-            self.refresh(&keys).await?;
+            self.refresh(&keys, Purpose::Change).await?;
             self.state.unschedule(last_slot).await?;
             is_busy = true;
         }
@@ -314,7 +332,7 @@ impl RowBridge<'_> {
         }
         let Some(cursor) = &self.pending_cursor else { return Ok(false) };
         let page = self.state.pending_keys(cursor).await?;
-        if self.refresh(&page.keys).await? {
+        if self.refresh(&page.keys, Purpose::Change).await? {
             let updates: Vec<_> = page.keys.iter().map(|key| (key, Update::Confirmed)).collect();
             self.state.update(&updates).await?;
         }
@@ -327,17 +345,17 @@ impl RowBridge<'_> {
         let mut next = self.state.progress.clone();
         if let Some(cursor) = next.sweep.take() {
             let page = self.state.published_keys(&cursor).await?;
-            self.refresh(&page.keys).await?;
+            self.refresh(&page.keys, Purpose::Change).await?;
             next.sweep = page.next;
         } else if let Some(cursor) = next.scan.take() {
-            let (following, is_confirmed) = self.scan(&cursor).await?;
-            next.scan = following;
-            if !is_confirmed && next.rescan.is_none() {
+            let page = self.scan(&cursor, Purpose::Change).await?;
+            next.scan = page.next;
+            if !page.is_confirmed && next.rescan.is_none() {
                 next.rescan = Some(cursor);
             }
         } else if let Some(cursor) = next.rescan.take_if(|_| self.reader.may_confirm()) {
-            let (following, is_confirmed) = self.scan(&cursor).await?;
-            next.rescan = if is_confirmed { following } else { Some(cursor) };
+            let page = self.scan(&cursor, Purpose::Change).await?;
+            next.rescan = if page.is_confirmed { page.next } else { Some(cursor) };
         } else {
             return Ok(false);
         }
@@ -349,25 +367,30 @@ impl RowBridge<'_> {
             progress.rescan = next.rescan;
         }
         if progress.scan.is_none() && progress.rescan.is_none() {
+            progress.verified_at = self.reader.cluster_time();
             tracing::info!(table = %self.client.log, "resync completed");
         }
         Ok(true)
     }
 
-    /// Publishes a page of the table. Returns the next cursor, and whether the read is confirmed.
-    async fn scan(&mut self, cursor: &[u8]) -> Result<(Option<Cursor>, bool)> {
-        let Some(layout) = self.layout.clone() else { return Ok((None, true)) };
+    /// Reads and publishes a page of the table.
+    async fn scan(&mut self, cursor: &[u8], purpose: Purpose) -> Result<ScannedPage> {
+        let Some(layout) = self.layout.clone() else {
+            return Ok(ScannedPage { rows: 0, next: None, is_confirmed: true });
+        };
         let request = PageRequest { text: &layout.scan, values: &[], cursor };
-        let read = self.reader.read(&[request], self.state.progress.generation).await;
+        let read = self.reader.read(&[request], self.state.progress.generation, purpose).await;
         let read = read.map_err(BridgeError::ReadRows)?;
         let mut rows = BTreeMap::new();
         self.collect_rows(&layout, &read.pages[0], &mut rows)?;
-        self.publish(Vec::new(), rows, read.is_confirmed).await?;
-        Ok((read.pages[0].metadata.paging_state.clone(), read.is_confirmed))
+        let next = read.pages[0].metadata.paging_state.clone();
+        let page = ScannedPage { rows: rows.len(), next, is_confirmed: read.is_confirmed };
+        self.publish(Vec::new(), rows, read.is_confirmed, purpose).await?;
+        Ok(page)
     }
 
     /// Reads and publishes the rows of `keys`. Returns whether all reads are confirmed.
-    async fn refresh(&mut self, keys: &[RowKey]) -> Result<bool> {
+    async fn refresh(&mut self, keys: &[RowKey], purpose: Purpose) -> Result<bool> {
         let mut are_confirmed = true;
         for batch in keys.chunks(BATCH_KEYS) {
             let mut keys = BTreeSet::from_iter(batch.iter().cloned());
@@ -376,9 +399,9 @@ impl RowBridge<'_> {
             if let Some(layout) = self.layout.clone() {
                 // A partition's first row hides its static row, and deleting the last reveals it.
                 keys.extend(batch.iter().filter_map(|key| layout.static_key(key)));
-                is_confirmed = self.look_up(&layout, &keys, &mut rows).await?;
+                is_confirmed = self.look_up(&layout, &keys, purpose, &mut rows).await?;
             }
-            self.publish(Vec::from_iter(keys), rows, is_confirmed).await?;
+            self.publish(Vec::from_iter(keys), rows, is_confirmed, purpose).await?;
             are_confirmed &= is_confirmed;
         }
         Ok(are_confirmed)
@@ -389,6 +412,7 @@ impl RowBridge<'_> {
         &mut self,
         layout: &Layout,
         keys: &BTreeSet<RowKey>,
+        purpose: Purpose,
         rows: &mut BTreeMap<String, Row>,
     ) -> Result<bool> {
         let mut is_confirmed = true;
@@ -401,7 +425,7 @@ impl RowBridge<'_> {
             for (text, key, cursor) in &lookups {
                 requests.push(PageRequest { text, values: &key.values, cursor });
             }
-            let read = self.reader.read(&requests, self.state.progress.generation).await;
+            let read = self.reader.read(&requests, self.state.progress.generation, purpose).await;
             let read = read.map_err(BridgeError::ReadRows)?;
             is_confirmed &= read.is_confirmed;
             for ((text, key, _), page) in std::mem::take(&mut lookups).into_iter().zip(read.pages) {
@@ -439,10 +463,16 @@ impl RowBridge<'_> {
         keys: Vec<RowKey>,
         rows: BTreeMap<String, Row>,
         is_confirmed: bool,
+        purpose: Purpose,
     ) -> Result<()> {
-        self.has_new_pending |= !is_confirmed;
-        let observation =
-            Observation { keys, rows, is_confirmed, time: self.reader.cluster_time() };
-        self.topic.publish(&mut self.state, self.layout.as_deref(), &observation).await
+        let time = self.reader.cluster_time();
+        let observation = Observation { keys, rows, is_confirmed, purpose, time };
+        let layout = self.layout.as_deref();
+        let records = self.topic.publish(&mut self.state, layout, &observation).await?;
+        self.has_new_pending |= !is_confirmed && (records > 0 || purpose == Purpose::Change);
+        if purpose == Purpose::Verification {
+            self.verifier.records.add(records as u64);
+        }
+        Ok(())
     }
 }

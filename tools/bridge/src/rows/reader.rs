@@ -26,6 +26,15 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const STATUS: PageRequest<'static> =
     PageRequest { text: "SELECT * FROM system_views.helenus", values: &[], cursor: &[] };
 
+/// Why rows are read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The rows are known or likely to have changed, so the read waits for a quorum without limit.
+    Change,
+    /// The rows are probably unchanged, so the read fails instead of holding up other work.
+    Verification,
+}
+
 pub(super) struct Pages {
     /// In the order of the requests.
     pub(super) pages: Vec<Rows>,
@@ -75,16 +84,17 @@ impl<'a> RowReader<'a> {
         self.clock.monotonic() >= self.confirm_at
     }
 
-    /// Reads at `ALL`, or else at `QUORUM`, for which it waits without limit. `generation` is that
-    /// of the last truncation.
+    /// Reads at `ALL`, or else at `QUORUM`. `generation` is that of the last truncation.
     pub(super) async fn read(
         &mut self,
         requests: &[PageRequest<'_>],
         generation: i64,
+        purpose: Purpose,
     ) -> Result<Pages> {
         let mut result = Pages { pages: Vec::new(), is_confirmed: true };
         while result.pages.len() < requests.len() {
-            let next = self.read_window(&requests[result.pages.len()..], generation).await?;
+            let remaining = &requests[result.pages.len()..];
+            let next = self.read_window(remaining, generation, purpose).await?;
             result.pages.extend(next.pages);
             result.is_confirmed &= next.is_confirmed;
         }
@@ -130,6 +140,7 @@ impl<'a> RowReader<'a> {
         &mut self,
         requests: &[PageRequest<'_>],
         generation: i64,
+        purpose: Purpose,
     ) -> Result<Pages> {
         if self.may_confirm() {
             let started_at = self.clock.monotonic();
@@ -153,7 +164,11 @@ impl<'a> RowReader<'a> {
                 tracing::warn!(reason, "reading at QUORUM; the keys stay pending");
             }
         }
-        let pages = self.log.retry(|| self.send(&[], requests, Consistency::Quorum)).await?;
+        let send = || self.send(&[], requests, Consistency::Quorum);
+        let pages = match purpose {
+            Purpose::Change => self.log.retry(send).await?,
+            Purpose::Verification => send().await?,
+        };
         Ok(Pages { pages, is_confirmed: false })
     }
 }

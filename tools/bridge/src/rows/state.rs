@@ -16,12 +16,17 @@ use super::key::RowKey;
 use super::layout::Slice;
 use crate::{BridgeError, Result};
 
-/// The keys that are read together. With their static rows, they fit one window of the pool.
+/// The number of keys that are read together. Each key may add a read of its static row, and the
+/// total must not exceed the requests that the connection pool allows in flight.
 pub(super) const BATCH_KEYS: usize = 120;
-/// No write is more than this ahead of the timestamp of the saved progress.
+/// How far the write timestamp may advance before the progress must be saved again. A restart adds
+/// this to the timestamp of the saved progress, and so continues above every earlier write.
 const TIMESTAMP_LEASE: i64 = 1 << 16;
+/// The number of published keys that one step of verification examines.
+const SWEEP_KEYS: u32 = 1000;
 const MEMORY_BYTES: usize = 256 << 20;
-/// A release that changes the tables takes another name, and so rebuilds them from the topic.
+/// A release that changes the tables must rename the keyspace. The bridge then starts with empty
+/// tables, and rebuilds them from the topic.
 const KEYSPACE: &str = "rows_v1";
 const TABLES: [&str; 5] = [
     "progress (id int PRIMARY KEY, document text)",
@@ -32,30 +37,56 @@ const TABLES: [&str; 5] = [
     "scheduled (bucket int, slot blob, name text, parts blob, PRIMARY KEY (bucket, slot))",
 ];
 
-/// The paging state of an unfinished scan, which is empty at its start.
+/// The paging state of an unfinished scan. An empty cursor selects the first page.
 pub(super) type Cursor = Vec<u8>;
 
-/// What the other tables are complete for. It is saved after them.
+/// The bridge's position in the change log, in the topic, and in any resync or verification.
+///
+/// It is saved after the writes to the other tables, so a crash can repeat work but not skip any.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Progress {
-    /// Names the table, the topic and the consumer.
+    /// The table, the topic and the consumer that this directory belongs to.
     pub(super) owner: String,
-    /// That of the layout, or empty while the table does not exist.
+    /// The fingerprint of the table's last known schema, or empty while the table does not exist.
     pub(super) fingerprint: Vec<u8>,
     /// The generation of the last truncation.
     pub(super) generation: i64,
-    /// The sum of the change log's offsets. A higher committed one reveals an outdated directory.
+    /// The sum of the change log offsets that have been processed. If the consumer's committed
+    /// offsets have a higher sum, this directory is an old copy or replaces a lost one.
     pub(super) log_offset_sum: i64,
-    /// For each Kafka partition, the offset below which every record is accounted for.
+    /// For each Kafka partition, the offset of the first record that `published` may not reflect.
     pub(super) topic_offsets: Vec<i64>,
-    /// Part of every digest. Raising it makes all rows differ from their last records.
+    /// An input to the digest of every row. After it is raised, no row matches its stored digest,
+    /// so a resync publishes all rows again.
     pub(super) salt: u64,
-    /// The first phase of a resync, which reads the row of every published key.
+    /// The position in the first phase of a resync, which reads the row of every published key.
     pub(super) sweep: Option<Cursor>,
-    /// The second phase, which scans the table.
+    /// The position in the second phase, which scans the table.
     pub(super) scan: Option<Cursor>,
-    /// The third phase, which repeats the scan from its first unconfirmed page.
+    /// The position in the third phase, which repeats the scan from its first unconfirmed page.
     pub(super) rescan: Option<Cursor>,
+    /// The verification that is under way.
+    pub(super) verification: Option<VerificationPass>,
+    /// The Unix time at which the last verification or resync ended, in seconds.
+    #[serde(default)]
+    pub(super) verified_at: i64,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct VerificationPass {
+    /// The value of [`State::timestamp`] when the pass began.
+    pub(super) start_timestamp: i64,
+    pub(super) phase: VerificationPhase,
+    /// The number of rows that have been scanned.
+    pub(super) rows: i64,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) enum VerificationPhase {
+    /// Scans the table for rows that are missing from the topic or differ from their last record.
+    Scan(Cursor),
+    /// Reads the published keys that the scan did not return.
+    Sweep(Cursor),
 }
 
 impl Progress {
@@ -63,6 +94,7 @@ impl Progress {
         self.sweep = Some(Cursor::new());
         self.scan = Some(Cursor::new());
         self.rescan = None;
+        self.verification = None;
     }
 
     /// Starts a resync that also publishes the unchanged rows.
@@ -72,7 +104,7 @@ impl Progress {
     }
 }
 
-/// The last record of a key, if that is not a tombstone.
+/// Describes the last record of a key. A key whose last record is a tombstone has no entry.
 pub(super) struct Published {
     pub(super) encoded_values: Vec<u8>,
     pub(super) digest: Vec<u8>,
@@ -93,7 +125,7 @@ pub(super) enum Update {
     RemovePosition((Vec<u8>, Vec<u8>)),
     Pending,
     Confirmed,
-    /// Has the key read again at this Unix time, in seconds.
+    /// Schedules another read of the key for this Unix time, in seconds.
     Schedule(i64),
 }
 
@@ -104,18 +136,25 @@ pub(super) struct State {
     pub(super) progress: Progress,
     saved: Progress,
     saved_at: i64,
-    /// The write timestamp. It is a counter, because the clock may go back across a restart.
+    /// The timestamp of the latest write. It is a counter, because a clock that went back would
+    /// make new writes lose against old ones.
     timestamp: i64,
-    /// No scheduled key has a lower slot. Starting here avoids the tombstones of the queue.
+    /// A lower bound for the slots in `scheduled`. Reads start here, so that they do not have to
+    /// pass the tombstones of the entries that were already removed.
     first_slot: Vec<u8>,
 }
 
+/// Returns the clustering key in `scheduled`, which sorts by the due time and then by the key's id.
 fn slot(time: i64, id: &[u8]) -> Vec<u8> {
     [&time.max(0).to_be_bytes()[..], id].concat()
 }
 
 fn decode_key((json, encoded): (String, &[u8])) -> Result<RowKey, Error> {
     RowKey::decode(json, encoded).ok_or_else(|| Error::new(ErrorKind::Mismatch, "malformed key"))
+}
+
+fn paging_state(cursor: &[u8]) -> Option<PagingState> {
+    (!cursor.is_empty()).then(|| PagingState::from_bytes(cursor))
 }
 
 fn json_error(error: serde_json::Error) -> Error {
@@ -168,6 +207,11 @@ impl State {
         self.session.clone().close().await.map_err(|cause| self.error(cause))
     }
 
+    /// Returns the timestamp of the latest write. Later ones are higher, also after a restart.
+    pub(super) fn timestamp(&self) -> i64 {
+        self.timestamp
+    }
+
     fn error(&self, cause: Error) -> BridgeError {
         BridgeError::State { directory: self.directory.clone(), cause }
     }
@@ -211,7 +255,8 @@ impl State {
         Ok(())
     }
 
-    /// Applies `updates` concurrently, so that they share a sync. A crash may keep any of them.
+    /// Applies `updates` concurrently, so that they share an fsync. They are not atomic: after a
+    /// crash, any subset of them may have been applied.
     pub(super) async fn update(&mut self, updates: &[(&RowKey, Update)]) -> Result<()> {
         for (_, update) in updates {
             if let Update::Schedule(time) = update {
@@ -270,6 +315,28 @@ impl State {
         self.page("SELECT name, parts FROM published", &[], cursor).await
     }
 
+    /// Returns those of the next published keys that were last written at or before `timestamp`.
+    pub(super) async fn keys_not_stored_since(
+        &self,
+        timestamp: i64,
+        cursor: &[u8],
+    ) -> Result<KeyPage> {
+        let text = "SELECT name, parts, WRITETIME(digest) FROM published";
+        let select = self.prepare(text).await?.page_size(SWEEP_KEYS);
+        let read = async {
+            let (rows, next) = self.session.execute_page(&select, (), paging_state(cursor)).await?;
+            let mut keys = Vec::new();
+            for row in rows.iter::<(String, &[u8], i64)>()? {
+                let (name, parts, stored_at) = row?;
+                if stored_at <= timestamp {
+                    keys.push(decode_key((name, parts))?);
+                }
+            }
+            Ok(KeyPage { keys, next: next.map(|state| state.as_bytes().to_vec()) })
+        };
+        read.await.map_err(|cause| self.error(cause))
+    }
+
     pub(super) async fn pending_keys(&self, cursor: &[u8]) -> Result<KeyPage> {
         self.page("SELECT name, parts FROM pending", &[], cursor).await
     }
@@ -288,7 +355,7 @@ impl State {
     ) -> Result<KeyPage> {
         let select = self.prepare(text).await?.page_size(BATCH_KEYS as u32);
         let read = async {
-            let state = (!cursor.is_empty()).then(|| PagingState::from_bytes(cursor));
+            let state = paging_state(cursor);
             let (rows, next) = self.session.execute_page(&select, values, state).await?;
             let mut keys = Vec::new();
             for row in rows.iter::<(String, &[u8])>()? {

@@ -8,6 +8,7 @@ use rskafka::record::{Record, RecordAndOffset};
 
 use super::key::{RowKey, hash};
 use super::layout::{Layout, Row};
+use super::reader::Purpose;
 use super::state::{State, Update};
 use crate::kafka::{PendingRecord, Producer};
 use crate::skip::SkipArgs;
@@ -23,6 +24,7 @@ pub(super) struct Observation {
     /// The rows by their Kafka keys.
     pub(super) rows: BTreeMap<String, Row>,
     pub(super) is_confirmed: bool,
+    pub(super) purpose: Purpose,
     /// The cluster's Unix time after the read, in seconds.
     pub(super) time: i64,
 }
@@ -45,13 +47,14 @@ impl Topic<'_> {
     }
 
     /// Publishes whatever differs from the last record of its key, and then stores the result.
+    /// Returns the number of records.
     pub(super) async fn publish(
         &mut self,
         state: &mut State,
         layout: Option<&Layout>,
         observation: &Observation,
-    ) -> Result<()> {
-        let Observation { keys, rows, is_confirmed, time } = observation;
+    ) -> Result<usize> {
+        let Observation { keys, rows, is_confirmed, purpose, time } = observation;
         let mut entries: Vec<_> = rows.values().map(|row| (&row.key, Some(row))).collect();
         entries
             .extend(keys.iter().filter(|key| !rows.contains_key(&key.json)).map(|key| (key, None)));
@@ -59,14 +62,19 @@ impl Topic<'_> {
         let mut records = Vec::new();
         let mut updates = Vec::new();
         for ((key, row), previous) in entries.into_iter().zip(previous) {
-            if !is_confirmed {
+            let digest = row.map(|row| digest(state, key, row.json.as_bytes()));
+            let differs = digest.as_ref() != previous.as_ref().map(|previous| &previous.digest);
+            // Verification would otherwise make every key pending while a replica is down.
+            if !is_confirmed && (differs || *purpose == Purpose::Change) {
                 updates.push((key, Update::Pending));
             }
             let position = layout.and_then(|layout| layout.position(key));
-            if let Some(row) = row {
-                let digest = digest(state, key, row.json.as_bytes());
-                if previous.is_none_or(|previous| previous.digest != digest) {
+            if let (Some(row), Some(digest)) = (row, digest) {
+                if differs {
                     records.push(self.record(key, Some(&row.json)));
+                }
+                // The new write timestamp tells verification that the row still exists.
+                if differs || *purpose == Purpose::Verification {
                     updates.push((key, Update::Published { digest }));
                 }
                 updates.extend(position.map(|position| (key, Update::AddPosition(position))));
@@ -88,6 +96,7 @@ impl Topic<'_> {
             }
             updates.extend(position.map(|position| (key, Update::RemovePosition(position))));
         }
+        let count = records.len();
         self.producer.send_records(records, self.skips).await?;
         state.update(&updates).await?;
         for (partition, ranges) in self.producer.appended().iter().enumerate() {
@@ -100,7 +109,7 @@ impl Topic<'_> {
                 }
             }
         }
-        Ok(())
+        Ok(count)
     }
 
     fn report_loss(&self, state: &mut State, partition: usize) {
