@@ -1,4 +1,4 @@
-"""Measures how two saturating roles with 1,000 and 100 shares divide the CPU, in under a minute.
+"""Measures how two saturating roles with 1,000 and 100 shares divide the CPU, in about a minute.
 
 The second role has ten times the connections. The run fails unless the first gets five times its
 CPU. Where both send the same statement, the ratio of their requests checks the node's accounting.
@@ -7,7 +7,9 @@ CPU. Where both send the same statement, the ratio of their requests checks the 
 import argparse
 import collections
 import contextlib
+import itertools
 import os
+import resource
 import select
 import tempfile
 import time
@@ -22,12 +24,18 @@ QUERY, AUTH_RESPONSE = 0x07, 0x0F
 PASSWORD = "benchmark"
 ROWS = 20_000
 RATIO_MIN = 5
-RAMP_SECONDS = 0.5
+RAMP_SECONDS = 1
 SHARES = {"gold": 1000, "bronze": 100}
-# Each connection keeps `depth` requests in flight.
-Load = collections.namedtuple("Load", "name cql depth")
+# Each connection keeps `depth` requests in flight, each with a key of its own. The first role has
+# `connections` to each node for each core.
+Load = collections.namedtuple("Load", "name cql depth connections", defaults=[1])
 SCANS = Load("scans", "SELECT k FROM k.t WHERE v = -1 ALLOW FILTERING", 2)
 READS = Load("point reads", "SELECT v FROM k.t WHERE k = 7", 128)
+SINGLE_READS = Load("unpipelined reads", READS.cql, 1, connections=8)
+WRITES = Load("writes", "UPDATE k.t SET v = 1 WHERE k = {key}", 128)
+# These mostly wait for the commit log, so it takes more of them to saturate a node.
+SINGLE_WRITES = Load("unpipelined writes", WRITES.cql, 1, connections=12)
+CONDITIONAL = Load("conditional updates", f"{WRITES.cql} IF EXISTS", 32)
 # One of these is sent per interval.
 LIGHT = Load("100 reads/s", READS.cql, 0)
 LIGHT_INTERVAL_SECONDS = 0.01
@@ -59,9 +67,11 @@ class Client(Connection):
     def execute(self, cql):
         self.call(QUERY, query_body(cql))
 
-    def start(self, load):
-        body = query_body(load.cql)
-        self.frames = [frame(stream, QUERY, body) for stream in range(256)]
+    def start(self, load, keys):
+        self.frames = []
+        for stream in range(load.depth or 256):
+            cql = load.cql.format(key=next(keys))
+            self.frames.append(frame(stream, QUERY, query_body(cql)))
         self.socket.sendall(b"".join(self.frames[:load.depth]))
         self.repeats = load.depth > 0
 
@@ -101,13 +111,17 @@ def cpu_seconds(cluster):
 
 def measure(cluster, options, gold, bronze, has_levels=True):
     """Prints a row of the table, and returns the ratio of the CPU times."""
-    plan = [("gold", gold)] * options.connections + [("bronze", bronze)] * 10 * options.connections
-    clients = {Client(cluster.addresses[0], role): load for role, load in plan if load}
+    clients = {}
+    for role, load, factor in (("gold", gold, 1), ("bronze", bronze, 10)):
+        if load:
+            for address in cluster.addresses * load.connections * options.cores * factor:
+                clients[Client(address, role)] = load
+    keys = itertools.cycle(range(ROWS))
     by_descriptor = {client.socket.fileno(): client for client in clients}
     poll = select.poll()
     for client, load in clients.items():
         poll.register(client.socket, select.POLLIN)
-        client.start(load)
+        client.start(load, keys)
     first = next(iter(clients))
     light_requests = 0
     for duration in (RAMP_SECONDS, options.seconds):
@@ -144,6 +158,7 @@ def populate(admin, nodes):
     for role in SHARES:
         admin.execute(f"CREATE USER {role} WITH PASSWORD '{PASSWORD}'")
         admin.execute(f"GRANT SELECT ON k.t TO {role}")
+        admin.execute(f"GRANT MODIFY ON k.t TO {role}")
 
 
 def run(cluster, options):
@@ -162,6 +177,8 @@ def run(cluster, options):
             ratios.append(measure(cluster, options, gold, bronze))
         for gold in (None, LIGHT):
             measure(cluster, options, gold, bronze)
+    for load in (SINGLE_READS, CONDITIONAL, SINGLE_WRITES, WRITES):
+        ratios.append(measure(cluster, options, load, load))
     if min(ratios) < RATIO_MIN:
         raise BenchmarkError(f"gold got only {min(ratios):.1f} times the CPU of bronze")
 
@@ -170,10 +187,12 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     add_binary_option(parser)
     add = parser.add_argument
-    add("--nodes", type=int, default=1, help="one coordinates, and all are read")
-    add("--connections", type=int, default=len(os.sched_getaffinity(0)), help="of the first role")
+    add("--nodes", type=int, default=1, help="each coordinates, and is a replica of every row")
+    add("--cores", type=int, default=len(os.sched_getaffinity(0)), help="that the load is sized for")
     add("--seconds", type=float, default=3, help="of each measurement")
     options = parser.parse_args()
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     binary = options.binary or build_helenus()
     settings = [
         "auth.authenticator=password", f"auth.superuser_password={PASSWORD}",

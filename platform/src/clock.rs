@@ -20,6 +20,20 @@ pub trait Clock: Send + Sync {
     fn thread_time(&self) -> Duration {
         self.monotonic()
     }
+
+    /// The use of the machine's cores, where it is known. This is too slow to call per request.
+    fn cpu_times(&self) -> Option<CpuTimes> {
+        None
+    }
+}
+
+/// Times since an arbitrary origin, summed over the cores on which the process may run.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CpuTimes {
+    /// The CPU time of this process.
+    pub process: Duration,
+    /// The time that no process has used, unless the system hides it.
+    pub idle: Option<Duration>,
 }
 
 /// The system clocks.
@@ -63,6 +77,35 @@ impl Clock for RealClock {
         let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
         Duration::try_from(time).unwrap_or_default()
     }
+
+    #[cfg(target_os = "linux")]
+    fn cpu_times(&self) -> Option<CpuTimes> {
+        let process = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+        Some(CpuTimes { process: Duration::try_from(process).ok()?, idle: idle_time() })
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn idle_time() -> Option<Duration> {
+    let allowed = rustix::thread::sched_getaffinity(None).ok()?;
+    let stat = std::fs::read_to_string("/proc/stat").ok()?;
+    parse_idle_time(&stat, |core| core < rustix::thread::CpuSet::MAX_CPU && allowed.is_set(core))
+}
+
+/// Sums the columns `idle` and `iowait` of `/proc/stat`, which count hundredths of a second.
+#[cfg(any(target_os = "linux", test))]
+fn parse_idle_time(stat: &str, is_allowed: impl Fn(usize) -> bool) -> Option<Duration> {
+    let mut hundredths = 0_u64;
+    for line in stat.lines().filter_map(|line| line.strip_prefix("cpu")) {
+        let (core, columns) = line.split_once(' ')?;
+        if core.parse().is_ok_and(&is_allowed) {
+            for column in columns.split_whitespace().skip(3).take(2) {
+                hundredths = hundredths.checked_add(column.parse().ok()?)?;
+            }
+        }
+    }
+    // Some sandboxes report only zeros.
+    (hundredths > 0).then(|| Duration::from_millis(hundredths) * 10)
 }
 
 /// A clock that advances only when explicitly moved.
@@ -123,5 +166,13 @@ mod tests {
         assert_eq!(clock.monotonic(), Duration::from_millis(2));
         clock.set_wall_micros(-5);
         assert_eq!((clock.wall_micros(), clock.monotonic()), (-5, Duration::from_millis(2)));
+    }
+
+    #[test]
+    fn idle_time_covers_only_the_allowed_cores() {
+        let stat = "cpu  2 2 2 70 7 2\ncpu0 1 1 1 30 3 1\ncpu1 1 1 1 40 4 1\nintr 1 2 3 4 5\n";
+        assert_eq!(parse_idle_time(stat, |_| true), Some(Duration::from_millis(770)));
+        assert_eq!(parse_idle_time(stat, |core| core == 1), Some(Duration::from_millis(440)));
+        assert_eq!(parse_idle_time("cpu0 0 0 0 0 0 0\n", |_| true), None);
     }
 }

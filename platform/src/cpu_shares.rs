@@ -6,6 +6,7 @@
 //!
 //! A level may use the cores that are not in demand by the levels behind it in virtual time. If it
 //! uses more, it is *throttled*: its connections and pools wait in line before they start more work.
+//! While the cores are saturated, requests that wait for replicas or the disk are demand too.
 //! `docs/decisions/0015-bounded-requests.md` gives the reasons.
 
 #[cfg(test)]
@@ -15,13 +16,13 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
-use std::task::Waker;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::clock::Clock;
-use crate::runtime::Runtime;
+use crate::clock::{Clock, CpuTimes};
+use crate::runtime::{BoxFuture, Runtime};
 
 /// The number of service levels, including the default one.
 pub const LEVELS_MAX: usize = 32;
@@ -32,6 +33,8 @@ pub const SHARES_MAX: u16 = 1000;
 const TICK: Duration = Duration::from_millis(1);
 /// The time over which demand is averaged, in seconds.
 const DEMAND_WINDOW: f64 = 0.02;
+/// A longer window, which spans the gaps between the responses of a saturated replica.
+const SUSTAINED_WINDOW: f64 = 0.5;
 /// A client's next request arrives shortly after a response, and should find a free core.
 const DEMAND_HEADROOM: f64 = 1.25;
 /// A level that demands fewer cores than this is idle.
@@ -46,6 +49,17 @@ const GUARANTEED_PART: f64 = 0.125;
 const SAVINGS_MAX: f64 = 0.005;
 /// The seconds of allowance that a level can owe. Its connections answer no heartbeats meanwhile.
 const DEBT_MAX: f64 = 2.0;
+/// The cores are saturated if a smaller part of them is idle.
+const IDLE_PART_MIN: f64 = 0.2;
+/// The interval at which the idle part is sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+/// The part of a sample's distance from [`IDLE_PART_MIN`] by which it moves [`Saturation::weight`].
+const SAMPLE_GAIN: f64 = 0.5;
+/// Requests in flight demand at most this multiple of what their level's runnable work demands.
+/// Those that wait for a dead replica or a distant data center thus reserve little.
+const IN_FLIGHT_FACTOR_MAX: f64 = 16.0;
+/// An internode connection stops reading at 1,024 unanswered requests, whatever their levels.
+const PEER_LINE_MAX: usize = 128;
 
 thread_local! {
     /// The demand of the job on this worker.
@@ -86,6 +100,14 @@ struct Level {
     integrated_at: Duration,
     /// The moving average of `runnable`.
     demand: f64,
+    /// The same over [`SUSTAINED_WINDOW`].
+    sustained_demand: f64,
+    /// The requests that have started, and wait for replicas, workers or the commit log.
+    in_flight: usize,
+    /// Like `runnable_seconds`, for `in_flight`.
+    in_flight_seconds: f64,
+    /// The moving average of `in_flight`.
+    in_flight_demand: f64,
     /// The number of unfinished [`Charge`]s.
     running: u32,
     /// The time for which it has occupied cores since the last tick. Like demand, this is elapsed
@@ -109,6 +131,7 @@ impl Level {
         let occupied = runnable.min(f64::from(self.running.min(cores)));
         let seconds = now.saturating_sub(self.integrated_at).as_secs_f64();
         self.runnable_seconds += runnable * seconds;
+        self.in_flight_seconds += self.in_flight.min(cores as usize) as f64 * seconds;
         self.occupied_seconds += occupied * seconds;
         self.integrated_at = self.integrated_at.max(now);
     }
@@ -122,8 +145,33 @@ impl Level {
     }
 }
 
+/// Decides whether requests in flight are delayed by a lack of CPU.
+#[derive(Default)]
+struct Saturation {
+    /// The cores that a request in flight demands, from 0 to 1. It rises while the cores are
+    /// saturated, and otherwise falls.
+    weight: f64,
+    last_sample: Option<(Duration, CpuTimes)>,
+    next_sample_at: Duration,
+}
+
+impl Saturation {
+    fn record(&mut self, now: Duration, times: CpuTimes, cores: u32) {
+        let Some((sampled_at, before)) = self.last_sample.replace((now, times)) else { return };
+        let capacity = now.saturating_sub(sampled_at).max(SAMPLE_INTERVAL) * cores;
+        // A container can exhaust its quota on an idle machine.
+        let mut idle = capacity.saturating_sub(times.process.saturating_sub(before.process));
+        if let (Some(total), Some(total_before)) = (times.idle, before.idle) {
+            idle = idle.min(total.saturating_sub(total_before));
+        }
+        let shortfall = IDLE_PART_MIN - idle.div_duration_f64(capacity);
+        self.weight = (self.weight + shortfall * SAMPLE_GAIN).clamp(0.0, 1.0);
+    }
+}
+
 #[derive(Default)]
 struct State {
+    saturation: Saturation,
     levels: [Level; LEVELS_MAX],
     ticked_at: Duration,
     last_ticket: u64,
@@ -211,6 +259,14 @@ impl CpuShares {
         Demand { shares: self.clone(), level, cores }
     }
 
+    /// Records that a connection of `level` has gone from `before` requests in flight to `after`.
+    pub fn update_in_flight(&self, level: LevelId, before: usize, after: usize) {
+        let now = self.clock.monotonic();
+        let level = &mut self.state.lock().levels[level.index()];
+        level.integrate(now, self.cores);
+        level.in_flight = level.in_flight + after - before;
+    }
+
     /// Charges the calling thread's CPU time to `level`, until it drops the result.
     pub fn charge(&self, level: LevelId) -> Charge<'_> {
         let now = self.clock.monotonic();
@@ -272,6 +328,31 @@ impl CpuShares {
         false
     }
 
+    /// Returns a wait for the turn of a peer's request, which ends after `wait_max` at the latest.
+    ///
+    /// Returns `None` if `level` is not throttled, or its line is too long.
+    pub fn delay(
+        self: &Arc<Self>,
+        level: LevelId,
+        wait_max: Duration,
+    ) -> Option<BoxFuture<'static, ()>> {
+        if self.state.lock().levels[level.index()].line.len() >= PEER_LINE_MAX {
+            return None;
+        }
+        let mut ticket = None;
+        if self.try_admit(level, &mut ticket, Waker::noop()) {
+            return None;
+        }
+        let shares = self.clone();
+        Some(Box::pin(async move {
+            let turn = std::future::poll_fn(|context| {
+                let is_admitted = shares.try_admit(level, &mut ticket, context.waker());
+                if is_admitted { Poll::Ready(()) } else { Poll::Pending }
+            });
+            shares.runtime.timeout(wait_max, turn).await;
+        }))
+    }
+
     /// Converts the `time` that `level` has used to virtual time.
     pub(crate) fn virtual_time(&self, level: LevelId, time: Duration) -> Duration {
         time * u32::from(SHARES_MAX) / self.shares_at(level.index())
@@ -314,11 +395,18 @@ impl CpuShares {
         }
         state.ticked_at = now;
         let seconds = elapsed.as_secs_f64();
+        let average = |previous: f64, integral: f64, window: f64| {
+            (previous * window + integral) / (window + seconds)
+        };
         for level in &mut state.levels {
             level.integrate(now, self.cores);
-            let runnable_seconds = std::mem::take(&mut level.runnable_seconds);
-            level.demand =
-                (level.demand * DEMAND_WINDOW + runnable_seconds) / (DEMAND_WINDOW + seconds);
+            level.demand = average(level.demand, level.runnable_seconds, DEMAND_WINDOW);
+            level.sustained_demand =
+                average(level.sustained_demand, level.runnable_seconds, SUSTAINED_WINDOW);
+            level.in_flight_demand =
+                average(level.in_flight_demand, level.in_flight_seconds, DEMAND_WINDOW);
+            level.runnable_seconds = 0.0;
+            level.in_flight_seconds = 0.0;
             if !level.line.is_empty() {
                 level.stats.throttled_time += elapsed;
             }
@@ -326,7 +414,7 @@ impl CpuShares {
         for index in 0..LEVELS_MAX {
             let level = &state.levels[index];
             if level.occupied_seconds > 0.0 || level.running > 0 || level.is_throttled() {
-                self.refill(&mut state.levels, index, seconds);
+                self.refill(state, index, seconds);
             }
             admitted.extend(state.levels[index].admit_next());
         }
@@ -334,14 +422,18 @@ impl CpuShares {
     }
 
     /// Adds the time that the levels behind it have left over to the allowance of a level.
-    fn refill(&self, levels: &mut [Level], index: usize, seconds: f64) {
+    fn refill(&self, state: &mut State, index: usize, seconds: f64) {
+        let State { levels, saturation, .. } = state;
         let lead = self.virtual_time(LevelId(index as u8), LEAD_MAX * self.cores);
         let position = levels[index].virtual_time.saturating_sub(lead);
         let mut demand_behind = 0.0;
         let mut shares_behind = 0;
         for (other_index, other) in levels.iter().enumerate() {
-            if other.virtual_time < position && other.demand >= DEMAND_MIN {
-                demand_behind += other.demand * DEMAND_HEADROOM;
+            let in_flight_max = other.sustained_demand * IN_FLIGHT_FACTOR_MAX;
+            let in_flight = other.in_flight_demand.min(in_flight_max);
+            let demand = other.demand + in_flight * saturation.weight;
+            if other.virtual_time < position && demand >= DEMAND_MIN {
+                demand_behind += demand * DEMAND_HEADROOM;
                 shares_behind += self.shares_at(other_index);
             }
         }
@@ -376,9 +468,16 @@ impl CpuShares {
         level.virtual_time += virtual_time;
         level.stats.cpu_time += cpu_time;
         let next = level.admit_next();
+        let is_sample_due = level.in_flight > 0 && now >= state.saturation.next_sample_at;
+        if is_sample_due {
+            state.saturation.next_sample_at = now + SAMPLE_INTERVAL;
+        }
         drop(state);
         for waker in admitted.into_iter().chain(next) {
             waker.wake();
+        }
+        if is_sample_due && let Some(times) = self.clock.cpu_times() {
+            self.state.lock().saturation.record(now, times, self.cores);
         }
     }
 }

@@ -607,7 +607,8 @@ mod tests {
             let order = Arc::new(Mutex::new(Vec::new()));
             for job in 0..100 {
                 for (client, level) in [(0, 1), (job % 10, 2)] {
-                    let (clock, order) = (clock.clone(), order.clone());
+                    let clock = clock.clone();
+                    let order = order.clone();
                     let job = move || {
                         clock.advance(Duration::from_millis(1));
                         order.lock().push(level);
@@ -615,7 +616,8 @@ mod tests {
                     pool.submit(ClientId(client).in_level(LevelId(level)), job).unwrap();
                 }
             }
-            assert_eq!((pool.pending(), pool.pending_for(ClientId::BACKGROUND)), (200, 0));
+            assert_eq!(pool.pending(), 200);
+            assert_eq!(pool.pending_for(ClientId::BACKGROUND), 0);
             simulation.block_on(1_000_000, runtime.sleep(Duration::from_secs(20))).unwrap();
             let order = order.lock();
             assert_eq!(order.len(), 200);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
-use helenus_platform::clock::Clock;
+use helenus_platform::clock::{Clock, CpuTimes};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
@@ -252,6 +252,10 @@ impl Clock for GuardedClock {
 
     fn thread_time(&self) -> Duration {
         self.system.thread_time()
+    }
+
+    fn cpu_times(&self) -> Option<CpuTimes> {
+        self.system.cpu_times()
     }
 }
 

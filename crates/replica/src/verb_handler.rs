@@ -15,7 +15,7 @@ use helenus_internode::{
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::Put;
 use helenus_platform::cpu_shares::LevelId;
-use helenus_platform::runtime::Runtime;
+use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_request::context::RequestContext;
 use helenus_storage::model::{LogPosition, MutationRef};
 use helenus_storage::replica::{ReplicaRead, digest};
@@ -35,6 +35,9 @@ use crate::{batchlog, mutation_message};
 
 /// Work budget for an inline read: tens of microseconds.
 const INLINE_BUDGET_UNITS: u64 = 256;
+
+/// The response to a read, and the commit log position that it waits for.
+type DeferredRead = Result<(Encoded<ReadResponse>, Option<Position>), Failure>;
 
 /// Creates the context of a request from a peer. If the request is traced, records the receipt.
 ///
@@ -253,13 +256,21 @@ impl ReplicaVerbHandler {
         let kind = request.kind;
         let span = self.replica.trace_read(&context, &request.command.read);
         let (read, status) = match self.validate(&request) {
+            Ok(()) if self.workers.cpu_shares().is_enabled() => {
+                let level = context.client.level();
+                let wait_max = context.deadline.saturating_sub(self.clock.monotonic()) / 4;
+                if let Some(turn) = self.workers.cpu_shares().delay(level, wait_max) {
+                    let response = self.clone().read_after(turn, context, request, span);
+                    return responder.defer_held(response);
+                }
+                let mut read = ReplicaRead::new(request.command);
+                let status = self.read_in_level(level, &mut read);
+                (read, status)
+            }
             Ok(()) => {
                 let mut read = ReplicaRead::new(request.command);
-                let status = if self.workers.cpu_shares().is_enabled() {
-                    self.read_in_level(context.client.level(), &mut read)
-                } else {
-                    self.replica.read_page(&mut read, &mut Budget::new(INLINE_BUDGET_UNITS))
-                };
+                let mut budget = Budget::new(INLINE_BUDGET_UNITS);
+                let status = self.replica.read_page(&mut read, &mut budget);
                 (read, status)
             }
             Err(ReplicaError::EpochBehind { required_epoch: required, .. }) => {
@@ -290,8 +301,29 @@ impl ReplicaVerbHandler {
         }
     }
 
-    /// Starts a read inline, unless its service level is throttled. It then waits in a pool, because
-    /// the connection also carries the requests of other levels.
+    /// Performs a read of a throttled service level at its `turn`.
+    ///
+    /// The future is boxed here, so that it does not enlarge the stack frame of every read.
+    #[cold]
+    #[inline(never)]
+    fn read_after(
+        self: Arc<Self>,
+        turn: BoxFuture<'static, ()>,
+        context: RequestContext,
+        request: ReadRequest,
+        span: Option<Span>,
+    ) -> BoxFuture<'static, DeferredRead> {
+        Box::pin(async move {
+            turn.await;
+            self.validate(&request).map_err(|error| reject(&context, error))?;
+            let mut read = ReplicaRead::new(request.command);
+            let status = self.read_in_level(context.client.level(), &mut read);
+            let status = status.map_err(|error| reject(&context, error))?;
+            self.read_deferred(context, request.kind, read, status, span).await
+        })
+    }
+
+    /// Starts a read inline, at the expense of its service level.
     #[cold]
     fn read_in_level(
         &self,
@@ -299,10 +331,14 @@ impl ReplicaVerbHandler {
         read: &mut ReplicaRead,
     ) -> Result<ReadStatus, ReplicaError> {
         let shares = self.workers.cpu_shares();
+        let mut budget = Budget::new(INLINE_BUDGET_UNITS);
         if shares.is_throttled(level) {
-            return Ok(ReadStatus::Yield);
+            // This read could not wait. If it added to the level's debt, as `run` does, a stream of
+            // such reads would keep the level's line from ever moving.
+            let _charge = shares.charge(level);
+            return self.replica.read_page(read, &mut budget);
         }
-        shares.run(level, || self.replica.read_page(read, &mut Budget::new(INLINE_BUDGET_UNITS)))
+        shares.run(level, || self.replica.read_page(read, &mut budget))
     }
 
     /// Rejects a read planned before an ownership change, since the old replicas may lack newer
@@ -334,8 +370,10 @@ impl ReplicaVerbHandler {
         read: ReplicaRead,
         status: ReadStatus,
         span: Option<Span>,
-    ) -> Result<(Encoded<ReadResponse>, Option<Position>), Failure> {
-        for span in span.iter() {
+    ) -> DeferredRead {
+        if let Some(span) = &span
+            && status.is_suspended()
+        {
             crate::trace_resume(span, &status);
         }
         let mut out = Vec::new();

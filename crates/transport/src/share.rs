@@ -12,6 +12,7 @@ pub(super) struct ConnectionShare {
     pub(super) version: u64,
     pub(super) task: Arc<TaskDemand>,
     pub(super) ticket: Option<Ticket>,
+    in_flight: usize,
 }
 
 /// A waker that counts its task as demand from each wake-up, since the executor hides its queue.
@@ -43,12 +44,20 @@ impl ConnectionShare {
         let state =
             Mutex::new(TaskState { waker, demand: None, is_woken: false, has_ended: false });
         let task = Arc::new(TaskDemand { shares, level, threads, state });
-        ConnectionShare { version, task, ticket: None }
+        ConnectionShare { version, task, ticket: None, in_flight: 0 }
+    }
+
+    pub(super) fn set_in_flight(&mut self, requests: usize) {
+        if requests != self.in_flight {
+            self.task.shares.update_in_flight(self.task.level, self.in_flight, requests);
+            self.in_flight = requests;
+        }
     }
 }
 
 impl Drop for ConnectionShare {
     fn drop(&mut self) {
+        self.set_in_flight(0);
         let mut state = self.task.state.lock();
         state.has_ended = true;
         state.demand = None;

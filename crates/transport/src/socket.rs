@@ -334,6 +334,10 @@ impl ConnectionTask {
 
         let _charge = shares.charge(level);
         let polled = self.poll_io(&mut Context::from_waker(&waker));
+        if let Some(share) = &mut self.share {
+            let held = usize::from(self.connection.has_held_responses());
+            share.set_in_flight(self.deferred.len() + held);
+        }
         task.end_poll();
         polled
     }

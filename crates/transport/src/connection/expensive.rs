@@ -108,8 +108,10 @@ impl Connection {
         let limits = &self.services.limits;
         let configured = (*limits.read_timeout).max(*limits.write_timeout);
         // A write that waited for longer could outlive the tombstones that shadow it.
-        let of_level = self.shedder.level_timeout().filter(|_| saved.is_read);
-        let wait_max = of_level.unwrap_or(configured);
+        let wait_max = match self.shedder.level_timeout() {
+            Some(timeout) if saved.is_read => timeout,
+            _ => configured,
+        };
         self.expensive.waiting.push_back(Box::new(ExpensiveRequest {
             services: self.services.clone(),
             client: Client { keyspace: saved.keyspace.clone(), ..self.client.clone() },

@@ -385,6 +385,10 @@ impl Connection {
         self.deferred_count > 0
     }
 
+    pub(super) fn has_held_responses(&self) -> bool {
+        self.output.has_held()
+    }
+
     pub(super) fn metrics(&self) -> &ServerMetrics {
         &self.services.metrics
     }
