@@ -130,6 +130,16 @@ def rewrite_schema(directory):
     (directory / "schema.cql").write_text(re.sub(r"bloom_filter_fp_chance[^;]*;", OPTIONS, script))
 
 
+def omit_drops(directory):
+    """Removes the id and the dropped columns from schema.cql, and returns the times of the drops."""
+    script = (directory / "schema.cql").read_text()
+    drops = {name: int(time) for name, time in re.findall(r"DROP (\w+) USING TIMESTAMP (\d+)", script)}
+    for name in drops.keys() - re.findall(r" ADD (\w+)", script):
+        script = re.sub(rf",\s+{name} [\w<>]+", "", script)
+    (directory / "schema.cql").write_text(re.sub(r"ID = \S+\s+AND |ALTER TABLE .*", "", script))
+    return drops
+
+
 def rewrite(directory, dictionary_bytes=110 << 10, part_bytes=65_534):
     """The SSTables alternate between `ms` with LZ4 and `mt` with Zstd."""
     entries = []

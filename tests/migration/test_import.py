@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pathlib
+import shutil
 import statistics
 import subprocess
 import tarfile
@@ -16,7 +17,7 @@ from cassandra import ConsistencyLevel
 from conftest import BINARY, CASSANDRA, ROWS, SOURCE, connect, run_cassandra
 from dataset import KEYSPACE, TAG
 from launcher import Cluster, Subnet
-from test_migration import EVERY_TYPE, assert_same, with_write_times
+from test_migration import EVERY_TYPE, REPLICATION, assert_same, with_write_times
 
 # Recorded with dataset.py, from the versions and formats that the suite does not run. Cassandra
 # 6 had `flush_compression: table`, without which only compactions use a dictionary.
@@ -96,6 +97,32 @@ def test_snapshot_in_the_layout_of_scylladb(node, session, dictionary_bytes, tmp
     dataset.assert_matches(session, expected)
     indexes = session.execute(f"SELECT index_name FROM system_schema.indexes WHERE keyspace_name = '{KEYSPACE}'")
     assert [name for (name,) in indexes] == ["by_smallint"]
+
+
+def test_drops_that_scylladb_omits_come_from_its_system_table(source, source_directory, node, session, tmp_path):
+    expected = extract(SNAPSHOTS[0], tmp_path)
+    (altered,) = tmp_path.glob(f"*/altered-*/snapshots/{TAG}")
+    scylla_files.rewrite(altered)
+    drops = scylla_files.omit_drops(altered)
+    assert drops.keys() == {"again", "gone", "gone_set"}
+    assert "nodetool snapshot -t TAG system_schema" in node.try_command(*import_arguments(tmp_path)).stderr
+
+    # Cassandra writes a table that has the columns and the unit of ScyllaDB's.
+    source.execute(f"CREATE KEYSPACE records {REPLICATION}")
+    source.execute("""CREATE TABLE records.drops (keyspace_name text, table_name text, column_name text,
+        dropped_time timestamp, type text, PRIMARY KEY (keyspace_name, table_name, column_name))""")
+    for column, micros in drops.items():
+        source.execute(f"""INSERT INTO records.drops (keyspace_name, table_name, column_name, dropped_time, type)
+            VALUES ('{KEYSPACE}', 'altered', '{column}', {micros}, 'int')""")
+    nodetool(source_directory)("snapshot", "-t", "drops", "records")
+    (snapshot,) = source_directory.glob("data/records/*/snapshots/drops")
+    system_table = tmp_path / "system_schema" / "dropped_columns-5e7583b5f3f43af19a39b7e1d6f5f11f"
+    shutil.copytree(snapshot, system_table / "snapshots" / TAG)
+    source.execute("DROP KEYSPACE records")
+    # The second import meets the table that the first has created.
+    for _ in range(2):
+        assert "dropped" not in node.command(*import_arguments(tmp_path))
+        dataset.assert_matches(session, expected)
 
 
 def test_snapshot_of_a_running_cassandra_can_be_imported_twice(source, source_directory, node, session):

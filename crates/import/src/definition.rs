@@ -110,8 +110,11 @@ impl Script {
         };
         let keyspace = keyspace.name.clone();
         let table = name.name.clone();
-        // The output of `DESCRIBE TABLE` may replace the file. It includes the views.
-        statements.retain(|statement| !matches!(statement, Statement::CreateView(_)));
+        // The output of `DESCRIBE TABLE` may replace the file. It includes the views. A script for
+        // ScyllaDB's tools may create the keyspace, whose replication the import does not use.
+        statements.retain(|statement| {
+            !matches!(statement, Statement::CreateView(_) | Statement::CreateKeyspace(_))
+        });
         declare_added_columns(&mut statements);
         Ok(Script { keyspace, table, kind, statements })
     }
@@ -128,12 +131,22 @@ impl Script {
 
     /// Returns whether the script has the table's id, and so also has its dropped columns.
     pub(crate) fn has_internals(&self) -> bool {
-        let is_id = |option: &TableOption| match option {
-            TableOption::Property(property) => property.name.as_str() == "id",
+        self.has_option("id")
+    }
+
+    /// Returns whether the source printed the script. Unlike a person, it lists every option.
+    pub(crate) fn is_generated(&self) -> bool {
+        let options = ["bloom_filter_fp_chance", "caching", "speculative_retry"];
+        options.into_iter().all(|name| self.has_option(name))
+    }
+
+    fn has_option(&self, name: &str) -> bool {
+        let has_name = |option: &TableOption| match option {
+            TableOption::Property(property) => property.name.as_str() == name,
             _ => false,
         };
         self.statements.iter().any(|statement| match statement {
-            Statement::CreateTable(create) => create.options.iter().any(is_id),
+            Statement::CreateTable(create) => create.options.iter().any(has_name),
             _ => false,
         })
     }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use helenus_platform::disk::Disk;
+use helenus_platform::disk::{Disk, Entry};
 use helenus_platform::open_files::is_descriptor_shortage;
 use serde::Deserialize;
 
@@ -29,6 +29,8 @@ const UPLOAD: &str = "upload";
 const PENDING_DELETE: &str = "pending_delete";
 const SCHEMA_FILE_NAME: &str = "schema.cql";
 const MANIFEST_FILE_NAME: &str = "manifest.json";
+/// The id of a system table is derived from its name.
+pub(crate) const DROPPED_COLUMNS: &str = "dropped_columns-5e7583b5f3f43af19a39b7e1d6f5f11f";
 const SYSTEM_KEYSPACES: [&str; 10] = [
     "system",
     "system_accord",
@@ -100,6 +102,35 @@ pub(crate) fn find(disk: &dyn Disk, options: &ImportOptions) -> Result<Vec<Table
     Ok(found.into_values().collect())
 }
 
+/// Returns the SSTables in a directory of a system table, which [`find`] skips.
+pub(crate) fn sstables(disk: &dyn Disk, dir: &Path) -> Result<Vec<Descriptor>> {
+    let entries = disk.list(dir).map_err(ImportError::io("list", dir))?;
+    let search = Search { disk, tag: None, other_tags: BTreeSet::new(), found: Vec::new() };
+    search.sstables(dir, &entries)
+}
+
+/// Returns the directory of `system_schema.dropped_columns` that belongs with a table's `dir`.
+///
+/// A snapshot needs one with the same tag, because the live files of a running node may lack a drop
+/// that is only in its commit log.
+pub(crate) fn dropped_columns_dir(disk: &dyn Disk, dir: &Path) -> Result<Option<PathBuf>> {
+    let is_table = |path: &&Path| file_name(path).and_then(strip_table_id).is_some();
+    let Some(table) = dir.ancestors().take(3).find(is_table) else { return Ok(None) };
+    let Some(data_dir) = table.ancestors().nth(2) else { return Ok(None) };
+    let mut path = data_dir.join("system_schema").join(DROPPED_COLUMNS);
+    let mut required = path.clone();
+    if let Ok(tag) = dir.strip_prefix(table.join(SNAPSHOTS)) {
+        path = path.join(SNAPSHOTS).join(tag);
+        // Only the manifest tells an empty table from an incomplete copy.
+        required = path.join(MANIFEST_FILE_NAME);
+    } else if dir != table {
+        // Incremental backups are copied without the live files, so those prove nothing.
+        return Ok(None);
+    }
+    let exists = disk.exists(&required).map_err(ImportError::io("read", &required))?;
+    Ok(exists.then_some(path))
+}
+
 struct Search<'a> {
     disk: &'a dyn Disk,
     tag: Option<&'a str>,
@@ -145,6 +176,20 @@ impl Search<'_> {
             return Ok(());
         }
 
+        let sstables = self.sstables(dir, &entries)?;
+        let path = dir.join(SCHEMA_FILE_NAME);
+        let schema =
+            files::read_optional(self.disk, &path).map_err(ImportError::io("read", &path))?;
+        let schema = schema.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        if !sstables.is_empty() || (schema.is_some() && name.is_some()) {
+            let table_id = table_id(dir);
+            let path = dir.to_owned();
+            self.found.push(TableDirectory { path, name, table_id, schema, sstables });
+        }
+        Ok(())
+    }
+
+    fn sstables(&self, dir: &Path, entries: &[Entry]) -> Result<Vec<Descriptor>> {
         let mut sstables = Vec::new();
         for entry in entries.iter().filter(|entry| !entry.is_dir) {
             if marks_unfinished_work(dir, &entry.name) {
@@ -162,16 +207,7 @@ impl Search<'_> {
         sstables.sort();
         sstables.dedup();
         self.check_manifest(dir, &sstables)?;
-        let path = dir.join(SCHEMA_FILE_NAME);
-        let schema =
-            files::read_optional(self.disk, &path).map_err(ImportError::io("read", &path))?;
-        let schema = schema.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        if !sstables.is_empty() || (schema.is_some() && name.is_some()) {
-            let table_id = table_id(dir);
-            let path = dir.to_owned();
-            self.found.push(TableDirectory { path, name, table_id, schema, sstables });
-        }
-        Ok(())
+        Ok(sstables)
     }
 
     /// Rejects a snapshot that lacks an SSTable, whose tombstones may delete rows in the others.
@@ -244,7 +280,7 @@ fn strip_table_id(name: &str) -> Option<&str> {
 }
 
 /// Returns the keyspace and table of a table's directory, or of its snapshots or backups.
-fn table_name(dir: &Path) -> Option<(String, String)> {
+pub(crate) fn table_name(dir: &Path) -> Option<(String, String)> {
     dir.ancestors().take(3).find_map(|ancestor| {
         let table = strip_table_id(file_name(ancestor)?)?;
         let keyspace = file_name(ancestor.parent()?)?;

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `discovery` | Finds the directories that hold SSTables |
 //! | `plan`, `definition`, `user_types` | Groups them by table, and reads each table's `schema.cql` |
+//! | `dropped_columns` | Recovers the column drops that ScyllaDB omits from that file |
 //! | [`sstable`] | Reads, verifies and decodes one Cassandra SSTable |
 //! | `output` | Writes its partitions to SSTables of bounded size |
 //! | `staging` | The snapshot, in which converted files survive an interruption |
@@ -14,6 +15,7 @@
 
 mod definition;
 mod discovery;
+mod dropped_columns;
 mod error;
 mod files;
 mod output;
@@ -53,6 +55,9 @@ pub struct ImportOptions {
     /// Accepts that rows may return whose tombstones a table has purged.
     #[serde(default)]
     pub allow_resurrection: bool,
+    /// Confirms that the source has not dropped a column and added it again, where no file says.
+    #[serde(default)]
+    pub no_readded_columns: bool,
 }
 
 /// The outcome of an import.

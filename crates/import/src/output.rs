@@ -103,18 +103,23 @@ impl<'b> Output<'b> {
     }
 }
 
-impl PartitionWriter<'_, '_> {
+/// Receives the rows and range tombstone markers of a partition, in order.
+pub(crate) trait PartitionSink {
     /// Returns the range deletion that applies after the last marker.
-    pub(crate) fn open_deletion(&self) -> Deletion {
+    fn open_deletion(&self) -> Deletion;
+
+    /// Makes `deletion` the range deletion from `position` onwards.
+    fn marker(&mut self, position: Vec<u8>, deletion: Deletion) -> Result<(), SsTableError>;
+
+    fn row(&mut self, position: Vec<u8>, row: Vec<u8>) -> Result<(), SsTableError>;
+}
+
+impl PartitionSink for PartitionWriter<'_, '_> {
+    fn open_deletion(&self) -> Deletion {
         self.pending_marker.as_ref().map_or(self.written_deletion, |(_, deletion)| *deletion)
     }
 
-    /// Makes `deletion` the range deletion from `position` onwards.
-    pub(crate) fn marker(
-        &mut self,
-        position: Vec<u8>,
-        deletion: Deletion,
-    ) -> Result<(), SsTableError> {
+    fn marker(&mut self, position: Vec<u8>, deletion: Deletion) -> Result<(), SsTableError> {
         if self.pending_marker.as_ref().is_some_and(|(pending, _)| *pending != position) {
             self.write_pending_marker()?;
         }
@@ -122,7 +127,7 @@ impl PartitionWriter<'_, '_> {
         Ok(())
     }
 
-    pub(crate) fn row(&mut self, position: Vec<u8>, row: Vec<u8>) -> Result<(), SsTableError> {
+    fn row(&mut self, position: Vec<u8>, row: Vec<u8>) -> Result<(), SsTableError> {
         self.write_pending_marker()?;
         let position = Slice::from(position);
         if self.is_started && self.output.is_full() {
@@ -131,7 +136,9 @@ impl PartitionWriter<'_, '_> {
         self.writer()?.push(&Unfiltered::Row { position, row: row.into() })?;
         Ok(())
     }
+}
 
+impl PartitionWriter<'_, '_> {
     pub(crate) fn finish(mut self) -> Result<(), SsTableError> {
         self.write_pending_marker()?;
         if self.is_started || !self.header.deletion.is_none() || self.header.static_row.is_some() {

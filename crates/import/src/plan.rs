@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cql_lite::types::names::maybe_quote;
 use helenus_backup::check_columns;
 use helenus_backup::manifest::Manifest;
 use helenus_cluster::state::ClusterState;
@@ -17,6 +18,7 @@ use twox_hash::XxHash3_128;
 use crate::ImportOptions;
 use crate::definition::{Script, ScriptKind, placeholder_options};
 use crate::discovery::{self, TableDirectory};
+use crate::dropped_columns::{self, DropCache, Drops};
 use crate::error::{ImportError, Result};
 use crate::sstable::Descriptor;
 use crate::user_types::UserTypes;
@@ -44,7 +46,16 @@ struct TableDirectories {
     table_id: Option<(String, PathBuf)>,
     /// The scripts, each with its directory.
     scripts: Vec<(PathBuf, Script)>,
+    paths: Vec<PathBuf>,
     sstables: Vec<Descriptor>,
+}
+
+impl TableDirectories {
+    /// One script with drops is enough, because all scripts must agree.
+    fn may_omit_drops(&self, disk: &dyn Disk) -> bool {
+        !self.scripts.iter().any(|(_, script)| script.has_internals())
+            && self.sstables.iter().any(|input| input.is_from_scylla(disk))
+    }
 }
 
 fn rejected<T>(message: String) -> Result<T> {
@@ -61,6 +72,7 @@ impl ImportPlan {
             return rejected(format!("{skipped}: pass the directory of the base table"));
         }
         let keyspaces = plan.keyspaces(disk, schema, &groups, options)?;
+        let mut drop_cache = DropCache::default();
         let mut originals = BTreeMap::new();
         for (id, (original, group)) in (FIRST_USER_TABLE_ID..).zip(groups) {
             let (keyspace, name) = target_name(&original, options);
@@ -73,13 +85,18 @@ impl ImportPlan {
                     other.0, other.1, original.0, original.1
                 ));
             }
-            plan.check_scylla_files(disk, &original, &group);
+            for input in &group.sstables {
+                plan.warnings.extend(input.metadata_warning(disk));
+            }
+            let may_omit_drops = group.may_omit_drops(disk);
+            let is_generated = group.scripts.iter().any(|(_, script)| script.is_generated());
             let existing = schema.table(&keyspace, &name);
             let defined = match keyspaces.get(&original.0) {
                 Some(base) => plan.define(base, group.scripts, existing.is_some())?,
                 None => None,
             };
-            let Some(table) = defined.or_else(|| existing.map(|table| Table::clone(table))) else {
+            let Some(mut table) = defined.or_else(|| existing.map(|table| Table::clone(table)))
+            else {
                 return rejected(format!(
                     "table {keyspace}.{name} does not exist, and its SSTables have no schema.cql: \
                      create the table, or import a snapshot"
@@ -90,6 +107,14 @@ impl ImportPlan {
                     "keyspace {keyspace} does not exist, and SSTables do not record its \
                      replication: create it, or pass --replication-factor"
                 ));
+            }
+            if may_omit_drops {
+                if let Some(drops) = drop_cache.find(disk, &group.paths)? {
+                    plan.report_drops(&original, &table, &drops);
+                    dropped_columns::apply(disk, drops, &group.sstables, &mut table);
+                } else if !options.no_readded_columns {
+                    plan.check_unknown_drops(&original, &table, is_generated)?;
+                }
             }
             if let Some(existing) = existing {
                 check_target(&table, existing)?;
@@ -154,6 +179,7 @@ impl ImportPlan {
                     ));
                 }
             }
+            group.paths.push(path.clone());
             group.scripts.extend(script.map(|script| (path, script)));
             group.sstables.extend(sstables);
         }
@@ -178,18 +204,49 @@ impl ImportPlan {
         }
     }
 
-    fn check_scylla_files(&mut self, disk: &dyn Disk, name: &Name, group: &TableDirectories) {
-        let TableDirectories { scripts, sstables, .. } = group;
-        self.warnings.extend(sstables.iter().filter_map(|input| input.metadata_warning(disk)));
-        let may_omit_drops = scripts.iter().any(|(_, script)| !script.has_internals());
-        if may_omit_drops && sstables.iter().any(|input| input.is_from_scylla(disk)) {
-            self.warnings.push(format!(
-                "ScyllaDB's schema.cql of {0}.{1} omits dropped columns. If a column was dropped \
-                 and added again, its old values are back: drop the table, replace each schema.cql \
-                 with the output of DESCRIBE TABLE {0}.{1} WITH INTERNALS, and import again",
-                name.0, name.1
-            ));
+    /// The drops may have been recorded after the table's snapshot, and then hide wanted values.
+    fn report_drops(&mut self, (keyspace, name): &Name, table: &Table, drops: &Drops) {
+        for (column, dropped_at) in drops {
+            if table.column(column).is_some() {
+                self.warnings.push(format!(
+                    "the source dropped column {column} of {keyspace}.{name} at timestamp \
+                     {dropped_at}, so its older values are left out. To recover them, import the \
+                     files into another table, without the directory system_schema"
+                ));
+            }
         }
+    }
+
+    /// Handles a table of ScyllaDB whose drops no file records. A generated script is known to omit
+    /// them, whereas the author of a script or of the target table can have declared them.
+    fn check_unknown_drops(
+        &mut self,
+        name: &Name,
+        table: &Table,
+        is_generated: bool,
+    ) -> Result<()> {
+        let has_only_keys = table.columns().all(|column| column.kind.is_key());
+        // ScyllaDB cannot add a dropped counter again.
+        if has_only_keys || table.counter {
+            return Ok(());
+        }
+        let name = format!("{}.{}", maybe_quote(&name.0), maybe_quote(&name.1));
+        if !is_generated {
+            self.warnings.push(format!(
+                "{name} was read with your definition. If ScyllaDB has dropped a column and added \
+                 it again, the definition must repeat that drop, or the old values return"
+            ));
+            return Ok(());
+        }
+        rejected(format!(
+            "ScyllaDB's schema.cql of {name} omits dropped columns, so the old values of a column \
+             that was dropped and added again would return. Nothing was loaded. Do one of these:\n\
+             - If `SELECT * FROM system_schema.dropped_columns` on the source lists no column that \
+             its table has again, pass --no-readded-columns\n\
+             - Run `nodetool snapshot -t TAG system_schema` on one source node, with this \
+             snapshot's tag, and copy its directory system_schema beside the keyspace's\n\
+             - Replace each schema.cql with the output of `DESCRIBE TABLE {name} WITH INTERNALS`"
+        ))
     }
 
     /// Returns, for each original keyspace that has a script, a schema with its user-defined types.

@@ -39,9 +39,8 @@ impl Setup {
         let options = ImportOptions {
             directories: vec!["/cassandra".to_owned()],
             snapshot: Some("export".to_owned()),
-            rename: None,
             replication_factor: NonZeroUsize::new(1),
-            allow_resurrection: false,
+            ..ImportOptions::default()
         };
         let random = Arc::new(SeededRandom::new(1));
         let setup = Setup { disk: Arc::new(MemoryDisk::new()), random, options };

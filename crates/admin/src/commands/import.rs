@@ -83,6 +83,9 @@ pub(crate) struct ImportArgs {
     /// Accept that deleted rows return if a table has purged their tombstones
     #[arg(long)]
     allow_resurrection: bool,
+    /// Confirm that no column was dropped and added again, if ScyllaDB's files do not say
+    #[arg(long)]
+    no_readded_columns: bool,
 }
 
 impl Invoke for ImportArgs {
@@ -94,6 +97,7 @@ impl Invoke for ImportArgs {
             rename: self.rename,
             replication_factor: self.replication_factor,
             allow_resurrection: self.allow_resurrection,
+            no_readded_columns: self.no_readded_columns,
         };
         node.execute(Import(options))
     }

@@ -68,7 +68,7 @@ fn mismatch<T>(detail: String) -> Result<T> {
     Err(SsTableError::Mismatch(detail))
 }
 
-fn parse_type(class: &str) -> Result<CqlType> {
+pub(super) fn parse_type(class: &str) -> Result<CqlType> {
     class_name::parse(class).ok_or_else(|| {
         SsTableError::Unsupported(format!(
             "it uses type {class}; export the table with cqlsh's COPY TO, and load it with COPY \

@@ -11,17 +11,20 @@
 //! | `compression` | The codec and its dictionary in `CompressionInfo.db` |
 //! | `component`, `chunks` | `Data.db` as verified and decompressed bytes |
 //! | `partitions`, `rows` | The partitions, range tombstones, rows and cells in those bytes |
+//! | `memory` | The partitions of a small system table, which are not converted |
 
 mod chunks;
 mod component;
 mod compression;
 mod layout;
+mod memory;
 mod partitions;
 mod rows;
 mod scylla;
 mod statistics;
 mod vint;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -30,13 +33,14 @@ use helenus_backup::manifest::FileEntry;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::crc32;
 use helenus_platform::disk::Disk;
-use helenus_schema::Table;
+use helenus_schema::{ColumnKind, Table};
 
 use crate::error::SsTableError;
 use crate::files;
 use crate::output::{Destination, Output};
 use chunks::DataStream;
 use layout::Layout;
+pub(crate) use memory::Partition;
 use scylla::ScyllaMetadata;
 use statistics::Header;
 
@@ -96,9 +100,26 @@ impl Descriptor {
         layout::header_types(&Header::decode(&statistics, self.version(disk)?)?)
     }
 
+    /// Returns the static and regular columns in the header, by name. Blocks on disk I/O.
+    pub(crate) fn columns(
+        &self,
+        disk: &dyn Disk,
+    ) -> Result<BTreeMap<String, (ColumnKind, CqlType)>> {
+        let statistics = self.read_statistics(disk)?;
+        let Header { statics, regulars, .. } = Header::decode(&statistics, self.version(disk)?)?;
+        let mut columns = BTreeMap::new();
+        for (kind, stored) in [(ColumnKind::Static, statics), (ColumnKind::Regular, regulars)] {
+            for (name, class) in stored {
+                columns.insert(name.to_owned(), (kind, layout::parse_type(class)?));
+            }
+        }
+        Ok(columns)
+    }
+
     /// Returns whether ScyllaDB is known to have written the SSTable. Blocks on disk I/O.
     pub(crate) fn is_from_scylla(&self, disk: &dyn Disk) -> bool {
-        disk.exists(&self.path(SCYLLA)).unwrap_or(false)
+        matches!(self.name.split_once('-'), Some(("ms" | "mt", _)))
+            || disk.exists(&self.path(SCYLLA)).unwrap_or(false)
     }
 
     /// Returns a warning if `Scylla.db` is malformed. The rows do not depend on that file.
@@ -163,7 +184,38 @@ pub fn convert(
     destination: &Destination<'_>,
     task: &Task,
 ) -> Result<Vec<FileEntry>> {
-    let disk = &**destination.disk;
+    let (layout, mut data) = open(&**destination.disk, input, table, task)?;
+    let mut output = Output::new(destination, table.id);
+    partitions::convert(&mut data, &layout, &mut output)?;
+    data.finish()?;
+    output.finish()
+}
+
+/// Reads an SSTable into memory, and subtracts its uncompressed size from `remaining_bytes`.
+pub(crate) fn read(
+    disk: &dyn Disk,
+    input: &Descriptor,
+    table: &Table,
+    remaining_bytes: &mut u64,
+) -> Result<Vec<Partition>> {
+    let task = Task::detached();
+    let (layout, mut data) = open(disk, input, table, &task)?;
+    if data.remaining() > *remaining_bytes {
+        let reason = "its table is too large to read into memory; move its directory away";
+        return Err(SsTableError::Unsupported(reason.to_owned()));
+    }
+    *remaining_bytes -= data.remaining();
+    let partitions = partitions::read(&mut data, &layout)?;
+    data.finish()?;
+    Ok(partitions)
+}
+
+fn open<'a>(
+    disk: &dyn Disk,
+    input: &Descriptor,
+    table: &'a Table,
+    task: &'a Task,
+) -> Result<(Layout<'a>, DataStream<'a>)> {
     let version = input.version(disk)?;
     if let Some(metadata) = ScyllaMetadata::read(disk, input)? {
         metadata.check(disk, input)?;
@@ -171,9 +223,5 @@ pub fn convert(
     let statistics = input.read_statistics(disk)?;
     let header = Header::decode(&statistics, version)?;
     let layout = Layout::new(&header, table, version, input.is_from_scylla(disk))?;
-    let mut data = DataStream::open(disk, input, version, task)?;
-    let mut output = Output::new(destination, table.id);
-    partitions::convert(&mut data, &layout, &mut output)?;
-    data.finish()?;
-    output.finish()
+    Ok((layout, DataStream::open(disk, input, version, task)?))
 }

@@ -9,9 +9,9 @@ use helenus_storage::sstable::{ROW_BYTES_MAX, murmur3_token};
 use super::chunks::DataStream;
 use super::layout::{Layout, RowLayout};
 use super::statistics::deletion;
-use super::{Result, Version, rows, vint};
+use super::{Partition, Result, Version, rows, vint};
 use crate::error::SsTableError;
-use crate::output::{Output, PartitionWriter};
+use crate::output::{Output, PartitionSink};
 
 const END_OF_PARTITION: u8 = 0x01;
 const IS_MARKER: u8 = 0x02;
@@ -29,37 +29,27 @@ pub(super) fn convert(
     layout: &Layout<'_>,
     output: &mut Output<'_>,
 ) -> Result<()> {
-    let mut decoder = Decoder { data, layout };
-    let mut previous_key = None;
+    let mut decoder = Decoder { data, layout, previous_key: None };
     while decoder.data.remaining() > 0 {
-        let mut header = decoder.partition_header()?;
-        // The writer checks the order only within one of its files.
-        if previous_key.is_some_and(|previous| previous >= header.key) {
-            return Err(SsTableError::corrupt("its partitions are out of order"));
-        }
-        previous_key = Some(header.key.clone());
-        let mut flags = decoder.data.u8()?;
-        if layout.rows == RowLayout::StaticAsRegular && flags & !rows::HAS_ALL_COLUMNS == 0 {
-            let row = rows::convert(decoder.body()?, flags, None, &layout.statics, layout.bases)?;
-            header.static_row = row.map(Slice::from);
-            flags = decoder.data.u8()?;
-        }
+        let (header, flags) = decoder.start_partition()?;
         let mut partition = output.partition(header);
-        while flags != END_OF_PARTITION {
-            if layout.rows != RowLayout::Clustered {
-                let detail = "it has a row that a table with COMPACT STORAGE cannot have";
-                return Err(SsTableError::Mismatch(detail.to_owned()));
-            }
-            if flags == IS_MARKER {
-                decoder.marker(&mut partition)?;
-            } else {
-                decoder.row(flags, &mut partition)?;
-            }
-            flags = decoder.data.u8()?;
-        }
+        decoder.rest_of_partition(flags, &mut partition)?;
         partition.finish()?;
     }
     Ok(())
+}
+
+/// Returns every partition of `data`, whose size the caller bounds.
+pub(super) fn read(data: &mut DataStream<'_>, layout: &Layout<'_>) -> Result<Vec<Partition>> {
+    let mut decoder = Decoder { data, layout, previous_key: None };
+    let mut partitions = Vec::new();
+    while decoder.data.remaining() > 0 {
+        let (header, flags) = decoder.start_partition()?;
+        let mut partition = Partition::new(header);
+        decoder.rest_of_partition(flags, &mut partition)?;
+        partitions.push(partition);
+    }
+    Ok(partitions)
 }
 
 fn belongs_to_view(what: &str) -> SsTableError {
@@ -72,9 +62,48 @@ fn belongs_to_view(what: &str) -> SsTableError {
 struct Decoder<'a, 'b> {
     data: &'a mut DataStream<'b>,
     layout: &'a Layout<'a>,
+    previous_key: Option<PartitionKey>,
 }
 
 impl Decoder<'_, '_> {
+    /// Returns the header of the next partition, and the flags that follow it.
+    fn start_partition(&mut self) -> Result<(PartitionHeader, u8)> {
+        let layout = self.layout;
+        let mut header = self.partition_header()?;
+        // The writer checks the order only within one of its files.
+        if self.previous_key.as_ref().is_some_and(|previous| *previous >= header.key) {
+            return Err(SsTableError::corrupt("its partitions are out of order"));
+        }
+        self.previous_key = Some(header.key.clone());
+        let mut flags = self.data.u8()?;
+        if layout.rows == RowLayout::StaticAsRegular && flags & !rows::HAS_ALL_COLUMNS == 0 {
+            let row = rows::convert(self.body()?, flags, None, &layout.statics, layout.bases)?;
+            header.static_row = row.map(Slice::from);
+            flags = self.data.u8()?;
+        }
+        Ok((header, flags))
+    }
+
+    fn rest_of_partition(
+        &mut self,
+        mut flags: u8,
+        partition: &mut impl PartitionSink,
+    ) -> Result<()> {
+        while flags != END_OF_PARTITION {
+            if self.layout.rows != RowLayout::Clustered {
+                let detail = "it has a row that a table with COMPACT STORAGE cannot have";
+                return Err(SsTableError::Mismatch(detail.to_owned()));
+            }
+            if flags == IS_MARKER {
+                self.marker(partition)?;
+            } else {
+                self.row(flags, partition)?;
+            }
+            flags = self.data.u8()?;
+        }
+        Ok(())
+    }
+
     fn partition_header(&mut self) -> Result<PartitionHeader> {
         let key_bytes = self.data.reader(2)?.u16_be()?;
         let key = self.data.bytes(key_bytes.into())?;
@@ -120,7 +149,7 @@ impl Decoder<'_, '_> {
         rows::convert(self.body()?, flags, None, &layout.statics, layout.bases)
     }
 
-    fn row(&mut self, flags: u8, partition: &mut PartitionWriter<'_, '_>) -> Result<()> {
+    fn row(&mut self, flags: u8, partition: &mut impl PartitionSink) -> Result<()> {
         let layout = self.layout;
         if flags & (END_OF_PARTITION | IS_MARKER) != 0 {
             return Err(SsTableError::corrupt("a row has invalid flags"));
@@ -139,7 +168,7 @@ impl Decoder<'_, '_> {
         }
     }
 
-    fn marker(&mut self, partition: &mut PartitionWriter<'_, '_>) -> Result<()> {
+    fn marker(&mut self, partition: &mut impl PartitionSink) -> Result<()> {
         let layout = self.layout;
         let kind = MarkerKind::decode(self.data.u8()?)?;
         let count = usize::from(self.data.reader(2)?.u16_be()?);

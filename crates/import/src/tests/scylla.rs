@@ -19,9 +19,13 @@ fn has_warning(plan: &ImportPlan, text: &str) -> bool {
     plan.warnings.iter().any(|warning| warning.contains(text))
 }
 
-/// An uncompressed SSTable with one partition, whose key is an `int`. All lengths are below 128.
+/// An uncompressed SSTable with one partition, whose key is an `int` unless `text_key` is set.
+/// All lengths are below 128.
 #[derive(Default)]
 struct SsTable<'a> {
+    text_key: Option<&'a str>,
+    /// The timestamp of the partition's deletion.
+    deleted_at: Option<i64>,
     clustering: &'a [&'a str],
     /// The name and the class of each column.
     statics: &'a [[&'a str; 2]],
@@ -37,7 +41,8 @@ impl SsTable<'_> {
         bytes.put_u16_be(partitioner.len() as u16);
         bytes.put_bytes(partitioner);
         bytes.put_bytes(&[0; 3]);
-        bytes.put_bytes_varint(b"Int32Type");
+        let key_type = if self.text_key.is_some() { "UTF8Type" } else { "Int32Type" };
+        bytes.put_bytes_varint(key_type.as_bytes());
         for (count, names) in [
             (self.clustering.len(), self.clustering),
             (self.statics.len(), self.statics.as_flattened()),
@@ -51,19 +56,26 @@ impl SsTable<'_> {
         bytes
     }
 
-    /// Returns the contents of the converted file.
-    fn convert(&self, schema: &str) -> Result<Vec<u8>, SsTableError> {
-        let mut data = vec![0, 4, 0, 0, 0, 1];
+    fn write(&self, setup: &Setup, dir: &Path, generation: usize) {
+        let key = self.text_key.map_or([0, 0, 0, 1].as_slice(), str::as_bytes);
+        let mut data = vec![0, key.len() as u8];
+        data.put_bytes(key);
         data.put_bytes(&i32::MAX.to_be_bytes());
-        data.put_bytes(&i64::MIN.to_be_bytes());
+        data.put_bytes(&self.deleted_at.unwrap_or(i64::MIN).to_be_bytes());
         data.put_bytes(self.rows);
         data.push(1);
         let checksums = [1 << 16, crc32(&data)].map(u32::to_be_bytes).concat();
+        let path = |name: &str| dir.join(format!("me-{generation}-big-{name}"));
+        setup.write(&path("Statistics.db"), &self.statistics());
+        setup.write(&path("Data.db"), &data);
+        setup.write(&path("CRC.db"), &checksums);
+    }
+
+    /// Returns the contents of the converted file.
+    fn convert(&self, schema: &str) -> Result<Vec<u8>, SsTableError> {
         let setup = Setup::new(&[]);
         setup.write(&file("schema.cql"), schema.as_bytes());
-        setup.write(&file("me-1-big-Statistics.db"), &self.statistics());
-        setup.write(&file("me-1-big-Data.db"), &data);
-        setup.write(&file("me-1-big-CRC.db"), &checksums);
+        self.write(&setup, &table_dir("scylla"), 1);
         Ok(setup.read(&setup.convert(&setup.plan().unwrap(), 0, u64::MAX)?[0]))
     }
 }
@@ -85,10 +97,10 @@ fn a_compact_table_without_clustering_columns_has_two_more_layouts() {
     let static_row = [&[0xa0, 1], body].concat();
     let row = [&[0x20], body].concat();
     let current = SsTable {
-        clustering: &[],
         statics: columns,
         regulars: &[["value", "BytesType"]],
         rows: &static_row,
+        ..SsTable::default()
     };
     let cassandra = SsTable { clustering: &["UTF8Type"], ..current }.convert(schema).unwrap();
     assert_eq!(current.convert(schema).unwrap(), cassandra);
@@ -236,7 +248,7 @@ fn a_live_directory_gives_only_the_sstables_that_scylladb_reads() {
 }
 
 #[test]
-fn dropped_columns_are_applied_or_their_absence_is_reported() {
+fn a_column_may_be_added_again_with_another_type() {
     let table = parse_table(
         "CREATE TABLE k.t (k int, c int, v int, PRIMARY KEY (k, c));
          ALTER TABLE k.t DROP v USING TIMESTAMP 7;
@@ -244,8 +256,119 @@ fn dropped_columns_are_applied_or_their_absence_is_reported() {
     );
     let table = table.unwrap();
     assert_eq!((table.statics.len(), table.dropped["v"].dropped_at), (1, 7));
+}
 
+/// Returns the fixture with the script of a release that omits dropped columns.
+fn without_internals() -> Setup {
     let setup = Setup::new(&["scylla"]);
     setup.replace(&file("schema.cql"), "WITH ID", "WITH comment = '' --");
-    assert!(has_warning(&setup.plan().unwrap(), "omits dropped columns"));
+    setup
+}
+
+fn drops_snapshot() -> PathBuf {
+    format!("/cassandra/system_schema/{}/snapshots/export", discovery::DROPPED_COLUMNS).into()
+}
+
+fn drops_sstable(rows: &[u8]) -> SsTable<'_> {
+    SsTable {
+        text_key: Some("imported"),
+        clustering: &["UTF8Type", "UTF8Type"],
+        regulars: &[["dropped_time", "TimestampType"], ["type", "UTF8Type"]],
+        rows,
+        ..SsTable::default()
+    }
+}
+
+/// Returns the row that records the drop of column `v`.
+fn drop_row(table: &str, written_at: u8, dropped_at: i64) -> Vec<u8> {
+    let mut row = vec![0, 0];
+    row.put_bytes_varint(table.as_bytes());
+    row.put_bytes(&[1, b'v', 12, 0, 0b10, 0, written_at]);
+    row.put_bytes(&dropped_at.to_be_bytes());
+    row
+}
+
+#[test]
+fn a_generated_script_without_drops_needs_their_snapshot_or_a_confirmation() {
+    let mut setup = without_internals();
+    let snapshot = drops_snapshot();
+    let is_rejected = |setup: &Setup| setup.plan_error().contains("--no-readded-columns");
+    assert!(is_rejected(&setup));
+    // Neither the live files nor an incomplete copy show that nothing was dropped.
+    drops_sstable(&[]).write(&setup, snapshot.ancestors().nth(2).unwrap(), 1);
+    setup.write(&snapshot.join("schema.cql"), b"");
+    assert!(is_rejected(&setup));
+    setup.options.no_readded_columns = true;
+    assert!(!has_warning(&setup.plan().unwrap(), "dropped"));
+
+    setup.options.no_readded_columns = false;
+    setup.write(&snapshot.join("manifest.json"), br#"{"files": []}"#);
+    assert!(!has_warning(&setup.plan().unwrap(), "dropped"));
+    setup.replace(&snapshot.join("manifest.json"), "[]", r#"["me-1-big-Data.db"]"#);
+    assert!(setup.plan_error().contains("lacks me-1-big-Data.db"));
+    drops_sstable(&drop_row("scylla", 5, 70)).write(&setup, &snapshot, 1);
+    setup.replace(&snapshot.join("me-1-big-Data.db"), "scylla", "rotten");
+    assert!(setup.plan_error().contains("me-1-big-Data.db is corrupt"));
+}
+
+#[test]
+fn incremental_backups_do_not_rely_on_the_live_drops() {
+    let setup = without_internals();
+    setup.write(&drops_snapshot().join("manifest.json"), br#"{"files": []}"#);
+    let table = Path::new("/cassandra/shop/orders-5e7583b5f3f43af19a39b7e1d6f5f110");
+    let find = |dir: &Path| discovery::dropped_columns_dir(&*setup.disk, dir).unwrap();
+    assert!(find(table).is_some());
+    assert_eq!(find(&table.join("backups")), None);
+}
+
+#[test]
+fn a_handwritten_script_and_tables_that_cannot_add_a_column_again_are_accepted() {
+    let setup = Setup::new(&["scylla"]);
+    let handwritten = "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy'};
+        CREATE TABLE k.t (k int PRIMARY KEY, v int) WITH compression = {}";
+    setup.write(&file("schema.cql"), handwritten.as_bytes());
+    assert!(has_warning(&setup.plan().unwrap(), "must repeat that drop"));
+    for columns in ["k int PRIMARY KEY", "k int PRIMARY KEY, n counter"] {
+        let generated = format!(
+            "CREATE TABLE k.t ({columns}) WITH bloom_filter_fp_chance = 0.01
+                AND caching = {{'keys': 'ALL'}} AND speculative_retry = 'NONE'"
+        );
+        setup.write(&file("schema.cql"), generated.as_bytes());
+        assert!(!has_warning(&setup.plan().unwrap(), "dropped"));
+    }
+}
+
+#[test]
+fn the_newest_record_of_a_drop_applies_unless_it_is_deleted() {
+    let dropped_at = |second: &SsTable<'_>| {
+        let setup = without_internals();
+        let snapshot = drops_snapshot();
+        setup.write(&snapshot.join("manifest.json"), br#"{"files": []}"#);
+        drops_sstable(&drop_row("scylla", 5, 70)).write(&setup, &snapshot, 1);
+        second.write(&setup, &snapshot, 2);
+        let plan = setup.plan().unwrap();
+        let dropped = plan.tables[0].table.dropped.get("v");
+        assert_eq!(has_warning(&plan, "older values are left out"), dropped.is_some());
+        dropped.map(|dropped| dropped.dropped_at)
+    };
+    let row_deletion = |at: u8| [b"\x10\0\x06scylla\x01v".as_slice(), &[4, 0, at, 0, 3]].concat();
+    let range_deletion = |table: &[u8], at: u8| {
+        let marker = |kind: u8| [&[2, kind, 0, 1, 0, 6], table, &[3, 0, at, 0]].concat();
+        [marker(1), marker(6)].concat()
+    };
+    for (rows, expected) in [
+        (drop_row("scylla", 6, 80), Some(80)),
+        (drop_row("scylla", 4, 60), Some(70)),
+        (drop_row("others", 6, 80), Some(70)),
+        (row_deletion(5), None),
+        (row_deletion(4), Some(70)),
+        (range_deletion(b"scylla", 5), None),
+        (range_deletion(b"scylla", 4), Some(70)),
+        (range_deletion(b"others", 5), Some(70)),
+    ] {
+        assert_eq!(dropped_at(&drops_sstable(&rows)), expected, "{rows:?}");
+    }
+    let deleted = SsTable { deleted_at: Some(1 << 60), ..drops_sstable(&[]) };
+    assert_eq!(dropped_at(&deleted), None);
+    assert_eq!(dropped_at(&SsTable { text_key: Some("other"), ..deleted }), Some(70));
 }

@@ -6,7 +6,7 @@
 use cql_lite::types::CqlType;
 
 /// Replaces user-defined types with tuples, so that they can be altered or dropped afterwards.
-pub(super) fn without_user_types(ty: &CqlType) -> CqlType {
+pub fn without_user_types(ty: &CqlType) -> CqlType {
     let expand_boxed = |ty: &CqlType| Box::new(without_user_types(ty));
     let expanded = match ty {
         CqlType::List(element) => CqlType::List(expand_boxed(element)),

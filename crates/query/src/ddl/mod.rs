@@ -25,6 +25,7 @@ mod view;
 
 pub use compact::executable_description;
 pub(crate) use derived::{DirectChange, check_not_derived};
+pub use dropped_type::without_user_types;
 pub(crate) use index::suggest_index;
 pub(crate) use view::check_no_markers;
 
