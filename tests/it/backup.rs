@@ -416,6 +416,23 @@ fn merge_that_could_undo_purged_deletes_needs_its_own_flag() {
     }
 }
 
+#[test]
+fn service_levels_are_restored_from_a_backup_without_roles() {
+    let fixture = Fixture::new("(k int PRIMARY KEY)");
+    let dir = fixture.dir.path();
+    let url = dir.join("backups").display().to_string();
+    // Without authentication, the statement succeeds with a warning.
+    let create = "CREATE SERVICE LEVEL olap WITH timeout = 30s AND shares = 100";
+    let (is_success, _, errors) = fixture.shell(&["-e", create], b"");
+    assert!(is_success, "{errors}");
+    let level = fixture.run("LIST SERVICE LEVEL olap");
+    assert!(level.contains("olap"), "{level}");
+    helenus_ok(dir, &["backup", &url]);
+    fixture.run("DROP SERVICE LEVEL olap; DROP KEYSPACE k");
+    helenus_ok(dir, &["restore", &url, "--roles"]);
+    assert_eq!(fixture.run("LIST SERVICE LEVEL olap"), level);
+}
+
 #[tokio::test]
 async fn import_leaves_the_other_tables_restorable() {
     let repository = TempDir::new();

@@ -105,3 +105,10 @@ INSERT INTO purged (id) VALUES (1);
 
 CREATE SERVICE LEVEL olap WITH timeout = 30s AND workload_type = 'batch' AND shares = 100;
 ATTACH SERVICE LEVEL olap TO readers;
+
+CREATE TABLE viewed (id int PRIMARY KEY, name text, price int);
+CREATE MATERIALIZED VIEW filtered AS SELECT id, name FROM viewed
+    WHERE name IS NOT NULL AND price > 10 PRIMARY KEY (name, id);
+INSERT INTO viewed (id, name, price) VALUES (1, 'matches', 20);
+INSERT INTO viewed (id, name, price) VALUES (2, 'matches later', 5);
+INSERT INTO viewed (id, name, price) VALUES (3, 'never matches', 5);

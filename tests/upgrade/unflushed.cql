@@ -29,3 +29,4 @@ UPDATE transactions SET v = 2 WHERE id = 1 IF v = 1;
 INSERT INTO transactions (id, v) VALUES (2, 1) IF NOT EXISTS;
 
 INSERT INTO indexed (id, name, price) VALUES (4, 'b', 40);
+UPDATE viewed SET price = 30 WHERE id = 2;

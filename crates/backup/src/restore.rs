@@ -279,8 +279,7 @@ impl Restore<'_> {
         let changes = |state: &ClusterState| -> Result<Vec<Change>> {
             Ok(roles.plan(state)?.into_iter().map(Change::from).collect())
         };
-        let role_count = roles.roles.iter().len();
-        if role_count > 0 {
+        if self.options.roles {
             context.metadata.change(changes).await.map_err(interrupted)?;
         }
         warnings.extend(self.await_views(&plan.targets).await);
@@ -301,7 +300,7 @@ impl Restore<'_> {
             created_at,
             restored_to: None,
             tables,
-            roles: role_count,
+            roles: roles.roles.iter().len(),
             bytes,
             warnings,
         })
