@@ -192,6 +192,18 @@ def test_roles_are_named_wherever_they_are_stored(scylla, migrate, keyspace):
     assert 'create these roles in the target: "App".' in migrate("--check", source=scylla.address)
 
 
+def test_roles_and_levels_that_stay_behind_are_named_before_the_copy(scylla, source, migrate):
+    execute(source, f"""
+        CREATE KEYSPACE alone {REPLICATION};
+        CREATE TABLE alone.t (k int PRIMARY KEY, v int)""")
+    scylla.answers = {r"FROM system\.roles": result(["role"], [["web"]]), **scylla.answers}
+    scylla.answers["ALL SERVICE LEVELS"] = result(["service_level"], [["OLAP"], ["plain"]])
+    scylla.answers["ALL ATTACHED"] = result(["role", "service_level"], [["web", "plain"]])
+    before, _ = migrate("alone", source=scylla.address).split("Created", 1)
+    assert "create these roles in the target: web." in before
+    assert 'no keyspace or table is named: "OLAP", plain' in before
+
+
 @pytest.mark.parametrize("has_shares", [True, False])
 def test_service_levels_are_created_and_then_attached(scylla, migrate, tmp_path, has_shares):
     timeout = Duration(0, 0, 1_500_000_000)

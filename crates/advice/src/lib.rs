@@ -20,6 +20,10 @@ pub use names::{Catalog, Names};
 use names::{NameKind, Scope, extract_name, find_name};
 pub use span::Span;
 
+const SCYLLA_CDC_LOG: &str = "In Helenus, the change log of a table t WITH cdc = {'enabled': true} \
+    is t_cdc_log.\nIts columns differ from ScyllaDB's, whose CDC libraries cannot read it. Query \
+    it,\nor publish it with the command helenus cdc kafka.";
+
 /// What is known about the cause of an error.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Diagnosis {
@@ -49,9 +53,15 @@ pub fn is_mistake(kind: &ErrorKind) -> bool {
     matches!(kind, ErrorKind::Syntax | ErrorKind::Invalid | ErrorKind::Config)
 }
 
-/// Returns whether `error` says that a keyspace or table does not exist.
+/// Returns whether `error` says that a keyspace or table does not exist, which the application
+/// could create. That excludes ScyllaDB's change logs.
 pub fn reports_missing_keyspace_or_table(error: &ErrorBody) -> bool {
-    matches!(extract_name(error), Some((_, NameKind::Keyspace | NameKind::Table)))
+    let Some((name, kind)) = extract_name(error) else { return false };
+    matches!(kind, NameKind::Keyspace | NameKind::Table) && !is_scylla_cdc_log(name, kind)
+}
+
+fn is_scylla_cdc_log(name: &str, kind: NameKind) -> bool {
+    matches!(kind, NameKind::Table) && name.ends_with("_scylla_cdc_log")
 }
 
 /// Explains why `statement` failed with `error`. `keyspace` is the session's current keyspace.
@@ -72,7 +82,11 @@ pub fn diagnose(
     diagnosis.advice = sql::advice_for_message(&error.message, statement);
     if let Some((name, kind)) = extract_name(error) {
         diagnosis.span = find_name(statement, name);
-        diagnosis.suggestion = scope.suggest(name, kind);
+        if is_scylla_cdc_log(name, kind) {
+            diagnosis.advice = Some(SCYLLA_CDC_LOG);
+        } else {
+            diagnosis.suggestion = scope.suggest(name, kind);
+        }
         return diagnosis;
     }
     if error.kind != ErrorKind::Syntax {
@@ -149,6 +163,14 @@ mod tests {
             assert_eq!(hint("zebra"), None, "{message}");
         }
         assert!(syntax_hint("SELECT * FROM other WHERE a = \"b\"").is_some());
+    }
+
+    #[test]
+    fn every_client_is_told_what_replaces_the_change_log_of_scylladb() {
+        let message = "table x_scylla_cdc_log does not exist";
+        let hint = hint(ErrorKind::Invalid, message, "SELECT * FROM x_scylla_cdc_log");
+        assert_eq!(hint.unwrap(), SCYLLA_CDC_LOG);
+        assert!(!reports_missing_keyspace_or_table(&ErrorBody::new(ErrorKind::Invalid, message)));
     }
 
     #[test]

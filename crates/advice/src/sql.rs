@@ -28,6 +28,8 @@ const AUTO_INCREMENT: &str = "CQL has no auto-increment. Use a uuid column and i
     timeuuid and now().";
 const ROW_TTL: &str =
     "ScyllaDB's per-row TTL column is not supported by Helenus. Write the rows with USING TTL.";
+const PRUNE: &str = "Helenus does not need ScyllaDB's PRUNE MATERIALIZED VIEW; remove the \
+    statement.\nA view has no ghost rows, because every read checks the base table.";
 const TYPE_LENGTH: &str =
     "CQL types have no length or precision. Write text, int or decimal alone.";
 const FOREIGN_KEY: &str = "CQL has no foreign keys; remove the constraint and keep the column.";
@@ -342,6 +344,7 @@ impl<'a> Tokens<'a> {
             "alter" if self.is(1, &["table"]) && self.is(table + 1, &["ttl"]) => {
                 (table + 1, ROW_TTL)
             }
+            "prune" if self.is(1, &["materialized"]) => (0, PRUNE),
             "undrop" => (0, UNDROP),
             "rename" if self.is(1, &["table"]) => (0, RENAME_TABLE),
             "analyze" if self.has_explain => (0, EXPLAIN_ANALYZE),
@@ -511,6 +514,7 @@ mod tests {
             ("CREATE TABLE t (k int, expires timestamp TTL, PRIMARY KEY (k))", ROW_TTL),
             ("ALTER TABLE t ADD expires bigint TTL", ROW_TTL),
             ("ALTER TABLE ks.t TTL expires", ROW_TTL),
+            ("PRUNE MATERIALIZED VIEW ks.v WHERE k = 1", PRUNE),
             ("UNDROP TABLE t", UNDROP),
             ("SELECT k FROM t GROUP BY k HAVING a > b ALLOW FILTERING", HAVING_OPERAND),
             ("SELECT sum(a) FROM t HAVING max(a) = 2 * min(b) ALLOW FILTERING", HAVING_OPERAND),

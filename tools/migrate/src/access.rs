@@ -121,8 +121,11 @@ impl SchemaPlan {
             return Ok(());
         }
         if !options.names.is_empty() {
-            let note = "service levels are copied only if no keyspace or table is named";
-            self.notes.push(note.to_owned());
+            let names: Vec<String> = levels.options.keys().map(|name| maybe_quote(name)).collect();
+            self.notes.push(format!(
+                "these service levels are copied only if no keyspace or table is named: {}",
+                names.join(", ")
+            ));
             return Ok(());
         }
         match ServiceLevels::load(target).await {

@@ -154,7 +154,9 @@ fn status_cells<T>(
 }
 
 fn phase_cells<T>(activity: &Activity<T>, state: ActivityState) -> NamedCells {
-    let ended_at = |outcome| timestamp(activity.updated_at_micros).filter(|_| state == outcome);
+    let ended_at = |outcome| {
+        if state == outcome { timestamp(activity.updated_at_micros) } else { None }
+    };
     vec![
         ("completed", boolean(state != ActivityState::Running)),
         ("state_init_timestamp", timestamp(activity.started_at_micros)),
