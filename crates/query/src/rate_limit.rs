@@ -39,10 +39,21 @@ impl Access {
     }
 }
 
+/// The requests that are counted together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct RateKey {
+    table: TableId,
+    token: Token,
+    access: Access,
+    /// A request that restarts on the pool for expensive ones may have been counted before, so its
+    /// second attempt must not add to the same count.
+    is_expensive: bool,
+}
+
 #[derive(Debug, Default)]
 struct Slot {
     second: u64,
-    owner: Option<(TableId, Token, Access)>,
+    owner: Option<RateKey>,
     count: u32,
 }
 
@@ -66,17 +77,17 @@ impl PartitionRates {
     }
 
     /// Records a request, and returns a lower bound of the partition's requests in this second.
-    fn count(&self, second: u64, table: TableId, token: Token, access: Access) -> u32 {
+    fn count(&self, second: u64, key: RateKey) -> u32 {
         let slots =
             self.slots.get_or_init(|| (0..1 << SLOT_BITS).map(|_| Mutex::default()).collect());
         // With the second in the hash, two hot partitions do not share a slot for long.
-        let mut hash = token.0.cast_unsigned();
-        for part in [second, u64::from(table.0), access as u64] {
+        let mut hash = key.token.0.cast_unsigned();
+        for part in [second, u64::from(key.table.0), key.access as u64, key.is_expensive.into()] {
             hash = (hash.rotate_left(32) ^ part).wrapping_mul(HASH_MULTIPLIER);
         }
         #[expect(clippy::indexing_slicing, reason = "the index has SLOT_BITS bits")]
         let mut slot = slots[(hash >> (u64::BITS - SLOT_BITS)) as usize].lock();
-        let owner = Some((table, token, access));
+        let owner = Some(key);
         if slot.second != second || slot.count == 0 {
             *slot = Slot { second, owner, count: 0 };
         }
@@ -146,9 +157,9 @@ fn admit_partition(
     let Some(limit) = access.limit(table) else { return Ok(()) };
     let rates = &request.services.partition_rates;
     let second = request.services.coordinator.clock.monotonic().as_secs();
-    // A request that restarts on the pool for expensive ones may have been counted before.
-    let attempts = if request.context.is_expensive() { 2 } else { 1 };
-    if rates.count(second, table.id, key.token, access) <= limit.saturating_mul(attempts) {
+    let is_expensive = request.context.is_expensive();
+    let key = RateKey { table: table.id, token: key.token, access, is_expensive };
+    if rates.count(second, key) <= limit {
         return Ok(());
     }
     rates.rejections.add(1);
@@ -168,7 +179,13 @@ mod tests {
     #[test]
     fn a_hot_partition_is_counted_among_many_others_until_the_second_ends() {
         let rates = PartitionRates::new(&Registry::default());
-        let count = |second, token| rates.count(second, TableId(1), Token(token), Access::Read);
+        let key = RateKey {
+            table: TableId(1),
+            token: Token(0),
+            access: Access::Read,
+            is_expensive: false,
+        };
+        let count = |second, token| rates.count(second, RateKey { token: Token(token), ..key });
         for token in 1..=100_000 {
             assert_eq!(count(7, token), 1);
             if token % 100 == 0 {

@@ -1,5 +1,9 @@
 //! ScyllaDB's schemas. The expectations follow its documentation, not a running server.
 
+use cql_lite::wire::QueryOptions;
+use helenus_platform::meter::WorkClass;
+use helenus_request::context::RequestContext;
+
 use super::harness::TestNode;
 
 /// The options that ScyllaDB's `DESCRIBE` prints for a table, a view or an index.
@@ -97,6 +101,22 @@ fn leaving_a_mode_remembers_what_it_may_have_purged() {
     assert_eq!(set_mode("disabled"), Some(864_000));
     set_mode("immediate");
     assert_eq!(set_mode("timeout"), Some(0));
+}
+
+#[test]
+fn request_that_restarts_as_expensive_counts_once_against_the_rate_limit() {
+    let node = TestNode::with_keyspace();
+    let option = "per_partition_rate_limit = {'max_reads_per_second': 4}";
+    node.run(&format!("CREATE TABLE t (k int PRIMARY KEY) WITH {option}")).unwrap();
+    let prepared = node.prepare("SELECT k FROM t WHERE k = 1").unwrap();
+    for request in 1..=5 {
+        for class in [WorkClass::Exempt, WorkClass::Expensive] {
+            let mut context = RequestContext::new(node.services.coordinator.clock.wall_micros());
+            context.class = class;
+            let started = node.start_with_context(&prepared, &QueryOptions::default(), context);
+            assert_eq!(started.is_ok(), request <= 4, "request {request} as {class:?}");
+        }
+    }
 }
 
 #[test]
