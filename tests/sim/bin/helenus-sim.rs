@@ -18,8 +18,8 @@ const USAGE: &str = "usage: helenus-sim SEED [--seeds N] \
                      [--mixed|--self-healing|--paxos|--indexes|--views|--token-moves|\
                      --transactions|--names] \
                      [--nodes N] [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
-                     [--upgrades] [--only-dead-node] [--only-named] [--inject hints] \
-                     [--shrink] [--quiet]";
+                     [--upgrades] [--only-dead-node] [--only-named] [--only-scale-down] \
+                     [--inject hints] [--shrink] [--quiet]";
 
 fn main() -> ExitCode {
     match run() {
@@ -83,6 +83,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
     let (mut seeds, mut should_shrink, mut quiet) = (1, false, false);
     let mut needs_dead_node = false;
     let mut needs_names = false;
+    let mut needs_scale_down = false;
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
             "--seeds" => seeds = arguments.next()?.parse().ok()?,
@@ -109,13 +110,17 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
             }
             "--only-dead-node" => needs_dead_node = true,
             "--only-named" => needs_names = true,
+            "--only-scale-down" => needs_scale_down = true,
             "--shrink" => should_shrink = true,
             "--quiet" => quiet = true,
             _ => return None,
         }
     }
     let has_dead_node = options.mix.is_some_and(|mix| mix.faults.dead_node.is_some());
-    let is_skipped = (needs_dead_node && !has_dead_node) || (needs_names && !options.named_nodes);
+    let has_scale_down = options.mix.is_some_and(|mix| mix.faults.scale_down);
+    let is_skipped = (needs_dead_node && !has_dead_node)
+        || (needs_names && !options.named_nodes)
+        || (needs_scale_down && !has_scale_down);
     Some(Arguments { options, seeds, should_shrink, quiet, is_skipped })
 }
 

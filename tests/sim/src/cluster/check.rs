@@ -90,6 +90,17 @@ impl Simulation {
         }
     }
 
+    pub(super) fn execute_until_ok(&self, statement: &str) -> Result<(), String> {
+        self.retry_until_ok(statement, || {
+            let (context, node) = (self.workload_context(), self.any_member());
+            let statement = statement.to_owned();
+            async move {
+                let mut operator = Inspector::connect(context, node).await?;
+                operator.execute(&statement, Consistency::One).await.map(drop)
+            }
+        })
+    }
+
     pub(super) fn create_tables(&self) -> Result<(), String> {
         // The node that creates the keyspace must know every data center.
         self.await_metadata_agreement()?;
@@ -154,7 +165,11 @@ impl Simulation {
         } else {
             RECOVERY_TIMEOUT
         })?;
-        self.await_left_and_check_no_rejoin()?;
+        if self.options.rare_faults().scale_down {
+            self.await_scale_down()?;
+        } else {
+            self.await_left_and_check_no_rejoin()?;
+        }
         if self.options.replication_changes {
             self.await_replication_change()?;
         }

@@ -77,6 +77,9 @@ pub enum FaultKind {
     Join(usize),
     /// Decommissions the node, unless too few would remain.
     Decommission(usize),
+    /// Runs `helenus scaledown` until only this many nodes remain. Requires
+    /// [`RareFaults::scale_down`](super::RareFaults::scale_down).
+    ScaleDown(usize),
     /// Changes the replication factor of the workload's keyspace.
     SetReplicationFactor(usize),
     /// Crashes the node and deletes the hints that it stores. It restarts when the fault ends.

@@ -56,6 +56,8 @@ pub struct Mix {
     pub single_copy: bool,
     /// Whether clients log in, and an operator keeps changing their service levels.
     pub service_levels: bool,
+    /// Whether a monitoring system reads the virtual tables.
+    pub monitoring: bool,
     /// The faults beyond [`Options::fault_set`].
     pub faults: RareFaults,
 }
@@ -77,6 +79,23 @@ pub struct TableFeatures {
     pub time_windows: bool,
     /// Whether clients' reads repair stale replicas.
     pub read_repair: bool,
+    /// Whether it has a `per_partition_rate_limit`.
+    pub rate_limit: bool,
+    /// `tombstone_gc`.
+    pub tombstone_mode: TombstoneMode,
+}
+
+/// How a table uses the option `tombstone_gc`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TombstoneMode {
+    /// The default.
+    Repair,
+    /// Rows expire instead of being deleted, because this mode lets deleted rows return.
+    Immediate,
+    /// Nothing is purged until the final checks.
+    Disabled,
+    /// The clients switch between `repair` and `disabled`.
+    Alternating,
 }
 
 /// A value of the table option `transactional_mode`.
@@ -103,6 +122,8 @@ pub struct RareFaults {
     pub clock_jump: bool,
     /// Two empty seeds with low addresses start while their only other seed, a member, is silent.
     pub empty_seeds: bool,
+    /// The nodes have names, and the topology changes end with `helenus scaledown`.
+    pub scale_down: bool,
     /// The operator merges an old backup into a table.
     pub merging_restore: bool,
     /// After the other faults, all disks fill up, and the operator drops a table.
@@ -116,8 +137,11 @@ fn choose<T: Copy>(random: &SeededRandom, choices: &[T]) -> T {
 }
 
 impl TableFeatures {
-    fn draw(random: &SeededRandom) -> Self {
+    /// ScyllaDB's options have their own random stream, so that they change no other choice.
+    fn draw(random: &SeededRandom, scylla: &SeededRandom) -> Self {
+        use TombstoneMode::{Alternating, Disabled, Immediate, Repair};
         use TransactionalMode::{Full, MixedReads, Off};
+        let other_mode = choose(scylla, &[Immediate, Disabled, Alternating]);
         let grace_seconds = choose(random, &[Some(0), Some(1), Some(1), Some(3), Some(10), None]);
         TableFeatures {
             gc_grace: grace_seconds.map(Duration::from_secs),
@@ -128,6 +152,8 @@ impl TableFeatures {
             cdc: random.next_bool(0.2),
             time_windows: random.next_bool(0.3),
             read_repair: random.next_bool(0.8),
+            rate_limit: scylla.next_bool(0.25),
+            tombstone_mode: if scylla.next_bool(0.35) { other_mode } else { Repair },
         }
     }
 }
@@ -178,22 +204,27 @@ impl Options {
         let outage = SeededRandom::new(seed ^ 0xdead);
         // The others need a metadata majority, and the recovery from an incident needs all nodes.
         let has_dead_node = nodes >= 3 && !has_incident && outage.next_bool(0.4);
-        let faults = RareFaults {
+        let mut faults = RareFaults {
             interruptions: random.next_bool(0.4),
             long_delay: random.next_bool(0.25),
             no_descriptors: random.next_bool(0.2),
             clock_jump,
             empty_seeds: topology_changes && random.next_bool(0.25),
+            scale_down: false,
             merging_restore: workloads.contains(Workload::Records) && random.next_bool(0.1),
             full_cluster: random.next_bool(0.1),
             dead_node: has_dead_node.then(|| outage.below(nodes as u64) as usize),
         };
+        if topology_changes && !faults.empty_seeds {
+            faults.scale_down = SeededRandom::new(seed ^ 0x5ca_1ed0).next_bool(0.4);
+        }
         let is_long = faults.long_delay || faults.merging_restore;
         // With more nodes, the mode ends before the workloads start.
         let single_copy_share = if nodes == 1 { 0.7 } else { 0.2 };
+        let scylla = &SeededRandom::new(seed ^ 0x5c_711a);
         let mix = Mix {
             gc_grace,
-            record_tables: [(); 2].map(|()| TableFeatures::draw(random)),
+            record_tables: [(); 2].map(|()| TableFeatures::draw(random, scylla)),
             encryption: random.next_bool(0.25),
             archive: random.next_bool(0.2),
             hints,
@@ -202,6 +233,7 @@ impl Options {
             starts_small: SeededRandom::new(seed ^ 0x5_3a11).next_bool(0.3),
             single_copy: SeededRandom::new(seed ^ 0x1_c091).next_bool(single_copy_share),
             service_levels: SeededRandom::new(seed ^ 0x5e_71ce).next_bool(0.2),
+            monitoring: SeededRandom::new(seed ^ 0x30_4170).next_bool(0.25),
             faults,
         };
         Self {

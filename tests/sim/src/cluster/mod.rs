@@ -19,6 +19,7 @@ pub mod indexed_table;
 mod linearizability;
 mod members;
 mod mixed;
+mod monitoring;
 mod names;
 mod operator;
 mod oracle;
@@ -28,6 +29,7 @@ mod purge;
 mod repairs;
 mod replicas;
 mod replication;
+mod scale_down;
 mod schedule;
 mod serializability;
 mod service_levels;
@@ -57,7 +59,7 @@ pub use incidents::{
     Absence, Disruption, Effect, FormerOwner, Incident, IncidentKind, Role, Trigger,
 };
 pub use linearizability::History;
-pub use mixed::{Mix, RareFaults, TableFeatures, TransactionalMode};
+pub use mixed::{Mix, RareFaults, TableFeatures, TombstoneMode, TransactionalMode};
 pub use progress::Progress;
 
 use crate::harness::{
@@ -461,7 +463,9 @@ impl Options {
         if let Some(mix) = &self.mix {
             mix.adjust_plan(self, &mut plan);
         }
-        if self.topology_changes && !self.rare_faults().empty_seeds {
+        if self.rare_faults().scale_down {
+            plan.extend(scale_down::plan(self));
+        } else if self.topology_changes && !self.rare_faults().empty_seeds {
             plan.extend(faults::topology_changes(self.seed ^ 0x30_7e5, self.nodes, self.duration));
         }
         if self.replication_changes {
@@ -514,7 +518,8 @@ impl Options {
         config.cluster.seeds.truncate(self.nodes);
         config.data_center = data_center.to_owned();
         config.rack = format!("rack{}", number % 3);
-        config.node_name = self.named_nodes.then(|| format!("db-{number}"));
+        let is_named = self.named_nodes || self.rare_faults().scale_down;
+        config.node_name = is_named.then(|| format!("{}{number}", scale_down::NAME_PREFIX));
         config.commit_log.sync = self.durability;
         config.commit_log.segment_size = 1 << 17;
         config.memtable.flush_size.bytes = 8 << 10;
@@ -688,6 +693,7 @@ struct Simulation {
     replication_queue: Arc<Mutex<ReplicationQueue>>,
     schedule: RefCell<FaultSchedule>,
     inventory: Inventory,
+    scale_down: RefCell<Option<scale_down::PendingScaleDown>>,
     upgrade: upgrade::UpgradeState,
     metadata: RefCell<MetadataHistory>,
     next_periodic_check: Cell<Duration>,
@@ -740,6 +746,7 @@ impl Simulation {
             replication_queue: Arc::default(),
             schedule: RefCell::default(),
             inventory: Inventory::new(options.nodes),
+            scale_down: RefCell::default(),
             upgrade: upgrade::UpgradeState::default(),
             metadata: RefCell::default(),
             next_periodic_check: Cell::default(),
@@ -789,6 +796,7 @@ impl Simulation {
         self.create_tables()?;
         let context = self.workload_context();
         self.start_service_levels(&context)?;
+        self.start_monitoring(&context);
         for (workload, number) in self.clients() {
             context.active_clients.fetch_add(1, Ordering::SeqCst);
             let seed = self.cluster.random.next_u64();
@@ -822,6 +830,7 @@ impl Simulation {
             self.run_for(CHECK_INTERVAL)?;
         }
         self.check_invariants()?;
+        self.check_virtual_tables()?;
         self.check_service_levels()?;
         self.count_column_blocks();
         Ok(())
@@ -856,6 +865,7 @@ impl Simulation {
                 return Err(format!("simulation made no progress: {:?}", self.cluster.runtime));
             }
             self.apply_due_faults();
+            self.advance_scale_down();
             self.upgrade_refused_nodes()?;
             self.check_failures()?;
             if self.next_periodic_check.get() <= self.now() {

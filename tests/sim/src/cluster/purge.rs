@@ -117,7 +117,7 @@ impl Simulation {
     }
 
     /// Flushes and compacts `tables`, and describes those that still have tombstones.
-    fn compact_all(
+    pub(super) fn compact_all(
         &self,
         tables: &[(&str, &str)],
         deadline: Duration,

@@ -8,7 +8,7 @@ use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::net::Latency;
 
 use super::workload::client_ip;
-use super::{Fault, FaultKind, Simulation};
+use super::{Fault, FaultKind, Simulation, scale_down};
 use crate::harness::Machine;
 use crate::workload::locked;
 
@@ -180,6 +180,7 @@ impl Simulation {
                 machine.power_on();
             }
             (FaultKind::Decommission(_), true) => self.request_decommission(machine),
+            (FaultKind::ScaleDown(remaining), true) => self.request_scale_down(*remaining),
             (FaultKind::SetReplicationFactor(replicas), true) => {
                 self.request_replication_factor(*replicas)
             }
@@ -194,6 +195,7 @@ impl Simulation {
                 | FaultKind::FinalizeUpgrade(_)
                 | FaultKind::UseNewFeatures(_)
                 | FaultKind::Decommission(_)
+                | FaultKind::ScaleDown(_)
                 | FaultKind::SetReplicationFactor(_),
                 false,
             )
@@ -230,6 +232,7 @@ impl Simulation {
     pub(super) fn reconnect(&self, node: usize) {
         let ip = self.cluster.ip(node);
         let clients = self.clients().map(|(workload, number)| client_ip(workload, number));
+        let clients = clients.chain([scale_down::COMMAND_IP]);
         let peers = self.cluster.machines.iter().map(Machine::ip).chain(clients);
         for peer in peers.filter(|peer| *peer != ip) {
             self.cluster.network.heal(ip, peer);
@@ -293,6 +296,9 @@ fn primary_node(kind: &FaultKind) -> usize {
         | FaultKind::UseNewFeatures(node)
         | FaultKind::Join(node)
         | FaultKind::Decommission(node) => *node,
-        FaultKind::ClockJump(_) | FaultKind::SetReplicationFactor(_) | FaultKind::Incident(_) => 0,
+        FaultKind::ClockJump(_)
+        | FaultKind::ScaleDown(_)
+        | FaultKind::SetReplicationFactor(_)
+        | FaultKind::Incident(_) => 0,
     }
 }

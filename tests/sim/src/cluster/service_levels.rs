@@ -74,17 +74,6 @@ impl Simulation {
         self.options.mix.is_some_and(|mix| mix.service_levels)
     }
 
-    fn execute_until_ok(&self, statement: &str) -> Result<(), String> {
-        self.retry_until_ok(statement, || {
-            let (context, node) = (self.workload_context(), self.any_member());
-            let statement = statement.to_owned();
-            async move {
-                let mut operator = Inspector::connect(context, node).await?;
-                operator.execute(&statement, Consistency::One).await.map(drop)
-            }
-        })
-    }
-
     /// Creates the roles, and starts the operator that changes their levels.
     pub(super) fn start_service_levels(&self, context: &WorkloadContext) -> Result<(), String> {
         if !self.has_service_levels() {

@@ -18,6 +18,8 @@ use helenus_platform::runtime::{BoxFuture, Runtime};
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for connecting and the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Fragment of the error for a request that exceeds the rate limit of a partition.
+pub(crate) const RATE_LIMIT_ERROR: &str = "exceeded its per_partition_rate_limit";
 
 /// Reason a request failed.
 #[derive(Clone, Debug)]
@@ -43,6 +45,9 @@ impl std::fmt::Display for QueryError {
 pub(crate) fn classify_error(error: ErrorBody) -> QueryError {
     match &error.kind {
         ErrorKind::Unavailable { .. } | ErrorKind::Bootstrapping => QueryError::Rejected(error),
+        ErrorKind::Overloaded if error.message.contains(RATE_LIMIT_ERROR) => {
+            QueryError::Rejected(error)
+        }
         // The replication of a keyspace may change at any moment of a run.
         ErrorKind::Invalid if error.message.contains("differ in their replication") => {
             QueryError::Rejected(error)

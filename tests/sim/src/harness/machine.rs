@@ -108,6 +108,8 @@ pub struct Machine {
     status: SharedStatus,
     /// Whether a decommission was requested.
     should_leave: Arc<AtomicBool>,
+    /// Whether that decommission is part of a scale-down.
+    is_surplus: Cell<bool>,
     /// Whether a disk fault was injected since the last start.
     disk_failed: Arc<AtomicBool>,
     /// Whether inbound internode messages are reordered.
@@ -163,6 +165,7 @@ impl Machine {
             random: SeededRandom::new(random.next_u64()),
             status: Arc::default(),
             should_leave: Arc::default(),
+            is_surplus: Cell::default(),
             disk_failed: Arc::default(),
             reordering: Arc::default(),
             is_busy: Arc::default(),
@@ -188,6 +191,12 @@ impl Machine {
         *locked(&self.status) = NodeStatus::Starting;
         self.disk.heal();
         self.disk_failed.store(false, Ordering::SeqCst);
+        // A named node that has left would join again, which the orchestrator has to prevent.
+        let rejoin_marker = self.config.data_dir.join("REJOIN");
+        if self.is_surplus.get() && self.disk.exists(&rejoin_marker).unwrap_or(false) {
+            *locked(&self.status) = NodeStatus::Left;
+            return;
+        }
         let disk = self.blocking_io.watch(self.disk.for_process());
         let disk: Arc<dyn Disk> = match self.injected_bug {
             Some(injected_bug) => Arc::new(BuggyDisk { disk, bug: injected_bug }),
@@ -268,7 +277,7 @@ impl Machine {
                 };
             }),
         );
-        if self.should_leave.load(Ordering::SeqCst) {
+        if self.should_leave() && !self.is_surplus.get() {
             self.spawn_decommission();
         }
     }
@@ -307,6 +316,18 @@ impl Machine {
         if !self.should_leave.swap(true, Ordering::SeqCst) {
             self.spawn_decommission();
         }
+    }
+
+    /// Expects a scale-down to decommission the node.
+    pub(crate) fn mark_surplus(&self) {
+        self.is_surplus.set(true);
+        self.should_leave.store(true, Ordering::SeqCst);
+    }
+
+    /// Turns the machine off for good, whether or not its node knows that it has left.
+    pub(crate) fn remove(&self) {
+        self.kill();
+        *locked(&self.status) = NodeStatus::Left;
     }
 
     /// Spawns the decommission loop. Like an operator's command, it dies with the process.

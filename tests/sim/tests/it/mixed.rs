@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use helenus_fault_injection::InjectedFault;
-use helenus_sim::cluster::{Fault, FaultKind, Mix, Options, TransactionalMode, Workload, run};
+use helenus_sim::cluster::{
+    Fault, FaultKind, Mix, Options, TombstoneMode, TransactionalMode, Workload, run,
+};
 
 use crate::cluster::assert_passes;
 use crate::{env_number, seeds};
@@ -38,7 +40,7 @@ fn embedded_database_grows_under_mixed_faults() {
     let is_suitable = |options: &Options| {
         let Mix { starts_small, single_copy, faults, .. } = options.mix.unwrap();
         (starts_small && single_copy)
-            && (options.nodes == 1 && options.topology_changes)
+            && (options.nodes == 1 && options.topology_changes && !faults.scale_down)
             && !(faults.long_delay || faults.merging_restore)
     };
     let options = (0..).map(Options::mixed).find(is_suitable).unwrap();
@@ -83,8 +85,62 @@ fn mixed_seeds_scan_and_skip_column_blocks() {
     panic!("no seed had {unseen:?}");
 }
 
-/// Turns off the features of an embedded database and service levels, which would change the
-/// schedule of a chosen run.
+/// Runs the first short seed with only records that `is_suitable`, and expects all `events` in it.
+fn assert_covered(events: &[&str], is_suitable: impl Fn(&Options, &Mix) -> bool) {
+    let options = (0..).map(Options::mixed).find(|options| {
+        let mix = options.mix.unwrap();
+        options.workloads == Workload::Records.into()
+            && mix.faults.dead_node.is_none()
+            && !(mix.faults.clock_jump || mix.faults.long_delay || mix.faults.merging_restore)
+            && is_suitable(options, &mix)
+    });
+    let options = options.unwrap();
+    let report = run(&options);
+    assert_eq!(report.violations, [""; 0], "seed {}", options.seed);
+    for event in events {
+        assert!(report.events.get(*event) > Some(&0), "seed {}: no {event}", options.seed);
+    }
+}
+
+#[test]
+fn mixed_seeds_limit_rates_and_purge_at_once_or_never() {
+    let events = [
+        "requests over a rate limit",
+        "nodes that enforced a rate limit",
+        "records expired",
+        "tombstones kept",
+    ];
+    assert_covered(&events, |options, mix| {
+        let [first, second] = mix.record_tables;
+        (options.nodes, options.replication_factor) == (3, 3)
+            && (first.rate_limit && first.view)
+            && (first.tombstone_mode == TombstoneMode::Disabled && first.gc_grace.is_some())
+            && (second.tombstone_mode == TombstoneMode::Immediate && second.gc_grace.is_none())
+    });
+}
+
+#[test]
+fn mixed_seeds_scale_down_and_read_virtual_tables() {
+    assert_covered(&["nodes scaled down", "streams and repairs monitored"], |options, mix| {
+        options.nodes == 4 && mix.faults.scale_down && mix.monitoring
+    });
+}
+
+/// Turns off ScyllaDB's table options, monitoring and scale-downs, which would change the schedule
+/// of a run that finds a known bug.
+fn with_pinned_schedule(mut options: Options) -> Options {
+    let mix = options.mix.as_mut().unwrap();
+    mix.monitoring = false;
+    mix.faults.scale_down = false;
+    for table in &mut mix.record_tables {
+        table.rate_limit = false;
+        table.tombstone_mode = TombstoneMode::Repair;
+    }
+    options
+}
+
+/// Like [`with_pinned_schedule`], and turns off the features of an embedded database and service
+/// levels too.
 fn without_embedded_features(options: Options) -> Options {
     let mix = options.mix.map(|mix| Mix {
         starts_small: false,
@@ -92,7 +148,7 @@ fn without_embedded_features(options: Options) -> Options {
         service_levels: false,
         ..mix
     });
-    Options { mix, ..options }
+    with_pinned_schedule(Options { mix, ..options })
 }
 
 /// Returns a run in which a node stays down, and every kind of job has work that does not need it.
@@ -154,7 +210,7 @@ fn same_mixed_seed_gives_same_run() {
 /// To save time, it skips the seeds that have not drawn what the bug `needs`.
 fn assert_found(fault: InjectedFault, violation: &str, needs: impl Fn(&Options, &Mix) -> bool) {
     let first = env_number("SIM_FIRST").unwrap_or(0);
-    let candidates = (first..first + 1_000).map(Options::mixed);
+    let candidates = (first..first + 1_000).map(Options::mixed).map(with_pinned_schedule);
     let candidates = candidates.filter(|options| needs(options, &options.mix.unwrap()));
     for (index, options) in candidates.enumerate() {
         let report = fault.scope(|| run(&options));

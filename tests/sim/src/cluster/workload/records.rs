@@ -6,6 +6,9 @@
 //! row whose deletion was acknowledged. That holds for the table, its index, its view and a restored
 //! copy alike.
 
+mod rate_limit;
+mod tombstone_gc;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::wire::Consistency;
@@ -17,7 +20,9 @@ use super::{ClientTask, Inspector, bigint};
 use crate::cluster::mixed::ARCHIVE_URL;
 use crate::cluster::oracle::Timestamp;
 use crate::cluster::transaction::applied_flag;
-use crate::cluster::{Options, Simulation, TableFeatures, TransactionalMode, Workload};
+use crate::cluster::{
+    Options, Simulation, TableFeatures, TombstoneMode, TransactionalMode, Workload,
+};
 use crate::harness::client::{QueryError, QueryParams};
 use crate::harness::files_containing;
 use crate::workload::locked;
@@ -164,6 +169,14 @@ pub(in crate::cluster) fn create_tables(options: &Options) -> Vec<String> {
             cql += " AND compaction = {'class': 'TimeWindowCompactionStrategy', \
                     'compaction_window_unit': 'MINUTES', 'compaction_window_size': 1}";
         }
+        if features.rate_limit {
+            cql += &format!(" AND {}", rate_limit::OPTION);
+        }
+        match features.tombstone_mode {
+            TombstoneMode::Immediate => cql += &format!(" AND {}", tombstone_gc::IMMEDIATE),
+            TombstoneMode::Disabled => cql += &format!(" AND {}", tombstone_gc::DISABLED),
+            TombstoneMode::Repair | TombstoneMode::Alternating => {}
+        }
         statements.push(cql);
         if features.index {
             statements.push(format!("CREATE INDEX ON {name} (tag)"));
@@ -227,6 +240,7 @@ impl ClientTask {
                 drop(self.check_record_query(&query, Consistency::Quorum).await);
             }
         }
+        self.maybe_alternate_tombstone_mode().await;
     }
 
     fn random_index(&self, count: usize) -> usize {
@@ -235,6 +249,10 @@ impl ClientTask {
 
     fn is_transactional(&self, table: usize) -> bool {
         tables(&self.context.options)[table].transactional_mode != TransactionalMode::Off
+    }
+
+    fn purges_immediately(&self, table: usize) -> bool {
+        tables(&self.context.options)[table].tombstone_mode == TombstoneMode::Immediate
     }
 
     /// Executes a statement, which a node may reject as invalid if it `is_refusable`. A restore makes
@@ -264,14 +282,22 @@ impl ClientTask {
         let (mut rows, mut statements) = (Vec::new(), Vec::new());
         for &table in &targets {
             let tag = TAGS[self.random_index(TAGS.len())];
-            let (insert, deletion) = (Status::InFlight, Status::Absent);
+            let expires = self.purges_immediately(table) && self.random.next_bool(0.5);
+            let insert = Status::InFlight;
+            let deletion = if expires { Status::Unknown } else { Status::Absent };
             let records = &mut locked(&self.context.oracle).records;
             let p = records.rows.len();
             records.rows.push(Record { table, tag, timestamp, insert, deletion });
             rows.push(p);
             let condition = if is_conditional { " IF NOT EXISTS" } else { "" };
-            // No run lasts for a day, but the clocks may jump further.
-            let ttl = if self.random.next_bool(0.4) { " USING TTL 86400" } else { "" };
+            let ttl = if expires {
+                " USING TTL 2"
+            } else if self.random.next_bool(0.4) {
+                // No run lasts for a day, but the clocks may jump further.
+                " USING TTL 86400"
+            } else {
+                ""
+            };
             statements.push(format!(
                 "INSERT INTO {} (p, c, tag, v) VALUES ({p}, 0, '{tag}', {p}){condition}{ttl}",
                 table_name(table)
@@ -286,7 +312,10 @@ impl ClientTask {
             _ => statements.concat(),
         };
         let params = QueryParams { timestamp, ..QueryParams::new(Consistency::Quorum) };
+        let last = row_count - 1;
+        let is_exhausted = self.maybe_exhaust_limit(targets[last], rows[last]).await;
         let result = self.execute_on_records(&cql, params, false).await;
+        self.check_rate_limit(&cql, &result, is_exhausted && !cql.starts_with("BEGIN TRANSACTION"));
         let mut oracle = locked(&self.context.oracle);
         let status = match result {
             Ok(rows) if applied_flag(&rows) == Some(false) => {
@@ -311,7 +340,8 @@ impl ClientTask {
     fn begin_deletion(&self) -> Option<(usize, Record)> {
         let rows = &mut locked(&self.context.oracle).records.rows;
         let mut candidates: Vec<usize> = (0..rows.len()).collect();
-        candidates.retain(|p| rows[*p].can_be_deleted());
+        candidates
+            .retain(|p| rows[*p].can_be_deleted() && !self.purges_immediately(rows[*p].table));
         if self.random.next_bool(0.3)
             && candidates.iter().any(|p| rows[*p].insert == Status::Unknown)
         {
@@ -345,7 +375,9 @@ impl ClientTask {
         let earliest = if self.random.next_bool(0.5) { now } else { 0 };
         let timestamp = record.timestamp.map(|inserted| earliest.max(inserted + 1));
         let params = QueryParams { timestamp, ..QueryParams::new(Consistency::Quorum) };
+        self.maybe_exhaust_limit(record.table, p).await;
         let result = self.execute_on_records(&cql, params, false).await;
+        self.check_rate_limit(&cql, &result, true);
         let mut oracle = locked(&self.context.oracle);
         oracle.records.rows[p].deletion = match result {
             Ok(rows) if applied_flag(&rows) == Some(false) => {
@@ -396,7 +428,9 @@ impl ClientTask {
             let page = Some((page_rows, state.as_deref()));
             let params = QueryParams { page, ..QueryParams::new(consistency) };
             // A view is unreadable while it is built again.
-            let rows = self.execute_on_records(cql, params, cql.contains("_by_tag")).await?;
+            let result = self.execute_on_records(cql, params, cql.contains("_by_tag")).await;
+            self.check_rate_limit(cql, &result, cql.contains("WHERE p ="));
+            let rows = result?;
             found.extend(rows.iter().filter_map(|row| bigint(row[0])).map(|v| v as usize));
             state = rows.metadata.paging_state;
             if state.is_none() {
@@ -460,6 +494,12 @@ impl Simulation {
                 Ok(())
             }
         })?;
+        for (table, features) in tables.iter().enumerate() {
+            if features.rate_limit {
+                self.check_limits_are_enforced(table)?;
+            }
+            self.check_tombstone_mode(table)?;
+        }
         let mut purged = Vec::new();
         for (keyspace, features) in KEYSPACES.into_iter().zip(tables) {
             purged.extend(features.gc_grace.map(|_| (keyspace, "records")));
