@@ -3,6 +3,8 @@
 //! The commands are clients of the cluster, built on the driver's change stream. docs/cdc.md is the
 //! guide.
 #![expect(clippy::print_stdout, reason = "the command reports to its user")]
+// Computing the size of the nested futures, down to those of the Kafka client, exceeds the default.
+#![recursion_limit = "256"]
 
 mod envelope;
 mod error;
