@@ -169,7 +169,9 @@ impl OutageCheck<'_> {
         for keyspace in KEYSPACES {
             jobs.extend(self.start_jobs(keyspace)?.into_iter().map(|job| (keyspace, job)));
         }
-        let deadline = simulation.now() + JOBS_TIMEOUT;
+        // A range rests for three times as long as its repair took, which a fault can prolong.
+        let repair_rest = 3 * simulation.options.duration;
+        let deadline = simulation.now() + JOBS_TIMEOUT.max(repair_rest);
         while !jobs.is_empty() {
             let mut reasons = Vec::new();
             for (keyspace, job) in std::mem::take(&mut jobs) {
