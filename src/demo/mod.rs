@@ -201,7 +201,7 @@ async fn run_cluster(runtime: &dyn Runtime) -> Result<(), DemoError> {
     let mut cluster = Cluster::new()?;
     let start = async {
         let layout = cluster.start(runtime).await?;
-        let result = shop::create(layout.nodes[0].cql).await;
+        let result = shop::create(runtime, layout.nodes[0].cql).await;
         result.map_err(DemoError::SampleData)?;
         cluster.flush().map(|()| layout)
     };

@@ -29,9 +29,22 @@ pub(super) const SUGGESTIONS: &str = "  DESCRIBE TABLE shop.products;
   -- An aggregate, computed in parallel on the nodes. It reads every partition,
   -- so its warning about the partition key is expected
   SELECT category, count(*) AS products, sum(stock) AS in_stock FROM shop.products
-    GROUP BY category ORDER BY in_stock DESC ALLOW FILTERING;";
+    GROUP BY category ORDER BY in_stock DESC ALLOW FILTERING;
 
-const SCHEMA: [&str; 9] = [
+  -- A materialized view: the customers table, keyed by city instead of by id
+  SELECT id, name FROM shop.customers_by_city WHERE city = 'Lisbon' LIMIT 3;
+
+  -- A transaction across partitions: both balances change, or neither does
+  BEGIN TRANSACTION
+    LET card = (SELECT balance FROM shop.gift_cards WHERE id = 1)
+    IF card.balance >= 30 THEN
+      UPDATE shop.gift_cards SET balance -= 30 WHERE id = 1
+      UPDATE shop.gift_cards SET balance += 30 WHERE id = 2
+    END IF
+  COMMIT TRANSACTION;
+  SELECT * FROM shop.gift_cards WHERE id IN (1, 2);";
+
+const SCHEMA: [&str; 11] = [
     "CREATE KEYSPACE shop WITH replication = \
      {'class': 'NetworkTopologyStrategy', 'replication_factor': 3}",
     "CREATE TABLE shop.products \
@@ -42,6 +55,10 @@ const SCHEMA: [&str; 9] = [
      WITH OPTIONS = {'similarity_function': 'euclidean'}",
     "CREATE TABLE shop.product_views (product_id int PRIMARY KEY, views counter)",
     "CREATE TABLE shop.customers (id int PRIMARY KEY, name text, email text, city text)",
+    "CREATE MATERIALIZED VIEW shop.customers_by_city AS SELECT * FROM shop.customers \
+     WHERE city IS NOT NULL AND id IS NOT NULL PRIMARY KEY (city, id)",
+    "CREATE TABLE shop.gift_cards (id int PRIMARY KEY, balance int) \
+     WITH transactional_mode = 'full'",
     "CREATE TABLE shop.orders (customer_id int, order_id int, product_id int, quantity int, \
      placed_at timestamp, PRIMARY KEY (customer_id, order_id)) \
      WITH cdc = {'enabled': true, 'ttl': 600}",
@@ -83,6 +100,7 @@ const CITIES: [&str; 7] = ["Austin", "Berlin", "Lagos", "Lisbon", "Osaka", "Pune
 const PRODUCTS: u64 = (MATERIALS.len() * ITEMS.len()) as u64;
 const CUSTOMERS: u64 = (FIRST_NAMES.len() * LAST_NAMES.len()) as u64;
 const ORDERS: u64 = 20 * CUSTOMERS;
+const GIFT_CARDS: u64 = 5;
 const HOT_PRODUCT: u64 = 17;
 /// Above the default `guardrails.tombstone_warn_threshold`.
 const PARCELS: u64 = 1_200;
@@ -91,6 +109,8 @@ const PARCELS_WAITING: u64 = 6;
 
 const TICKS_PER_SECOND: u64 = 10;
 const PIPELINE_DEPTH: u64 = 100;
+const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const VIEW_POLLS_MAX: u32 = 200;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 struct Statement {
@@ -103,7 +123,7 @@ struct Statement {
     values: fn(u64, &SeededRandom) -> Vec<Vec<u8>>,
 }
 
-const STATEMENTS: [Statement; 13] = [
+const STATEMENTS: [Statement; 14] = [
     Statement {
         text: "INSERT INTO shop.products (id, name, category, price_cents, stock, color) \
                VALUES (?, ?, ?, ?, ?, ?)",
@@ -129,6 +149,12 @@ const STATEMENTS: [Statement; 13] = [
             let email = format!("{first}.{last}@example.com").to_lowercase();
             vec![int(id), format!("{first} {last}").into(), email.into(), pick(&CITIES, id).into()]
         },
+    },
+    Statement {
+        text: "INSERT INTO shop.gift_cards (id, balance) VALUES (?, 50)",
+        initial: GIFT_CARDS,
+        rate: 0,
+        values: |id, _| vec![int(id)],
     },
     Statement {
         text: "SELECT name, price_cents, stock FROM shop.products WHERE id = ?",
@@ -273,8 +299,8 @@ async fn execute(
     Ok(())
 }
 
-/// Creates the schema and the sample data.
-pub(super) async fn create(address: SocketAddr) -> Result<()> {
+/// Creates the schema and the sample data, and waits until the view can be read.
+pub(super) async fn create(runtime: &dyn Runtime, address: SocketAddr) -> Result<()> {
     let mut connection = connect(address).await?;
     for text in SCHEMA {
         connection.query(text, QueryOptions::default()).await?;
@@ -288,6 +314,14 @@ pub(super) async fn create(address: SocketAddr) -> Result<()> {
             execute(&mut connection, statement, numbers, &random).await?;
         }
     }
+    let read_view = "SELECT id FROM shop.customers_by_city LIMIT 1";
+    for _ in 0..VIEW_POLLS_MAX {
+        if connection.query(read_view, QueryOptions::default()).await.is_ok() {
+            return Ok(());
+        }
+        runtime.sleep(VIEW_POLL_INTERVAL).await;
+    }
+    connection.query(read_view, QueryOptions::default()).await?;
     Ok(())
 }
 
