@@ -122,7 +122,14 @@ def test_console_runs_cql_only_for_its_own_page(clean_project):
             post("cql", query, **headers)
 
 
-def test_drivers_discover_reachable_addresses(clean_project):
+def check_example_application(**options):
+    nodes = [container(node) for node in ADDRESSES]
+    wait_until(lambda: all(len(live_addresses(node)) == 3 for node in nodes), *nodes)
+    run(sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "examples/scooters",
+        "--database=127.0.0.1:9042", **options)
+
+
+def test_drivers_discover_reachable_addresses_and_the_example_runs(clean_project):
     """As on Docker Desktop, the client on the host can reach only the published ports."""
     compose("up", "-d", "--no-build")
     wait_ready(*map(container, ADDRESSES))
@@ -135,6 +142,7 @@ def test_drivers_discover_reachable_addresses(clean_project):
         with pytest.raises(AssertionError, match="timed out"):
             connect = f"import socket; socket.create_connection(('{ADDRESSES['node1']}', 9042), 0.3)"
             run(sys.executable, "-c", connect, group=group)
+        check_example_application(group=group)
         pid = run("docker", "inspect", "--format", "{{.State.Pid}}", sidecar).strip()
         pipe = dict(stdout=subprocess.PIPE, text=True)
         outside = subprocess.Popen([*probe, "127.0.0.1"], group=group, **pipe)
