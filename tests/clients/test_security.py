@@ -123,7 +123,7 @@ def test_guide(tmp_path):
     subnet = Subnet()
     address = subnet.address(1)
     section = guide.split("\n## ")[1].replace("10.0.0.1", address)
-    create, config, serve, use = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    create, config, serve, use = re.findall(r"```(?:sh|toml)\n(.*?)```", section, re.DOTALL)
     (tmp_path / "helenus").symlink_to(BINARY)
     env = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path), "HELENUS_HTTP_PORT": "0"}
     directory = tmp_path / "node1"
