@@ -17,6 +17,8 @@ CODE_OR_LINK = re.compile(
     r'^ *```.*?^ *```$|`[^`\n]*`|(?P<opening>\]\(|\bsrc="|\bhref=")(?P<target>[^\s)"#:]+)(?=[)"#])',
     re.MULTILINE | re.DOTALL,
 )
+# Instructions for tests/site, which belong neither in a page nor in the search index.
+TEST_DIRECTIVE = re.compile(r"^ *<!--\s*test:.*?-->", re.MULTILINE | re.DOTALL)
 # Other extensions are known to the highlighter as they are.
 LANGUAGES = {".rs": "rust", ".service": "ini", "": "text"}
 
@@ -40,7 +42,8 @@ def markdown(file):
         return f"# {file}\n\n{''.join(items)}"
     text = path.read_text(encoding="utf-8")
     if path.suffix == ".md":
-        return re.sub(r"^```cql$", "```sql", text, flags=re.MULTILINE)
+        text = TEST_DIRECTIVE.sub("", text)
+        return re.sub(r"^( *)```cql$", r"\1```sql", text, flags=re.MULTILINE)
     language = LANGUAGES.get(path.suffix, path.suffix[1:])
     return f"# {file}\n\n~~~~~~~~{language}\n{text.rstrip()}\n~~~~~~~~\n"
 

@@ -1,87 +1,116 @@
-"""Extracts the examples of a page, and follows them as a reader would.
+"""Extracts the examples of a page: its fenced blocks, and its `<!-- test: … -->` directives.
 
-The language of a fenced block determines what happens to it:
-
-| Block | Action |
-| --- | --- |
-| `cql` | Runs in `helenus shell`. Without an `output` block, it must print nothing |
-| `sh` | Runs in Bash and must succeed. `helenus serve` keeps running until the next one |
-| `output` | What the preceding block prints, apart from white space. `…` matches any text |
-| `syntax`, `text` | None |
-| Any other | Saved under the name that ends the preceding paragraph, as in "Save `app.py`:" |
-
-Suites run concurrently, so a reserved loopback address takes the place of 127.0.0.1.
+"Examples in the documentation" in docs/testing.md describes both. reader.py carries them out.
 """
 
 import dataclasses
-import os
 import pathlib
 import re
-import subprocess
-import sys
 import textwrap
-
-from launcher import CQL_PORT, DEADLINE_SECONDS, Subnet, is_listening, wait_for
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
-LOCALHOST = "127.0.0.1"
-# A command may download and compile a driver.
-COMMAND_SECONDS = 900
 LINE_WIDTH = 88
 
-BLOCK = re.compile(
-    r"^```(?P<language>\w*)\n(?P<code>.*?)^```\n(?:\n```output\n(?P<output>.*?)^```\n)?",
+BLOCK_OR_DIRECTIVE = re.compile(
+    r"^(?P<indent> *)(?P<fenced>```(?P<language>[^\n]*)\n(?P<code>.*?)^ *```\n)"
+    r"(?:\n *```output\n(?P<output>.*?)^ *```\n)?"
+    r"|^(?P<margin> *)<!--\s*test:(?P<directive>.*?)-->",
     re.MULTILINE | re.DOTALL,
 )
-
-WRAPPER = """#!/bin/sh
-case $1 in
-  serve) exec '{binary}' "$@" --listen {address} ;;
-  shell) exec '{binary}' "$@" {address} ;;
-  *) exec '{binary}' "$@" ;;
-esac
-"""
+# The pattern of each directive's argument.
+DIRECTIVES = {
+    "not run, because": r".+",
+    "run by": r"\S+",
+    "fails": r"",
+    "cql": r".+",
+    "sh": r".+",
+    "node": r".*",
+    "cluster": r".*",
+    "on": r"\d+",
+    "kill": r"\d+",
+    "replace": r".+\swith\s.+",
+}
+# The directives that apply to the next block.
+MARKS = ("not run, because", "run by", "fails")
 
 
 @dataclasses.dataclass
 class Example:
-    language: str
+    # The language of a block, or the name of a directive.
+    kind: str
     code: str
-    output: str | None
-    file_name: str | None
     # The nearest second-level heading, or None before the first.
     section: str | None
     line: int
+    is_directive: bool = False
+    must_fail: bool = False
+    output: str | None = None
+    file_name: str | None = None
+    indent: str = ""
     # The offsets of the `output` block, or of the place where it belongs.
-    output_span: tuple[int, int]
+    output_span: tuple[int, int] | None = None
 
 
 def extract(text):
+    """Returns the examples to run, and asserts that every other block is marked."""
     examples = []
-    for block in BLOCK.finditer(text):
-        if block["language"] in ("syntax", "text"):
-            continue
-        before = text[: block.start()]
+    mark = None
+    for match in BLOCK_OR_DIRECTIVE.finditer(text):
+        before = text[: match.start()]
         headings = re.findall(r"^## (.*)", before, re.MULTILINE)
-        file_name = re.search(r"`([\w./]+)`:\n\n\Z", before)
-        example = Example(
-            language=block["language"],
-            code=block["code"],
-            output=block["output"],
-            file_name=file_name[1] if file_name else None,
-            section=headings[-1] if headings else None,
-            line=before.count("\n") + 1,
-            output_span=(block.end("code") + len("```\n"), block.end()),
-        )
-        examples.append(example)
+        section = headings[-1] if headings else None
+        line = before.count("\n") + 1
+
+        if match["directive"] is not None:
+            directive = match["directive"].replace(f"\n{match['margin']}", "\n")
+            name, argument = parse_directive(directive.strip(), line)
+            if name in MARKS:
+                assert mark is None, f"line {line}: the next block already has a mark"
+                mark = name
+            else:
+                examples.append(Example(name, argument, section, line, is_directive=True))
+            continue
+
+        language = match["language"]
+        assert mark != "fails" or language == "sh", f"line {line}: `fails` needs an `sh` block"
+        if language not in ("syntax", "text") and mark in (None, "fails"):
+            assert language != "output", f"line {line}: the output does not follow a block"
+            file_name = re.search(r"`([\w./-]+)`:\n\n\Z", before)
+            assert file_name or language in ("cql", "sh"), f"line {line}: no file name or mark"
+            example = Example(
+                language, textwrap.dedent(match["code"]), section, line,
+                must_fail=mark == "fails",
+                output=match["output"],
+                file_name=file_name[1] if file_name else None,
+                indent=match["indent"],
+                output_span=(match.end("fenced"), match.end()),
+            )
+            examples.append(example)
+        mark = None
+    assert mark is None, f"no block follows the last `{mark}`"
     return examples
 
 
+def parse_directive(directive, line):
+    """Returns the name and the argument."""
+    for name, pattern in DIRECTIVES.items():
+        if match := re.fullmatch(rf"{name}\b\s*({pattern})", directive, re.DOTALL):
+            if name == "run by":
+                assert (ROOT / match[1]).is_file(), f"line {line}: there is no file {match[1]}"
+            return name, match[1]
+    raise AssertionError(f"line {line}: unknown directive: {directive}")
+
+
+def without_layout(output):
+    """Collapses white space and the rules of tables, whose widths depend on the addresses."""
+    return re.sub(r"-{3,}", "---", " ".join(output.split()))
+
+
 def matches(shown, actual):
-    parts = " ".join(shown.split()).split("…")
+    parts = without_layout(shown).split("…")
     pattern = ".*".join(re.escape(part) for part in parts)
-    return re.fullmatch(pattern, " ".join(actual.split())) is not None
+    return re.fullmatch(pattern, without_layout(actual)) is not None
 
 
 def output_block(output):
@@ -90,94 +119,9 @@ def output_block(output):
         return ""
     lines = []
     for line in output.strip("\n").splitlines():
-        if len(line) > LINE_WIDTH and line[0].isalpha():
+        if len(line) > LINE_WIDTH and line[0].isalpha() and "  " not in line:
             lines += textwrap.wrap(line, LINE_WIDTH, break_long_words=False, break_on_hyphens=False)
         else:
             lines.append(line.rstrip())
     body = re.sub(r"\n{3,}", "\n\n", "\n".join(lines))
     return f"\n```output\n{body}\n```\n"
-
-
-class Reader:
-    """An empty working directory with `helenus` on the PATH, and the node started in it."""
-
-    def __init__(self, directory, installs_packages):
-        self.installs_packages = installs_packages
-        self.subnet = Subnet()
-        self.address = self.subnet.address(1)
-        self.directory = directory / "work"
-        self.directory.mkdir()
-        self.log_path = directory / "node.log"
-        self.node = None
-        # Each block gets a new shell, so these carry the login and `USE` to the next one.
-        self.login = []
-        self.keyspace = []
-
-        wrapper = directory / "bin/helenus"
-        wrapper.parent.mkdir()
-        binary = os.environ["BINARY_UNDER_TEST"]
-        wrapper.write_text(WRAPPER.format(binary=binary, address=self.address))
-        wrapper.chmod(0o755)
-        self.environment = {**os.environ, "PATH": f"{wrapper.parent}:{os.environ['PATH']}"}
-
-    def follow(self, example):
-        """Carries out an example and returns what it printed."""
-        code = example.code.replace(LOCALHOST, self.address)
-        if example.language == "cql":
-            output = self.run_cql(code)
-        elif example.language == "sh":
-            output = self.run_commands(code)
-        else:
-            assert example.file_name, f"line {example.line}: the block has no file name"
-            path = self.directory / example.file_name
-            path.parent.mkdir(exist_ok=True)
-            path.write_text(code)
-            output = ""
-        return output.replace(self.address, LOCALHOST)
-
-    def run_cql(self, statements):
-        if self.node is None:
-            self.serve("helenus serve")
-        command = ["helenus", "shell", "--continue-on-error", *self.login, *self.keyspace]
-        result = self.run(command, input=statements, stderr=subprocess.STDOUT)
-        for keyspace in re.findall(r"^USE (\w+);", statements, re.MULTILINE):
-            self.keyspace = ["--keyspace", keyspace]
-        # The interactive shell does not print the position in a script.
-        return re.sub(r"^<stdin>:\d+:", "", result.stdout, flags=re.MULTILINE)
-
-    def run_commands(self, commands):
-        if commands.startswith("helenus serve"):
-            return self.serve(commands)
-        if commands.startswith("python3 -m venv") and not self.installs_packages:
-            (self.directory / ".venv").symlink_to(sys.prefix)
-            return ""
-        if commands.startswith("helenus shell"):
-            self.login = commands.split()[2:]
-        result = self.run(["bash", "-ec", commands], input="", stderr=subprocess.PIPE)
-        assert result.returncode == 0, commands + result.stdout + result.stderr
-        return result.stdout
-
-    def run(self, command, **options):
-        return subprocess.run(
-            command, cwd=self.directory, env=self.environment, stdout=subprocess.PIPE, text=True,
-            timeout=COMMAND_SECONDS, **options,
-        )
-
-    def serve(self, command):
-        """Starts or restarts the node, and returns the line that announces it."""
-        self.stop()
-        with self.log_path.open("w") as log:
-            self.node = subprocess.Popen(
-                ["bash", "-c", f"exec {command}"], cwd=self.directory, env=self.environment,
-                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, text=True,
-            )
-        announcement = self.node.stdout.readline()
-        assert announcement, f"the node stopped:\n{self.log_path.read_text()}"
-        wait_for(lambda: is_listening(self.address, CQL_PORT), "the node")
-        return announcement
-
-    def stop(self):
-        if self.node is not None:
-            self.node.terminate()
-            self.node.communicate(timeout=DEADLINE_SECONDS)
-            self.node = None

@@ -11,6 +11,9 @@ pytestmark = pytest.mark.extended
 SCREENSHOTS = ROOT / "target/site-screenshots"
 PAGES = [
     "index.html",
+    "how-it-works.html#quorums",
+    "emergencies.html",
+    "backup.html#undo-a-wrong-delete",
     "tutorial.html#write-and-read",
     "data-modelling.html#choose-a-consistency-level",
     "connect.html#java",
@@ -47,7 +50,7 @@ def assert_fits(tab):
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_page_does_not_scroll_sideways(site, tab, page):
+def test_no_page_scrolls_sideways(site, tab, page):
     tab.goto(f"{site.as_uri()}/{page}")
     save_screenshot(tab, page.split(".")[0].replace("/", "-"))
     assert_fits(tab)

@@ -1,9 +1,19 @@
-"""Runs the examples of the pages for application developers, and compares their output."""
+"""Runs the examples of the README and the guides, and compares their output."""
+
+import textwrap
 
 import pytest
-from examples import DOCS, ROOT, Reader, extract, matches, output_block
+from examples import DOCS, ROOT, extract, matches, output_block
+from reader import Reader
 
-REFERENCE = sorted(f"cql/{page.name}" for page in DOCS.glob("cql/*.md") if page.stem != "README")
+NOT_GUIDES = {"SUMMARY.md", "dependencies.md", "performance.md", "testing.md"}
+PAGES = [
+    str(page.relative_to(ROOT))
+    for page in sorted([ROOT / "README.md", *DOCS.glob("*.md"), *DOCS.glob("cql/*.md")])
+    if page.name not in NOT_GUIDES
+]
+# Its languages are tested one by one.
+CONNECT = "docs/connect.md"
 SLOW_LANGUAGES = ["Java", "Go", "Node.js", "Rust"]
 
 
@@ -14,45 +24,68 @@ def check_page(request, tmp_path):
     reader = Reader(tmp_path, installs_packages=request.config.getoption("--extended"))
 
     def check(name, section=None):
-        page = DOCS / name
+        page = ROOT / name
         text = page.read_text()
         examples = extract(text)
         if section:
             examples = [example for example in examples if example.section in (None, section)]
-        assert examples, f"docs/{name} has no examples"
 
+        report = ""
         differences = []
         for example in examples:
-            actual = reader.follow(example)
-            is_compared = example.language == "cql" or example.output is not None
-            if is_compared and not matches(example.output or "", actual):
-                differences.append((example, actual))
+            try:
+                actual = reader.follow(example)
+            except (AssertionError, TimeoutError) as error:
+                report = f"{name}:{example.line}:\n{example.code}\nfails:\n{error}\n"
+                break
+            is_compared = example.kind == "cql" or example.output is not None
+            if is_compared and not matches(reader.localize(example.output or ""), actual):
+                differences.append((example, reader.as_shown(actual)))
 
-        if update:
-            for example, actual in reversed(differences):
+        for example, actual in reversed(differences):
+            if update:
                 start, end = example.output_span
-                text = text[:start] + output_block(actual) + text[end:]
-            if differences:
+                block = textwrap.indent(output_block(actual), example.indent)
+                text = text[:start] + block + text[end:]
                 page.write_text(text)
-            return
-        report = ""
-        for example, actual in differences:
-            report += f"docs/{name}:{example.line}:\n{example.code}\n"
-            report += f"shows:\n{example.output or ''}\nbut prints:\n{actual}\n"
+            else:
+                report = (
+                    f"{name}:{example.line}:\n{example.code}\nshows:\n{example.output or ''}\n"
+                    f"but prints (accept it with --update):\n{actual}\n{report}"
+                )
         if report:
-            pytest.fail(f"{report}If the change is intended, run with --update.", pytrace=False)
+            pytest.fail(report, pytrace=False)
 
     yield check
-    reader.stop()
+    reader.close()
+
+
+def with_tier(page):
+    starts_cluster = "<!-- test: cluster" in (ROOT / page).read_text()
+    return pytest.param(page, marks=[pytest.mark.extended] if starts_cluster else [])
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_every_block_is_run_or_marked(page):
+    extract((ROOT / page).read_text())
 
 
 @pytest.mark.parametrize(
-    "page",
+    ("text", "error"),
     [
-        "tutorial.md", "from-sql.md", "data-modelling.md", "transactions.md", "service-levels.md",
-        *REFERENCE,
+        ("<!-- test: shell true -->\n", "unknown directive"),
+        ("<!-- test: not run, because -->\n", "unknown directive"),
+        ("<!-- test: run by tests/missing.py -->\n", "there is no file"),
+        ("<!-- test: fails -->\n", "no block follows"),
+        ("1. Run:\n\n   ```sql\n   SELECT\n   ```\n", "no file name or mark"),
     ],
 )
+def test_wrong_marks_are_detected(text, error):
+    with pytest.raises(AssertionError, match=error):
+        extract(text)
+
+
+@pytest.mark.parametrize("page", [with_tier(page) for page in PAGES if page != CONNECT])
 def test_page(check_page, page):
     check_page(page)
 
@@ -62,11 +95,11 @@ def test_page(check_page, page):
     ["Python", *(pytest.param(name, marks=pytest.mark.extended) for name in SLOW_LANGUAGES)],
 )
 def test_connection_example(check_page, language):
-    check_page("connect.md", language)
+    check_page(CONNECT, language)
 
 
 def test_every_connection_example_is_run():
-    examples = extract((DOCS / "connect.md").read_text())
+    examples = extract((ROOT / CONNECT).read_text())
     assert {example.section for example in examples} == {None, "Python", *SLOW_LANGUAGES}
 
 
@@ -91,7 +124,7 @@ def test_driver_version_is_the_tested_one(page, manifest, declaration, tested_de
     assert version(DOCS / page, declaration) == tested
 
 
-def test_comparison_ignores_only_white_space_and_ellipses():
+def test_comparison_ignores_only_layout_and_ellipses():
     assert matches("a | b\n… rows)", " a  |  b\n\n(2 rows)\n")
     assert not matches("a | b", "a | b | c")
     assert not matches("a.c", "abc")
