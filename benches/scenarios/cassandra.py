@@ -2,7 +2,6 @@
 
 Needs Linux, Java 17, Maven and an idle machine. Installs latte on first use, which needs the
 OpenSSL headers. Results and logs are saved under target/bench/ after every measurement.
-`chart` draws a complete single-node run.
 docs/performance.md describes the method.
 """
 
@@ -25,7 +24,6 @@ from harness.latte import PARTITION_ROWS, Latte, install_latte
 from harness.pipeline import query
 from harness.report import format_number, format_rounds, markdown_table, target_table
 from harness.systems import RUNNING, run_benchmark
-from scenarios import chart
 
 # `full` has 20 minutes on 2 cores: 720 s of timed runs, about 220 s of writes, 70 s of warm-up
 # and 140 s for everything else. That leaves no time for a separate load, so the write rounds
@@ -205,8 +203,6 @@ class Benchmark:
         with (self.output / "results.jsonl").open("a") as file:
             print(json.dumps(result), file=file)
         (self.output / "table.md").write_text(self.table(), encoding="utf-8")
-        options = {**vars(self.options), "throttled_rate": self.throttled_rate, "cores": CORES}
-        (self.output / "options.json").write_text(json.dumps(options, default=str))
 
     def measure_unthrottled(self, function):
         self.prepare(function, "warm-up", lambda cluster: self.warm_up(cluster, function))
@@ -265,7 +261,10 @@ class Benchmark:
         return {"requests": 1, "million_rows_per_second": rows / seconds / 1e6}
 
     def values(self, system, workload, metric):
-        return chart.select_values(self.results, system, workload, metric)
+        return [
+            result[metric] for result in self.results
+            if (result["system"], result["workload"]) == (system, workload)
+        ]
 
     def median(self, system, workload, metric):
         """Returns `None` until all rounds are complete."""

@@ -1,7 +1,7 @@
-"""Compares the CPU of two builds on the data sets of `footprint`.
+"""Measures the CPU of scans and requests on the data sets of `footprint`.
 
-The baseline loads and compacts each data set once, and its directories are cached. The other build
-compacts a copy of them, so each build reads its own format. The two then take turns.
+Each data set is loaded and compacted once, by the baseline if there is one, and its directories are
+cached. The measured build compacts a copy of them, so each build reads its own format.
 """
 
 import argparse
@@ -25,7 +25,7 @@ def parse_options():
         command.set_defaults(benchmark=f"columns-{name}", module=module)
         add_binary_option(command)
         add = command.add_argument
-        add("--baseline", type=existing_path, required=True, metavar="PATH", help="the other build")
+        add("--baseline", type=existing_path, metavar="PATH", help="an older build")
         add("--prepare-only", action="store_true", help=f"only load the data into {CACHE}")
         add("--rounds", type=int, choices=range(1, 10), default=ROUNDS, metavar="N")
         module.add_options(add)
@@ -40,9 +40,9 @@ def main():
     # The collector would traverse millions of rows again and again.
     gc.disable()
     try:
+        options.binary = options.binary or build_helenus()
         options.module.prepare(options)
         if not options.prepare_only:
-            options.binary = options.binary or build_helenus()
             print(options.module.measure(options).table(), end="", flush=True)
     finally:
         shutil.rmtree(systems.RUNNING, ignore_errors=True)

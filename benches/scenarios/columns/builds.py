@@ -1,4 +1,4 @@
-"""Runs two builds side by side, on copies of the same data directories."""
+"""Runs a build, or two side by side, on copies of the same data directories."""
 
 import concurrent.futures
 import contextlib
@@ -48,7 +48,7 @@ def cached(name, create):
 
 
 def prepare_image(options, size, load):
-    cluster = Build(options, "Image", options.baseline, IMAGE_HOST, size)
+    cluster = Build(options, "Image", options.baseline or options.binary, IMAGE_HOST, size)
     try:
         cluster.prepare_image(load)
     finally:
@@ -57,11 +57,13 @@ def prepare_image(options, size, load):
 
 @contextlib.contextmanager
 def start_builds(options, size):
-    """Yields the baseline and the current build, each with tables that it has compacted."""
-    baseline = Build(options, BASELINE, options.baseline, BASELINE_HOST, size)
+    """Yields the baseline, if any, and the current build, each with tables that it has compacted."""
     current = Build(options, CURRENT, options.binary, CURRENT_HOST, size)
+    builds = [current]
+    if options.baseline:
+        builds.insert(0, Build(options, BASELINE, options.baseline, BASELINE_HOST, size))
     with contextlib.ExitStack() as stack:
-        for build in (baseline, current):
+        for build in builds:
             progress(f"{build}: starting")
             stack.callback(build.discard)
             shutil.copytree(build.image, build.data, copy_function=systems.link_or_copy)
@@ -69,7 +71,7 @@ def start_builds(options, size):
         progress(f"{current}: compacting")
         current.admin_on_all("compact", "bench")
         current.wait_until_idle()
-        yield [baseline, current]
+        yield builds
 
 
 def send(session, requests, in_flight=IN_FLIGHT, rows=None):
