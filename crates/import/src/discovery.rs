@@ -31,6 +31,7 @@ const SCHEMA_FILE_NAME: &str = "schema.cql";
 const MANIFEST_FILE_NAME: &str = "manifest.json";
 /// The id of a system table is derived from its name.
 pub(crate) const DROPPED_COLUMNS: &str = "dropped_columns-5e7583b5f3f43af19a39b7e1d6f5f11f";
+pub(crate) const SCHEMA_TABLES: &str = "tables-afddfb9dbc1e30688056eed6c302ba09";
 const SYSTEM_KEYSPACES: [&str; 10] = [
     "system",
     "system_accord",
@@ -117,18 +118,26 @@ pub(crate) fn dropped_columns_dir(disk: &dyn Disk, dir: &Path) -> Result<Option<
     let is_table = |path: &&Path| file_name(path).and_then(strip_table_id).is_some();
     let Some(table) = dir.ancestors().take(3).find(is_table) else { return Ok(None) };
     let Some(data_dir) = table.ancestors().nth(2) else { return Ok(None) };
-    let mut path = data_dir.join("system_schema").join(DROPPED_COLUMNS);
-    let mut required = path.clone();
+    let exists = |path: &Path| disk.exists(path).map_err(ImportError::io("read", path));
+    let system_schema = data_dir.join("system_schema");
+    let live = system_schema.join(DROPPED_COLUMNS);
     if let Ok(tag) = dir.strip_prefix(table.join(SNAPSHOTS)) {
-        path = path.join(SNAPSHOTS).join(tag);
+        let snapshot = live.join(SNAPSHOTS).join(tag);
         // Only the manifest tells an empty table from an incomplete copy.
-        required = path.join(MANIFEST_FILE_NAME);
-    } else if dir != table {
-        // Incremental backups are copied without the live files, so those prove nothing.
+        return Ok(exists(&snapshot.join(MANIFEST_FILE_NAME))?.then_some(snapshot));
+    }
+    // Incremental backups are copied without the live files, so those prove nothing.
+    if dir != table || !exists(&live)? {
         return Ok(None);
     }
-    let exists = disk.exists(&required).map_err(ImportError::io("read", &required))?;
-    Ok(exists.then_some(path))
+    // The directory also exists if only its snapshots were copied. It shows that nothing was
+    // dropped only if the copy includes live files, which `system_schema.tables` always has.
+    for witness in [live.clone(), system_schema.join(SCHEMA_TABLES)] {
+        if exists(&witness)? && !sstables(disk, &witness)?.is_empty() {
+            return Ok(Some(live));
+        }
+    }
+    Ok(None)
 }
 
 struct Search<'a> {

@@ -244,7 +244,8 @@ impl ImportPlan {
              - If `SELECT * FROM system_schema.dropped_columns` on the source lists no column that \
              its table has again, pass --no-readded-columns\n\
              - Run `nodetool snapshot -t TAG system_schema` on one source node, with this \
-             snapshot's tag, and copy its directory system_schema beside the keyspace's\n\
+             snapshot's tag, and copy its directory system_schema beside the keyspace's. The \
+             table's files must still be in snapshots/TAG\n\
              - Replace each schema.cql with the output of `DESCRIBE TABLE {name} WITH INTERNALS`"
         ))
     }

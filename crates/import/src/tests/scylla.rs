@@ -312,13 +312,18 @@ fn a_generated_script_without_drops_needs_their_snapshot_or_a_confirmation() {
 }
 
 #[test]
-fn incremental_backups_do_not_rely_on_the_live_drops() {
-    let setup = without_internals();
-    setup.write(&drops_snapshot().join("manifest.json"), br#"{"files": []}"#);
-    let table = Path::new("/cassandra/shop/orders-5e7583b5f3f43af19a39b7e1d6f5f110");
-    let find = |dir: &Path| discovery::dropped_columns_dir(&*setup.disk, dir).unwrap();
-    assert!(find(table).is_some());
-    assert_eq!(find(&table.join("backups")), None);
+fn live_drops_count_only_for_live_files_and_only_if_they_were_copied() {
+    for witness in [discovery::DROPPED_COLUMNS, discovery::SCHEMA_TABLES] {
+        let setup = without_internals();
+        setup.write(&drops_snapshot().join("manifest.json"), br#"{"files": []}"#);
+        let table = Path::new("/cassandra/shop/orders-5e7583b5f3f43af19a39b7e1d6f5f110");
+        let find = |dir: &Path| discovery::dropped_columns_dir(&*setup.disk, dir).unwrap();
+        assert_eq!(find(table), None);
+
+        drops_sstable(&[]).write(&setup, &Path::new("/cassandra/system_schema").join(witness), 1);
+        assert_eq!(find(table).as_deref(), drops_snapshot().ancestors().nth(2));
+        assert_eq!(find(&table.join("backups")), None);
+    }
 }
 
 #[test]
