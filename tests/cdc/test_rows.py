@@ -28,6 +28,7 @@ WIDE = "CREATE TABLE t (k int, c int, s int STATIC, v int, PRIMARY KEY (k, c)) W
 # Verification would conceal a change that was missed, so most tests turn it off.
 NEVER = ["--verify-percent=0"]
 OFTEN = ["--verify-interval=1s", "--verify-percent=50"]
+CREATED_SETTINGS = {"cleanup.policy": "compact", "compression.type": "producer"}
 
 
 @pytest.fixture
@@ -429,7 +430,7 @@ def test_verification_yields_to_changes_and_resumes_after_a_restart(cdc, node, b
 def test_topic_that_deletes_rows_is_refused(cdc, node, admin):
     execute(node, SIMPLE)
     copy = Copy(cdc)
-    assert topic_settings(admin, cdc.table) == {"cleanup.policy": "compact"}
+    assert topic_settings(admin, cdc.table) == CREATED_SETTINGS
     copy.follow(node, "INSERT INTO t (k) VALUES (1)")
     copy.settle()
     copy.bridge.stop()
@@ -446,6 +447,37 @@ def test_topic_that_deletes_rows_is_refused(cdc, node, admin):
     copy.bridge.stop()
     configure(admin, cdc.table, {"retention.ms": "3600000"})
     Copy(cdc, "--allow-retention").follow(node, "INSERT INTO t (k) VALUES (2)")
+
+
+def test_topic_that_compresses_is_refused_until_it_is_deleted(cdc, node, admin):
+    execute(node, SIMPLE)
+    copy = Copy(cdc)
+    copy.settle()
+    configure(admin, cdc.table, {"cleanup.policy": "compact", "compression.type": "gzip"})
+    node.execute("INSERT INTO t (k) VALUES (1)")
+    copy.converge(lambda: table_rows(node))
+    copy.bridge.stop()
+    assert "Kafka compresses" in helenus(*copy.bridge.arguments, code=1)
+
+    # The stored record stays compressed, and a bridge without state must read it.
+    configure(admin, cdc.table, {"cleanup.policy": "compact", "compression.type": "producer"})
+    shutil.rmtree(copy.state)
+    assert "Kafka compresses" in helenus(*copy.bridge.arguments, code=1)
+    admin.delete_topics([cdc.table])
+    Copy(cdc).follow(node, "")
+
+
+def test_topic_that_is_deleted_under_the_bridge_is_published_again(cdc, node, admin):
+    execute(node, SIMPLE)
+    copy = Copy(cdc)
+    insert_rows(node, range(20), "old")
+    copy.follow(node, "")
+    copy.settle()
+    admin.delete_topics([cdc.table])
+    node.execute("INSERT INTO t (k) VALUES (20)")
+    copy.bridge.wait_for_log("Kafka has lost records")
+    copy.subscribe()
+    copy.follow(node, "")
 
 
 @extended
@@ -519,7 +551,7 @@ def test_rows_need_only_the_documented_permissions(cdc, broker, admin):
     copy = Copy(cdc, *login, verify=OFTEN, port=9094)
     copy.follow(session, "", "DELETE FROM t WHERE k = 1; INSERT INTO t (k) VALUES (2)")
     copy.bridge.wait_for_log("verification completed")
-    assert topic_settings(admin, cdc.table) == {"cleanup.policy": "compact"}
+    assert topic_settings(admin, cdc.table) == CREATED_SETTINGS
 
 
 LONG = "x" * 20_000

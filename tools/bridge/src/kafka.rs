@@ -114,6 +114,12 @@ pub enum KafkaError {
          with --allow-retention"
     )]
     SettingsDenied,
+    #[error(
+        "Kafka compresses its records, and the bridge cannot read those back. Name another topic \
+         with --topic, or delete this one. The bridge creates it with compression.type=producer, \
+         and publishes every row again"
+    )]
+    Compressed,
     #[error("the topic has no partitions yet")]
     NoPartitions,
     #[error("no response within {REQUEST_TIMEOUT:?}")]
@@ -158,6 +164,10 @@ impl PendingRecord {
 
 impl From<Error> for KafkaError {
     fn from(error: Error) -> Self {
+        // rskafka reports a codec that it was built without only as text.
+        if error.to_string().contains("Unimplemented compression") {
+            return KafkaError::Compressed;
+        }
         KafkaError::Client(Box::new(error))
     }
 }
@@ -170,7 +180,8 @@ impl KafkaError {
             | KafkaError::NoController
             | KafkaError::NoPartitions
             | KafkaError::Timeout => true,
-            KafkaError::DeletesRows { .. }
+            KafkaError::Compressed
+            | KafkaError::DeletesRows { .. }
             | KafkaError::SettingsDenied
             | KafkaError::SignalRejected(_)
             | KafkaError::Rejected(_) => false,
@@ -426,27 +437,29 @@ impl Producer {
             sasl: self.sasl.as_ref(),
             topic: &self.topic,
         };
-        let mut count = self.queues.len();
-        if count == 0 {
-            let find = || async {
-                let topic = client.list_topics().await?.into_iter().find(|t| t.name == self.topic);
-                Ok::<_, Error>(topic.map_or(0, |topic| topic.partitions.len()))
+        let is_first_connection = self.queues.is_empty();
+        let is_rows_mode = matches!(self.mode, Mode::Rows);
+        let find = || async {
+            let topic = client.list_topics().await?.into_iter().find(|t| t.name == self.topic);
+            Ok::<_, Error>(topic.map_or(0, |topic| topic.partitions.len()))
+        };
+        // Rows can be published again, so their topic is also restored if it is deleted meanwhile.
+        if (is_first_connection || is_rows_mode) && find().await? == 0 {
+            let settings: &[_] = match self.mode {
+                Mode::Changes => &[("cleanup.policy", "delete")],
+                Mode::Rows => &[("cleanup.policy", "compact"), ("compression.type", "producer")],
             };
-            if find().await? == 0 {
-                let cleanup_policy = match self.mode {
-                    Mode::Changes => "delete",
-                    Mode::Rows => "compact",
-                };
-                admin.create_topic(self.new_partitions, cleanup_policy).await?;
-                tracing::info!(topic = self.topic, cleanup_policy, "created the Kafka topic");
-            }
-            count = find().await?;
+            let partitions =
+                if is_first_connection { self.new_partitions } else { self.queues.len() as i32 };
+            admin.create_topic(partitions, settings).await?;
+            tracing::info!(topic = self.topic, ?settings, "created the Kafka topic");
         }
+        let count = if is_first_connection { find().await? } else { self.queues.len() };
         if count == 0 {
             return Err(KafkaError::NoPartitions);
         }
-        if matches!(self.mode, Mode::Rows) && !self.allows_retention {
-            admin.check_retention().await?;
+        if is_rows_mode && !self.allows_retention {
+            admin.check_settings().await?;
         }
         let open = |partition| {
             client.partition_client(&self.topic, partition, UnknownTopicHandling::Error)

@@ -42,11 +42,11 @@ impl KafkaAdmin<'_> {
     pub(super) async fn create_topic(
         &self,
         partitions: i32,
-        cleanup_policy: &str,
+        settings: &[(&str, &str)],
     ) -> Result<(), KafkaError> {
-        let policy = CreateTopicConfig {
-            name: String_("cleanup.policy".to_owned()),
-            value: NullableString(Some(cleanup_policy.to_owned())),
+        let config = |&(name, value): &(&str, &str)| CreateTopicConfig {
+            name: String_(name.to_owned()),
+            value: NullableString(Some(value.to_owned())),
             tagged_fields: None,
         };
         let topic = CreateTopicRequest {
@@ -54,7 +54,7 @@ impl KafkaAdmin<'_> {
             num_partitions: Int32(partitions),
             replication_factor: Int16(-1),
             assignments: Vec::new(),
-            configs: vec![policy],
+            configs: settings.iter().map(config).collect(),
             tagged_fields: None,
         };
         let request = CreateTopicsRequest {
@@ -70,8 +70,8 @@ impl KafkaAdmin<'_> {
         Ok(())
     }
 
-    /// Fails if the topic's settings let Kafka delete the last record of a key.
-    pub(super) async fn check_retention(&self) -> Result<(), KafkaError> {
+    /// Fails if the topic's settings let Kafka delete the last record of a key, or compress it.
+    pub(super) async fn check_settings(&self) -> Result<(), KafkaError> {
         let broker = self.connect_to_any().await?;
         let response = broker.request(DescribeConfigs(self.topic)).await.map_err(Error::from)?;
         if response.error == Some(ProtocolError::TopicAuthorizationFailed) {
@@ -87,6 +87,9 @@ impl KafkaAdmin<'_> {
                 brokers: self.brokers.join(","),
                 topic: self.topic.to_owned(),
             });
+        }
+        if !matches!(setting("compression.type"), "producer" | "uncompressed" | "") {
+            return Err(KafkaError::Compressed);
         }
         Ok(())
     }
