@@ -32,6 +32,9 @@ const CREATE_KEYSPACE: &str =
 struct Checks {
     /// The settings with which the nodes start.
     settings: Vec<String>,
+    /// The name of each node. Empty before release 0.10.0.
+    #[serde(default)]
+    node_names: Vec<String>,
     /// A moment that only the commit log archive reaches.
     restore_at: String,
     /// Holds in the data directories and after the restore.
@@ -92,11 +95,14 @@ fn open_data_directories(name: &str) {
     for (dir, checks) in recordings(name) {
         let addresses = [free_address(), free_address()];
         let seeds = seeds_setting(&addresses);
-        let mut settings = vec![seeds.as_str()];
-        settings.extend(checks.settings.iter().map(String::as_str));
         let mut nodes = Vec::new();
-        for (name, address) in ["node1", "node2"].into_iter().zip(addresses) {
-            nodes.push(Node::spawn_member(&dir.path().join(name), address, &settings));
+        for (index, address) in addresses.into_iter().enumerate() {
+            let name = checks.node_names.get(index).map(|name| format!("node_name={name}"));
+            let mut settings = vec![seeds.as_str()];
+            settings.extend(checks.settings.iter().map(String::as_str));
+            settings.extend(name.as_deref());
+            let node_dir = dir.path().join(format!("node{}", index + 1));
+            nodes.push(Node::spawn_member(&node_dir, address, &settings));
         }
         for node in &mut nodes {
             node.wait_until_ready();

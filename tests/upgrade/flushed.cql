@@ -112,3 +112,21 @@ CREATE MATERIALIZED VIEW filtered AS SELECT id, name FROM viewed
 INSERT INTO viewed (id, name, price) VALUES (1, 'matches', 20);
 INSERT INTO viewed (id, name, price) VALUES (2, 'matches later', 5);
 INSERT INTO viewed (id, name, price) VALUES (3, 'never matches', 5);
+
+CREATE TABLE accounts (id int PRIMARY KEY, balance int) WITH transactional_mode = 'full';
+BEGIN TRANSACTION
+    INSERT INTO accounts (id, balance) VALUES (1, 100)
+    INSERT INTO accounts (id, balance) VALUES (2, 0)
+COMMIT TRANSACTION;
+
+CREATE TABLE compact (p text, a text, b text, v int, PRIMARY KEY (p, a, b)) WITH COMPACT STORAGE;
+INSERT INTO compact (p, a, b, v) VALUES ('p', 'a', 'b', 1);
+INSERT INTO compact (p, a, v) VALUES ('p', 'a', 2);
+CREATE TABLE compact_static (p text PRIMARY KEY, v int) WITH COMPACT STORAGE;
+INSERT INTO compact_static (p, v) VALUES ('p', 1);
+
+-- `record` fills this table, and compacts it into column blocks.
+CREATE TABLE readings (
+    sensor int, at timestamp, celsius double, count bigint, state text, note text,
+    PRIMARY KEY (sensor, at)
+);

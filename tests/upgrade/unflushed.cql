@@ -30,3 +30,11 @@ INSERT INTO transactions (id, v) VALUES (2, 1) IF NOT EXISTS;
 
 INSERT INTO indexed (id, name, price) VALUES (4, 'b', 40);
 UPDATE viewed SET price = 30 WHERE id = 2;
+
+BEGIN TRANSACTION
+    LET payer = (SELECT balance FROM accounts WHERE id = 1)
+    IF payer.balance >= 30 THEN
+        UPDATE accounts SET balance -= 30 WHERE id = 1
+        UPDATE accounts SET balance += 30 WHERE id = 2
+    END IF
+COMMIT TRANSACTION;
