@@ -96,9 +96,8 @@ def draw(chart, page):
     }
     cells = [cell for group in groups.values() for cell in group]
     scale = BAR_WIDTH / max(number(cell, "high") for cell in cells)
-    note = f"{chart.unit}; lower is better."
-    if any(cell["low"] for cell in cells):
-        note += " Lines span the rounds."
+    has_ranges = any(cell["low"] for cell in cells)
+    note = f"{chart.unit}{', median and range' if has_ranges else ''}. Lower is better."
     elements = [
         text(MARGIN, 28, chart.title, ' font-size="16" font-weight="600"'),
         text(MARGIN, 48, note, ' fill="#4b5563"'),
