@@ -1,7 +1,7 @@
 """Measures a full repair of 100 differing rows, for Apache Cassandra and Helenus alternately.
 
 Also measures the latency of Helenus during scheduled repair. Needs Java 17, Maven and latte.
-docs/performance.md describes the method. With --incremental, it measures instead how much Helenus
+With --incremental, it measures instead how much Helenus
 reads to repair a table of which 1% was overwritten, and needs none of those tools.
 """
 
