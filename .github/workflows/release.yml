@@ -1,5 +1,5 @@
 # Pushing a tag such as v1.2.3 publishes the image to ghcr.io, and drafts a release with the files
-# of `cargo xtask dist`.
+# of `cargo xtask dist` and a binary for macOS. Windows has only the Rust driver, which is a crate.
 name: release
 
 on:
@@ -47,8 +47,36 @@ jobs:
           docker tag "helenus:${GITHUB_REF_NAME#v}" "$image"
           docker push "$image"
 
+  # The other artifacts are for Linux, so macOS gets only the binary, without profile guidance.
+  macos:
+    runs-on: macos-15
+    env:
+      RUSTUP_TOOLCHAIN: 1.95.0
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo build --locked --profile dist --features parquet
+      - name: Check the version, and run a statement
+        run: |
+          test "$(target/dist/helenus --version)" = "helenus ${GITHUB_REF_NAME#v}"
+          target/dist/helenus shell --embedded "$RUNNER_TEMP/data" -e 'CREATE KEYSPACE smoke'
+      - name: Make the archive
+        run: |
+          name=helenus-${GITHUB_REF_NAME#v}-macos-arm64
+          mkdir "$name"
+          cp target/dist/helenus LICENSE CHANGELOG.md config/helenus.toml "$name"
+          cp "$(rustc --print sysroot)/share/doc/rust/COPYRIGHT-library.html" "$name"
+          xtask/licenses > "$name/THIRD-PARTY-LICENSES.txt"
+          tar -czf "$name.tar.gz" "$name"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: macos
+          path: helenus-*-macos-arm64.tar.gz
+
   publish:
-    needs: build
+    needs: [build, macos]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

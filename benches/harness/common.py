@@ -20,7 +20,7 @@ DIST_BINARY = TARGET / "pgo/helenus"
 DIST_FEATURES = "parquet"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "helenus-bench"
 STARTED = time.monotonic()
-CORES = len(os.sched_getaffinity(0))
+CORES = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count()
 
 ROUNDS = 3
 IN_FLIGHT = 128
