@@ -121,7 +121,9 @@ def test_drops_that_scylladb_omits_come_from_its_system_table(source, source_dir
     source.execute("DROP KEYSPACE records")
     # The second import meets the table that the first has created.
     for _ in range(2):
-        assert "dropped" not in node.command(*import_arguments(tmp_path))
+        output = node.command(*import_arguments(tmp_path))
+        (warning,) = [line for line in output.splitlines() if "dropped" in line]
+        assert f"dropped column again of {KEYSPACE}.altered at timestamp {drops['again']}" in warning
         dataset.assert_matches(session, expected)
 
 
