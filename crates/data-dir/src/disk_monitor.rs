@@ -31,8 +31,9 @@ const CHECKS_PER_MEASUREMENT: u64 = 20;
 const LOW_SPACE_FACTOR: u64 = 4;
 
 /// What the operator should do about a full disk.
-pub const SPACE_REMEDY: &str = "grow the volume, or delete the snapshots, including those \
-    of dropped and truncated tables, with `helenus clearsnapshot --all`";
+pub const SPACE_REMEDY: &str = "grow the volume, remove other programs' files from it, or find \
+    snapshots that you no longer need with `helenus listsnapshots`, and delete them with \
+    `helenus clearsnapshot --tag NAME`";
 const LOG_SPACE_REMEDY: &str = "free or grow the volume of commit_log.directory";
 /// What the operator should do about a failed disk.
 pub const FAILURE_REMEDY: &str = "repair the disk and restart the node, or replace the node";
