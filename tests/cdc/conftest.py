@@ -38,10 +38,10 @@ def helenus(*arguments, code=0):
     return result.stderr if code else result.stdout
 
 
-def metric(name):
+def metric(name, address=METRICS):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    text = opener.open(f"http://{METRICS}/metrics").read().decode()
-    match = re.search(rf"^{name}{{.*}} (.*)$", text, re.MULTILINE)
+    text = opener.open(f"http://{address}/metrics").read().decode()
+    match = re.search(rf"^{name}(?:{{.*}})? (.*)$", text, re.MULTILINE)
     return match and float(match[1])
 
 

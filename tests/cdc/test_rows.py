@@ -427,6 +427,26 @@ def test_verification_yields_to_changes_and_resumes_after_a_restart(cdc, node, b
     assert abs(metric("helenus_cdc_rows_verified_timestamp_seconds") - time.time()) < 600
 
 
+def test_burst_in_one_partition_stays_within_its_rate_limit(cdc, broker):
+    cdc.hosts = SUBNET.address(7)
+    cdc.start_node(cdc.hosts, f"http.address={cdc.hosts}", "http.port=9180").wait()
+    node = cdc.stack.enter_context(connect(cdc.hosts))
+    create_keyspace(node, cdc.keyspace)
+    limit = "per_partition_rate_limit = {'max_reads_per_second': 60}"
+    node.execute(f"CREATE TABLE t (k int, c int, PRIMARY KEY (k, c)) WITH cdc = true AND {limit}")
+    copy = Copy(cdc)
+    copy.settle()
+    copy.bridge.stop()
+    for first in range(0, 500, 100):
+        inserts = ";".join(f"INSERT INTO t (k, c) VALUES (1, {first + c})" for c in range(100))
+        node.execute(f"BEGIN UNLOGGED BATCH {inserts} APPLY BATCH")
+    copy.bridge.start()
+    copy.follow(node, "")
+    # A resync can publish the rows before the bridge has looked up their changes.
+    copy.wait_for_commit()
+    assert metric("helenus_partition_rate_limited_total", f"{cdc.hosts}:9180") == 0
+
+
 def test_topic_that_deletes_rows_is_refused(cdc, node, admin):
     execute(node, SIMPLE)
     copy = Copy(cdc)
@@ -590,9 +610,22 @@ TABLES = {
         "BEGIN TRANSACTION INSERT INTO t (k, v) VALUES (1, [1, 2]) COMMIT TRANSACTION",
         "DELETE FROM t WHERE k = 1 IF EXISTS",
     ],
+    "transactional with large rows": [
+        "(k int, c int, v text, PRIMARY KEY (k, c)) WITH transactional_mode = 'full' AND",
+        ";".join(f"INSERT INTO t (k, c, v) VALUES (1, {c}, '{'v' * 90_000}')" for c in range(60)),
+        "DELETE FROM t WHERE k = 1 AND c < 30",
+    ],
+    "nested keys": [
+        "(k int, c frozen<tuple<int, text>>, d frozen<set<int>>, e text, s int STATIC, "
+        "PRIMARY KEY (k, c, d, e)) WITH CLUSTERING ORDER BY (c DESC, d ASC, e DESC) AND",
+        "INSERT INTO t (k, c, d, e) VALUES (1, (1, null), {}, '');"
+        "INSERT INTO t (k, c, d, e) VALUES (1, (1, 'a'), {2, 1}, 'e')",
+        "UPDATE t SET s = 1 WHERE k = 1",
+        "DELETE FROM t WHERE k = 1 AND c >= (0, '')",
+    ],
     "rate limit": [
         "(k int, c int, PRIMARY KEY (k, c)) "
-        "WITH per_partition_rate_limit = {'max_reads_per_second': 20} AND",
+        "WITH per_partition_rate_limit = {'max_reads_per_second': 2} AND",
         ";".join(f"INSERT INTO t (k, c) VALUES (1, {c})" for c in range(100)),
         "DELETE FROM t WHERE k = 1",
     ],

@@ -1,8 +1,12 @@
 //! One version of the table's schema: how its rows are selected, ordered and formatted.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::types::key::clustering::{self, KeyColumn};
 use cql_lite::types::names::maybe_quote;
-use cql_lite::types::serialization::nullable_list_elements;
+use cql_lite::types::serialization::{
+    CollectionBuilder, nullable_list_elements, put_length_prefixed,
+};
 use cql_lite::types::{CqlType, to_integer, validate};
 use cql_lite::wire::{ColumnSpec, Rows};
 use helenus_driver::cdc::{Change, ChangeLog, Operation, Source, Value};
@@ -20,6 +24,9 @@ type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Longer positions are cut. That keeps their order, and only adds rows to a [`Slice`].
 const POSITION_BYTES_MAX: usize = 512;
+/// The rows of one partition that a query selects with `IN`. It is small, because the guardrail
+/// `in_select_cartesian_product_fail_threshold` applies.
+const LOOKUP_ROWS_MAX: usize = 25;
 
 /// The rows of one partition between two byte-comparable positions, both inclusive.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +45,12 @@ pub(super) struct Row {
     pub(super) ttl: Option<i64>,
 }
 
+/// A query for the rows of some keys, and its bound values.
+pub(super) struct Lookup<'a> {
+    pub(super) text: &'a str,
+    pub(super) values: Vec<Vec<u8>>,
+}
+
 pub(super) struct Layout {
     /// Changes whenever the table or its log is replaced, or a schema change may alter rows.
     pub(super) fingerprint: Vec<u8>,
@@ -45,7 +58,9 @@ pub(super) struct Layout {
     /// Selects every column, and then their TTLs.
     pub(super) scan: String,
     /// For each number of key columns from 1, selects the first row that starts with them.
-    lookups: Vec<String>,
+    prefix_lookups: Vec<String>,
+    /// Selects the rows of one partition whose clustering values are in a list of tuples.
+    list_lookup: String,
     columns: Vec<Column>,
     specs: Vec<ColumnSpec>,
     partition_key_length: usize,
@@ -94,7 +109,12 @@ impl Layout {
         let lookup = |length: usize| {
             format!("{scan} WHERE {} = ? LIMIT 1", selectors[..length].join(" = ? AND "))
         };
-        let lookups = (1..=key_length).map(lookup).collect();
+        let prefix_lookups = (1..=key_length).map(lookup).collect();
+        let list_lookup = format!(
+            "{scan} WHERE {} = ? AND ({}) IN ?",
+            selectors[..partition_key_length].join(" = ? AND "),
+            selectors[partition_key_length..key_length].join(", "),
+        );
         let specs = nodes.result_columns(&scan).await?;
         if specs.len() != selectors.len() || partition_key_length == 0 {
             return Err(schema_changed());
@@ -103,7 +123,8 @@ impl Layout {
             fingerprint: hash(&[format!("{:?}", (id, log_id, dropped, masks, &specs))]),
             has_log: log_id.is_some(),
             scan,
-            lookups,
+            prefix_lookups,
+            list_lookup,
             columns,
             specs,
             partition_key_length,
@@ -122,9 +143,30 @@ impl Layout {
         self.accepts(&key_values(change, &change.clustering))
     }
 
-    /// Returns the query for `key`, unless the table cannot have it.
-    pub(super) fn lookup(&self, key: &RowKey) -> Option<&str> {
-        self.accepts(&key.values).then(|| self.lookups[key.values.len() - 1].as_str())
+    /// Returns queries for the first row that starts with each key that the table can have.
+    ///
+    /// The rows of a partition share queries. Otherwise a burst of changes would exhaust the
+    /// partition's `per_partition_rate_limit`, and hold up the changes of all others.
+    pub(super) fn lookups(&self, keys: &BTreeSet<RowKey>) -> Vec<Lookup<'_>> {
+        let mut lookups = Vec::new();
+        let mut partitions: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for RowKey { values, .. } in keys.iter().filter(|key| self.accepts(&key.values)) {
+            if self.has_clustering() && values.len() == self.key_length {
+                let (partition, clustering) = values.split_at(self.partition_key_length);
+                partitions.entry(partition).or_default().push(clustering);
+            } else {
+                let text = &self.prefix_lookups[values.len() - 1];
+                lookups.push(Lookup { text, values: values.clone() });
+            }
+        }
+        for (partition, clusterings) in partitions {
+            for chunk in clusterings.chunks(LOOKUP_ROWS_MAX) {
+                let mut values = partition.to_vec();
+                values.push(encode_tuples(chunk));
+                lookups.push(Lookup { text: &self.list_lookup, values });
+            }
+        }
+        lookups
     }
 
     /// Returns whether this schema would publish the key's row under the same Kafka key.
@@ -239,6 +281,19 @@ impl Layout {
         let ttl = ttls.into_iter().flatten().filter_map(to_integer).min();
         Ok(Row { key, json, ttl })
     }
+}
+
+/// Serializes a CQL list of tuples.
+fn encode_tuples(tuples: &[&[Vec<u8>]]) -> Vec<u8> {
+    let mut list = CollectionBuilder::new();
+    for components in tuples {
+        let mut tuple = Vec::new();
+        for component in *components {
+            put_length_prefixed(&mut tuple, Some(component));
+        }
+        list.element(&tuple);
+    }
+    list.finish()
 }
 
 fn key_values(change: &Change, clustering: &[Value]) -> Vec<Vec<u8>> {

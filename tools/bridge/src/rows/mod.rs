@@ -416,25 +416,21 @@ impl RowBridge<'_> {
         rows: &mut BTreeMap<String, Row>,
     ) -> Result<bool> {
         let mut is_confirmed = true;
-        let mut lookups = Vec::new();
-        for key in keys {
-            lookups.extend(layout.lookup(key).map(|text| (text, key, Cursor::new())));
-        }
+        let mut lookups: Vec<_> =
+            layout.lookups(keys).into_iter().map(|lookup| (lookup, Cursor::new())).collect();
         while !lookups.is_empty() {
             let mut requests = Vec::new();
-            for (text, key, cursor) in &lookups {
-                requests.push(PageRequest { text, values: &key.values, cursor });
+            for (lookup, cursor) in &lookups {
+                requests.push(PageRequest { text: lookup.text, values: &lookup.values, cursor });
             }
             let read = self.reader.read(&requests, self.state.progress.generation, purpose).await;
             let read = read.map_err(BridgeError::ReadRows)?;
             is_confirmed &= read.is_confirmed;
-            for ((text, key, _), page) in std::mem::take(&mut lookups).into_iter().zip(read.pages) {
+            for ((lookup, _), page) in std::mem::take(&mut lookups).into_iter().zip(read.pages) {
                 self.collect_rows(layout, &page, rows)?;
-                // A node that has passed many tombstones returns an empty page.
-                if page.is_empty()
-                    && let Some(cursor) = page.metadata.paging_state
-                {
-                    lookups.push((text, key, cursor));
+                // Large rows and many tombstones end a page early.
+                if let Some(cursor) = page.metadata.paging_state {
+                    lookups.push((lookup, cursor));
                 }
             }
         }

@@ -84,6 +84,16 @@ impl<'a> RowReader<'a> {
         self.clock.monotonic() >= self.confirm_at
     }
 
+    /// Returns `true` at most once in [`WARNING_INTERVAL`].
+    fn may_warn(&mut self) -> bool {
+        let now = self.clock.monotonic();
+        if now < self.warn_at {
+            return false;
+        }
+        self.warn_at = now + WARNING_INTERVAL;
+        true
+    }
+
     /// Reads at `ALL`, or else at `QUORUM`. `generation` is that of the last truncation.
     pub(super) async fn read(
         &mut self,
@@ -121,14 +131,17 @@ impl<'a> RowReader<'a> {
     }
 
     /// Returns the status of the coordinator, and then the first pages.
-    async fn send_to_all(&self, requests: &[PageRequest<'_>]) -> Result<Vec<Rows>> {
+    async fn send_to_all(&mut self, requests: &[PageRequest<'_>]) -> Result<Vec<Rows>> {
         let mut retries = 0;
         loop {
             match self.send(&[STATUS], requests, Consistency::All).await {
                 Err(error)
                     if error.code() == Some(OVERLOADED) && retries < OVERLOAD_RETRIES_MAX =>
                 {
-                    retries += 1
+                    retries += 1;
+                    if self.may_warn() {
+                        tracing::warn!(error = error.to_string(), "reads were rejected, retrying");
+                    }
                 }
                 result => return result,
             }
@@ -159,8 +172,7 @@ impl<'a> RowReader<'a> {
             let now = self.clock.monotonic();
             self.confirm_at =
                 now + CONFIRM_DELAY_MIN.max((now - started_at) * CONFIRM_DELAY_FACTOR);
-            if now >= self.warn_at {
-                self.warn_at = now + WARNING_INTERVAL;
+            if self.may_warn() {
                 tracing::warn!(reason, "reading at QUORUM; the keys stay pending");
             }
         }
