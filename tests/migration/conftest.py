@@ -35,6 +35,9 @@ def run_cassandra(directory, address, seed, *settings, is_small=True, version=No
     # JMX listens on 127.0.0.1, outside the subnet.
     jmx_port = free_port()
     environment = {"JAVA_OPTIONS": f"-Dcassandra.jmx.local.port={jmx_port}"}
+    if directory.joinpath("data").exists():
+        # A restarted node gives up if no peer has reconnected to it within the ring delay.
+        environment["JAVA_OPTIONS"] += " -Dcassandra.ring_delay_ms=60000"
     if version:
         environment["CASSANDRA_VERSION"] = version
     if is_small:

@@ -73,8 +73,9 @@ def test_diverged_replicas_and_a_node_down(target, migrate, tmp_path):
     with contextlib.ExitStack() as stack:
 
         def start(address):
-            settings = [
-                "auto_bootstrap: false", "hinted_handoff_enabled: false", "dynamic_snitch: false"]
+            settings = ["auto_bootstrap: false", "hinted_handoff_enabled: false"]
+            # Unlike SimpleSnitch, this one lets a coordinator read its own replica first.
+            settings += ["endpoint_snitch: RackInferringSnitch", "dynamic_snitch: false"]
             stack.enter_context(run_cassandra(tmp_path / address, address, FIRST, *settings))
 
         def stop(address):
