@@ -13,6 +13,7 @@ PAGES = [
     "index.html",
     "how-it-works.html#quorums",
     "emergencies.html",
+    "performance.html#bytes-per-row",
     "backup.html#undo-a-wrong-delete",
     "tutorial.html#write-and-read",
     "data-modelling.html#choose-a-consistency-level",
