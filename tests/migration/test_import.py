@@ -99,7 +99,9 @@ def test_snapshot_in_the_layout_of_scylladb(node, session, dictionary_bytes, tmp
     assert [name for (name,) in indexes] == ["by_smallint"]
 
 
-def test_drops_that_scylladb_omits_come_from_its_system_table(source, source_directory, node, session, tmp_path):
+def test_drops_that_scylladb_omits_come_from_its_system_table(
+    source, source_directory, node, session, tmp_path, tmp_path_factory,
+):
     expected = extract(SNAPSHOTS[0], tmp_path)
     (altered,) = tmp_path.glob(f"*/altered-*/snapshots/{TAG}")
     scylla_files.rewrite(altered)
@@ -119,6 +121,14 @@ def test_drops_that_scylladb_omits_come_from_its_system_table(source, source_dir
     system_table = tmp_path / "system_schema" / "dropped_columns-5e7583b5f3f43af19a39b7e1d6f5f11f"
     shutil.copytree(snapshot, system_table / "snapshots" / TAG)
     source.execute("DROP KEYSPACE records")
+
+    # Outside their snapshot's directory, nothing ties the table's files to these drops.
+    flat = tmp_path_factory.mktemp("flat")
+    shutil.copytree(altered, flat / KEYSPACE / altered.parents[1].name)
+    shutil.copytree(system_table.parent, flat / "system_schema")
+    rejected = node.try_command("import", flat, "--replication-factor", "1")
+    assert "must still be in snapshots/TAG" in rejected.stderr, rejected.stdout
+
     # The second import meets the table that the first has created.
     for _ in range(2):
         output = node.command(*import_arguments(tmp_path))
