@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select};
 use helenus_cluster::health::Condition;
 use helenus_config::Live;
 use helenus_coordinator::config::Timeouts;
@@ -117,7 +118,7 @@ impl ClockMonitor {
             let mut next_probe = Duration::ZERO;
             loop {
                 if self.store.may_pause_checks() {
-                    runtime.timeout(IDLE_CHECK_INTERVAL, clock.wait_until_suspect()).await;
+                    runtime.timeout(IDLE_CHECK_INTERVAL, self.wait_while_idle()).await;
                 } else {
                     runtime.sleep(CHECK_INTERVAL).await;
                 }
@@ -129,6 +130,14 @@ impl ClockMonitor {
             }
         };
         tasks.spawn("clock monitor", tasks.cancel_on_stop(Box::pin(run)));
+    }
+
+    /// Waits for a suspect clock or a first peer. With peers, a late check counts as a pause.
+    async fn wait_while_idle(&self) {
+        let store = &self.store;
+        let is_suspect = pin!(store.guarded_clock.wait_until_suspect());
+        let has_peers = pin!(store.metadata.signal().wait_until(|| !store.may_pause_checks()));
+        select(is_suspect, has_peers).await;
     }
 
     /// Returns whether the cluster is too small to outvote a clock. A joining node cannot tell until
