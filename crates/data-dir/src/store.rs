@@ -16,6 +16,7 @@ use helenus_platform::Platform;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::DiskLock;
 use helenus_platform::runtime::{Runtime, Stopped, Supervisor};
+use helenus_platform::signal::wait_for;
 use helenus_replica::Workers;
 use helenus_replica::local_tables::{self, LocalTable};
 use helenus_replica::outbox::Outbox;
@@ -223,7 +224,7 @@ impl LocalStore {
 
     /// Waits `interval` for the next run of a check that follows writes. If the node
     /// [may pause](Self::may_pause_checks) it, first waits for a write after `checked`, the
-    /// acknowledged position before the previous run.
+    /// acknowledged position before the previous run, or for a first peer.
     pub(crate) async fn await_next_check(
         &self,
         tasks: &Supervisor,
@@ -232,11 +233,14 @@ impl LocalStore {
     ) -> Result<(), Stopped> {
         if self.may_pause_checks() {
             let engine = &self.engine;
-            let has_changed =
-                || engine.acknowledged_position() != checked || engine.failure().is_some();
-            tasks
-                .wait(engine.watermark_signal().wait_until(has_changed), Some(IDLE_CHECK_INTERVAL))
-                .await?;
+            let is_due = || {
+                let has_changed =
+                    engine.acknowledged_position() != checked || engine.failure().is_some();
+                // With peers, a late check counts as a stalled disk.
+                (has_changed || !self.may_pause_checks()).then_some(())
+            };
+            let signals = [engine.watermark_signal(), self.metadata.signal()];
+            tasks.wait(wait_for(signals, is_due), Some(IDLE_CHECK_INTERVAL)).await?;
         }
         tasks.sleep(interval).await
     }

@@ -199,12 +199,13 @@ fn clients_wait_for_a_data_center_that_stays_down() {
     assert_eq!(run(&options).violations, [""; 0]);
 }
 
-/// Each node starts alone, and so with the rare clock checks of an embedded database.
+/// Each node starts alone, and so with the rare clock and disk checks of an embedded database.
 #[test]
-fn node_that_gains_peers_does_not_take_its_idle_time_for_a_pause() {
-    let options = Options::mixed(1_798_860_009);
-    assert!(options.mix.unwrap().starts_small);
-    assert_eq!(run(&options).violations, [""; 0]);
+fn node_that_gains_peers_does_not_take_its_idle_time_for_a_pause_or_a_stall() {
+    for options in [1_798_860_009, 1_798_860_091].map(Options::mixed) {
+        assert!(options.mix.unwrap().starts_small);
+        assert_eq!(run(&options).violations, [""; 0], "seed {}", options.seed);
+    }
 }
 
 #[test]
