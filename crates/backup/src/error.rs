@@ -1,6 +1,7 @@
 //! Backup and restore errors.
 
 use std::fmt::Display;
+use std::time::Duration;
 
 use helenus_cluster::feature_level::UnsupportedLevel;
 
@@ -57,6 +58,10 @@ pub enum BackupError {
     /// The key and the error of each chunk. The restore can try again without them.
     #[error("{} chunks of the commit log archive are missing or corrupt", .0.len())]
     LostChunks(Vec<(String, String)>),
+    /// No window has the moment, but one is still growing. It trails the archive by `write_timeout`,
+    /// which its backup has recorded.
+    #[error("{message}")]
+    NotYetArchived { message: String, write_timeout: Duration },
     #[error("cancelled")]
     Cancelled,
     #[error("malformed backup message: {0}")]

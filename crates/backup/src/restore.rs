@@ -121,13 +121,20 @@ async fn restore_to_moment(
     let [url] = options.urls.as_slice() else {
         return Err(BackupError::Rejected("--at needs exactly one repository".to_owned()));
     };
-    archive_recent_writes(runner, url, at_micros, task).await?;
-    task.set_activity("reading the repository");
+    let mut awaited = (context.write_timeout)();
+    archive_recent_writes(runner, url, at_micros, awaited, task).await?;
     let mut excluded = Vec::new();
     let mut warnings = Vec::new();
     loop {
+        task.set_activity("reading the repository");
         let source = match restore_point::open(context, url, options, at_micros, &excluded).await {
             Ok(source) => source,
+            // Writes could take longer when the backup was taken than they can now.
+            Err(BackupError::NotYetArchived { write_timeout, .. }) if write_timeout > awaited => {
+                awaited = write_timeout;
+                archive_recent_writes(runner, url, at_micros, awaited, task).await?;
+                continue;
+            }
             Err(error) if warnings.is_empty() => return Err(error),
             Err(error) => {
                 return Err(BackupError::Rejected(format!("{}\n{error}", warnings.join("\n"))));
@@ -154,10 +161,12 @@ async fn restore_to_moment(
 }
 
 /// Has the members archive their logs now, if this cluster's window may not reach `at_micros` yet.
+/// The window trails the archive by `write_timeout`.
 async fn archive_recent_writes(
     runner: &Arc<StepRunner>,
     url: &str,
     at_micros: i64,
+    write_timeout: Duration,
     task: &Task,
 ) -> Result<()> {
     let context = &runner.context;
@@ -166,9 +175,9 @@ async fn archive_recent_writes(
         return Ok(());
     }
     let now = context.clock.wall_micros();
-    let delay = micros(2 * config.archive_interval + (context.write_timeout)());
+    let delay = micros(2 * config.archive_interval + write_timeout);
     if (now.saturating_sub(delay)..=now).contains(&at_micros) {
-        let step = BackupStep::Archive(at_micros + micros((context.write_timeout)()) + 1);
+        let step = BackupStep::Archive(at_micros + micros(write_timeout) + 1);
         let members = steps::participants(&context.metadata.state());
         // The window shows whether enough of them succeeded.
         steps::run(runner, &members, |_| step.clone(), None, task).await?;

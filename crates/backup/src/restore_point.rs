@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use helenus_cluster::feature_level::{RequiredLevel, describe_release};
 use helenus_cluster::state::ClusterState;
@@ -62,6 +63,7 @@ pub(crate) async fn open(
     let mut timeline = Timeline::load(&*store, cluster, excluded).await?;
     let mut windows = Vec::new();
     let mut obstacle = None;
+    let mut write_timeout = None;
     for name in names.iter().rev().filter(|name| cluster_of(name) == cluster) {
         let manifest = match repository::load(&*store, name).await {
             Ok(manifest) => manifest,
@@ -89,6 +91,13 @@ pub(crate) async fn open(
             if relaxed.is_some_and(|all| all.intersection(is_restored).contains(at_micros)) {
                 obstacle = Some(describe_missing_batchlog(context, &timeline, at_micros));
             }
+            if let Some(base) = &manifest.archive
+                && !window.is_closed
+                && window.first <= at_micros
+            {
+                let recorded = Duration::from_micros(base.write_timeout_micros.unsigned_abs());
+                write_timeout.get_or_insert(recorded);
+            }
             windows.push(window);
             continue;
         }
@@ -108,7 +117,10 @@ pub(crate) async fn open(
     if clusters.len() > 1 {
         message += ". To use a backup of another cluster, name it with --backup";
     }
-    Err(BackupError::Rejected(message))
+    Err(match write_timeout {
+        Some(write_timeout) => BackupError::NotYetArchived { message, write_timeout },
+        None => BackupError::Rejected(message),
+    })
 }
 
 /// Fails if the archived cluster rose above `cluster_level` between its backup and `at_micros`.

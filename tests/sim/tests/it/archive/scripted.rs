@@ -1,5 +1,6 @@
 //! Schema changes, gaps, outages and pruning.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::Quorum;
@@ -168,6 +169,22 @@ fn write_after_the_snapshots_is_replayed_although_its_clock_is_slow() {
     cluster.run_for(Duration::from_secs(5));
     restore_copy(&cluster, moment(&cluster), "copy").unwrap();
     assert_eq!(keys(&cluster, "copy.t"), [0, 1]);
+}
+
+/// The window trails the archive by the longest timeout that was in use during the backup.
+#[test]
+fn restore_waits_for_the_write_timeout_that_its_backup_recorded() {
+    let (cluster, _repository) =
+        start_archiving(3, |config| config.timeouts.write = Duration::from_secs(2));
+    run(&cluster, "INSERT INTO k.t (a, v) VALUES (1, 1) USING TIMEOUT 6s");
+    cluster.admin(0, Backup { url: URL.into(), action: BackupAction::Create }).unwrap();
+    // Only the latest backup remains, and the long timeout is forgotten.
+    let prune = BackupAction::Prune { keep: NonZeroUsize::new(1) };
+    cluster.admin(0, Backup { url: URL.into(), action: prune }).unwrap();
+    cluster.run_for(Duration::from_secs(120));
+    insert(&cluster, 2);
+    restore_copy(&cluster, moment(&cluster), "copy").unwrap();
+    assert_eq!(keys(&cluster, "copy.t"), [0, 1, 2]);
 }
 
 #[test]
