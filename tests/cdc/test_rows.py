@@ -6,10 +6,13 @@ import json
 import os
 import random
 import shutil
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cassandra import ConsistencyLevel
+from cassandra.cluster import NoHostAvailable
 from cassandra.query import SimpleStatement
 from conftest import (
     BROKER, METRICS, PARTITIONS, PASSWORD, SUBNET, Topic, connect, create_keyspace, execute,
@@ -445,6 +448,42 @@ def test_burst_in_one_partition_stays_within_its_rate_limit(cdc, broker):
     # A resync can publish the rows before the bridge has looked up their changes.
     copy.wait_for_commit()
     assert metric("helenus_partition_rate_limited_total", f"{cdc.hosts}:9180") == 0
+
+
+def test_partition_over_its_rate_limit_does_not_hold_up_the_others(cdc, node, broker):
+    limit = "per_partition_rate_limit = {'max_reads_per_second': 1}"
+    node.execute(f"CREATE TABLE t (k int, c int, PRIMARY KEY (k, c)) WITH cdc = true AND {limit}")
+    copy = Copy(cdc)
+    copy.settle()
+    copy.follow(node, "INSERT INTO t (k, c) VALUES (1, -1)")
+    reader = cdc.stack.enter_context(connect(*cdc.hosts.split(",")))
+    is_done = threading.Event()
+
+    def exceed_the_limit():
+        while not is_done.is_set():
+            with contextlib.suppress(NoHostAvailable):
+                reader.execute(f"SELECT * FROM {cdc.keyspace}.t WHERE k = 1")
+
+    with ThreadPoolExecutor() as pool:
+        reading = pool.submit(exceed_the_limit)
+        try:
+            # The bridge needs twenty reads for these rows, and nearly all its reads are rejected.
+            for first in range(0, 500, 100):
+                inserts = ";".join(f"INSERT INTO t (k, c) VALUES (1, {first + c})" for c in range(100))
+                node.execute(f"BEGIN UNLOGGED BATCH {inserts} APPLY BATCH")
+            node.execute("DELETE FROM t WHERE k = 1 AND c = -1")
+            copy.bridge.wait_for_log("rejected")
+            node.execute("INSERT INTO t (k, c) VALUES (2, 0)")
+            copy.bridge.wait_for(lambda: {"k": 2, "c": 0} in copy.rows())
+            assert copy.is_pending()
+        finally:
+            is_done.set()
+        reading.result()
+    # The rejected rows follow, also after a crash. Only a change of columns would start a resync.
+    copy.bridge.kill()
+    node.execute("ALTER TABLE t WITH per_partition_rate_limit = {}")
+    copy.bridge.start()
+    copy.follow(node, "")
 
 
 def test_topic_that_deletes_rows_is_refused(cdc, node, admin):

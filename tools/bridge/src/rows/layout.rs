@@ -49,6 +49,8 @@ pub(super) struct Row {
 pub(super) struct Lookup<'a> {
     pub(super) text: &'a str,
     pub(super) values: Vec<Vec<u8>>,
+    /// The keys that the query reads.
+    pub(super) keys: Vec<&'a RowKey>,
 }
 
 pub(super) struct Layout {
@@ -146,24 +148,26 @@ impl Layout {
     /// Returns queries for the first row that starts with each key that the table can have.
     ///
     /// The rows of a partition share queries. Otherwise a burst of changes would exhaust the
-    /// partition's `per_partition_rate_limit`, and hold up the changes of all others.
-    pub(super) fn lookups(&self, keys: &BTreeSet<RowKey>) -> Vec<Lookup<'_>> {
+    /// partition's `per_partition_rate_limit`.
+    pub(super) fn lookups<'a>(&'a self, keys: &'a BTreeSet<RowKey>) -> Vec<Lookup<'a>> {
         let mut lookups = Vec::new();
         let mut partitions: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for RowKey { values, .. } in keys.iter().filter(|key| self.accepts(&key.values)) {
+        for key in keys.iter().filter(|key| self.accepts(&key.values)) {
+            let values = &key.values;
             if self.has_clustering() && values.len() == self.key_length {
-                let (partition, clustering) = values.split_at(self.partition_key_length);
-                partitions.entry(partition).or_default().push(clustering);
+                partitions.entry(&values[..self.partition_key_length]).or_default().push(key);
             } else {
                 let text = &self.prefix_lookups[values.len() - 1];
-                lookups.push(Lookup { text, values: values.clone() });
+                lookups.push(Lookup { text, values: values.clone(), keys: vec![key] });
             }
         }
-        for (partition, clusterings) in partitions {
-            for chunk in clusterings.chunks(LOOKUP_ROWS_MAX) {
+        for (partition, keys) in partitions {
+            for chunk in keys.chunks(LOOKUP_ROWS_MAX) {
+                let clusterings: Vec<_> =
+                    chunk.iter().map(|key| &key.values[partition.len()..]).collect();
                 let mut values = partition.to_vec();
-                values.push(encode_tuples(chunk));
-                lookups.push(Lookup { text: &self.list_lookup, values });
+                values.push(encode_tuples(&clusterings));
+                lookups.push(Lookup { text: &self.list_lookup, values, keys: chunk.to_vec() });
             }
         }
         lookups

@@ -43,6 +43,8 @@ const BUSY_WAIT: Duration = Duration::from_millis(2);
 /// A schema change fails the reads that it overtakes, so only a lasting rejection is an error.
 const REJECTIONS_MAX: u32 = 10;
 const REJECTION_DELAY: Duration = Duration::from_millis(200);
+/// The wait before a read that was rejected as overload is repeated.
+const OVERLOAD_DELAY_SECONDS: i64 = 1;
 const BATCH_EVENTS_MAX: usize = 4096;
 
 pub(super) struct RowOptions<'a> {
@@ -81,6 +83,7 @@ pub(super) async fn run(
         verifier,
         pending_cursor: None,
         has_new_pending: true,
+        deferred_until: None,
     };
     let result = supervise(&options.acknowledged, runtime, async |stop| {
         match select(stop, Box::pin(bridge.run())).await {
@@ -115,6 +118,8 @@ struct RowBridge<'a> {
     pending_cursor: Option<Cursor>,
     /// Whether a read was unconfirmed since that round began.
     has_new_pending: bool,
+    /// The cluster time for which the latest rejected read is scheduled, until it is repeated.
+    deferred_until: Option<i64>,
 }
 
 impl RowBridge<'_> {
@@ -305,10 +310,13 @@ impl RowBridge<'_> {
         if self.reader.may_confirm() {
             is_busy |= self.retry_pending().await?;
         }
-        if let Some((keys, last_slot)) = self.state.due_keys(self.reader.cluster_time()).await? {
+        let time = self.reader.cluster_time();
+        if let Some((keys, last_slot)) = self.state.due_keys(time).await? {
             self.refresh(&keys, Purpose::Change).await?;
             self.state.unschedule(last_slot).await?;
             is_busy = true;
+        } else if self.deferred_until < Some(time) {
+            self.deferred_until = None;
         }
         self.report_backlog(!is_busy);
         Ok(is_busy)
@@ -317,7 +325,8 @@ impl RowBridge<'_> {
     fn report_backlog(&self, is_idle: bool) {
         let progress = &self.state.progress;
         let cursors = [&progress.sweep, &progress.scan, &progress.rescan, &self.pending_cursor];
-        if self.has_new_pending || cursors.iter().any(|cursor| cursor.is_some()) {
+        let has_deferred = self.deferred_until.is_some();
+        if self.has_new_pending || has_deferred || cursors.iter().any(|cursor| cursor.is_some()) {
             self.options.pending.set(1);
         } else if is_idle {
             self.options.pending.set(0);
@@ -381,9 +390,13 @@ impl RowBridge<'_> {
         let request = PageRequest { text: &layout.scan, values: &[], cursor };
         let read = self.reader.read(&[request], self.state.progress.generation, purpose).await;
         let read = read.map_err(BridgeError::ReadRows)?;
+        let Some(page) = &read.pages[0] else {
+            self.client.runtime.sleep(REJECTION_DELAY).await;
+            return Ok(ScannedPage { rows: 0, next: Some(cursor.to_vec()), is_confirmed: true });
+        };
         let mut rows = BTreeMap::new();
-        self.collect_rows(&layout, &read.pages[0], &mut rows)?;
-        let next = read.pages[0].metadata.paging_state.clone();
+        self.collect_rows(&layout, page, &mut rows)?;
+        let next = page.metadata.paging_state.clone();
         let page = ScannedPage { rows: rows.len(), next, is_confirmed: read.is_confirmed };
         self.publish(Vec::new(), rows, read.is_confirmed, purpose).await?;
         Ok(page)
@@ -399,7 +412,7 @@ impl RowBridge<'_> {
             if let Some(layout) = self.layout.clone() {
                 // A partition's first row hides its static row, and deleting the last reveals it.
                 keys.extend(batch.iter().filter_map(|key| layout.static_key(key)));
-                is_confirmed = self.look_up(&layout, &keys, purpose, &mut rows).await?;
+                is_confirmed = self.look_up(&layout, &mut keys, purpose, &mut rows).await?;
             }
             self.publish(Vec::from_iter(keys), rows, is_confirmed, purpose).await?;
             are_confirmed &= is_confirmed;
@@ -408,14 +421,18 @@ impl RowBridge<'_> {
     }
 
     /// Adds the first row that starts with each key. Returns whether all reads are confirmed.
+    ///
+    /// A key whose read is rejected is removed from `keys` and scheduled for later, so that a
+    /// partition over its rate limit does not hold up the others.
     async fn look_up(
         &mut self,
         layout: &Layout,
-        keys: &BTreeSet<RowKey>,
+        keys: &mut BTreeSet<RowKey>,
         purpose: Purpose,
         rows: &mut BTreeMap<String, Row>,
     ) -> Result<bool> {
         let mut is_confirmed = true;
+        let mut deferred = Vec::new();
         let mut lookups: Vec<_> =
             layout.lookups(keys).into_iter().map(|lookup| (lookup, Cursor::new())).collect();
         while !lookups.is_empty() {
@@ -427,6 +444,10 @@ impl RowBridge<'_> {
             let read = read.map_err(BridgeError::ReadRows)?;
             is_confirmed &= read.is_confirmed;
             for ((lookup, _), page) in std::mem::take(&mut lookups).into_iter().zip(read.pages) {
+                let Some(page) = page else {
+                    deferred.extend(lookup.keys.into_iter().cloned());
+                    continue;
+                };
                 self.collect_rows(layout, &page, rows)?;
                 // Large rows and many tombstones end a page early.
                 if let Some(cursor) = page.metadata.paging_state {
@@ -434,7 +455,21 @@ impl RowBridge<'_> {
                 }
             }
         }
+        for key in &deferred {
+            keys.remove(key);
+        }
+        self.defer(&deferred).await?;
         Ok(is_confirmed)
+    }
+
+    async fn defer(&mut self, keys: &[RowKey]) -> Result<()> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let time = self.reader.cluster_time().saturating_add(OVERLOAD_DELAY_SECONDS);
+        self.deferred_until = Some(time);
+        let updates: Vec<_> = keys.iter().map(|key| (key, Update::Schedule(time))).collect();
+        self.state.update(&updates).await
     }
 
     fn collect_rows(

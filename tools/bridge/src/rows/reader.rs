@@ -18,8 +18,8 @@ const CONFIRM_DELAY_MIN: Duration = Duration::from_secs(1);
 const CONFIRM_DELAY_FACTOR: u32 = 4;
 /// The protocol's error code for an overloaded node, and for a partition's rate limit.
 const OVERLOADED: i32 = 0x1001;
-const OVERLOAD_RETRIES_MAX: u32 = 10;
-const OVERLOAD_DELAY: Duration = Duration::from_secs(1);
+/// More rejections in a row suggest an overloaded replica, which `QUORUM` can do without.
+const REJECTIONS_AT_ALL_MAX: u32 = 10;
 /// Leaves room for [`STATUS`].
 const WINDOW_MAX: usize = Pool::IN_FLIGHT_MAX - 1;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -36,9 +36,19 @@ pub(super) enum Purpose {
 }
 
 pub(super) struct Pages {
-    /// In the order of the requests.
-    pub(super) pages: Vec<Rows>,
+    /// In the order of the requests. `None` stands for a request that was rejected as overload.
+    pub(super) pages: Vec<Option<Rows>>,
     pub(super) is_confirmed: bool,
+}
+
+impl Pages {
+    /// Converts a result of [`RowReader::send`].
+    fn new(pages: Option<Vec<Rows>>, is_confirmed: bool) -> Pages {
+        match pages {
+            Some(pages) => Pages { pages: pages.into_iter().map(Some).collect(), is_confirmed },
+            None => Pages { pages: vec![None], is_confirmed },
+        }
+    }
 }
 
 pub(super) struct RowReader<'a> {
@@ -46,7 +56,9 @@ pub(super) struct RowReader<'a> {
     log: &'a ChangeLog,
     clock: RealClock,
     confirm_at: Duration,
-    warn_at: Duration,
+    warn_at: Cell<Duration>,
+    /// The requests at `ALL` that were rejected since the last one that succeeded.
+    rejections: u32,
     /// A node's Unix time minus the monotonic clock, in milliseconds.
     clock_offset: i64,
     /// The requests that are sent at once. One failure fails them all, so each halves the window.
@@ -61,7 +73,8 @@ impl<'a> RowReader<'a> {
             log,
             clock,
             confirm_at: Duration::ZERO,
-            warn_at: Duration::ZERO,
+            warn_at: Cell::new(Duration::ZERO),
+            rejections: 0,
             clock_offset: 0,
             window: Cell::new(WINDOW_MAX),
         }
@@ -85,12 +98,12 @@ impl<'a> RowReader<'a> {
     }
 
     /// Returns `true` at most once in [`WARNING_INTERVAL`].
-    fn may_warn(&mut self) -> bool {
+    fn may_warn(&self) -> bool {
         let now = self.clock.monotonic();
-        if now < self.warn_at {
+        if now < self.warn_at.get() {
             return false;
         }
-        self.warn_at = now + WARNING_INTERVAL;
+        self.warn_at.set(now + WARNING_INTERVAL);
         true
     }
 
@@ -111,41 +124,35 @@ impl<'a> RowReader<'a> {
         Ok(result)
     }
 
-    /// Sends `prefix` and as many of `requests` as fit the window.
+    /// Sends `prefix` and as many of `requests` as fit the window. Returns `None` if the first
+    /// request is rejected as overload even when it is sent alone.
     async fn send(
         &self,
         prefix: &[PageRequest<'_>],
         requests: &[PageRequest<'_>],
         consistency: Consistency,
-    ) -> Result<Vec<Rows>> {
-        let window = self.window.get();
-        let count = window.min(requests.len());
-        let result =
-            self.nodes.read_pages(&[prefix, &requests[..count]].concat(), consistency).await;
-        self.window.set(if result.is_ok() {
-            WINDOW_MAX.min(2 * window)
-        } else {
-            count.div_ceil(2)
-        });
-        result
-    }
-
-    /// Returns the status of the coordinator, and then the first pages.
-    async fn send_to_all(&mut self, requests: &[PageRequest<'_>]) -> Result<Vec<Rows>> {
-        let mut retries = 0;
+    ) -> Result<Option<Vec<Rows>>> {
         loop {
-            match self.send(&[STATUS], requests, Consistency::All).await {
-                Err(error)
-                    if error.code() == Some(OVERLOADED) && retries < OVERLOAD_RETRIES_MAX =>
-                {
-                    retries += 1;
-                    if self.may_warn() {
-                        tracing::warn!(error = error.to_string(), "reads were rejected, retrying");
-                    }
+            let window = self.window.get();
+            let count = window.min(requests.len());
+            let sent = [prefix, &requests[..count]].concat();
+            let error = match self.nodes.read_pages(&sent, consistency).await {
+                Ok(pages) => {
+                    self.window.set(WINDOW_MAX.min(2 * window));
+                    return Ok(Some(pages));
                 }
-                result => return result,
+                Err(error) => error,
+            };
+            self.window.set(count.div_ceil(2));
+            if error.code() != Some(OVERLOADED) {
+                return Err(error);
             }
-            self.nodes.sleep(OVERLOAD_DELAY).await?;
+            if count == 1 {
+                if self.may_warn() {
+                    tracing::warn!(%error, "a read was rejected; its rows are published later");
+                }
+                return Ok(None);
+            }
         }
     }
 
@@ -157,11 +164,22 @@ impl<'a> RowReader<'a> {
     ) -> Result<Pages> {
         if self.may_confirm() {
             let started_at = self.clock.monotonic();
-            let reason = match self.send_to_all(requests).await {
-                Ok(mut pages) => match obstacle(&pages.remove(0), generation)? {
-                    Some(reason) => reason.to_owned(),
-                    None => return Ok(Pages { pages, is_confirmed: true }),
-                },
+            let reason = match self.send(&[STATUS], requests, Consistency::All).await {
+                Ok(Some(mut pages)) => {
+                    self.rejections = 0;
+                    match obstacle(&pages.remove(0), generation)? {
+                        Some(reason) => reason.to_owned(),
+                        None => return Ok(Pages::new(Some(pages), true)),
+                    }
+                }
+                Ok(None) if self.rejections < REJECTIONS_AT_ALL_MAX => {
+                    self.rejections += 1;
+                    return Ok(Pages::new(None, true));
+                }
+                Ok(None) => {
+                    self.rejections = 0;
+                    "the replicas keep rejecting reads at ALL".to_owned()
+                }
                 Err(error) => match error.kind() {
                     ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Failed => {
                         error.to_string()
@@ -181,7 +199,7 @@ impl<'a> RowReader<'a> {
             Purpose::Change => self.log.retry(send).await?,
             Purpose::Verification => send().await?,
         };
-        Ok(Pages { pages, is_confirmed: false })
+        Ok(Pages::new(pages, false))
     }
 }
 
