@@ -118,6 +118,7 @@ BEGIN TRANSACTION
     INSERT INTO accounts (id, balance) VALUES (1, 100)
     INSERT INTO accounts (id, balance) VALUES (2, 0)
 COMMIT TRANSACTION;
+CREATE TABLE transfers (id int PRIMARY KEY, balance int, audited boolean) WITH transactional_mode = 'full';
 
 CREATE TABLE compact (p text, a text, b text, v int, PRIMARY KEY (p, a, b)) WITH COMPACT STORAGE;
 INSERT INTO compact (p, a, b, v) VALUES ('p', 'a', 'b', 1);

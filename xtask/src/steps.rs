@@ -362,7 +362,7 @@ pub(crate) const EXTENDED: &[Step] = &[
     },
     Step {
         name: "upgrade",
-        summary: "A rolling upgrade from the latest release, built from its commit",
+        summary: "A rolling upgrade from the previous release, built from its commit",
         needs: &["packages", "build"],
         after: &[],
         commands: &["tests/upgrade/run target/release/helenus"],
