@@ -268,7 +268,8 @@ def test_dead_joining_node_stops_counting(new_machine):
         nodes[0].execute(f"INSERT INTO k.t (a, payload) VALUES ({key}, 0x{os.urandom(200_000).hex()})", "ALL")
     joining = new_machine()
     joining.settings.append(launcher.seeds(*nodes))
-    joining.start("cluster.stream_throughput=1MiB/s")
+    # In several steps, the first may be so small that the node serves before it is killed.
+    joining.start("cluster.stream_throughput=1MiB/s", "cluster.stream_step_size=1GiB")
     launcher.wait_for(lambda: f"{joining.address}:{launcher.STORAGE_PORT} is JOINING" in nodes[0].log())
     time.sleep(1)
     assert not joining.serves()
