@@ -15,7 +15,10 @@ COLLECTIONS = {"l": "list<int>", "e": "set<int>", "m": "map<int, int>", "f": "fr
 ELEMENTS = ["0", "1", "2"]
 WORDS = ["''", "'ring'", "'Ring'", "'string'", "'ringer'", "'r%g'", "'é😀'"]
 PATTERNS = ["'ring%'", "'%ring'", "'%in%'", "'ring'", "'r%g'", "'%%%'", "'%😀'", "'R%'"] * 4 + ["'%'"]
-UNITS = {"format_bytes": ["B", "KiB", "MiB", "GiB", "kib"], "format_time": ["ns", "us", "ms", "s", "m", "h", "d", "S"]}
+UNITS = {
+    "format_bytes": {"B": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "kib": 2**10},
+    "format_time": {"ns": 1, "us": 1e3, "ms": 1e6, "s": 1e9, "m": 60e9, "h": 3600e9, "d": 86400e9, "S": 1e9},
+}
 
 
 class Table:
@@ -105,8 +108,14 @@ class Table:
 
     def functions(self):
         name = self.pick(list(UNITS))
-        units = "".join(f", '{self.pick(UNITS[name])}'" for _ in range(self.rng.randint(0, 2)))
-        number = self.pick([self.rng.randrange(10 ** self.rng.randint(1, 9)), "octet_length(x)"])
+        sizes = UNITS[name]
+        symbols = [self.pick(list(sizes)) for _ in range(self.rng.randint(0, 2))]
+        number = self.rng.randrange(10 ** self.rng.randint(1, 9))
+        if len(symbols) == 2:
+            # float-digits: Java prints some results above 2^53 with extra digits.
+            number %= int(2**53 * sizes[symbols[1]] / sizes[symbols[0]])
+        number = self.pick([number, "octet_length(x)"])
+        units = "".join(f", '{symbol}'" for symbol in symbols)
         return f"length(x) AS a, octet_length({self.pick([*self.types, *COLLECTIONS])}) AS b, {name}({number}{units}) AS c"
 
     def select(self):
