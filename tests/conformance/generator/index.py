@@ -43,8 +43,8 @@ class Table:
         yield f"cql CREATE TABLE t ({', '.join(columns)}, PRIMARY KEY ((k0, k1), c0, c1)) WITH CLUSTERING ORDER BY ({order})"
         sai_share = rng.choice([0, 0.5, 1, 1])
         for number, target in enumerate(self.targets):
-            # Legacy indexes on static columns lose rows [index-results].
-            is_sai = rng.random() < sai_share or target in STATIC
+            # Legacy indexes on static columns, and on values that can repeat, lose rows [index-results].
+            is_sai = rng.random() < sai_share or target in [*STATIC, "l", "m"]
             yield f"cql CREATE INDEX i{number} ON t ({target})" + " USING 'sai'" * is_sai
         # Other indexes lose rows at page boundaries [index-results].
         self.can_page = sai_share == 1 and "s" not in self.targets
