@@ -486,6 +486,18 @@ def test_partition_over_its_rate_limit_does_not_hold_up_the_others(cdc, node, br
     copy.follow(node, "")
 
 
+def test_static_row_does_not_use_up_the_rate_limit(cdc, node, broker):
+    node.execute(f"{WIDE} AND per_partition_rate_limit = {{'max_reads_per_second': 1}}")
+    copy = Copy(cdc)
+    copy.settle()
+    copy.follow(
+        node,
+        ";".join(f"INSERT INTO t (k, c, v) VALUES (1, {c}, 0)" for c in range(3)),
+        "DELETE FROM t WHERE k = 1 AND c = 1; UPDATE t SET v = 9 WHERE k = 1 AND c = 2",
+    )
+    copy.settle()
+
+
 def test_topic_that_deletes_rows_is_refused(cdc, node, admin):
     execute(node, SIMPLE)
     copy = Copy(cdc)

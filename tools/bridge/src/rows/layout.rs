@@ -150,7 +150,7 @@ impl Layout {
     /// The rows of a partition share queries. Otherwise a burst of changes would exhaust the
     /// partition's `per_partition_rate_limit`.
     pub(super) fn lookups<'a>(&'a self, keys: &'a BTreeSet<RowKey>) -> Vec<Lookup<'a>> {
-        let mut lookups = Vec::new();
+        let mut prefix_lookups = Vec::new();
         let mut partitions: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for key in keys.iter().filter(|key| self.accepts(&key.values)) {
             let values = &key.values;
@@ -158,9 +158,10 @@ impl Layout {
                 partitions.entry(&values[..self.partition_key_length]).or_default().push(key);
             } else {
                 let text = &self.prefix_lookups[values.len() - 1];
-                lookups.push(Lookup { text, values: values.clone(), keys: vec![key] });
+                prefix_lookups.push(Lookup { text, values: values.clone(), keys: vec![key] });
             }
         }
+        let mut lookups = Vec::new();
         for (partition, keys) in partitions {
             for chunk in keys.chunks(LOOKUP_ROWS_MAX) {
                 let clusterings: Vec<_> =
@@ -170,6 +171,9 @@ impl Layout {
                 lookups.push(Lookup { text: &self.list_lookup, values, keys: chunk.to_vec() });
             }
         }
+        // A static row is read along with every other row, also a deferred one. If it came first, it
+        // could take the only read that the rate limit allows, every time.
+        lookups.extend(prefix_lookups);
         lookups
     }
 
