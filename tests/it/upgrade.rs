@@ -36,10 +36,13 @@ struct Checks {
     #[serde(default)]
     node_names: Vec<String>,
     /// A moment that only the commit log archive reaches.
+    #[serde(default)]
     restore_at: String,
     /// Holds in the data directories and after the restore.
     stored: Vec<Check>,
-    /// Holds on the second node once the first has delivered its hints, batches and changes.
+    /// Holds on the second node once the first has delivered its hints, batches and changes, and
+    /// the unfinished transactions are resolved.
+    #[serde(default)]
     recovered: Vec<Check>,
 }
 
@@ -74,12 +77,15 @@ impl Check {
     }
 }
 
-/// Extracts the archive `name` of every release.
+/// Extracts the archive `name` of every release that has recorded one.
 fn recordings(name: &str) -> Vec<(TempDir, Checks)> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/upgrade/releases");
     let mut recordings = Vec::new();
     for release in std::fs::read_dir(releases).unwrap() {
         let archive = release.unwrap().path().join(name);
+        if !archive.exists() {
+            continue;
+        }
         eprintln!("extracting {}", archive.display());
         let dir = TempDir::new();
         let mut tar = Command::new("tar");
@@ -145,6 +151,17 @@ fn data_directories_of_every_release_open() {
 #[test]
 fn encrypted_data_directories_of_every_release_open() {
     open_data_directories("encrypted.tar.gz");
+}
+
+#[test]
+fn embedded_databases_of_every_release_keep_their_single_copy() {
+    for (dir, checks) in recordings("embedded.tar.gz") {
+        let settings: Vec<&str> = checks.settings.iter().map(String::as_str).collect();
+        let node = Node::start(dir.path(), &settings);
+        for check in &checks.stored {
+            check.run(&node).unwrap();
+        }
+    }
 }
 
 #[test]
