@@ -238,6 +238,16 @@ fn status_lists_only_the_problems_of_readable_tables() {
 }
 
 #[test]
+fn polling_a_change_log_is_no_hot_partition() {
+    let node = SecuredNode::start(&[], &[]);
+    node.cql("ALTER TABLE shop.orders WITH cdc = true");
+    node.cql(&"SELECT * FROM shop.orders_cdc_streams WHERE bucket = 0;".repeat(100));
+    assert!(node.admin("cassandra", "toppartitions").succeeds().contains("orders_cdc_streams"));
+    let status = node.admin("cassandra", "status").succeeds();
+    assert!(!status.contains("Hot partition"), "{status}");
+}
+
+#[test]
 fn statistics_hot_keys_and_traces_respect_table_permissions_and_masks() {
     let node = SecuredNode::start(&["viewer", "app"], &["tracing.probability=1"]);
     node.cql(

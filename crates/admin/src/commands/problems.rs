@@ -260,7 +260,14 @@ impl Checks {
         let command =
             TopPartitions { names: Vec::new(), count, duration_millis: None, cluster: true };
         let (parts, unreachable) = gather_within(&self.node, &command, self.timeout).await;
-        let report = TopPartitionsReport::merge(&parts, count, unreachable);
+        let mut report = TopPartitionsReport::merge(&parts, count, unreachable);
+        // Consumers poll the few partitions of a change log, whose key the user cannot change.
+        let schema = self.node.store.metadata.schema();
+        for partitions in [&mut report.reads, &mut report.writes] {
+            partitions.retain(|HotPartition { name, .. }| {
+                !schema.table(&name.keyspace, &name.table).is_some_and(|table| table.is_cdc_table())
+            });
+        }
         let period = format_age(report.window_millis / 1000);
         let mut problems = hot_partition_problems(report.reads, "reads", &period);
         problems.extend(hot_partition_problems(report.writes, "writes", &period));
