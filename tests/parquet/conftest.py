@@ -20,10 +20,10 @@ class Shell:
         self.run(f"CREATE KEYSPACE {keyspace} WITH replication = {replication}")
         self.command += ["-k", keyspace]
 
-    def attempt(self, script):
+    def attempt(self, script, *options):
         return subprocess.run(
-            self.command, input=f"{script};", capture_output=True, text=True, errors="replace",
-            timeout=launcher.DEADLINE_SECONDS,
+            [*self.command, *options], input=f"{script};", capture_output=True, text=True,
+            errors="replace", timeout=launcher.DEADLINE_SECONDS,
         )
 
     def run(self, script):

@@ -270,6 +270,6 @@ def test_damaged_files_do_not_crash_the_shell(shell, options):
         damage = generator.choice([generator.randbytes(1), b"\0", b"\xfe\xff\xff\xff\x07"])
         Path(f"{offset}.parquet").write_bytes(original[:offset] + damage + original[offset + len(damage):])
         script.append(f"COPY t FROM '{offset}.parquet' WITH NUMPROCESSES = 1")
-    result = shell.attempt(";".join([*script, "SELECT key FROM system.local"]))
+    result = shell.attempt(";".join([*script, "SELECT key FROM system.local"]), "--continue-on-error")
     assert result.stdout.endswith('{"key": "local"}\n'), result.stderr[-1000:]
     assert "corrupt" in result.stderr and "panicked" not in result.stderr
