@@ -340,6 +340,9 @@ impl Mix {
                 0..2 if first != second => FaultKind::Partition(first, second),
                 2 if first != second => FaultKind::OneWayPartition(first, second),
                 0..4 => FaultKind::Pause(first),
+                _ if first != second && options.runs(Workload::Records) => {
+                    FaultKind::KillDuringWrite(first)
+                }
                 _ => FaultKind::Kill(first),
             };
             add(millis(200, 4_000), millis(30_000, 45_000), kind);

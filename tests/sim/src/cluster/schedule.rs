@@ -14,6 +14,8 @@ use crate::workload::locked;
 
 /// Maximum time that a power loss waits for its triggering sync.
 const POWER_LOSS_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time that a kill waits for a half-applied write.
+const KILL_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the nodes to accept a step of all clocks: 3 s, and a round of comparisons.
 const CLOCK_CORRECTION_TIME: Duration = Duration::from_secs(5);
 
@@ -31,12 +33,19 @@ struct PendingPowerLoss {
     deadline: Duration,
 }
 
+/// A kill waiting for a half-applied write.
+struct PendingKill {
+    node: usize,
+    deadline: Duration,
+}
+
 /// The faults that have yet to start or end.
 #[derive(Default)]
 pub(super) struct FaultSchedule {
     /// Ordered by time.
     actions: VecDeque<(Duration, Action)>,
     pending_losses: Vec<PendingPowerLoss>,
+    pending_kills: Vec<PendingKill>,
 }
 
 impl Simulation {
@@ -53,18 +62,26 @@ impl Simulation {
     }
 
     pub(super) fn apply_due_faults(&self) {
-        let FaultSchedule { actions, pending_losses } = &mut *self.schedule.borrow_mut();
-        while actions.front().is_some_and(|(time, _)| *time <= self.now())
-            && let Some((_, action)) = actions.pop_front()
+        let schedule = &mut *self.schedule.borrow_mut();
+        while schedule.actions.front().is_some_and(|(time, _)| *time <= self.now())
+            && let Some((_, action)) = schedule.actions.pop_front()
         {
-            self.apply_action(&action, pending_losses);
+            self.apply_action(&action, schedule);
         }
         self.cluster.machines.iter().for_each(Machine::restart_if_stopped);
         let is_due = |power_loss: &mut PendingPowerLoss| {
             self.now() >= power_loss.deadline || self.cluster.disk(power_loss.node).is_powered_off()
         };
-        for power_loss in pending_losses.extract_if(.., is_due) {
+        for power_loss in schedule.pending_losses.extract_if(.., is_due) {
             self.trigger_power_loss(&power_loss);
+        }
+        let is_due = |kill: &mut PendingKill| {
+            self.now() >= kill.deadline || self.has_half_applied_write(kill.node)
+        };
+        for PendingKill { node, deadline } in schedule.pending_kills.extract_if(.., is_due) {
+            self.count("kills during a write", u64::from(self.now() < deadline));
+            self.cluster.log.append(&format!("--- node {node} is killed"));
+            self.cluster.machines[node].kill();
         }
     }
 
@@ -75,7 +92,8 @@ impl Simulation {
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm per kind of fault")]
-    fn apply_action(&self, action: &Action, pending_losses: &mut Vec<PendingPowerLoss>) {
+    fn apply_action(&self, action: &Action, schedule: &mut FaultSchedule) {
+        let FaultSchedule { pending_losses, pending_kills, .. } = schedule;
         let (kind, is_start) = match action {
             Action::Begin(kind) => (kind, true),
             Action::End(kind) => (kind, false),
@@ -87,6 +105,10 @@ impl Simulation {
         let Some(machine) = self.cluster.machines.get(primary_node(kind)) else { return };
         match (kind, is_start) {
             (FaultKind::Kill(_), true) => machine.kill(),
+            (FaultKind::KillDuringWrite(node), true) => {
+                let deadline = self.now() + KILL_WRITE_TIMEOUT;
+                pending_kills.push(PendingKill { node: *node, deadline });
+            }
             (FaultKind::LoseHints(node), true) if machine.is_member() => {
                 self.cluster.delete_hints(*node);
             }
@@ -101,6 +123,7 @@ impl Simulation {
             }
             (
                 FaultKind::Kill(node)
+                | FaultKind::KillDuringWrite(node)
                 | FaultKind::LoseHints(node)
                 | FaultKind::PowerLoss { node, .. },
                 false,
@@ -110,6 +133,9 @@ impl Simulation {
                     pending_losses.extract_if(.., |power_loss| power_loss.node == *node)
                 {
                     self.trigger_power_loss(&power_loss);
+                }
+                if let FaultKind::KillDuringWrite(_) = kind {
+                    pending_kills.retain(|kill| kill.node != *node);
                 }
                 self.reconnect(*node);
                 machine.start();
@@ -273,6 +299,7 @@ impl Simulation {
 fn primary_node(kind: &FaultKind) -> usize {
     match kind {
         FaultKind::Kill(node)
+        | FaultKind::KillDuringWrite(node)
         | FaultKind::PowerLoss { node, .. }
         | FaultKind::LoseHints(node)
         | FaultKind::Pause(node)

@@ -216,10 +216,11 @@ fn same_mixed_seed_gives_same_run() {
 
 /// Runs the mixed seeds in order, with a fix removed, until one reports `violation`.
 ///
-/// To save time, it skips the seeds that have not drawn what the bug `needs`.
+/// To save time, it skips the seeds that have not drawn what the bug `needs`. The rarest bug shows in
+/// about one seed in 1,000, and any change of the code can move it to others.
 fn assert_found(fault: InjectedFault, violation: &str, needs: impl Fn(&Options, &Mix) -> bool) {
     let first = env_number("SIM_FIRST").unwrap_or(0);
-    let candidates = (first..first + 1_000).map(Options::mixed).map(with_pinned_schedule);
+    let candidates = (first..first + 5_000).map(Options::mixed).map(with_pinned_schedule);
     let candidates = candidates.filter(|options| needs(options, &options.mix.unwrap()));
     for (index, options) in candidates.enumerate() {
         let report = fault.scope(|| run(&options));
@@ -270,7 +271,8 @@ fn mixed_seeds_find_a_recovery_after_the_purge() {
         let modes = mix.record_tables.map(|table| table.transactional_mode);
         let is_exposed =
             |table: usize| factors[table] == 1 && modes[table] != TransactionalMode::Off;
-        matches!(delay_with_purge(options, mix), Some(FaultKind::Kill(_))) && (0..2).any(is_exposed)
+        let delay = delay_with_purge(options, mix);
+        matches!(delay, Some(FaultKind::KillDuringWrite(_))) && (0..2).any(is_exposed)
     });
 }
 

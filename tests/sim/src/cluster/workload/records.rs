@@ -19,6 +19,7 @@ use helenus_platform::random::Random;
 use super::{ClientTask, Inspector, bigint};
 use crate::cluster::mixed::ARCHIVE_URL;
 use crate::cluster::oracle::Timestamp;
+use crate::cluster::purge::StoredPartitions;
 use crate::cluster::transaction::applied_flag;
 use crate::cluster::{
     Options, Simulation, TableFeatures, TombstoneMode, TransactionalMode, Workload,
@@ -78,6 +79,8 @@ impl Record {
 pub(crate) struct Records {
     /// Indexed by the row's `p`, which is also its `v`.
     rows: Vec<Record>,
+    /// The rows of each insert that writes two, while it is in flight.
+    pairs_in_flight: BTreeSet<[usize; 2]>,
     /// Additions to [`Report::events`](crate::cluster::Report::events).
     events: BTreeMap<&'static str, u64>,
 }
@@ -314,9 +317,12 @@ impl ClientTask {
         let params = QueryParams { timestamp, ..QueryParams::new(Consistency::Quorum) };
         let last = row_count - 1;
         let is_exhausted = self.maybe_exhaust_limit(targets[last], rows[last]).await;
+        let pair = <[usize; 2]>::try_from(&rows[..]).ok();
+        locked(&self.context.oracle).records.pairs_in_flight.extend(pair);
         let result = self.execute_on_records(&cql, params, false).await;
         self.check_rate_limit(&cql, &result, is_exhausted && !cql.starts_with("BEGIN TRANSACTION"));
         let mut oracle = locked(&self.context.oracle);
+        oracle.records.pairs_in_flight.retain(|other| Some(*other) != pair);
         let status = match result {
             Ok(rows) if applied_flag(&rows) == Some(false) => {
                 oracle.record_violation(format!("{cql} found a row"));
@@ -464,6 +470,25 @@ impl ClientTask {
 }
 
 impl Simulation {
+    /// Returns whether an insert in flight has stored one of its two rows on a node other than
+    /// `victim`, and the other row on none.
+    pub(in crate::cluster) fn has_half_applied_write(&self, victim: usize) -> bool {
+        let records = &locked(&self.oracle).records;
+        let holders = |p: usize| -> Vec<usize> {
+            let (keyspace, key) = (KEYSPACES[records.rows[p].table], (p as u64).to_be_bytes());
+            let holds = |(number, node)| {
+                let stored = StoredPartitions::scan(&node, keyspace, "records")?;
+                stored.0.contains(&key[..]).then_some(number)
+            };
+            self.serving_nodes().filter_map(holds).collect()
+        };
+        records.pairs_in_flight.iter().any(|pair| {
+            let [first, second] = pair.map(holders);
+            first.is_empty() != second.is_empty()
+                && first.iter().chain(&second).any(|node| *node != victim)
+        })
+    }
+
     pub(in crate::cluster) fn request_backup(&self, node: usize) {
         let command = Backup { url: BACKUP_URL.into(), action: BackupAction::Create };
         self.send_command(node, command.into());
