@@ -243,6 +243,11 @@ def load_blobs(_options, node):
     node.admin(0, "compact", "bench", "key_value")
 
 
+def is_static(binary):
+    """Returns whether `binary` has no dynamic loader, and therefore ignores LD_PRELOAD."""
+    return b"INTERP" not in subprocess.check_output(["readelf", "--program-headers", binary])
+
+
 def uncached(options, nodes):
     """Reads random rows from data that is at least five times the memory limit."""
     results = Results(options, (
@@ -252,11 +257,15 @@ def uncached(options, nodes):
     library = options.output / "slow_reads.so"
     source = ROOT / "benches/harness/slow_reads.c"
     subprocess.check_call(["cc", "-O2", "-shared", "-fPIC", "-o", library, source])
-    helenus_nodes = [node for node in nodes if node.system == "helenus"]
+    delayed_nodes = [node for node in nodes if node.system == "helenus"]
+    for node in [node for node in delayed_nodes if is_static(node.binary)]:
+        progress(f"{node.binary} is static, so its reads cannot be delayed: use a `release` build")
+        delayed_nodes.remove(node)
     disks = [("Local disk", [], nodes)]
     for delay in options.delay_ms:
         prefix = ["env", f"LD_PRELOAD={library}", f"READ_DELAY_MS={delay}"]
-        disks.append((f"{delay} ms added", prefix, helenus_nodes))
+        if delayed_nodes:
+            disks.append((f"{delay} ms added", prefix, delayed_nodes))
     for title, prefix, measured_nodes in disks:
         for node in measured_nodes:
             node.memory_mib, node.prefix = options.memory_mib, prefix
