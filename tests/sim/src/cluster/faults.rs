@@ -26,7 +26,7 @@ pub enum FaultKind {
     /// Kills the process, keeping its written data. It restarts when the fault ends.
     Kill(usize),
     /// Like [`Self::Kill`], but first waits up to 5 s for a write of two records to be half applied.
-    /// That state lasts for milliseconds, so a kill at a random time hardly ever meets it.
+    /// That race window is only milliseconds long, so a kill at a random time rarely hits it.
     KillDuringWrite(usize),
     /// Simulates a power loss at a later sync, keeping only some unsynced data. The node restarts
     /// when the fault ends.
