@@ -4,7 +4,7 @@
 //! 2. Reconcile tables. Those listed by the caller but unknown to the manifest are created.
 //!    Unlisted ones are left untouched, or dropped if the options request it.
 //! 3. Load every SSTable from its properties in the manifest. Open its file only if there are none,
-//!    or the directory listing disagrees. A corrupt or missing one stays in its table, and reads
+//!    or the directory listing lacks it. A corrupt or missing one stays in its table, and reads
 //!    that need it fail (`corruption`). A newer format, a missing key or a missing table directory
 //!    fails the open.
 //! 4. Open the commit log, which must exist if it was ever created.
@@ -81,13 +81,17 @@ pub(super) fn open(
     let mut discarded_index_files = Vec::new();
     let mut orphans = BTreeMap::new();
     for (id, keyspace, table_options) in listed_tables {
-        let files = open_files(manifest.directory(), &manifest.state(), *id, &cache, &mut orphans)
-            .map_err(|error| error.in_table(table_options.display_name(*id)))?;
+        let (files, length_errors) =
+            open_files(manifest.directory(), &manifest.state(), *id, &cache, &mut orphans)
+                .map_err(|error| error.in_table(table_options.display_name(*id)))?;
         let active = memory.new_memtable(*id, LogPosition::START);
         let table_options = table_options.clone();
         let state = manifest.state();
         let table =
             Table::new(*id, *keyspace, table_options, active, files, &state, worklists.clone());
+        for error in &length_errors {
+            table.record_corruption(error, table.view.load().sstables());
+        }
         let dir = manifest.directory().table_dir(*id);
         let discarded =
             open_index_files(disk.as_ref(), &dir, &table.view.load(), &cache, &worklists)?;
@@ -212,18 +216,22 @@ fn drop_unlisted_tables(
 }
 
 /// Opens all SSTables of a table. If that lists its directory, adds the table to `orphans`.
+///
+/// Also returns an error for each file of the wrong length. Such a file keeps the manifest's copy of
+/// its footer, without which a salvage could not find its blocks.
 fn open_files(
     directory: &Directory,
     state: &ManifestState,
     table: TableId,
     cache: &BlockCache,
     orphans: &mut BTreeMap<TableId, Vec<String>>,
-) -> Result<OpenedSsTables> {
-    let Some(table_state) = state.tables.get(&table) else { return Ok(OpenedSsTables::default()) };
+) -> Result<(OpenedSsTables, Vec<Error>)> {
+    let Some(table_state) = state.tables.get(&table).filter(|table| !table.sstables.is_empty())
+    else {
+        return Ok(Default::default());
+    };
     let (mut files, mut unreadable) = OpenedSsTables::default();
-    if table_state.sstables.is_empty() {
-        return Ok((files, unreadable));
-    }
+    let mut length_errors = Vec::new();
     let dir = directory.table_dir(table);
     if !directory.exists(&dir)? {
         let message = "table directory is missing with all of its SSTables; check that the volume is \
@@ -246,9 +254,12 @@ fn open_files(
             other_names.push(other);
         }
         let entry = entries.next_if(|(other, _)| *other == name);
-        let is_present = entry.is_some_and(|(_, len)| len.is_none_or(|len| len == *file_bytes));
-        let open_result = match properties {
-            Some(properties) if is_present => {
+        let open_result = match (properties, entry) {
+            (Some(properties), Some((_, len))) => {
+                if let Some(len) = len.filter(|len| len != file_bytes) {
+                    let message = format!("SSTable has {len} bytes instead of {file_bytes}");
+                    length_errors.push(Error::corrupt(message).at_file(&path, None));
+                }
                 SsTable::from_properties(disk, &path, cache, properties.clone(), None)
             }
             _ => SsTable::open(disk, &path, cache),
@@ -276,7 +287,7 @@ fn open_files(
     }
     other_names.extend(entries.map(|(name, _)| name));
     orphans.insert(table, select_orphans(state, table, other_names));
-    Ok((files, unreadable))
+    Ok(((files, unreadable), length_errors))
 }
 
 /// Deletes obsolete files, dropped tables' directories and orphan files.

@@ -135,6 +135,10 @@ impl SectionReader<'_> {
     pub(super) fn read(&self, section: &str, offset: u64, length: usize) -> Result<Vec<u8>> {
         let mut bytes = vec![0; length];
         self.file.read_exact_at(offset, &mut bytes).map_err(|error| {
+            if error.kind() == io::ErrorKind::UnexpectedEof {
+                let message = format!("SSTable, section {section}: the file is cut short");
+                return Error::corrupt(message).at_file(self.path, Some(offset));
+            }
             let message = format!("reading section {section} of an SSTable");
             Error::io(message, self.path, error).at_file(self.path, Some(offset))
         })?;

@@ -266,6 +266,35 @@ fn closed_file_with_a_corrupt_footer_is_salvaged_whole() {
     assert_eq!(rows(&db).unwrap(), usize::from(FILES));
 }
 
+/// Restarts with one file resized, and returns how many rows its salvage loses.
+fn rows_lost_by_resizing(new_length: fn(u64) -> u64) -> Option<u64> {
+    let mut db = loaded_db();
+    db.engine().enable_level_3_formats();
+    let (_, bytes) = db.engine().table_files(TABLE).swap_remove(0);
+    let path = sstable_path(&db, 0);
+    db.close().unwrap();
+    db.disk.open_write(&path).unwrap().set_len(new_length(bytes)).unwrap();
+    open(&mut db);
+    assert!(db.engine().corrupt_sstables().iter().map(|file| &file.path).eq([&path]));
+    let name = path.to_str().unwrap();
+    let mut quarantine = db.engine().begin_quarantine(name, SalvageMode::SkipCorrupt).unwrap();
+    while quarantine.step().unwrap() {}
+    let report = quarantine.commit(&[], i64::MIN).unwrap();
+    assert_eq!(report.lost.is_empty(), report.rows_salvaged == 1);
+    assert_eq!(rows(&db).unwrap() as u64, u64::from(FILES) - 1 + report.rows_salvaged);
+    report.rows_lost
+}
+
+#[test]
+fn file_of_the_wrong_length_is_salvaged_after_a_restart() {
+    assert_eq!(rows_lost_by_resizing(|bytes| bytes - 1), Some(0));
+    assert_eq!(rows_lost_by_resizing(|bytes| bytes - 100), Some(0));
+    assert_eq!(rows_lost_by_resizing(|bytes| bytes + 4096), Some(0));
+    // Without the index. That is no I/O error, for which a salvage would wait.
+    assert_eq!(rows_lost_by_resizing(|_| 100), Some(1));
+    assert_eq!(rows_lost_by_resizing(|_| 0), Some(1));
+}
+
 #[test]
 fn file_of_a_missing_directory_is_not_given_up() {
     let db = loaded_db();
@@ -382,7 +411,7 @@ fn restart_reports_missing_and_truncated_files_despite_their_properties() {
     let paths = [sstable_path(&db, 0), sstable_path(&db, 1)];
     db.disk.remove(&paths[0]).unwrap();
     db.disk.open_write(&paths[1]).unwrap().set_len(100).unwrap();
-    assert_eq!(opens_at_restart(&mut db), 1);
+    assert_eq!(opens_at_restart(&mut db), 0);
     assert!(db.engine().corrupt_sstables().iter().map(|file| &file.path).eq(&paths));
     assert_eq!(rows(&db).unwrap_err().kind(), ErrorKind::Corrupt);
 }
