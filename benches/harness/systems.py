@@ -351,6 +351,13 @@ class Helenus(Cluster):
         output = self.members[node].command(*arguments, "--json", timeout=STEP_TIMEOUT_SECONDS)
         return json.loads(output)
 
+    def is_compacting(self):
+        return any(self.data.glob(f"*/{self.sstable_pattern}.tmp"))
+
+    def is_idle(self):
+        """A compaction that still pauses for the last requests takes as little CPU as idling."""
+        return super().is_idle() and not self.is_compacting()
+
     def warm_up_seconds(self, _function):
         return NATIVE_WARM_UP_SECONDS
 

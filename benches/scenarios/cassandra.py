@@ -39,6 +39,8 @@ TIMED_WORKLOADS = ["read", "mix", "throttled", "flushing", "latest"]
 # The commit log mode only affects writes, so the other workloads skip Helenus in periodic mode.
 PERIODIC_WORKLOADS = ["write", "mix", "flushing"]
 MIN_ROUND_SECONDS = 10
+# Helenus needs this long to fill its cache. In periodic mode, the mix has its first reads.
+CACHE_WARM_UP_SECONDS = {"read": 20, "mix": 15, "latest": 3}
 # Both systems compact four SSTables of similar size, so every round includes a compaction.
 FLUSHES_PER_ROUND = 6
 SYNC_FILE_BYTES, SYNC_BLOCK_BYTES, SYNC_SECONDS = 32 * MIB, 4096, 3
@@ -114,6 +116,9 @@ class Cassandra(systems.Cassandra):
 
 class Helenus(systems.Helenus):
     tuning = []
+
+    def warm_up_seconds(self, function):
+        return CACHE_WARM_UP_SECONDS.get(function) or super().warm_up_seconds(function)
 
     def schedule_flushes(self, interval_seconds):
         """Helenus ignores memtable_flush_period_in_ms, so `flushing` requests the flushes."""

@@ -50,7 +50,8 @@ class Helenus(systems.Helenus):
     def is_idle(self):
         before = self.cpu_seconds()
         time.sleep(IDLE_WINDOW_SECONDS)
-        return self.cpu_seconds() - before < systems.IDLE_CPU_SHARE * IDLE_WINDOW_SECONDS
+        is_quiet = self.cpu_seconds() - before < systems.IDLE_CPU_SHARE * IDLE_WINDOW_SECONDS
+        return is_quiet and not self.is_compacting()
 
     def wait_until_idle(self):
         wait_until(self.is_idle, f"{self.title} to become idle")

@@ -123,13 +123,9 @@ class Helenus(systems.Helenus):
         def file_bytes_read(node):
             return int(Path(f"/proc/{self.pids[node]}/io").read_text().split()[1])
 
-        def is_compacting():
-            return any(self.data.glob("*/engine/tables/*/*.sst.tmp"))
-
         # Repair times have a resolution of one second.
         time.sleep(1)
-        # On a busy machine, a compaction gets so little CPU that the node appears idle.
-        wait_until(lambda: not is_compacting(), "compactions, whose reads would count too")
+        # The reads of a compaction would count too.
         self.wait_until_idle()
         scanned = [self.metric(node, SCANNED_BYTES) for node in range(NODES)]
         read = [file_bytes_read(node) for node in range(NODES)]
