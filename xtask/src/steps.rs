@@ -287,7 +287,7 @@ pub(crate) const EXTENDED: &[Step] = &[
         after: &[],
         commands: &[
             "export SIM_FIRST=${SIM_FIRST:-$(date +%s)} SIM_SEEDS=${SIM_SEEDS:-20}",
-            "cargo test --package helenus-sim --test it -- --show-output",
+            "cargo test --profile sim --package helenus-sim --test it -- --show-output",
         ],
     },
     Step {
@@ -296,9 +296,9 @@ pub(crate) const EXTENDED: &[Step] = &[
         needs: &[],
         after: &[],
         commands: &[
-            "seeds=\"${SIM_FIRST:-$(date +%s)} --seeds ${MIXED_SEEDS:-200}\"",
-            "cargo run --release --package helenus-sim -- $seeds --mixed",
-            "cargo test --package helenus-sim --test it mixed:: -- --ignored --nocapture",
+            "cargo test --profile sim --package helenus-sim --test it mixed:: -- --ignored --nocapture",
+            // That has built the binary. `cargo run` would select other features, and build again.
+            "target/sim/helenus-sim ${SIM_FIRST:-$(date +%s)} --seeds ${MIXED_SEEDS:-200} --mixed",
         ],
     },
     Step {
@@ -308,7 +308,7 @@ pub(crate) const EXTENDED: &[Step] = &[
         after: &[],
         commands: &[
             "export SIM_NODES=${SIM_NODES:-200} SIM_TABLES=${SIM_TABLES:-2000}",
-            "cargo test --release --package helenus-sim --test it node::scale -- --nocapture",
+            "cargo test --profile sim --package helenus-sim --test it node::scale -- --nocapture",
         ],
     },
     Step {
