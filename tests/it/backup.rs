@@ -15,7 +15,7 @@ use scylla::statement::{Consistency, Statement};
 use scylla::value::{CqlValue, Row};
 use serde_json::Value;
 
-use crate::admin::{helenus, helenus_ok};
+use crate::admin::{helenus, helenus_ok, sstables};
 use crate::cluster::{run, session};
 use crate::copy::Fixture;
 
@@ -363,6 +363,31 @@ async fn undrop_undoes_a_truncation_and_a_drop_from_any_node() {
     assert!(listing.contains("TRUNCATE") && listing.contains("DROP KEYSPACE"), "{listing}");
     undrop(2, "shop");
     cluster.assert_contains(&(0..=600).collect()).await;
+}
+
+#[test]
+fn sstable_that_another_has_replaced_is_neither_backed_up_nor_restored() {
+    let fixture = Fixture::new("(k int PRIMARY KEY, v int)");
+    let dir = fixture.dir.path();
+    let write_file = |version: i32| {
+        let earlier = sstables(dir);
+        fixture.run(&format!("UPDATE k.t USING TIMESTAMP {version} SET v = {version} WHERE k = 1"));
+        helenus_ok(dir, &["flush", "k", "t"]);
+        sstables(dir).into_iter().find(|path| !earlier.contains(path)).unwrap()
+    };
+    let (old, new) = (write_file(1), write_file(2));
+    helenus_ok(dir, &["snapshot", "--tag", "s"]);
+    assert_eq!(old.metadata().unwrap().len(), new.metadata().unwrap().len());
+    // The snapshot has a link to the same file.
+    std::fs::write(new, std::fs::read(old).unwrap()).unwrap();
+
+    let snapshot = dir.join("data/snapshots/s").display().to_string();
+    let backups = dir.join("backups").display().to_string();
+    let restore = ["restore", &snapshot, "--only", "k.t", "--as", "k.copy"];
+    for command in [&restore[..], &["backup", &backups]] {
+        let (code, _, error) = helenus(dir, command);
+        assert!(code == 1 && error.contains("replaced by another"), "{command:?}: {error}");
+    }
 }
 
 #[test]

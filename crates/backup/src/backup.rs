@@ -24,7 +24,7 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
 use helenus_storage::model::{KeyspaceId, Token};
-use helenus_storage::sstable::{BlockCache, SsTable, Verification, salvage};
+use helenus_storage::sstable::{SsTable, Verification, salvage};
 use helenus_storage::{JobKind, Snapshot, SnapshotFile};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,7 @@ use crate::manifest::{ArchiveBase, ClockSpread, FileEntry, Manifest, NodeEntry, 
 use crate::message::{BackupStep, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, SSTABLES};
 use crate::rotation::Rotation;
+use crate::source::open_linked;
 use crate::steps::{self, StepRunner};
 use crate::store::{self, Store};
 
@@ -688,10 +689,11 @@ impl Uploader<'_> {
         entries: &mut Vec<FileEntry>,
     ) -> Result<Vec<(Token, Token)>> {
         let dir = self.context.temporary_dir()?;
-        match salvage(&self.context.disk, &file.path, &dir.path) {
+        let original = open_linked(&*self.context.disk, &file.path, file.bytes).map(drop);
+        match original.and_then(|()| salvage(&self.context.disk, &file.path, &dir.path)) {
             Ok(copy) => {
                 if copy.file.stats().keys.is_some() {
-                    entries.push(self.upload(copy.file.path()).await?);
+                    entries.push(self.upload(&copy.file).await?);
                 }
                 Ok(copy.lost)
             }
@@ -774,10 +776,14 @@ impl Uploader<'_> {
     ///
     /// The file checksum is in the object's name so that reuse does not read the local file.
     async fn reuse_or_upload(&self, file: &SnapshotFile) -> Result<FileEntry> {
+        let upload = || async {
+            let sstable = open_linked(&*self.context.disk, &file.path, file.bytes)?;
+            self.upload(&sstable).await
+        };
         // The upload classifies the error of a missing or truncated file.
         let opened = Source::open(self.context, &file.path, file.bytes)
             .and_then(|source| Ok((self.key_stem(&source)?, source)));
-        let Ok((stem, source)) = opened else { return self.upload(&file.path).await };
+        let Ok((stem, source)) = opened else { return upload().await };
         let candidates = self.existing.range(stem.clone()..);
         for (key, bytes) in candidates.take_while(|(key, _)| key.starts_with(&stem)) {
             let crc = key.strip_prefix(&stem).and_then(|rest| rest.strip_suffix(".sst"));
@@ -792,18 +798,17 @@ impl Uploader<'_> {
             }
         }
         drop(source);
-        self.upload(&file.path).await
+        upload().await
     }
 
     /// Uploads an SSTable as `<id>-<tail checksum>-<file checksum>.sst`.
-    async fn upload(&self, path: &Path) -> Result<FileEntry> {
+    async fn upload(&self, sstable: &SsTable) -> Result<FileEntry> {
         let context = self.context;
         let task = self.task;
-        let sstable = SsTable::open(&*context.disk, path, &BlockCache::for_one_pass())?;
         let file_bytes = sstable.file_bytes();
         let tokens =
             sstable.stats().keys.as_ref().map(|(first, last)| (first.token.0, last.token.0));
-        let source = &Source::open(context, path, file_bytes)?;
+        let source = &Source::open(context, sstable.path(), file_bytes)?;
         // The checksum would otherwise vouch for a file that is already corrupt.
         let mut verification = Verification::default();
         while sstable.verify_step(&mut verification)? {

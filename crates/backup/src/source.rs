@@ -8,6 +8,7 @@ use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::Disk;
 use helenus_platform::io_budget::Work;
+use helenus_storage::sstable::{BlockCache, SsTable, file_name};
 
 use crate::archive::timeline::Chunk;
 use crate::config::BackupUrl;
@@ -146,7 +147,7 @@ impl RestoreSource {
             return Err(BackupError::corrupt(self.store.location(&file.path), detail));
         }
         match self.store.local_path(&file.path).filter(|_| file.crc32.is_none()) {
-            Some(path) => Ok(helenus_storage::sstable::verify(&*context.disk, &path)?),
+            Some(path) => Ok(open_linked(&*context.disk, &path, size)?.verify()?),
             None => {
                 let location = self.store.location(&file.path);
                 let check_key = |offset: u64, chunk: &[u8]| match offset {
@@ -157,6 +158,22 @@ impl RestoreSource {
             }
         }
     }
+}
+
+/// Opens a snapshot's link to an SSTable of `bytes` bytes.
+///
+/// Fails if another SSTable was copied over it. That one passes all of its own checksums.
+pub(crate) fn open_linked(
+    disk: &dyn Disk,
+    path: &Path,
+    bytes: u64,
+) -> helenus_storage::Result<Arc<SsTable>> {
+    let file = SsTable::open(disk, path, &BlockCache::for_one_pass())?;
+    if !path.ends_with(file_name(file.id())) || file.file_bytes() != bytes {
+        let error = helenus_storage::Error::corrupt("the file was replaced by another");
+        return Err(error.at_file(path, Some(0)));
+    }
+    Ok(file)
 }
 
 fn snapshot_dir(url: &str) -> Result<PathBuf> {
