@@ -340,7 +340,7 @@ async fn corrupt_sstable_is_reported_and_quarantined() {
     write_orders(&shop, 60..70, "second").await;
     for (command, expected) in [
         (&["status"][..], "has corrupt SSTables in shop.orders".to_string()),
-        (&["info"], format!("{file} of shop.orders (unreadable): ")),
+        (&["info"], format!("{file} of shop.orders (partially readable): ")),
         (&["tablestats", "shop.orders"], format!("Corrupt SSTable: {file}")),
     ] {
         let output = helenus_ok(dir.path(), command);
