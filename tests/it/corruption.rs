@@ -98,7 +98,7 @@ async fn inspect_and_scrub_salvage_the_same_rows() {
 
     let output = helenus_ok(dir.path(), &["scrub", "app", "t"]);
     let summary = format!("app.t: salvaged {salvaged} rows, lost {}", ROWS - salvaged);
-    assert!(output.contains(&summary), "{output}");
+    assert!(output.contains(&summary) && output.contains("may have reappeared"), "{output}");
     let original = output.lines().find_map(|line| line.strip_prefix("  Original: ")).unwrap();
     assert!(dir.path().join(original).exists());
     assert_eq!(rows_at_one(&session).await, salvaged);

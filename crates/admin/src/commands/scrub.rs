@@ -170,8 +170,11 @@ impl Command for Scrub {
             let lost = file.rows_lost.map_or("all".to_owned(), |rows| rows.to_string());
             writeln!(out, "{}: salvaged {} rows, lost {lost}", file.table, file.rows_salvaged)?;
             writeln!(out, "  Original: {}", file.original)?;
-            for (first, last) in file.lost_ranges {
+            for (first, last) in &file.lost_ranges {
                 writeln!(out, "  Data was lost in tokens {first} to {last}")?;
+            }
+            if file.lost_ranges.iter().any(|range| !file.repairing_ranges.contains(range)) {
+                writeln!(out, "  Deleted rows and older values may have reappeared there")?;
             }
             if !file.repairing_ranges.is_empty() {
                 writeln!(out, "  Repairing from other replicas; see `helenus tasks`")?;
