@@ -1,6 +1,7 @@
 //! Backup and restore of a four-node cluster, with real processes.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -378,16 +379,33 @@ fn sstable_that_another_has_replaced_is_neither_backed_up_nor_restored() {
     let (old, new) = (write_file(1), write_file(2));
     helenus_ok(dir, &["snapshot", "--tag", "s"]);
     assert_eq!(old.metadata().unwrap().len(), new.metadata().unwrap().len());
-    // The snapshot has a link to the same file.
-    std::fs::write(new, std::fs::read(old).unwrap()).unwrap();
-
-    let snapshot = dir.join("data/snapshots/s").display().to_string();
-    let backups = dir.join("backups").display().to_string();
-    let restore = ["restore", &snapshot, "--only", "k.t", "--as", "k.copy"];
-    for command in [&restore[..], &["backup", &backups]] {
-        let (code, _, error) = helenus(dir, command);
-        assert!(code == 1 && error.contains("replaced by another"), "{command:?}: {error}");
+    let [snapshot, empty, used] =
+        ["data/snapshots/s", "empty", "used"].map(|name| dir.join(name).display().to_string());
+    helenus_ok(dir, &["backup", &used]);
+    let id = |path: &Path| path.file_stem().unwrap().to_str().unwrap().to_owned();
+    let object = |path: &Path| {
+        let entries = |dir: PathBuf| std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path());
+        let mut objects = entries(dir.join("used/sstables")).flat_map(entries);
+        objects.find(|object| id(object).starts_with(&id(path))).unwrap().display().to_string()
+    };
+    // The snapshot has a link to the same file. The last copy is what release 0.9.0 would upload.
+    let uploaded = object(&old).replace(&id(&old), &id(&new));
+    for copy in [new.clone(), object(&new).into(), uploaded.into()] {
+        std::fs::copy(&old, copy).unwrap();
     }
+
+    let commands = [
+        &["restore", &snapshot, "--only", "k.t", "--as", "k.copy"][..],
+        &["restore", &used, "--only", "k.t", "--as", "k.other"],
+        &["backup", &empty],
+        &["backup", &used],
+    ];
+    let is_accepted = |command: &&[&str]| {
+        let (code, _, error) = helenus(dir, command);
+        code != 1 || !error.contains("replaced by another")
+    };
+    let accepted: Vec<_> = commands.into_iter().filter(is_accepted).collect();
+    assert!(accepted.is_empty(), "{accepted:?}");
 }
 
 #[test]

@@ -38,7 +38,7 @@ use crate::manifest::{ArchiveBase, ClockSpread, FileEntry, Manifest, NodeEntry, 
 use crate::message::{BackupStep, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, SSTABLES};
 use crate::rotation::Rotation;
-use crate::source::open_linked;
+use crate::source::{check_id, open_linked};
 use crate::steps::{self, StepRunner};
 use crate::store::{self, Store};
 
@@ -51,6 +51,8 @@ const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
 const CORRUPT_FILES_MAX: usize = 20;
 /// The end of an SSTable holds the checksums of its sections.
 const TAIL_BYTES: u64 = 1024;
+/// Holds an SSTable's header, unless that lists hundreds of commit log intervals.
+const HEAD_BYTES: u64 = 4096;
 const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for a pending compaction to start. It may be disabled or postponed.
 const COMPACTION_START_TIMEOUT: Duration = Duration::from_secs(2);
@@ -791,6 +793,10 @@ impl Uploader<'_> {
                 && *bytes == file.bytes
                 && self.is_intact(&source, key, crc).await?
             {
+                // Release 0.9.0 uploaded a replaced file under the name of the original.
+                if let Ok(start) = source.read(0, HEAD_BYTES) {
+                    check_id(&start, &file.path)?;
+                }
                 let (first, last) = file.tokens;
                 let tokens = Some((first.0, last.0));
                 let path = key.clone();

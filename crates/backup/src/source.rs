@@ -8,7 +8,7 @@ use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::Disk;
 use helenus_platform::io_budget::Work;
-use helenus_storage::sstable::{BlockCache, SsTable, file_name};
+use helenus_storage::sstable::{BlockCache, Header, SsTable};
 
 use crate::archive::timeline::Chunk;
 use crate::config::BackupUrl;
@@ -150,11 +150,14 @@ impl RestoreSource {
             Some(path) => Ok(open_linked(&*context.disk, &path, size)?.verify()?),
             None => {
                 let location = self.store.location(&file.path);
-                let check_key = |offset: u64, chunk: &[u8]| match offset {
-                    0 => keys::check_readable(&*context.disk, chunk, &location),
+                let check_header = |offset: u64, chunk: &[u8]| match offset {
+                    0 => {
+                        check_id(chunk, Path::new(&location))?;
+                        keys::check_readable(&*context.disk, chunk, &location)
+                    }
                     _ => Ok(()),
                 };
-                self.read(context, Work::Backup, file, task, check_key).await
+                self.read(context, Work::Backup, file, task, check_header).await
             }
         }
     }
@@ -169,11 +172,26 @@ pub(crate) fn open_linked(
     bytes: u64,
 ) -> helenus_storage::Result<Arc<SsTable>> {
     let file = SsTable::open(disk, path, &BlockCache::for_one_pass())?;
-    if !path.ends_with(file_name(file.id())) || file.file_bytes() != bytes {
-        let error = helenus_storage::Error::corrupt("the file was replaced by another");
-        return Err(error.at_file(path, Some(0)));
+    if !is_named_after(path, file.header()) || file.file_bytes() != bytes {
+        return Err(replaced(path));
     }
     Ok(file)
+}
+
+/// Fails if `start`, the beginning of the link or object at `path`, is another SSTable's header.
+pub(crate) fn check_id(start: &[u8], path: &Path) -> helenus_storage::Result<()> {
+    match Header::from_file_start(start) {
+        Some(header) if !is_named_after(path, &header) => Err(replaced(path)),
+        _ => Ok(()),
+    }
+}
+
+fn is_named_after(path: &Path, header: &Header) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&header.id.to_string()))
+}
+
+fn replaced(path: &Path) -> helenus_storage::Error {
+    helenus_storage::Error::corrupt("the file was replaced by another").at_file(path, Some(0))
 }
 
 fn snapshot_dir(url: &str) -> Result<PathBuf> {
