@@ -368,7 +368,7 @@ async fn undrop_undoes_a_truncation_and_a_drop_from_any_node() {
 
 #[test]
 fn sstable_that_another_has_replaced_is_neither_backed_up_nor_restored() {
-    let fixture = Fixture::new("(k int PRIMARY KEY, v int)");
+    let fixture = Fixture::new("(k int PRIMARY KEY, v int) WITH compression = {'enabled': false}");
     let dir = fixture.dir.path();
     let write_file = |version: i32| {
         let earlier = sstables(dir);
