@@ -41,10 +41,11 @@ type RequiredWrites = BTreeMap<usize, BTreeMap<u64, Timestamp>>;
 
 impl Simulation {
     pub(super) fn await_hint_convergence(&self) -> Result<(), String> {
-        let (mut missing, coverage) = self.required_writes()?;
-        self.hint_coverage.set(Some(coverage));
         let deadline = self.now() + CONVERGENCE_TIMEOUT;
         loop {
+            // A node that has joined may still be taking over ranges.
+            let (mut missing, coverage) = self.required_writes()?;
+            self.hint_coverage.set(Some(coverage));
             let replicas = self.read_replicas()?;
             for (node, required) in &mut missing {
                 let oracle = locked(&self.oracle);
