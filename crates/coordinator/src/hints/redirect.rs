@@ -2,6 +2,9 @@
 //!
 //! Each becomes a hint for the current replicas and keeps its creation time. If this node is one of
 //! them, it applies the mutation directly.
+//!
+//! While a range moves, its future replicas get a copy of each hint for a current one. They may
+//! already have streamed the range from the target, which will then delete it.
 
 use std::sync::Arc;
 
@@ -19,32 +22,55 @@ use helenus_cluster::state::ClusterState;
 use helenus_internode::{RequestError, ResponseCallback};
 use helenus_replica::{LocalReplica, ReplicaError, ReplicaWrite, WriteOrigin, failure};
 
-/// Returns the hint's current replicas if `target` is no longer one of them. The list is empty if
-/// the keyspace was dropped.
-pub(super) fn redirect_targets(
+/// The nodes that need a hint.
+pub(super) struct Route {
+    /// Whether the node that it was stored for is one of them.
+    pub(super) includes_target: bool,
+    pub(super) others: Vec<ReplicaNode>,
+}
+
+impl Route {
+    pub(super) fn direct() -> Route {
+        Route { includes_target: true, others: Vec::new() }
+    }
+}
+
+/// Returns the nodes that need `hint`, which was stored for `target`. There are none if its keyspace
+/// was dropped.
+pub(super) fn route(
     locator: &ReplicaLocator,
     state: &Arc<ClusterState>,
     target: HostId,
     hint: &Hint,
-) -> Option<Vec<ReplicaNode>> {
+) -> Route {
     if hint.write_epoch > state.epoch {
         // The target may have become a replica in an epoch that this node has not seen.
-        return None;
+        return Route::direct();
     }
     let Ok(mutation) = MutationRef::parse(&hint.mutation) else {
-        return state.members.has_left(&target).then(Vec::new);
+        return Route { includes_target: !state.members.has_left(&target), others: Vec::new() };
     };
     let Ok(placement) = locator.placement(state, mutation.keyspace()) else {
-        return Some(Vec::new());
+        return Route { includes_target: false, others: Vec::new() };
     };
     let replicas = placement.replicas(mutation.key().token.0);
-    let write_targets = replicas.natural.iter().chain(&replicas.pending);
-    let write_targets: Vec<ReplicaNode> =
-        write_targets.filter_map(|number| placement.node(*number)).cloned().collect();
-    write_targets.iter().all(|node| node.host_id != target).then_some(write_targets)
+    let current = replicas.natural.iter().filter_map(|number| placement.node(*number));
+    let future = replicas.pending.iter().filter(|number| !replicas.former.contains(number));
+    let future = future.filter_map(|number| placement.node(*number));
+    let is_target = |node: &ReplicaNode| node.host_id == target;
+    if current.clone().any(is_target) {
+        Route { includes_target: true, others: future.cloned().collect() }
+    } else if future.clone().any(is_target) {
+        Route::direct()
+    } else {
+        // A former replica may serve reads until the ownership transition ends.
+        let mut former = replicas.former.iter().filter_map(|number| placement.node(*number));
+        let others = current.chain(future).cloned().collect();
+        Route { includes_target: former.any(is_target), others }
+    }
 }
 
-/// A hint and its current replicas.
+/// A hint and the nodes to store it for.
 pub(super) type RedirectedHint = (Hint, Vec<ReplicaNode>);
 
 /// A value that changes whenever any range's replicas may have changed: the epochs of the last
@@ -55,7 +81,7 @@ pub(super) fn ownership_version(state: &ClusterState) -> OwnershipVersion {
     (state.ring_epoch, state.ownership_epoch, state.transition.is_some())
 }
 
-/// Redirects hints to their replicas in `state`, then records the outcome of each in `batch`.
+/// Redirects hints to their replicas in `state`, then records the outcome as one response in `batch`.
 pub(super) async fn redirect_hints(
     hints: Arc<Hints>,
     redirected: Vec<RedirectedHint>,
@@ -69,11 +95,8 @@ pub(super) async fn redirect_hints(
             tracing::warn!(%error, "failed to redirect hints to current replicas, will retry");
         }
     }
-    for _ in redirected {
-        // The batch expects one response per hint, and is retried after a transient error.
-        let response = if result.is_ok() { Ok(Bytes::new()) } else { Err(RequestError::Timeout) };
-        batch.respond(0, response);
-    }
+    // The batch is retried after a transient error.
+    batch.respond(0, result.map(|()| Bytes::new()).map_err(|_| RequestError::Timeout));
 }
 
 /// Stores all redirected hints and waits until they are durable.

@@ -588,17 +588,16 @@ impl Hints {
             self.is_redirected(in_flight_batch, redirect::ownership_version(&state));
         let mut redirected = Vec::new();
         for hint in hints {
-            let new_replicas = if is_transfer {
-                None
+            let route = if is_transfer {
+                redirect::Route::direct()
             } else {
-                redirect::redirect_targets(&self.context.locator, &state, target, &hint)
+                redirect::route(&self.context.locator, &state, target, &hint)
             };
-            if let Some(replicas) = new_replicas {
-                if already_redirected {
-                    in_flight_batch.respond(0, Ok(Bytes::new()));
-                } else {
-                    redirected.push((hint, replicas));
-                }
+            if !route.others.is_empty() && !already_redirected {
+                redirected.push((hint.clone(), route.others));
+            }
+            if !route.includes_target {
+                in_flight_batch.respond(0, Ok(Bytes::new()));
                 continue;
             }
             let internode = &self.context.internode;
@@ -616,6 +615,7 @@ impl Hints {
         }
         if !redirected.is_empty() {
             let batch = in_flight_batch.clone();
+            batch.remaining.fetch_add(1, Ordering::SeqCst);
             let redirect_task = redirect::redirect_hints(self.clone(), redirected, batch, state);
             // A batch that is cancelled stays in the store.
             let tasks = &self.context.tasks;

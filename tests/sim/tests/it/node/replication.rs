@@ -1,6 +1,7 @@
 //! Replication tests: cross-data-center forwarding, hinted handoff, truncation and replica
 //! selection.
 
+use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -13,6 +14,8 @@ use helenus_admin::{
 use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::NewHint;
 use helenus_gossip::HostId;
+use helenus_internode::Verb;
+use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_platform::clock::Clock;
 use helenus_platform::net::Latency;
 use helenus_platform::runtime::Runtime;
@@ -431,6 +434,31 @@ fn hints_for_former_replica_are_redirected() {
     store_hints(20..40);
     cluster.run_until("hints for the departed node are redirected", || rows_on(&cluster, 2) == 40);
     cluster.run_until("no hints remain", || !has_hints(&cluster, 0));
+}
+
+#[test]
+fn hint_that_arrives_after_its_range_was_streamed_reaches_the_new_replica() {
+    let cluster = SimCluster::new(38, 4).start_all();
+    cluster.create_keyspace("k", 1);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
+    write(&cluster, 0..100, Consistency::One);
+    let giver = cluster.node(1).identity().host_id;
+    // One receiver delays the change of ownership, and the others finish.
+    let is_first = Cell::new(true);
+    let _interceptor = Interceptor::install(move |message| {
+        (message.verb == Verb::StreamRange && is_first.take()).then_some(VerbFault::Hang)
+    });
+    cluster.admin_detached(1, Decommission { force: false }).unwrap();
+    cluster.run_for(Duration::from_secs(2));
+
+    // As after writes at ANY, the hints are the only copies.
+    (100..300).for_each(|row| assert!(store_hint(&cluster, giver, row)));
+    cluster.run_until("the hints are delivered", || !has_hints(&cluster, 0));
+    let state = cluster.node(0).metadata().state();
+    assert!(state.ring != state.pending_ring, "the ranges have moved too early");
+    cluster.run_for(Duration::from_secs(120));
+    assert!(cluster.node(0).metadata().state().members.has_left(&giver));
+    assert_eq!(rows_on(&cluster, 2), 300);
 }
 
 #[test]
