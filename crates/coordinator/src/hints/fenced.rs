@@ -59,7 +59,7 @@ pub(super) async fn write_pointers(
         return None;
     }
     for hint in &postponed {
-        if !hints.store_postponed(target, &hint.as_new()) {
+        if !hints.requeue(target, &hint.as_new()) {
             return None;
         }
     }

@@ -43,15 +43,14 @@ pub(super) fn route(
     target: HostId,
     hint: &Hint,
 ) -> Route {
-    if hint.write_epoch > state.epoch {
-        // The target may have become a replica in an epoch that this node has not seen.
-        return Route::direct();
-    }
+    // The target may have become a replica in an epoch that this node has not seen.
+    let is_behind = hint.write_epoch > state.epoch;
     let Ok(mutation) = MutationRef::parse(&hint.mutation) else {
-        return Route { includes_target: !state.members.has_left(&target), others: Vec::new() };
+        let includes_target = is_behind || !state.members.has_left(&target);
+        return Route { includes_target, others: Vec::new() };
     };
     let Ok(placement) = locator.placement(state, mutation.keyspace()) else {
-        return Route { includes_target: false, others: Vec::new() };
+        return Route { includes_target: is_behind, others: Vec::new() };
     };
     let replicas = placement.replicas(mutation.key().token.0);
     let current = replicas.natural.iter().filter_map(|number| placement.node(*number));
@@ -60,7 +59,7 @@ pub(super) fn route(
     let is_target = |node: &ReplicaNode| node.host_id == target;
     if current.clone().any(is_target) {
         Route { includes_target: true, others: future.cloned().collect() }
-    } else if future.clone().any(is_target) {
+    } else if is_behind || future.clone().any(is_target) {
         Route::direct()
     } else {
         // A former replica may serve reads until the ownership transition ends.
@@ -117,15 +116,19 @@ async fn store_all(
     if let Some(position) = last_position {
         hints.context.replica.wait_until_logged(position).await?;
     }
+    let mut needs_flush = false;
     for (hint, replicas) in redirected {
-        for node in replicas.iter().filter(|node| !node.is_self) {
-            let mut is_stored = hints.store_redirected(node.host_id, &hint.as_new());
+        for (index, node) in replicas.iter().filter(|node| !node.is_self).enumerate() {
+            // The hint may be the only copy of its write. One copy takes its place on the disk.
+            let replaces_original = index == 0;
+            let store = if replaces_original { Hints::requeue } else { Hints::store_redirected };
+            let mut is_stored = store(hints, node.host_id, &hint.as_new());
             let mut backoff = Backoff::default();
             while !is_stored {
                 // Flushing pending hints may free capacity.
                 flush_with_retry(hints).await?;
-                is_stored = hints.store_redirected(node.host_id, &hint.as_new());
-                if is_stored || !state.members.has_left(&target) {
+                is_stored = store(hints, node.host_id, &hint.as_new());
+                if is_stored || !(replaces_original || state.members.has_left(&target)) {
                     // Drop the hint, as for any other that exceeds the store's limits, so that it
                     // does not block the target's remaining hints.
                     break;
@@ -137,9 +140,10 @@ async fn store_all(
             if !is_stored {
                 hints.record_lost(node.host_id);
             }
+            needs_flush |= is_stored;
         }
     }
-    flush_with_retry(hints).await
+    if needs_flush { flush_with_retry(hints).await } else { Ok(()) }
 }
 
 /// Waits for a successful flush, retrying until shutdown.

@@ -241,8 +241,9 @@ impl Hints {
         self.count_stored(self.store.accept(target, hint, Duration::ZERO))
     }
 
-    /// Moves a hint to the end of its queue. Returns `false` if too many hints are unflushed.
-    pub(super) fn store_postponed(&self, target: HostId, hint: &NewHint<'_>) -> bool {
+    /// Moves a hint to the end of a queue, however little disk space is free. Returns `false` if too
+    /// many hints are unflushed.
+    pub(super) fn requeue(&self, target: HostId, hint: &NewHint<'_>) -> bool {
         self.count_stored(self.store.requeue(target, hint))
     }
 

@@ -20,6 +20,7 @@ use helenus_replica::mutation_message;
 use helenus_replica::mutation_message::Mutation;
 use helenus_request::context::RequestContext;
 use helenus_request::error::Error;
+use helenus_storage::model::MutationRef;
 
 /// Result of one internode request.
 pub(super) type RemoteResult = std::result::Result<Bytes, RequestError>;
@@ -35,7 +36,7 @@ pub(super) struct MutationState {
     /// Replicas that were contacted and have not responded.
     pub(super) waiting: NodeIndexes,
     pub(super) failures: Vec<ReplicaFailure>,
-    /// Whether a hint was stored for any replica.
+    /// At ANY: whether a hint was stored for a natural replica.
     pub(super) hinted: bool,
     /// Whether a replica rejected the plan as stale.
     pub(super) is_plan_stale: bool,
@@ -219,8 +220,12 @@ impl WriteResponseHandler {
         if node.is_self {
             // The local disk is full, so store the hint on a peer.
             self.hints.store_on_peer(&hint)
-        } else {
-            mutation.hinted |= self.hints.accept(node.host_id, &hint);
+        } else if self.hints.accept(node.host_id, &hint) && self.consistency == Consistency::Any {
+            // A pending replica discards the write if its range movement is aborted.
+            let is_pending = MutationRef::parse(hint.mutation).is_ok_and(|parsed| {
+                mutation.placement.replicas(parsed.key().token.0).pending.contains(&node_index)
+            });
+            mutation.hinted |= !is_pending;
         }
     }
 

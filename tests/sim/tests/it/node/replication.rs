@@ -40,8 +40,12 @@ fn rows_on(cluster: &SimCluster, index: usize) -> usize {
 
 /// Submits a hint for the insertion of `row` to node 0, and returns whether it is retained.
 fn store_hint(cluster: &SimCluster, target: HostId, row: i32) -> bool {
+    store_hint_of_epoch(cluster, target, row, cluster.node(0).metadata().epoch())
+}
+
+fn store_hint_of_epoch(cluster: &SimCluster, target: HostId, row: i32, write_epoch: u64) -> bool {
     let (node, created_micros) = (cluster.node(0), cluster.clock.wall_micros());
-    let (mutation, write_epoch) = (insert_mutation(&node, row), node.metadata().epoch());
+    let mutation = insert_mutation(&node, row);
     node.hints()
         .unwrap()
         .accept(target, &NewHint { mutation: &mutation, created_micros, write_epoch })
@@ -436,8 +440,9 @@ fn hints_for_former_replica_are_redirected() {
     cluster.run_until("no hints remain", || !has_hints(&cluster, 0));
 }
 
-#[test]
-fn hint_that_arrives_after_its_range_was_streamed_reaches_the_new_replica() {
+/// Delivers 200 hints to a leaving node that has streamed some ranges, and returns the number of
+/// rows before and after it leaves. The hints' writes have seen `epochs_ahead` more than their holder.
+fn rows_around_a_handover(epochs_ahead: u64) -> (usize, usize) {
     let cluster = SimCluster::new(38, 4).start_all();
     cluster.create_keyspace("k", 1);
     cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
@@ -452,13 +457,27 @@ fn hint_that_arrives_after_its_range_was_streamed_reaches_the_new_replica() {
     cluster.run_for(Duration::from_secs(2));
 
     // As after writes at ANY, the hints are the only copies.
-    (100..300).for_each(|row| assert!(store_hint(&cluster, giver, row)));
+    let epoch = cluster.node(0).metadata().epoch() + epochs_ahead;
+    (100..300).for_each(|row| assert!(store_hint_of_epoch(&cluster, giver, row, epoch)));
     cluster.run_until("the hints are delivered", || !has_hints(&cluster, 0));
     let state = cluster.node(0).metadata().state();
     assert!(state.ring != state.pending_ring, "the ranges have moved too early");
+    let rows_before = rows_on(&cluster, 2);
     cluster.run_for(Duration::from_secs(120));
     assert!(cluster.node(0).metadata().state().members.has_left(&giver));
-    assert_eq!(rows_on(&cluster, 2), 300);
+    (rows_before, rows_on(&cluster, 2))
+}
+
+#[test]
+fn hint_that_arrives_after_its_range_was_streamed_reaches_the_new_replica() {
+    assert_eq!(rows_around_a_handover(0), (300, 300));
+}
+
+#[test]
+fn hint_from_a_later_epoch_reaches_the_new_replica() {
+    // Such a hint is not redirected, so only those for the target's own rows take effect.
+    let (before, after) = rows_around_a_handover(1);
+    assert!(before > 120 && after == before, "{before} rows, then {after}");
 }
 
 #[test]
