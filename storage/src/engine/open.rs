@@ -4,7 +4,7 @@
 //! 2. Reconcile tables. Those listed by the caller but unknown to the manifest are created.
 //!    Unlisted ones are left untouched, or dropped if the options request it.
 //! 3. Load every SSTable from its properties in the manifest. Open its file only if there are none,
-//!    or the directory listing lacks it. A corrupt or missing one stays in its table, and reads
+//!    or the directory listing disagrees. A corrupt or missing one stays in its table, and reads
 //!    that need it fail (`corruption`). A newer format, a missing key or a missing table directory
 //!    fails the open.
 //! 4. Open the commit log, which must exist if it was ever created.
@@ -257,6 +257,7 @@ fn open_files(
         let open_result = match (properties, entry) {
             (Some(properties), Some((_, len))) => {
                 if let Some(len) = len.filter(|len| len != file_bytes) {
+                    keep_newer_format(SsTable::open(disk, &path, cache).map(drop))?;
                     let message = format!("SSTable has {len} bytes instead of {file_bytes}");
                     length_errors.push(Error::corrupt(message).at_file(&path, None));
                 }

@@ -411,7 +411,7 @@ fn restart_reports_missing_and_truncated_files_despite_their_properties() {
     let paths = [sstable_path(&db, 0), sstable_path(&db, 1)];
     db.disk.remove(&paths[0]).unwrap();
     db.disk.open_write(&paths[1]).unwrap().set_len(100).unwrap();
-    assert_eq!(opens_at_restart(&mut db), 0);
+    assert_eq!(opens_at_restart(&mut db), 1);
     assert!(db.engine().corrupt_sstables().iter().map(|file| &file.path).eq(&paths));
     assert_eq!(rows(&db).unwrap_err().kind(), ErrorKind::Corrupt);
 }
