@@ -204,7 +204,8 @@ impl RangeExport {
     ///
     /// # Errors
     ///
-    /// See [`SpanScanner::step`]. Corruption in a copied file is left for the receiver to detect.
+    /// See [`SpanScanner::step`]. Also fails if another SSTable was written over a copied one. Any
+    /// other corruption of a copied file is left for the receiver to detect.
     pub fn next_chunk(&mut self, bytes_max: usize) -> Result<(&[u8], Option<ExportedFile>)> {
         if self.table.is_dropped() {
             return Err(table_not_found(self.table.id));
@@ -236,14 +237,14 @@ impl RangeExport {
                 file.is_finished().then_some(ExportedFile::Encoded)
             }
             Some(Part::Whole(file)) => {
-                let result = file.read_raw(self.offset, bytes_max, &mut self.buffer);
+                let result = file.read_for_copy(self.offset, bytes_max, &mut self.buffer);
                 result.map_err(|error| self.table.report_error(error))?;
                 self.offset += self.buffer.len() as u64;
                 (self.offset == file.file_bytes()).then_some(ExportedFile::Whole)
             }
             Some(Part::Index(index)) => {
                 let file = &index.sstable;
-                if let Err(error) = file.read_raw(self.offset, bytes_max, &mut self.buffer) {
+                if let Err(error) = file.read_for_copy(self.offset, bytes_max, &mut self.buffer) {
                     if error.kind().is_shortage() {
                         return Err(error);
                     }

@@ -235,10 +235,7 @@ impl CachedFile {
         }
         let path = self.current_path(location);
         let file = self.open_path(path)?;
-        let (footer, _) = SectionReader { path, file: &*file }.footer()?;
-        if footer != self.properties.footer {
-            return Err(Error::corrupt("the file was replaced by another").at_file(path, None));
-        }
+        SectionReader { path, file: &*file }.check_footer(&self.properties.footer)?;
         Ok(self.install(file))
     }
 

@@ -173,6 +173,15 @@ impl SectionReader<'_> {
         Ok((footer, length))
     }
 
+    /// Fails unless the file still ends with the `expected` footer.
+    pub(super) fn check_footer(&self, expected: &Footer) -> Result<()> {
+        let (footer, _) = self.footer()?;
+        if footer != *expected {
+            return Err(Error::corrupt("the file was replaced by another").at_file(self.path, None));
+        }
+        Ok(())
+    }
+
     /// Returns the header and its length.
     pub(super) fn header(&self, limit: u64) -> Result<(Header, u64)> {
         let corrupt = |error| self.corrupt("header", 0, error);
@@ -383,12 +392,27 @@ impl SsTable {
     }
 
     /// Replaces `out` with up to `bytes_max` unverified bytes at `offset`. Blocks on disk I/O.
-    pub(crate) fn read_raw(&self, offset: u64, bytes_max: usize, out: &mut Vec<u8>) -> Result<()> {
+    pub(super) fn read_raw(&self, offset: u64, bytes_max: usize, out: &mut Vec<u8>) -> Result<()> {
         let length = self.file_bytes.saturating_sub(offset).min(bytes_max as u64);
         out.resize(length as usize, 0);
         self.file.read_exact_at(offset, out).map_err(|error| {
             Error::io("reading an SSTable", &self.path, error).at_file(&self.path, Some(offset))
         })
+    }
+
+    /// Like [`SsTable::read_raw`], for a copy of the whole file. The last read fails if another
+    /// SSTable was written over this one, because that copy would pass all of its own checksums.
+    pub(crate) fn read_for_copy(
+        &self,
+        offset: u64,
+        bytes_max: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
+        self.read_raw(offset, bytes_max, out)?;
+        if offset + out.len() as u64 == self.file_bytes {
+            self.reader().check_footer(&self.properties.footer)?;
+        }
+        Ok(())
     }
 
     /// Reads a block, blocking on I/O if necessary.

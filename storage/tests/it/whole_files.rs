@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_platform::disk::PowerLossOptions;
+use helenus_platform::disk::{Disk, PowerLossOptions};
 use helenus_platform::murmur3;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::ExportMode::{RangeMovement, Repair};
@@ -301,6 +301,49 @@ fn corrupt_sstable_is_rejected_and_corrupt_index_is_rebuilt() {
     flip(ExportedFile::Index, 200).unwrap();
     let status = || target.engine().index_status(TABLE, Target::Column(3).id()).unwrap();
     assert_eq!(status().sstables_indexed, 0);
+    target.run_jobs(JobKind::IndexBuild).unwrap();
+    assert!(status().is_built());
+    assert_copied(&source, &target);
+}
+
+/// Returns a table with two open SSTables, after writing one's file in `subdirectory` over the other's.
+fn with_overwritten_file(subdirectory: &str) -> TestDb {
+    let db = open(100, indexed(), 512);
+    let token = |partition: &u32| Token(murmur3::token(&partition.to_be_bytes()));
+    let partition = (0..).find(|partition| (MOVED.0..MOVED.1).contains(&token(partition))).unwrap();
+    for row in 1..=2 {
+        put(&db, partition, row, 1);
+        db.flush().unwrap();
+    }
+    db.run_jobs(JobKind::IndexBuild).unwrap();
+    transfer(&db, &open(2, indexed(), 512), RangeMovement, u64::MAX, |_, _| {}).unwrap();
+
+    let dir = db.options.dir.join(format!("tables/{:08x}", TABLE.0)).join(subdirectory);
+    let files = db.engine().table_files(TABLE);
+    let bytes = db.disk.read_file(&dir.join(&files[0].0), u64::MAX).unwrap();
+    let overwritten = db.disk.open_write(&dir.join(&files[1].0)).unwrap();
+    assert_eq!(overwritten.len().unwrap(), bytes.len() as u64);
+    overwritten.write_all_at(0, &bytes).unwrap();
+    db
+}
+
+#[test]
+fn overwritten_sstable_is_not_exported() {
+    let source = with_overwritten_file("");
+    let target = open(1, indexed(), 512);
+    let error = transfer(&source, &target, RangeMovement, u64::MAX, |_, _| {}).unwrap_err();
+    assert!(error.to_string().contains("replaced by another"), "{error}");
+    assert_eq!(source.engine().corrupt_sstables().len(), 1);
+    assert!(sstables(&target).is_empty());
+}
+
+#[test]
+fn overwritten_index_file_is_not_exported() {
+    let source = with_overwritten_file("index");
+    let target = open(1, indexed(), 512);
+    transfer(&source, &target, RangeMovement, u64::MAX, |_, _| {}).unwrap();
+    let status = || target.engine().index_status(TABLE, Target::Column(3).id()).unwrap();
+    assert_eq!(status().sstables_indexed, 1);
     target.run_jobs(JobKind::IndexBuild).unwrap();
     assert!(status().is_built());
     assert_copied(&source, &target);
