@@ -94,6 +94,16 @@ impl HintDispatch {
         self.targets.get(&target).is_some_and(|state| state.uses_alternate_route)
     }
 
+    /// Returns the targets that do not accept their hints. If this node `is_leaving`, their batches
+    /// may still succeed by the alternate route.
+    pub(super) fn failing_targets(&self, is_leaving: bool) -> Vec<HostId> {
+        let is_failing = |target: &TargetState| {
+            (target.has_hints && target.backoff.failures() > 0)
+                || (is_leaving && target.uses_alternate_route)
+        };
+        self.targets.iter().filter(|(_, target)| is_failing(target)).map(|(id, _)| *id).collect()
+    }
+
     /// Returns the batches to send now, round-robin by host id. The caller must report the result
     /// of each.
     pub fn next_batches(&mut self, now: Duration) -> Vec<ScheduledBatch> {

@@ -1,19 +1,31 @@
-//! Redirects hints whose target is no longer a replica, after a ring change or because it left.
+//! Copies hints to the replicas that need them because their token range is moving, or has moved.
 //!
-//! Each becomes a hint for the current replicas and keeps its creation time. If this node is one of
-//! them, it applies the mutation directly.
+//! A hint may be the only copy of its write, and a range movement may yet finish or be aborted. So
+//! the hint must reach both sides:
 //!
-//! While a range moves, its future replicas get a copy of each hint for a current one. They may
-//! already have streamed the range from the target, which will then delete it.
+//! | Its target is     | Copies go to                | Because                                      |
+//! |-------------------|-----------------------------|----------------------------------------------|
+//! | A current replica | Future replicas             | They may have streamed the range already     |
+//! | A future replica  | Current and future replicas | The target discards the range after an abort |
+//! | Neither           | Current and future replicas | The target has given up the range            |
+//!
+//! The second row applies only to a hint that is older than the movement.
+//!
+//! A copy is delivered at once, and stored as a hint only for a replica that is down or failing. If
+//! all copies were stored, those of the first two rows would produce each other for as long as the
+//! range moves.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_storage::model::{LogPosition, MutationRef};
 
-use super::service::{Hints, InFlightBatch, without_dropped_tables};
+use super::service::{
+    DELIVERY_TIMEOUT, Hints, InFlightBatch, encode_delivery, without_dropped_tables,
+};
 use super::store::Hint;
 use crate::error::CoordinatorError;
 use helenus_cluster::locator::ReplicaLocator;
@@ -58,18 +70,19 @@ pub(super) fn route(
     let future = future.filter_map(|number| placement.node(*number));
     let is_target = |node: &ReplicaNode| node.host_id == target;
     if current.clone().any(is_target) {
-        Route { includes_target: true, others: future.cloned().collect() }
-    } else if is_behind || future.clone().any(is_target) {
-        Route::direct()
-    } else {
-        // A former replica may serve reads until the ownership transition ends.
-        let mut former = replicas.former.iter().filter_map(|number| placement.node(*number));
-        let others = current.chain(future).cloned().collect();
-        Route { includes_target: former.any(is_target), others }
+        return Route { includes_target: true, others: future.cloned().collect() };
     }
+    // A write that was planned on the present ring was also sent to the current replicas.
+    if is_behind || (future.clone().any(is_target) && hint.write_epoch >= state.ring_epoch) {
+        return Route::direct();
+    }
+    // This includes a former replica, which may serve reads until the ownership transition ends.
+    let mut pending = replicas.pending.iter().filter_map(|number| placement.node(*number));
+    let others = current.chain(future).filter(|node| !is_target(node)).cloned().collect();
+    Route { includes_target: pending.any(is_target), others }
 }
 
-/// A hint and the nodes to store it for.
+/// A hint and the nodes that need a copy of it.
 pub(super) type RedirectedHint = (Hint, Vec<ReplicaNode>);
 
 /// A value that changes whenever any range's replicas may have changed: the epochs of the last
@@ -87,7 +100,7 @@ pub(super) async fn redirect_hints(
     batch: Arc<InFlightBatch>,
     state: Arc<ClusterState>,
 ) {
-    let result = store_all(&hints, &redirected, batch.target, &state).await;
+    let result = copy_all(&hints, redirected, &batch, &state).await;
     match &result {
         Ok(()) => hints.mark_redirected(&batch, ownership_version(&state)),
         Err(error) => {
@@ -98,13 +111,11 @@ pub(super) async fn redirect_hints(
     batch.respond(0, result.map(|()| Bytes::new()).map_err(|_| RequestError::Timeout));
 }
 
-/// Stores all redirected hints and waits until they are durable.
-///
-/// Once any hint is stored, this fails only on shutdown, because a retry would store duplicates.
-async fn store_all(
+/// Waits until every copy is durable, on its replica or as a hint.
+async fn copy_all(
     hints: &Hints,
-    redirected: &[RedirectedHint],
-    target: HostId,
+    mut redirected: Vec<RedirectedHint>,
+    batch: &InFlightBatch,
     state: &ClusterState,
 ) -> Result<(), CoordinatorError> {
     let mut last_position = None;
@@ -116,9 +127,67 @@ async fn store_all(
     if let Some(position) = last_position {
         hints.context.replica.wait_until_logged(position).await?;
     }
-    let mut needs_flush = false;
+    // Waiting for a peer that is known to fail would slow the delivery to the batch's target.
+    deliver_all(hints, &mut redirected, &batch.failing_targets, state).await;
+    if redirected.is_empty() {
+        return Ok(());
+    }
+    let Err(error) = store_all(hints, &redirected, batch.target, state).await else {
+        return Ok(());
+    };
+    // A skipped peer may be healthy: its own batches also fail if their copies cannot be stored.
+    deliver_all(hints, &mut redirected, &[], state).await;
+    if redirected.is_empty() { Ok(()) } else { Err(error) }
+}
+
+/// Sends the copies to the live peers that are not `skipped`, and leaves only those in `redirected`
+/// that are still needed.
+async fn deliver_all(
+    hints: &Hints,
+    redirected: &mut Vec<RedirectedHint>,
+    skipped: &[HostId],
+    state: &ClusterState,
+) {
+    join_all(redirected.iter_mut().map(|copies| deliver(hints, copies, skipped, state))).await;
+    redirected.retain(|(_, replicas)| !replicas.is_empty());
+}
+
+async fn deliver(
+    hints: &Hints,
+    (hint, replicas): &mut RedirectedHint,
+    skipped: &[HostId],
+    state: &ClusterState,
+) {
+    let internode = &hints.context.internode;
+    let deadline = internode.deadline(DELIVERY_TIMEOUT);
+    replicas.retain(|node| !node.is_self);
+    let mut calls = Vec::new();
+    for node in replicas.iter() {
+        let host = node.host_id;
+        if hints.context.liveness.is_up(&host) && !skipped.contains(&host) {
+            let call = internode.call(&node.target, encode_delivery(state, hint), deadline, None);
+            calls.push((host, call));
+        }
+    }
+    for (host, call) in calls {
+        match call.await {
+            Err(error) if hints.should_retry(host, &error) => {}
+            _ => replicas.retain(|node| node.host_id != host),
+        }
+    }
+}
+
+/// Stores the copies of hints for `target`, and waits until they are durable.
+async fn store_all(
+    hints: &Hints,
+    redirected: &[RedirectedHint],
+    target: HostId,
+    state: &ClusterState,
+) -> Result<(), CoordinatorError> {
+    // While the disk cannot be written, each retry would otherwise buffer the same copies again.
+    hints.wait_for_flush().await?;
     for (hint, replicas) in redirected {
-        for (index, node) in replicas.iter().filter(|node| !node.is_self).enumerate() {
+        for (index, node) in replicas.iter().enumerate() {
             // The hint may be the only copy of its write. One copy takes its place on the disk.
             let replaces_original = index == 0;
             let store = if replaces_original { Hints::requeue } else { Hints::store_redirected };
@@ -126,7 +195,7 @@ async fn store_all(
             let mut backoff = Backoff::default();
             while !is_stored {
                 // Flushing pending hints may free capacity.
-                flush_with_retry(hints).await?;
+                hints.wait_for_flush().await?;
                 is_stored = store(hints, node.host_id, &hint.as_new());
                 if is_stored || !(replaces_original || state.members.has_left(&target)) {
                     // Drop the hint, as for any other that exceeds the store's limits, so that it
@@ -140,21 +209,9 @@ async fn store_all(
             if !is_stored {
                 hints.record_lost(node.host_id);
             }
-            needs_flush |= is_stored;
         }
     }
-    if needs_flush { flush_with_retry(hints).await } else { Ok(()) }
-}
-
-/// Waits for a successful flush, retrying until shutdown.
-async fn flush_with_retry(hints: &Hints) -> Result<(), CoordinatorError> {
-    let mut backoff = Backoff::default();
-    while let Err(error) = hints.wait_for_flush().await {
-        if hints.context.tasks.sleep(backoff.next_delay()).await.is_err() {
-            return Err(error);
-        }
-    }
-    Ok(())
+    hints.wait_for_flush().await
 }
 
 /// Applies the hint as if a peer had delivered it.

@@ -36,7 +36,7 @@ use helenus_storage::Downtime;
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for a target to acknowledge a whole batch.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Dependencies of the hints service.
 pub struct HintsContext {
@@ -105,6 +105,8 @@ pub struct HintStats {
 pub(super) struct InFlightBatch {
     hints: Weak<Hints>,
     pub(super) target: HostId,
+    /// The nodes that did not accept their own hints when this batch was read.
+    pub(super) failing_targets: Vec<HostId>,
     cursor: HintCursor,
     count: u64,
     bytes: u64,
@@ -117,27 +119,10 @@ pub(super) struct InFlightBatch {
 
 impl ResponseCallback for InFlightBatch {
     fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {
-        let record_lost = || {
-            if let Some(hints) = self.hints.upgrade() {
-                hints.record_lost(self.target);
-            }
-        };
-        match &response {
-            Ok(_) => {}
-            // The table was dropped on the target, so there is nothing to deliver.
-            Err(RequestError::Failed(cause)) if cause.code == failure::UNKNOWN_TABLE => {}
-            // A repair has covered the table that rejected it, but not the mutation's other tables.
-            Err(RequestError::Failed(cause))
-                if matches!(cause.code, failure::SEALED | failure::DELAYED) =>
-            {
-                record_lost();
-            }
-            Err(error) if failure::is_permanent(error) => {
-                // Do not block the remaining hints.
-                tracing::warn!(%error, "dropping hint permanently rejected by its target");
-                record_lost();
-            }
-            Err(_) => self.failed.store(true, Ordering::SeqCst),
+        if let Err(error) = response
+            && self.hints.upgrade().is_none_or(|hints| hints.should_retry(self.target, &error))
+        {
+            self.failed.store(true, Ordering::SeqCst);
         }
         self.complete_one();
     }
@@ -254,7 +239,7 @@ impl Hints {
         is_stored
     }
 
-    /// Records that the batch's redirected hints are stored for their new replicas.
+    /// Records that the batch's redirected hints have been copied to their new replicas.
     pub(super) fn mark_redirected(
         &self,
         batch: &InFlightBatch,
@@ -281,6 +266,28 @@ impl Hints {
         counter.fetch_add(1, Ordering::Relaxed);
         // Check last: a leaving node that has finished its transfer may not transfer this hint.
         is_accepted && !batchlog::is_closed(&self.context.metadata.state(), &self.local_host)
+    }
+
+    /// Returns whether a hint that failed with `error` must be sent again. If `target` will never
+    /// accept it, records the loss.
+    pub(super) fn should_retry(&self, target: HostId, error: &RequestError) -> bool {
+        match error {
+            // The table was dropped on the target, so there is nothing to deliver.
+            RequestError::Failed(cause) if cause.code == failure::UNKNOWN_TABLE => {}
+            // A repair has covered the table that rejected it, but not the mutation's other tables.
+            RequestError::Failed(cause)
+                if matches!(cause.code, failure::SEALED | failure::DELAYED) =>
+            {
+                self.record_lost(target);
+            }
+            error if failure::is_permanent(error) => {
+                // Do not block the remaining hints.
+                tracing::warn!(%error, "dropping hint permanently rejected by its target");
+                self.record_lost(target);
+            }
+            _ => return true,
+        }
+        false
     }
 
     /// Records that `target` may have missed a write that no hint will deliver.
@@ -545,6 +552,7 @@ impl Hints {
         let in_flight_batch = Arc::new(InFlightBatch {
             hints: Arc::downgrade(self),
             target,
+            failing_targets: dispatch.failing_targets(is_leaving),
             cursor: batch.cursor,
             count,
             bytes: batch.hints.iter().map(|hint| hint.mutation.len() as u64).sum(),
@@ -627,7 +635,7 @@ impl Hints {
 }
 
 /// Encodes the payload that delivers a hint, with the current placement epoch.
-fn encode_delivery(state: &ClusterState, hint: &Hint) -> Encoded<HintedMutation> {
+pub(super) fn encode_delivery(state: &ClusterState, hint: &Hint) -> Encoded<HintedMutation> {
     let filtered = without_dropped_tables(state, hint);
     mutation_message::encode_hint(&MutationMessage {
         paxos_ballot: None,

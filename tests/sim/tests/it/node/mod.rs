@@ -13,6 +13,7 @@ mod descriptors;
 mod empty_key;
 mod encryption;
 mod full_disk;
+mod hint_redirection;
 mod member_snapshots;
 mod membership;
 mod metadata_recovery;

@@ -1,7 +1,6 @@
 //! Replication tests: cross-data-center forwarding, hinted handoff, truncation and replica
 //! selection.
 
-use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,8 +13,6 @@ use helenus_admin::{
 use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::NewHint;
 use helenus_gossip::HostId;
-use helenus_internode::Verb;
-use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_platform::clock::Clock;
 use helenus_platform::net::Latency;
 use helenus_platform::runtime::Runtime;
@@ -23,7 +20,7 @@ use helenus_sim::SimCluster;
 
 use super::{decommission, insert_mutation, messages_sent, two_dc_cluster};
 
-fn write(cluster: &SimCluster, rows: std::ops::Range<u32>, consistency: Consistency) {
+pub(super) fn write(cluster: &SimCluster, rows: std::ops::Range<u32>, consistency: Consistency) {
     for row in rows {
         let start_time = cluster.now();
         let cql = format!("INSERT INTO k.t (a) VALUES ({row})");
@@ -34,16 +31,21 @@ fn write(cluster: &SimCluster, rows: std::ops::Range<u32>, consistency: Consiste
 }
 
 /// Counts the rows visible on a node at consistency level ONE.
-fn rows_on(cluster: &SimCluster, index: usize) -> usize {
+pub(super) fn rows_on(cluster: &SimCluster, index: usize) -> usize {
     cluster.count_rows(index, "SELECT a FROM k.t", Consistency::One)
 }
 
 /// Submits a hint for the insertion of `row` to node 0, and returns whether it is retained.
-fn store_hint(cluster: &SimCluster, target: HostId, row: i32) -> bool {
+pub(super) fn store_hint(cluster: &SimCluster, target: HostId, row: i32) -> bool {
     store_hint_of_epoch(cluster, target, row, cluster.node(0).metadata().epoch())
 }
 
-fn store_hint_of_epoch(cluster: &SimCluster, target: HostId, row: i32, write_epoch: u64) -> bool {
+pub(super) fn store_hint_of_epoch(
+    cluster: &SimCluster,
+    target: HostId,
+    row: i32,
+    write_epoch: u64,
+) -> bool {
     let (node, created_micros) = (cluster.node(0), cluster.clock.wall_micros());
     let mutation = insert_mutation(&node, row);
     node.hints()
@@ -51,7 +53,7 @@ fn store_hint_of_epoch(cluster: &SimCluster, target: HostId, row: i32, write_epo
         .accept(target, &NewHint { mutation: &mutation, created_micros, write_epoch })
 }
 
-fn has_hints(cluster: &SimCluster, node: usize) -> bool {
+pub(super) fn has_hints(cluster: &SimCluster, node: usize) -> bool {
     !cluster.admin(node, ListPendingHints).unwrap().as_array().unwrap().is_empty()
 }
 
@@ -420,64 +422,6 @@ fn replicated_aggregate_counts_tombstones_per_page() {
     let rows = count(10).unwrap();
     assert_eq!(rows.iter().next().unwrap()[0], Some(&100_i64.to_be_bytes()[..]));
     assert!(count(5000).is_err());
-}
-
-#[test]
-fn hints_for_former_replica_are_redirected() {
-    let cluster = SimCluster::new(37, 3).start_all();
-    cluster.create_keyspace("k", 1);
-    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
-    let target = cluster.node(1).identity().host_id;
-    let store_hints = |rows: std::ops::Range<i32>| {
-        rows.for_each(|row| assert!(store_hint(&cluster, target, row)))
-    };
-    // All hints target one node, which replicates only a third of the rows.
-    store_hints(0..20);
-    cluster.run_until("hints reach the current replicas", || rows_on(&cluster, 2) == 20);
-    decommission(&cluster, 1, false).unwrap();
-    store_hints(20..40);
-    cluster.run_until("hints for the departed node are redirected", || rows_on(&cluster, 2) == 40);
-    cluster.run_until("no hints remain", || !has_hints(&cluster, 0));
-}
-
-/// Delivers 200 hints to a leaving node that has streamed some ranges, and returns the number of
-/// rows before and after it leaves. The hints' writes have seen `epochs_ahead` more than their holder.
-fn rows_around_a_handover(epochs_ahead: u64) -> (usize, usize) {
-    let cluster = SimCluster::new(38, 4).start_all();
-    cluster.create_keyspace("k", 1);
-    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
-    write(&cluster, 0..100, Consistency::One);
-    let giver = cluster.node(1).identity().host_id;
-    // One receiver delays the change of ownership, and the others finish.
-    let is_first = Cell::new(true);
-    let _interceptor = Interceptor::install(move |message| {
-        (message.verb == Verb::StreamRange && is_first.take()).then_some(VerbFault::Hang)
-    });
-    cluster.admin_detached(1, Decommission { force: false }).unwrap();
-    cluster.run_for(Duration::from_secs(2));
-
-    // As after writes at ANY, the hints are the only copies.
-    let epoch = cluster.node(0).metadata().epoch() + epochs_ahead;
-    (100..300).for_each(|row| assert!(store_hint_of_epoch(&cluster, giver, row, epoch)));
-    cluster.run_until("the hints are delivered", || !has_hints(&cluster, 0));
-    let state = cluster.node(0).metadata().state();
-    assert!(state.ring != state.pending_ring, "the ranges have moved too early");
-    let rows_before = rows_on(&cluster, 2);
-    cluster.run_for(Duration::from_secs(120));
-    assert!(cluster.node(0).metadata().state().members.has_left(&giver));
-    (rows_before, rows_on(&cluster, 2))
-}
-
-#[test]
-fn hint_that_arrives_after_its_range_was_streamed_reaches_the_new_replica() {
-    assert_eq!(rows_around_a_handover(0), (300, 300));
-}
-
-#[test]
-fn hint_from_a_later_epoch_reaches_the_new_replica() {
-    // Such a hint is not redirected, so only those for the target's own rows take effect.
-    let (before, after) = rows_around_a_handover(1);
-    assert!(before > 120 && after == before, "{before} rows, then {after}");
 }
 
 #[test]
