@@ -61,14 +61,21 @@ impl Job for AutomaticCleanup<'_> {
         let metadata = self.cleanup.context.metadata();
         self.version = metadata.signal().version();
         let state = metadata.state();
-        let placement = Some(placement_version(&state));
-        if state.transition.is_none() && self.cleaned != placement {
-            let tables = state.schema.tables().values();
-            let tables: Vec<_> =
-                tables.filter(|table| table.source == TableSource::Stored).cloned().collect();
-            self.cleanup.clean_tables(&tables, task).await?;
-            self.cleaned = placement;
+        let placement = placement_version(&state);
+        if self.cleaned == Some(placement) {
+            return Ok(Next::Idle);
         }
+        // A transition usually ends before the drain time does. A transition that waits for a dead
+        // node holds back only its own ranges, whose former replicas are still pending.
+        let wait = self.cleanup.drain_time(placement);
+        if state.transition.is_some() && !wait.is_zero() {
+            return Ok(Next::After(wait));
+        }
+        let tables = state.schema.tables().values();
+        let tables: Vec<_> =
+            tables.filter(|table| table.source == TableSource::Stored).cloned().collect();
+        self.cleanup.clean_tables(&tables, task).await?;
+        self.cleaned = Some(placement);
         Ok(Next::Idle)
     }
 

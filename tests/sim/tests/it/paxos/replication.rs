@@ -6,11 +6,13 @@ use cql_lite::wire::Consistency::{NodeLocal, One, Quorum, Serial};
 use cql_lite::wire::{ErrorKind, QueryOptions};
 use helenus_coordinator::config::Timeouts;
 use helenus_fault_injection::InjectedFault;
+use helenus_sim::SimCluster;
 
 use super::Script;
 use crate::node::{compact, flush};
 
 const DELAY: Duration = Duration::from_millis(100);
+const ONE_REPLICA: &str = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
 const TRANSACTIONAL: &str = "transactional_mode = 'mixed_reads' AND gc_grace_seconds = 0";
 
 impl Script {
@@ -175,23 +177,60 @@ fn transaction_writes_only_keyspaces_with_the_same_replication() {
     assert!(script.has_row(1, "sim.t", Serial) && script.has_row(1, "weak.t", Serial));
 }
 
-/// A lower replication factor needs the dead node, so its ownership transition does not end.
-#[test]
-fn waiting_transition_holds_back_no_other_keyspace() {
-    let script = Script::start(3, 2, |_| {});
-    let cluster = &script.cluster;
-    cluster.create_keyspace("other", 3);
-    cluster.ddl("CREATE TABLE other.t (k int PRIMARY KEY) WITH transactional_mode = 'full'");
+/// Stops node 2 and lowers the replication factor of `sim`, whose transition needs that node.
+fn begin_waiting_transition(cluster: &SimCluster) {
     cluster.ddl("CREATE TABLE sim.t (k int PRIMARY KEY)");
     for key in 0..10 {
         let insert = format!("INSERT INTO sim.t (k) VALUES ({key}) IF NOT EXISTS");
         cluster.execute(0, &insert, Quorum).unwrap();
     }
     cluster.stop(2);
-    let replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
-    cluster.ddl(&format!("ALTER KEYSPACE sim WITH replication = {replication}"));
-    let is_in_transition = || cluster.node(0).metadata().state().transition.is_some();
-    cluster.run_until("the transition starts", is_in_transition);
+    cluster.ddl(&format!("ALTER KEYSPACE sim WITH replication = {ONE_REPLICA}"));
+    cluster.run_until("the transition starts", || is_in_transition(cluster));
+}
+
+fn is_in_transition(cluster: &SimCluster) -> bool {
+    cluster.node(0).metadata().state().transition.is_some()
+}
+
+#[test]
+fn waiting_transition_holds_back_the_cleanup_of_its_own_ranges_only() {
+    let script = Script::start(3, 2, |_| {});
+    let cluster = &script.cluster;
+    cluster.create_keyspace("other", 3);
+    cluster.ddl("CREATE TABLE other.t (k int PRIMARY KEY)");
+    for key in 0..10 {
+        cluster.execute(0, &format!("INSERT INTO other.t (k) VALUES ({key})"), Quorum).unwrap();
+    }
+    cluster.ddl(&format!("ALTER KEYSPACE other WITH replication = {ONE_REPLICA}"));
+    script.await_stable_ring();
+    begin_waiting_transition(cluster);
+    // This interrupts the cleanup after the first change.
+    cluster.restart(0);
+    cluster.await_serving([0]);
+    flush(cluster, 0);
+    let bytes = |keyspace| {
+        let node = cluster.node(0);
+        node.engine().sstable_bytes(node.metadata().schema().table(keyspace, "t").unwrap().id)
+    };
+    let moved_bytes = bytes("other");
+    let moving_bytes = bytes("sim");
+
+    cluster.run_for(Duration::from_secs(30));
+    assert!(is_in_transition(cluster));
+    assert!(bytes("other") < moved_bytes);
+    assert_eq!(bytes("sim"), moving_bytes);
+    cluster.start(2);
+    cluster.run_until("the other ranges are cleaned up", || bytes("sim") < moving_bytes);
+}
+
+#[test]
+fn waiting_transition_holds_back_no_other_keyspace() {
+    let script = Script::start(3, 2, |_| {});
+    let cluster = &script.cluster;
+    cluster.create_keyspace("other", 3);
+    cluster.ddl("CREATE TABLE other.t (k int PRIMARY KEY) WITH transactional_mode = 'full'");
+    begin_waiting_transition(cluster);
 
     cluster.execute(0, "INSERT INTO other.t (k) VALUES (1)", Quorum).unwrap();
     let node = cluster.node(0);
@@ -202,8 +241,8 @@ fn waiting_transition_holds_back_no_other_keyspace() {
     cluster.run_until("the ballot is repaired", || unrepaired().is_none());
     cluster.execute(0, "INSERT INTO other.t (k) VALUES (2)", Quorum).unwrap();
     cluster.ddl("DROP TABLE other.t");
-    assert!(is_in_transition());
+    assert!(is_in_transition(cluster));
 
     cluster.start(2);
-    cluster.run_until("the transition ends", || !is_in_transition());
+    cluster.run_until("the transition ends", || !is_in_transition(cluster));
 }
