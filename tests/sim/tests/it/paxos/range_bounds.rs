@@ -293,6 +293,11 @@ fn forced_operation_abandons_a_decision_in_a_keyspace_that_does_not_move() {
         let options = "transactional_mode = 'mixed_reads'";
         cluster.ddl(&format!("CREATE TABLE {table} (k int PRIMARY KEY) WITH {options}"));
     }
+    // A hint of the secondary's commit could apply that half of the abandoned transaction once node 2
+    // returns, as docs/transactions.md allows after `--force`. This test is about the other half.
+    for node in cluster.nodes() {
+        cluster.node(node).hints().unwrap().set_enabled(false);
+    }
     let [decided, locked] = script.crash_with_open_decision("sim.t", "widened.t");
     // A later ballot on a live node makes the bound of `widened` pass the lock.
     let insert = format!("INSERT INTO widened.t (k) VALUES ({decided}) IF NOT EXISTS");
@@ -303,6 +308,7 @@ fn forced_operation_abandons_a_decision_in_a_keyspace_that_does_not_move() {
     cluster.start(2);
     cluster.await_all_up();
     script.await_purge(&[0, 1, 2]);
+    script.sleep(Duration::from_secs(30));
     let rows = [("sim.t", decided), ("widened.t", locked)].map(|(table, key)| {
         cluster.count_rows(0, &format!("SELECT k FROM {table} WHERE k = {key}"), Serial)
     });
