@@ -636,7 +636,11 @@ impl RepairService {
 
     fn first_seen(&self, table: TableId) -> FirstSeen {
         let at = self.now_seconds();
-        *self.first_seen.lock().entry(table).or_insert(FirstSeen { at, is_new: true })
+        let mut tables = self.first_seen.lock();
+        let first_seen = tables.entry(table).or_insert(FirstSeen { at, is_new: true });
+        // The clock may have been set back, which must not postpone the table's first repair.
+        first_seen.at = first_seen.at.min(at);
+        *first_seen
     }
 
     fn table_bytes(&self, table: TableId) -> u64 {

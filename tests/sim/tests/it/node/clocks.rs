@@ -8,6 +8,7 @@ use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_sim::SimCluster;
+use helenus_storage::model::Token;
 
 use super::{compact, flush};
 
@@ -422,6 +423,27 @@ fn paxos_repair_during_a_jump_leaves_no_ballot_in_the_future() {
     cluster.run_for(20 * SECOND);
     let error = timestamp_error(&cluster, 0);
     assert!(error < SECOND_MICROS, "{error}");
+}
+
+#[test]
+fn table_that_is_created_during_a_jump_gets_its_first_repair() {
+    let cluster = SimCluster::new(5, 3).configure(|_, config| config.repair.enabled = true);
+    let cluster = cluster.start_all();
+    cluster.await_all_up();
+    cluster.create_keyspace("k", 3);
+    step_all(&cluster, 48 * HOUR_MICROS);
+    await_trusted(&cluster);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY) WITH gc_grace_seconds = 90");
+    cluster.run_for(2 * SECOND);
+    step_all(&cluster, -48 * HOUR_MICROS);
+    await_trusted(&cluster);
+    let is_repaired = || {
+        let state = cluster.node(0).metadata().state();
+        let table = state.schema.table("k", "t").unwrap().id;
+        state.repairs.repaired_at(table, Token(i64::MIN), Token(i64::MAX)).is_some()
+    };
+    assert!(!is_repaired());
+    cluster.run_until("the table is repaired", is_repaired);
 }
 
 #[test]
