@@ -145,7 +145,7 @@ fn hint_for_a_node_that_regains_its_range_survives_an_abort() {
 }
 
 #[test]
-fn hint_that_is_rejected_for_good_is_not_copied_forever() {
+fn permanently_rejected_hint_is_not_copied_forever() {
     for code in [failure::SEALED, failure::DELAYED, failure::MALFORMED, failure::UNKNOWN_TABLE] {
         let cluster = cluster_with_rows();
         let old_epoch = cluster.node(HOLDER).metadata().epoch();
