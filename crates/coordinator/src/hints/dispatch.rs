@@ -30,6 +30,8 @@ const BATCH_BYTES_MAX: u64 = 2 << 20;
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of batches in flight across all targets.
 const IN_FLIGHT_MAX: usize = 8;
+/// The pause between two passes over hints that must be retained. Each sends all of them again.
+const RETAINING_PASS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A batch of hints to read and send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +61,10 @@ struct TargetState {
     backoff: Backoff,
     /// Toggled by each failure.
     uses_alternate_route: bool,
+    /// Whether delivery has moved past a batch that must stay in the store.
+    is_retaining: bool,
+    /// Earliest time at which it may do so again.
+    retains_from: Duration,
     batch_bytes: u64,
     /// The fastest batch since the target was last drained, or failed.
     round_trip_min: Duration,
@@ -178,7 +184,19 @@ impl HintDispatch {
         }
     }
 
-    /// Records that the batch was rejected or timed out.
+    /// Returns whether delivery may move past a batch that must stay in the store. If so, no later
+    /// batch may be acknowledged to the store either. If not, the batch counts as failed.
+    pub(super) fn try_retain(&mut self, target: HostId, now: Duration) -> bool {
+        let state = self.targets.entry(target).or_default();
+        state.is_retaining = now >= state.retains_from;
+        state.is_retaining
+    }
+
+    pub(super) fn is_retaining(&self, target: HostId) -> bool {
+        self.targets.get(&target).is_some_and(|state| state.is_retaining)
+    }
+
+    /// Records that the batch was rejected or timed out, or that only retained hints remain.
     ///
     /// It will be sent again, so the caller must call [`super::HintStore::rewind`].
     pub fn on_failed(&mut self, target: HostId, now: Duration) {
@@ -186,6 +204,9 @@ impl HintDispatch {
             let delay = state.backoff.next_delay();
             state.reset_batch_size();
             state.uses_alternate_route = !state.uses_alternate_route;
+            if std::mem::take(&mut state.is_retaining) {
+                state.retains_from = now + RETAINING_PASS_INTERVAL;
+            }
             (state.is_in_flight, state.has_hints) = (false, true);
             state.not_before = state.not_before.max(now.saturating_add(delay));
         }
@@ -201,6 +222,8 @@ impl Default for TargetState {
             not_before: Duration::ZERO,
             backoff: BACKOFF,
             uses_alternate_route: false,
+            is_retaining: false,
+            retains_from: Duration::ZERO,
             batch_bytes: BATCH_BYTES,
             round_trip_min: Duration::MAX,
         }

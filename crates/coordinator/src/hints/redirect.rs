@@ -14,10 +14,13 @@
 //! A copy is delivered at once, and stored as a hint only for a replica that is down or failing. If
 //! all copies were stored, those of the first two rows would produce each other for as long as the
 //! range moves.
+//!
+//! If a copy can be neither delivered nor stored, its hint is *retained* for another attempt. The hints
+//! behind it are delivered all the same, so that they do not expire in the meantime.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
@@ -31,7 +34,6 @@ use crate::error::CoordinatorError;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::ReplicaNode;
 use helenus_cluster::state::ClusterState;
-use helenus_internode::{RequestError, ResponseCallback};
 use helenus_replica::{LocalReplica, ReplicaError, ReplicaWrite, WriteOrigin, failure};
 
 /// The nodes that need a hint.
@@ -100,15 +102,22 @@ pub(super) async fn redirect_hints(
     batch: Arc<InFlightBatch>,
     state: Arc<ClusterState>,
 ) {
-    let result = copy_all(&hints, redirected, &batch, &state).await;
-    match &result {
+    let follows_retained = batch.is_retained.load(Ordering::SeqCst);
+    if follows_retained && hints.wait_for_flush().await.is_ok() {
+        // The disk has recovered. Start over, so that each stored copy frees its original.
+        batch.failed.store(true, Ordering::SeqCst);
+        return batch.complete_one();
+    }
+    match copy_all(&hints, redirected, &batch, &state).await {
+        // Progress cannot be recorded beyond an earlier batch that has failed.
+        _ if follows_retained => {}
         Ok(()) => hints.mark_redirected(&batch, ownership_version(&state)),
         Err(error) => {
             tracing::warn!(%error, "failed to redirect hints to current replicas, will retry");
+            batch.is_retained.store(true, Ordering::SeqCst);
         }
     }
-    // The batch is retried after a transient error.
-    batch.respond(0, result.map(|()| Bytes::new()).map_err(|_| RequestError::Timeout));
+    batch.complete_one();
 }
 
 /// Waits until every copy is durable, on its replica or as a hint.

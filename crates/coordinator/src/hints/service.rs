@@ -114,7 +114,9 @@ pub(super) struct InFlightBatch {
     /// The hints among `count` that were not sent.
     withheld: AtomicU64,
     remaining: AtomicU64,
-    failed: AtomicBool,
+    pub(super) failed: AtomicBool,
+    /// Whether the batch must stay in the store, because it or an earlier one was not redirected.
+    pub(super) is_retained: AtomicBool,
 }
 
 impl ResponseCallback for InFlightBatch {
@@ -135,7 +137,7 @@ impl InFlightBatch {
         self.remaining.fetch_sub(count, Ordering::SeqCst);
     }
 
-    fn complete_one(&self) {
+    pub(super) fn complete_one(&self) {
         if self.remaining.fetch_sub(1, Ordering::SeqCst) == 1
             && let Some(hints) = self.hints.upgrade()
         {
@@ -479,16 +481,21 @@ impl Hints {
             self.sent_batches.lock().extract_if(.., |batch| batch.is_complete()).collect();
         for batch in completed {
             let InFlightBatch { target, cursor, count, bytes, sent_at, .. } = *batch;
-            if batch.failed.load(Ordering::SeqCst) {
+            let is_retained = batch.is_retained.load(Ordering::SeqCst);
+            if batch.failed.load(Ordering::SeqCst)
+                || (is_retained && !dispatch.try_retain(target, now))
+            {
                 self.stats.failed_batches.fetch_add(1, Ordering::Relaxed);
                 self.store.rewind(target);
                 dispatch.on_failed(target, now);
                 continue;
             }
-            let delivered = count - batch.withheld.load(Ordering::SeqCst);
-            self.stats.delivered.fetch_add(delivered, Ordering::Relaxed);
-            if let Err(error) = self.store.acknowledge(target, cursor) {
-                tracing::warn!(%error, "cannot remove delivered hints");
+            if !is_retained {
+                let delivered = count - batch.withheld.load(Ordering::SeqCst);
+                self.stats.delivered.fetch_add(delivered, Ordering::Relaxed);
+                if let Err(error) = self.store.acknowledge(target, cursor) {
+                    tracing::warn!(%error, "cannot remove delivered hints");
+                }
             }
             dispatch.record_round_trip(target, now.saturating_sub(sent_at));
             let budget = self.context.replica.engine().io_budget();
@@ -518,6 +525,7 @@ impl Hints {
             Ok(batch) => batch,
             Err(error) => {
                 tracing::warn!(%error, "cannot read hints");
+                self.store.rewind(target);
                 return dispatch.on_failed(target, now);
             }
         };
@@ -529,6 +537,10 @@ impl Hints {
             self.record_lost(target);
         }
         if batch.hints.is_empty() {
+            if dispatch.is_retaining(target) {
+                self.store.rewind(target);
+                return dispatch.on_failed(target, now);
+            }
             // Acknowledge skipped hints so that they are not read again.
             if let Err(error) = self.store.acknowledge(target, batch.cursor) {
                 tracing::warn!(%error, "cannot remove expired or delivered hints");
@@ -561,6 +573,7 @@ impl Hints {
             // The extra count keeps the batch open until every hint is sent.
             remaining: AtomicU64::new(count + 1),
             failed: AtomicBool::new(false),
+            is_retained: AtomicBool::new(dispatch.is_retaining(target)),
         });
         self.sent_batches.lock().push(in_flight_batch.clone());
         let address = Target { address: member.internode_address, host_id: Some(member.host_id) };

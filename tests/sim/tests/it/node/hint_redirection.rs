@@ -15,6 +15,7 @@ use helenus_replica::failure;
 use helenus_sim::SimCluster;
 
 use super::replication::{has_hints, rows_on, store_hint, store_hint_of_epoch, write};
+use super::streaming::local_rows;
 use super::{decommission, two_dc_cluster};
 
 #[test]
@@ -184,6 +185,34 @@ fn node_with_a_full_disk_delivers_the_hints_of_a_moving_range() {
     let _faults = intercept(&cluster, REJECT, &[]);
     cluster.run_for(Duration::from_secs(30));
     assert_eq!(rows_on(&cluster, RECEIVER), 300);
+}
+
+#[test]
+fn hint_that_cannot_be_copied_is_kept_and_does_not_block_later_ones() {
+    const ROWS: usize = 6_000;
+    let cluster = cluster_with_rows();
+    cluster.stop(RECEIVER);
+    cluster.partition(&[HOLDER]);
+    cluster.run_for(Duration::from_secs(15));
+    // Several batches, each with hints whose ranges belong to the stopped node.
+    for row in 100..ROWS {
+        assert!(store_hint(&cluster, host(&cluster, GIVER), row as i32));
+    }
+    cluster.run_for(Duration::from_secs(2));
+    cluster.disk(HOLDER).set_full(true);
+    cluster.heal();
+    cluster.run_for(Duration::from_secs(30));
+    let delivered_rows = local_rows(&cluster, GIVER);
+
+    // The restart discards the copies that were only buffered.
+    cluster.crash(HOLDER);
+    cluster.disk(HOLDER).set_full(false);
+    cluster.start(HOLDER);
+    cluster.start(RECEIVER);
+    cluster.await_all_up();
+    await_delivery(&cluster);
+    assert_eq!(rows_on(&cluster, RECEIVER), ROWS);
+    assert_eq!(delivered_rows, local_rows(&cluster, GIVER));
 }
 
 #[test]
