@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, WriteType};
 use helenus_cluster::state::ClusterState;
-use helenus_replica::batchlog::{Batch, decode, remove, stored_batches};
+use helenus_replica::batchlog::{Batch, decode, remove, select_batches};
 use helenus_replica::tables_of;
 use helenus_request::context::RequestContext;
 use helenus_request::error::Result;
@@ -67,8 +67,10 @@ impl BatchlogReplayer {
         let Coordinator { replica, clock, .. } = &*self.coordinator;
         let age = self.coordinator.longest_timeouts().write * REPLAY_AGE_IN_TIMEOUTS;
         let now = clock.wall_micros();
-        let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
-        let batches = stored_batches(replica, now, now.saturating_sub(age))?;
+        // After the clocks were set back, an old batch may be dated in the future.
+        let is_abandoned =
+            |batch: &Batch<'_>| Duration::from_micros(now.abs_diff(batch.created_micros)) > age;
+        let batches = select_batches(replica, now, is_abandoned)?;
         self.abandoned.set(batches.len() as i64);
         let mut count = 0;
         let mut result = Ok(());

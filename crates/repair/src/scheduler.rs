@@ -275,7 +275,11 @@ impl<'a> Scheduler<'a> {
         let service = self.service;
         // Each node shortens its periods by a different amount, so that their sessions drift apart.
         let spread = 1.0 - f64::from(service.host_id().0[0]) / 1024.0;
-        let age_of = |time: i64| service.now_seconds().saturating_sub(time) as f64;
+        // After the clocks were set back, the last repair may be dated in the future.
+        let age_of = |time: i64| match service.now_seconds().saturating_sub(time) {
+            ..0 => f64::INFINITY,
+            age => age as f64,
+        };
         let Some(repaired_at) = job.repaired_at(state) else {
             let delay = period.min(FIRST_REPAIR_DELAY).as_secs_f64() * spread;
             return delay - age_of(service.first_seen(job.oldest_table()).at);
@@ -294,7 +298,11 @@ impl<'a> Scheduler<'a> {
         departed: &[HostId],
     ) -> bool {
         let first_seen = self.service.first_seen(job.oldest_table());
-        let complete_until = job.repaired_at(state).or(first_seen.is_new.then_some(first_seen.at));
+        let complete_until = match job.repaired_at(state) {
+            // A repair that is dated in the future has not covered the writes until then.
+            Some(time) => (time <= self.service.now_seconds()).then_some(time),
+            None => first_seen.is_new.then_some(first_seen.at),
+        };
         let last_run = self.history.get(&job_key(job)).and_then(|job| job.synchronized.as_ref());
         let covered = last_run.filter(|(participants, _)| live.is_subset(participants));
         live.iter().chain(departed).any(|host| {

@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions};
+use helenus_admin::Repair;
 use helenus_cluster::health::Condition;
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
+use helenus_replica::{ReplicaWrite, batchlog};
 use helenus_sim::SimCluster;
 use helenus_storage::model::Token;
 
-use super::{compact, flush};
+use super::streaming::local_rows;
+use super::{compact, flush, insert_mutation};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SECOND_MICROS: i64 = 1_000_000;
@@ -34,7 +37,7 @@ fn step(cluster: &SimCluster, node: usize, micros: i64) {
     cluster.machines[node].group.step_wall_clock(micros);
 }
 
-fn step_all(cluster: &SimCluster, micros: i64) {
+pub(super) fn step_all(cluster: &SimCluster, micros: i64) {
     for node in cluster.nodes() {
         step(cluster, node, micros);
     }
@@ -45,7 +48,7 @@ fn is_suspect(cluster: &SimCluster, node: usize) -> bool {
 }
 
 #[track_caller]
-fn await_trusted(cluster: &SimCluster) {
+pub(super) fn await_trusted(cluster: &SimCluster) {
     cluster.run_for(SECOND);
     cluster.run_until("no clock is suspect", || !cluster.nodes().any(|n| is_suspect(cluster, n)));
 }
@@ -425,6 +428,12 @@ fn paxos_repair_during_a_jump_leaves_no_ballot_in_the_future() {
     assert!(error < SECOND_MICROS, "{error}");
 }
 
+fn repaired_at(cluster: &SimCluster) -> Option<i64> {
+    let state = cluster.node(0).metadata().state();
+    let table = state.schema.table("k", "t").unwrap().id;
+    state.repairs.repaired_at(table, Token(i64::MIN), Token(i64::MAX))
+}
+
 #[test]
 fn table_that_is_created_during_a_jump_gets_its_first_repair() {
     let cluster = SimCluster::new(5, 3).configure(|_, config| config.repair.enabled = true);
@@ -437,13 +446,60 @@ fn table_that_is_created_during_a_jump_gets_its_first_repair() {
     cluster.run_for(2 * SECOND);
     step_all(&cluster, -48 * HOUR_MICROS);
     await_trusted(&cluster);
-    let is_repaired = || {
-        let state = cluster.node(0).metadata().state();
-        let table = state.schema.table("k", "t").unwrap().id;
-        state.repairs.repaired_at(table, Token(i64::MIN), Token(i64::MAX)).is_some()
-    };
-    assert!(!is_repaired());
-    cluster.run_until("the table is repaired", is_repaired);
+    assert_eq!(repaired_at(&cluster), None);
+    cluster.run_until("the table is repaired", || repaired_at(&cluster).is_some());
+}
+
+/// Returns a cluster whose table was last repaired while the clocks were ahead.
+fn repaired_in_the_future(interval: Duration) -> SimCluster {
+    let cluster = SimCluster::new(5, 3).configure(move |_, config| {
+        config.repair.enabled = true;
+        config.repair.interval = interval;
+    });
+    let cluster = cluster.start_all();
+    cluster.await_all_up();
+    create_schema(&cluster);
+    step_all(&cluster, HOUR_MICROS / 2);
+    await_trusted(&cluster);
+    cluster.run_for(70 * SECOND);
+    cluster.admin(0, Repair::default()).unwrap();
+    step_all(&cluster, -HOUR_MICROS / 2);
+    await_trusted(&cluster);
+    assert!(repaired_at(&cluster) > Some(cluster.clock.wall_micros() / SECOND_MICROS + 1000));
+    cluster
+}
+
+#[test]
+fn periodic_repair_continues_after_one_that_is_dated_in_the_future() {
+    let cluster = repaired_in_the_future(60 * SECOND);
+    let node = cluster.node(0);
+    let mutation = insert_mutation(&node, 1);
+    node.services().coordinator.replica.apply(&ReplicaWrite::local(&[&mutation])).unwrap();
+    assert_eq!(local_rows(&cluster, 2), 0);
+    cluster.run_until("the row is repaired", || local_rows(&cluster, 2) == 1);
+}
+
+#[test]
+fn lost_hint_is_repaired_after_a_repair_that_is_dated_in_the_future() {
+    let cluster = repaired_in_the_future(86_400 * SECOND);
+    cluster.node(0).hints().unwrap().set_enabled(false);
+    cluster.partition(&[2]);
+    cluster.run_for(20 * SECOND);
+    cluster.execute(0, "INSERT INTO k.t (a) VALUES (1)", Consistency::Quorum).unwrap();
+    cluster.heal();
+    cluster.run_until("the row is repaired", || local_rows(&cluster, 2) == 1);
+}
+
+#[test]
+fn abandoned_batch_that_is_dated_in_the_future_is_replayed() {
+    let cluster = start(3);
+    let node = cluster.node(0);
+    let created_micros = cluster.clock.wall_micros() + 48 * HOUR_MICROS;
+    let mutation = insert_mutation(&node, 1);
+    let mut payload = vec![7; 16];
+    payload.extend(batchlog::encode(created_micros, node.metadata().epoch(), &[&mutation]));
+    batchlog::store(&node.services().coordinator.replica, &payload).unwrap();
+    cluster.run_until("the batch is replayed", || local_rows(&cluster, 2) == 1);
 }
 
 #[test]
