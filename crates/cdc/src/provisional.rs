@@ -25,11 +25,21 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
 const PROMOTED_ENTRIES_MAX: usize = 256;
 
 /// Processes the queue until it is empty.
-pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostId) -> Result<()> {
+///
+/// `origin_max` is the largest difference between wall and monotonic time, in microseconds, that any
+/// attempt has seen. Entries keep their dates if the clock is set back, so it dates the source's restart.
+pub(crate) async fn run(
+    service: &Arc<CdcService>,
+    queue: QueueId,
+    source: HostId,
+    origin_max: &mut i64,
+) -> Result<()> {
     let Coordinator { metadata, locator, clock, runtime, .. } = &*service.coordinator;
     let outbox = &service.outbox;
     let mut backoff = BACKOFF;
+    let clock_origin = || clock.wall_micros() - clock.monotonic().as_micros() as i64;
     loop {
+        *origin_max = clock_origin().max(*origin_max);
         let pending = outbox.pending(queue);
         let state = metadata.state();
         if pending.is_empty() {
@@ -52,13 +62,16 @@ pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostI
                 match response.await.map_err(|error| failed(error.to_string()))? {
                     Drained { recovery: Recovery::Clean, .. } => outbox.trim(queue, pending.end),
                     Drained { recovery, uptime_micros } => {
-                        let now = clock.wall_micros();
+                        let now =
+                            clock_origin().max(*origin_max) + clock.monotonic().as_micros() as i64;
                         let restarted_at = now.saturating_sub_unsigned(uptime_micros);
+                        // Nothing is known about the clock that dated the entries of earlier runs.
+                        let first_sequence = outbox.first_sequence();
                         // A streamed file has only acknowledged writes, but a coordinator's read
                         // repair can have its own unsynced ones.
-                        let may_be_lost = move |entry: &OutboxEntry<'_>| {
+                        let may_be_lost = move |sequence, entry: &OutboxEntry<'_>| {
                             let is_read_repair = entry.is_oversized || !entry.mutation.is_empty();
-                            entry.captured_micros < restarted_at
+                            (sequence < first_sequence || entry.captured_micros < restarted_at)
                                 && (recovery == Recovery::LostWrites || is_read_repair)
                         };
                         promote(service, queue, pending, may_be_lost).await?;
@@ -75,7 +88,7 @@ pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostI
                 service.report_stall(queue, reason);
                 runtime.sleep(backoff.next_delay()).await;
             }
-            _ => promote(service, queue, pending, |_| true).await?,
+            _ => promote(service, queue, pending, |_, _| true).await?,
         }
     }
 }
@@ -86,14 +99,14 @@ async fn promote(
     service: &Arc<CdcService>,
     queue: QueueId,
     range: Range<Sequence>,
-    is_unconfirmed: impl Fn(&OutboxEntry<'_>) -> bool + Send + 'static,
+    is_unconfirmed: impl Fn(Sequence, &OutboxEntry<'_>) -> bool + Send + 'static,
 ) -> Result<()> {
     let promote = move |service: &CdcService| {
         let mut count = 0;
         let mut has_resync = false;
         let mut result = Ok(());
-        let (end, _) = service.outbox.read(queue, range, |_, entry| {
-            if is_unconfirmed(&entry)
+        let (end, _) = service.outbox.read(queue, range, |sequence, entry| {
+            if is_unconfirmed(sequence, &entry)
                 && (!entry.mutation.is_empty() || !std::mem::replace(&mut has_resync, true))
             {
                 result = service.outbox.append(QueueId::changes(queue.table), &entry).map(drop);

@@ -196,10 +196,11 @@ impl CdcService {
 
     async fn process(self: &Arc<Self>, queue: QueueId) -> QueueId {
         let mut backoff = BACKOFF;
+        let mut origin_max = i64::MIN;
         loop {
             let result = match queue.source {
                 None => publisher::run(self, queue.table).await,
-                Some(source) => provisional::run(self, queue, source).await,
+                Some(source) => provisional::run(self, queue, source, &mut origin_max).await,
             };
             match result {
                 Ok(()) => break,

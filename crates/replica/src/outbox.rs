@@ -360,6 +360,11 @@ impl Outbox {
         state.start..state.in_flight.first().copied().unwrap_or(state.next)
     }
 
+    /// Returns the lowest sequence number of this run of the node. Earlier runs have lower ones.
+    pub fn first_sequence(&self) -> Sequence {
+        self.first_sequence
+    }
+
     /// Returns whether [`Outbox::queues`] includes those of earlier runs.
     pub fn is_recovered(&self) -> bool {
         self.is_recovered.load(Ordering::SeqCst)

@@ -9,6 +9,7 @@ use helenus_fault_injection::InjectedFault;
 use helenus_node::config::DurabilityMode;
 use helenus_sim::SimCluster;
 
+use super::clocks::{await_trusted, step_all};
 use super::replacement::{await_members, host};
 use super::{compact, decommission, flush};
 
@@ -410,6 +411,45 @@ fn read_repair_is_published_if_its_source_loses_the_write() {
     assert_eq!(cluster.count_rows(0, "SELECT a FROM k.t", Consistency::NodeLocal), 0);
     cluster.run_for(Duration::from_secs(15));
     assert_eq!(sorted_events(&cluster, 1)[0], "a=7 operation=2");
+}
+
+/// Loses a copied write while all clocks are ahead, and corrects them before its source returns.
+fn check_loss_during_a_clock_jump(holders_restart: bool) {
+    let cluster = without_hints(3).configure(|_, config| {
+        config.commit_log.sync = DurabilityMode::Periodic;
+        config.commit_log.sync_period = Duration::from_secs(600);
+    });
+    let cluster = start(cluster, 3, SIMPLE_TABLE);
+    let jump_micros = 60_000_000;
+    step_all(&cluster, jump_micros);
+    await_trusted(&cluster);
+    copy_unpublished_write_and_crash(&cluster, read_at_all);
+    cluster.run_for(Duration::from_secs(30));
+    step_all(&cluster, -jump_micros);
+    if holders_restart {
+        for node in [1, 2] {
+            cluster.stop(node);
+            cluster.start(node);
+        }
+    }
+    cluster.partition(&[0]);
+    cluster.start(0);
+    cluster.run_for(Duration::from_secs(60));
+    cluster.heal();
+    await_members(&cluster, &[0, 1, 2]);
+    cluster.run_for(Duration::from_secs(30));
+    let events = sorted_events(&cluster, 1);
+    assert!(events.iter().any(|event| event == "a=7 operation=2"), "{events:?}");
+}
+
+#[test]
+fn read_repair_that_is_dated_after_the_restart_of_its_source_is_published() {
+    check_loss_during_a_clock_jump(false);
+}
+
+#[test]
+fn read_repair_that_an_earlier_run_has_misdated_is_published() {
+    check_loss_during_a_clock_jump(true);
 }
 
 #[test]
