@@ -6,9 +6,12 @@
 //! works across clusters.
 //!
 //! The lease of a crashed operation expires. A holder that cannot renew gives up after half the
-//! lease's duration, which leaves the other half for clock skew and requests in flight.
+//! lease's duration, which leaves the other half for clock skew and requests in flight. Both sides
+//! also count monotonic time, because a clock that is set back leaves the expiry in the future.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
@@ -36,7 +39,7 @@ pub(crate) enum Holder {
     Prune,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 struct Record {
     holder: Holder,
     expires_at_micros: i64,
@@ -48,6 +51,11 @@ pub(crate) struct Lease<'a> {
     pub(crate) key: String,
     holder: Holder,
     renewed_at_micros: i64,
+    renewed_at_monotonic: Duration,
+    /// The leases of the prunes that this one waits for, by key.
+    prunes: BTreeMap<String, Record>,
+    /// Monotonic.
+    prunes_changed_at: Duration,
 }
 
 impl<'a> Lease<'a> {
@@ -57,10 +65,17 @@ impl<'a> Lease<'a> {
         id: u64,
         holder: Holder,
     ) -> Result<Lease<'a>> {
-        let key = format!("{DIR}/{id:016x}.json");
-        let renewed_at_micros = clock.wall_micros();
-        let lease = Lease { store, clock, key, holder, renewed_at_micros };
-        lease.write(renewed_at_micros).await?;
+        let lease = Lease {
+            store,
+            key: format!("{DIR}/{id:016x}.json"),
+            holder,
+            renewed_at_micros: clock.wall_micros(),
+            renewed_at_monotonic: clock.monotonic(),
+            prunes: BTreeMap::new(),
+            prunes_changed_at: clock.monotonic(),
+            clock,
+        };
+        lease.write(lease.renewed_at_micros).await?;
         Ok(lease)
     }
 
@@ -71,19 +86,31 @@ impl<'a> Lease<'a> {
         self.store.put_all(&self.key, text.into_bytes()).await
     }
 
+    fn micros_since(&self, monotonic: Duration) -> i64 {
+        self.clock.monotonic().saturating_sub(monotonic).as_micros() as i64
+    }
+
+    fn age_micros(&self) -> i64 {
+        let wall_age = self.clock.wall_micros() - self.renewed_at_micros;
+        wall_age.max(self.micros_since(self.renewed_at_monotonic))
+    }
+
     /// Renews the lease if that is due, and fails if it can no longer be relied on.
     pub(crate) async fn renew(&mut self) -> Result<()> {
-        let now = self.clock.wall_micros();
-        let previous = self.renewed_at_micros;
-        if now - previous < RENEW_AFTER_MICROS {
+        if self.age_micros() < RENEW_AFTER_MICROS {
             return Ok(());
         }
+        let now = self.clock.wall_micros();
+        let now_monotonic = self.clock.monotonic();
         let result = self.write(now).await;
-        if self.clock.wall_micros() - previous > DURATION_MICROS / 2 {
+        if self.age_micros() > DURATION_MICROS / 2 {
             return Err(BackupError::LeaseExpired(self.store.location(&self.key)));
         }
         match result {
-            Ok(()) => self.renewed_at_micros = now,
+            Ok(()) => {
+                self.renewed_at_micros = now;
+                self.renewed_at_monotonic = now_monotonic;
+            }
             Err(error) => tracing::warn!(%error, "cannot renew backup lease, retrying"),
         }
         Ok(())
@@ -92,7 +119,12 @@ impl<'a> Lease<'a> {
     /// Returns the holders of the other leases that have not expired by `now_micros`. A prune also
     /// deletes the expired ones.
     pub(crate) async fn others(&self, now_micros: i64) -> Result<Vec<Holder>> {
-        let mut holders = Vec::new();
+        let records = self.other_records(now_micros).await?;
+        Ok(records.into_values().map(|record| record.holder).collect())
+    }
+
+    async fn other_records(&self, now_micros: i64) -> Result<BTreeMap<String, Record>> {
+        let mut records = BTreeMap::new();
         for key in self.store.list(DIR).await?.into_keys() {
             if key == self.key || !key.ends_with(".json") {
                 continue;
@@ -106,12 +138,29 @@ impl<'a> Lease<'a> {
                 BackupError::corrupt(self.store.location(&key), detail)
             })?;
             if record.expires_at_micros > now_micros {
-                holders.push(record.holder);
+                records.insert(key, record);
             } else if self.holder == Holder::Prune {
                 self.store.delete(&key).await?;
             }
         }
-        Ok(holders)
+        Ok(records)
+    }
+
+    /// Returns whether a prune may be running. Deletes the leases of prunes that have not been
+    /// renewed for their whole duration, whatever their dates.
+    pub(crate) async fn sees_prune(&mut self) -> Result<bool> {
+        let unchanged_micros = self.micros_since(self.prunes_changed_at);
+        let mut prunes = self.other_records(self.clock.wall_micros()).await?;
+        prunes.retain(|_, record| record.holder == Holder::Prune);
+        if prunes != self.prunes {
+            self.prunes = prunes;
+            self.prunes_changed_at = self.clock.monotonic();
+        } else if unchanged_micros > DURATION_MICROS {
+            for key in std::mem::take(&mut self.prunes).keys() {
+                self.store.delete(key).await?;
+            }
+        }
+        Ok(!self.prunes.is_empty())
     }
 
     /// Waits for the prunes that may have started before this lease was written.
@@ -121,7 +170,7 @@ impl<'a> Lease<'a> {
         task: &Task,
     ) -> Result<()> {
         let mut backoff = Backoff::default();
-        while self.others(self.clock.wall_micros()).await?.contains(&Holder::Prune) {
+        while self.sees_prune().await? {
             task.set_waiting(Some(
                 "a prune of the repository to finish; a crashed one expires after 10 minutes"
                     .into(),

@@ -536,6 +536,25 @@ mod tests {
     }
 
     #[test]
+    fn lease_of_a_prune_expires_although_the_clock_was_set_back() {
+        let fixture = Fixture::new();
+        fixture.clock.set_wall_micros(100 * DURATION_MICROS);
+        let mut running = fixture.lease(1, Holder::Prune);
+        fixture.clock.set_wall_micros(0);
+        let mut backup = fixture.lease(2, Holder::Backup);
+        for _ in 0..10 {
+            fixture.clock.advance(Duration::from_secs(120));
+            now(running.renew());
+            assert!(now(backup.sees_prune()));
+        }
+        fixture.clock.set_wall_micros(0);
+        fixture.clock.advance(Duration::from_micros(DURATION_MICROS as u64 + 1));
+        assert!(!now(backup.sees_prune()));
+        assert!(!now(fixture.lease(3, Holder::Backup).sees_prune()));
+        assert!(matches!(running.renew().now_or_never(), Some(Err(BackupError::LeaseExpired(_)))));
+    }
+
+    #[test]
     fn backup_from_the_future_displaces_no_other() {
         let fixture = Fixture::new();
         let mut future = manifest("4-a", 1, &[]);
