@@ -82,6 +82,23 @@ async fn corruption_found_by_a_read_is_repaired_automatically() {
 }
 
 #[tokio::test]
+async fn corruption_that_needs_an_operator_is_logged_once() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    let session = session(&node).await;
+    corrupt_middle(&populate(&session, dir.path(), 1).await);
+    session.query_unpaged("SELECT k, v FROM app.t", ()).await.unwrap_err();
+    let reports = || node.log().matches("table has a corrupt SSTable").count();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while reports() == 0 {
+        assert!(Instant::now() < deadline, "the corruption was not logged");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(reports(), 1);
+}
+
+#[tokio::test]
 async fn inspect_and_scrub_salvage_the_same_rows() {
     let dir = TempDir::new();
     let node = Node::start(dir.path(), &[]);
