@@ -141,7 +141,9 @@ impl Output {
 
     /// Returns the total capacity of the buffers.
     pub(super) fn buffer_bytes(&self) -> usize {
-        self.ready.capacity() + self.wire.bytes.capacity() + self.held.capacity()
+        // The bytes that were sent stay allocated, but no longer count as capacity.
+        let wire_bytes = self.wire.bytes.capacity().max(self.wire.peak);
+        self.ready.capacity() + wire_bytes + self.held.capacity()
     }
 
     /// Frees empty buffers.

@@ -79,6 +79,18 @@ fn query_bytes(harness: &Harness, stream: i16, text: &str) -> BytesMut {
 }
 
 #[test]
+fn partly_sent_response_keeps_its_reservation() {
+    let mut harness = open(ProtocolVersion::V4, false, tight_limits());
+    harness.query(1, "rows 500000");
+    harness.run();
+    let connection = &mut harness.connection;
+    let response_bytes = connection.output().len();
+    connection.record_sent(response_bytes - 1);
+    connection.prepare_to_park(false);
+    assert!(connection.reservation.capacity() >= response_bytes);
+}
+
+#[test]
 fn exhausted_pool_rejects_only_large_responses() {
     for version in ProtocolVersion::ALL {
         for throws_on_overload in [false, true] {
