@@ -21,7 +21,7 @@ mod hostile_statements;
 mod node;
 mod probe;
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use cql_lite::wire::{Query, QueryOptions, Request, Response, ResultBody};
+use cql_lite::wire::{Query, QueryOptions, Request};
 use helenus_client::raw::{encode_v4, execute_v4};
 
 use generator::{LoadStats, Workload, generate_load};
@@ -407,15 +407,50 @@ fn overload(report: &mut Report, runtime: &tokio::runtime::Runtime) {
 
 /// Scans the table page by page in a loop, counting the bytes read.
 fn scan_until(node: &Node, stop: &AtomicBool, scanned: &AtomicU64) {
-    let mut client = open(node.address);
-    let mut state: Option<Vec<u8>> = None;
+    let socket = open(node.address).socket();
+    let mut state = None;
     while !stop.load(Ordering::SeqCst) {
-        let response = client.request(&scan_request(5000, state.as_deref()));
-        let Response::Result(ResultBody::Rows(page)) = response else { panic!("{response:?}") };
-        let (metadata, _, cells) = page.into_parts();
-        scanned.fetch_add(cells.len() as u64, Ordering::Relaxed);
-        state = metadata.paging_state;
+        socket.as_ref().write_all(&encode(&scan_request(5000, state.as_deref()))).unwrap();
+        state = skip_page(&socket, scanned);
     }
+}
+
+/// Reads a page of protocol v4, and returns only its paging state. Decoding the rows would hold a
+/// core for longer than the node does, and so delay the probes.
+fn skip_page(mut socket: &TcpStream, scanned: &AtomicU64) -> Option<Vec<u8>> {
+    const RESULT_OPCODE: u8 = 8;
+    const HAS_MORE_PAGES: u32 = 2;
+    let mut header = [0; 9];
+    socket.read_exact(&mut header).unwrap();
+    let [_, flags, _, _, opcode, length @ ..] = header;
+    assert_eq!((flags, opcode), (0, RESULT_OPCODE));
+    let mut body = socket.take(u32::from_be_bytes(length).into());
+    let mut read_int = || {
+        let mut bytes = [0; 4];
+        body.read_exact(&mut bytes).unwrap();
+        u32::from_be_bytes(bytes)
+    };
+    let [_kind, rows_flags, _columns] = [(); 3].map(|()| read_int());
+    let mut state = (rows_flags & HAS_MORE_PAGES != 0).then(|| vec![0; read_int() as usize]);
+    body.read_exact(state.as_deref_mut().unwrap_or_default()).unwrap();
+    scanned.fetch_add(body.limit(), Ordering::Relaxed);
+    let mut chunk = vec![0; 64 << 10];
+    while body.limit() > 0 {
+        assert_ne!(body.read(&mut chunk).unwrap(), 0, "the node closed the connection");
+    }
+    state
+}
+
+/// Waits for the flushes and compactions that follow a load.
+fn await_idle(node: &Node) {
+    let mut client = open(node.address);
+    let is_idle = (0..120).any(|_| {
+        let cpu_before = node.cpu_time();
+        std::thread::sleep(Duration::from_secs(1));
+        node.cpu_time() - cpu_before <= Duration::from_millis(50)
+            && client.rows("SELECT * FROM system_views.sstable_tasks").iter().next().is_none()
+    });
+    assert!(is_idle, "the node is still busy two minutes after the load");
 }
 
 /// A scan yields to point reads, but still makes progress when they saturate the node.
@@ -458,6 +493,7 @@ fn reads_during_scan(report: &mut Report, _: &tokio::runtime::Runtime) {
     let rounds = report.settings.size(4, 1);
     let node = node_with_rows(&report.settings, rows);
     // Exclude the peak caused by loading the rows.
+    await_idle(&node);
     node.reset_peak();
     let (initial_memory, _) = node.memory();
     let scanned = AtomicU64::new(0);
