@@ -1,7 +1,9 @@
 //! Storage maintenance: commit log sync, flush, compaction, index builds, verification and
 //! timestamp ceiling renewal.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -418,11 +420,23 @@ impl StorageMaintenance {
         }
     }
 
+    /// Logs the corrupt SSTables that are not among `logged`, and returns all of them. The read or
+    /// stream that found the damage has told only its own client.
+    fn log_corruption(&self, logged: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
+        let files = self.engine().corrupt_sstables();
+        for file in files.iter().filter(|file| !logged.contains(&file.path)) {
+            tracing::error!(table = %file.table_name, error = file.cause, "table has a corrupt SSTable");
+        }
+        files.into_iter().map(|file| file.path).collect()
+    }
+
     async fn renew_timestamp_ceiling(&self) {
+        let mut corrupt_files = BTreeSet::new();
         let mut is_failing = false;
         while !self.tasks.is_stopping() {
-            // The budget has no timer of its own, so that it does not wake an idle node.
+            // These two have no timers of their own, so that they do not wake an idle node.
             self.engine().io_budget().sample();
+            corrupt_files = self.log_corruption(&corrupt_files);
             let position = self.engine().acknowledged_position();
             let result = self.store.renew_timestamp_ceiling();
             if let Err(error) = &result

@@ -238,15 +238,8 @@ impl CorruptionRecovery {
 
     async fn run_salvage(self: Arc<Self>, tasks: Supervisor) {
         let mut failed_at = BTreeMap::<PathBuf, (Duration, SalvageMode)>::new();
-        let mut reported = BTreeSet::new();
         while !tasks.is_stopping() {
             let files = self.store.engine.corrupt_sstables();
-            // Whoever found the damage, such as a stream, may have told only another node.
-            for file in files.iter().filter(|file| !reported.contains(&file.path)) {
-                let CorruptSsTable { table_name, cause, .. } = file;
-                tracing::error!(table = %table_name, error = cause, "table has a corrupt SSTable");
-            }
-            reported = files.iter().map(|file| file.path.clone()).collect();
             failed_at.retain(|path, _| files.iter().any(|file| file.path == *path));
             for file in files.iter().filter(|file| self.is_recoverable(file)) {
                 let mode = match failed_at.get(&file.path) {
