@@ -421,7 +421,7 @@ impl StorageMaintenance {
     }
 
     /// Logs the corrupt SSTables that are not among `logged`, and returns all of them. The read or
-    /// stream that found the damage has told only its own client.
+    /// stream that detected the corruption only returns an error.
     fn log_corruption(&self, logged: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
         let files = self.engine().corrupt_sstables();
         for file in files.iter().filter(|file| !logged.contains(&file.path)) {

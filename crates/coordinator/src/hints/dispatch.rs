@@ -30,7 +30,7 @@ const BATCH_BYTES_MAX: u64 = 2 << 20;
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of batches in flight across all targets.
 const IN_FLIGHT_MAX: usize = 8;
-/// The pause between two passes over hints that must be retained. Each sends all of them again.
+/// Minimum interval between redeliveries of the hints behind a retained batch.
 const RETAINING_PASS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A batch of hints to read and send.
