@@ -11,6 +11,8 @@ use helenus_platform::net::{ConnectionSlots, TlsSession};
 use helenus_request::identity::Identity;
 use parking_lot::Mutex;
 
+use crate::connection::ResumeSchedule;
+
 /// A snapshot of one client connection.
 #[derive(Debug, Clone)]
 pub struct ClientState {
@@ -49,6 +51,7 @@ pub struct Clients {
     pub(super) sockets: ConnectionSlots,
     /// The in-process connections, from an [`Acceptor`](crate::Acceptor).
     pub(super) in_process: ConnectionSlots,
+    pub(super) resume_schedule: ResumeSchedule,
     delay_max: Mutex<Option<Duration>>,
 }
 

@@ -256,7 +256,7 @@ impl ConnectionTask {
     fn arm_backoff_timer(&mut self, context: &mut Context<'_>) {
         let Some(remaining) = self.connection.remaining_backoff() else { return };
         let now = self.connection.now();
-        if self.backoff_timer.as_ref().is_none_or(|(_, deadline)| *deadline <= now) {
+        if self.backoff_timer.as_ref().is_none_or(|(_, deadline)| *deadline != now + remaining) {
             self.backoff_timer =
                 Some((self.server_tasks.runtime().sleep(remaining), now + remaining));
         }

@@ -15,6 +15,7 @@
 //! for requests that keep queueing for most of their timeout (`shedding.rs`).
 
 mod backlog;
+mod backoff;
 mod deferred;
 mod dispatch;
 mod expensive;
@@ -47,6 +48,7 @@ use helenus_platform::meter::WorkClass;
 use helenus_platform::signal::WaiterSlot;
 use helenus_workload_stats::TableRecorder;
 
+pub(super) use backoff::ResumeSchedule;
 pub(super) use deferred::{CompletedRequest, DeferredRequest};
 pub(super) use expensive::ExpensiveRequest;
 pub use handshake::CQL_VERSION;
@@ -63,6 +65,7 @@ use crate::memory::{
 use crate::metadata_refresh::MetadataRefresh;
 use crate::metrics::{RequestKind, RequestTiming, ServerMetrics};
 use backlog::Backlog;
+use backoff::RejectionBackoff;
 use dispatch::{AdmittedRequest, Dispatched, Dispatcher, WrittenResponse};
 use expensive::ExpensiveQueue;
 use input::{Decoded, Framing, Input};
@@ -87,9 +90,6 @@ const WRITE_TIMEOUT_CODE: u32 = 0x1100;
 /// Maximum retained capacity of the decompression buffer.
 const RETAINED_SCRATCH_BYTES: usize = 128 << 10;
 
-/// Pause after a response is rejected for lack of memory, unless memory is freed sooner. Keeps a
-/// retrying client from delaying others with requests that would only be rejected.
-const REJECTION_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum useful read size.
 const READ_BYTES_MIN: usize = 4 << 10;
 
@@ -183,8 +183,7 @@ pub struct Connection {
     /// The time at which the current request started.
     now: Duration,
     turn_started_at: Duration,
-    /// No requests are accepted before this time while memory is low.
-    backoff_until: Duration,
+    backoff: RejectionBackoff,
     subscription: Option<(Subscription, Vec<EventKind>)>,
     watermark_slot: WaiterSlot,
     registration: ClientRegistration,
@@ -261,7 +260,7 @@ impl Connection {
             new_deferred: Vec::new(),
             now: Duration::ZERO,
             turn_started_at: Duration::ZERO,
-            backoff_until: Duration::ZERO,
+            backoff: RejectionBackoff::default(),
             subscription: None,
             watermark_slot: WaiterSlot::default(),
             registration,
@@ -965,24 +964,8 @@ impl Connection {
             || self.expensive.blocks_connection()
             || self.is_waiting_for_batches()
             || self.is_at_concurrency_limit()
-            || (!self.throws_on_overload && (self.is_at_memory_limit() || self.is_backing_off()))
-    }
-
-    /// Starts a backoff if a response was rejected for lack of memory.
-    fn back_off_if_rejected(&mut self) {
-        if self.response_memory.take_rejection() {
-            self.backoff_until = self.now + REJECTION_BACKOFF;
-        }
-    }
-
-    fn is_backing_off(&self) -> bool {
-        self.now < self.backoff_until && self.services.memory.is_low()
-    }
-
-    /// Returns the remaining backoff. The caller must set a timer: nothing else signals its end.
-    pub(crate) fn remaining_backoff(&self) -> Option<Duration> {
-        let is_waiting = self.is_backing_off() && !self.throws_on_overload;
-        is_waiting.then(|| self.backoff_until.saturating_sub(self.now))
+            || (!self.throws_on_overload && self.is_at_memory_limit())
+            || self.remaining_backoff().is_some()
     }
 
     /// Fails with OVERLOADED if a request must be rejected immediately.
@@ -1009,8 +992,10 @@ impl Connection {
             && !is_read();
         if is_too_old || !self.shedder.admit(&services.limits, now, delay, is_read) {
             services.metrics.shed.increment();
+            self.pace_shedding();
             return Err(shed_error());
         }
+        self.backoff.record_admitted();
         if self.throws_on_overload && self.is_at_memory_limit() {
             return Err(overloaded_error());
         }

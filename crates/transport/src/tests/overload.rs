@@ -1,5 +1,7 @@
 //! Overload tests: memory stays bounded and well-behaved clients are still served.
 
+use helenus_platform::memory::MemoryPermit;
+
 use super::*;
 use crate::memory::BASE_BYTES;
 
@@ -122,6 +124,74 @@ fn blocked_request_resumes_when_memory_is_freed() {
         flooding_clients.truncate(5);
         fixture.runtime.sleep(Duration::from_millis(10)).await;
         assert!(finished.load(Ordering::SeqCst));
+    });
+}
+
+/// Exhausts the memory until the permit is dropped, and connects `count` clients.
+async fn clients_without_memory(
+    fixture: &Fixture,
+    server: &Server,
+    count: usize,
+) -> (MemoryPermit, Vec<TestClient>) {
+    let memory = &fixture.services.memory;
+    let mut permit = memory.empty_permit();
+    permit.force_grow(memory.limit());
+    assert!(permit.try_grow_with_reserve(memory.limit() + memory.reserve_limit()));
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        clients.push(TestClient::connect(&fixture.network, server, ProtocolVersion::V4).await);
+    }
+    (permit, clients)
+}
+
+#[test]
+fn rejections_of_all_clients_share_one_rate() {
+    let mut limits = tight_limits();
+    limits.config.connections_max = 1_000;
+    limits.config.bytes_in_flight_max = (1_000 * BASE_BYTES + (4 << 20)).into();
+    simulate(5, limits, |fixture| async move {
+        let server = fixture.start().await;
+        let (_permit, mut clients) = clients_without_memory(&fixture, &server, 1_000).await;
+        for client in &mut clients {
+            client.pipeline(&["rows 20000"; 20]).await;
+        }
+        fixture.runtime.sleep(Duration::from_millis(100)).await;
+        let before = fixture.services.metrics.overloaded.get();
+        fixture.runtime.sleep(Duration::from_secs(1)).await;
+        let rejected = fixture.services.metrics.overloaded.get() - before;
+        assert!((2_000..=2_600).contains(&rejected), "{rejected}");
+    });
+}
+
+/// Each client replaces every response with a new request, and so never runs out of them.
+#[test]
+fn clients_shed_in_turn_and_recover_after_a_lack_of_memory() {
+    const CLIENTS: usize = 90;
+    const IN_FLIGHT: usize = 400;
+    simulate(6, tight_limits(), |fixture| async move {
+        let server = fixture.start().await;
+        let (permit, clients) = clients_without_memory(&fixture, &server, CLIENTS).await;
+        let recovered = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+        for mut client in clients {
+            let recovered = recovered.clone();
+            let requests = async move {
+                client.pipeline(&["rows 20000"; IN_FLIGHT]).await;
+                while client.receive().await.unwrap().unwrap().1 != VOID {
+                    client.query(0, "void").await;
+                }
+                recovered.fetch_add(1, Ordering::SeqCst);
+            };
+            fixture.runtime.spawn("client", Box::pin(requests));
+        }
+        let shed = || fixture.services.metrics.shed.get() as usize;
+        while shed() == 0 {
+            fixture.runtime.sleep(Duration::from_millis(1)).await;
+        }
+        drop(permit);
+        fixture.runtime.sleep(Duration::from_millis(10)).await;
+        assert!(shed() < CLIENTS * IN_FLIGHT / 4, "{} were shed at once", shed());
+        fixture.runtime.sleep(Duration::from_secs(1)).await;
+        assert_eq!(recovered.load(Ordering::SeqCst), CLIENTS);
     });
 }
 
