@@ -136,6 +136,10 @@ class Machine(launcher.Node):
         self.drop_inbound("-s", peer.address)
         run(*self.enter, "iptables", "--wait", "-A", "OUTPUT", "-d", peer.address, "-j", "DROP")
 
+    def keep_retransmitting(self):
+        """Keeps the unsent data of closed sockets for minutes. By default, the last retry is at 51 s."""
+        run(*self.enter, "sysctl", "--quiet", "--write", "net.ipv4.tcp_orphan_retries=15")
+
     def heal_links(self):
         run(*self.enter, "iptables", "--wait", "--flush")
 

@@ -220,6 +220,7 @@ def test_delayed_writes_undo_no_delete(new_machine):
             f"WITH gc_grace_seconds = 1 AND transactional_mode = '{mode}'"
         )
         insert(sender, "ALL", table)
+    sender.keep_retransmitting()
     receiver.cut_link(sender)
     for table in tables:
         for key in KEYS[:20]:
