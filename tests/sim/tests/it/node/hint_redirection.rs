@@ -10,6 +10,7 @@ use helenus_admin::{AbortOperation, Decommission};
 use helenus_gossip::HostId;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
+use helenus_platform::disk::Disk;
 use helenus_platform::net::Latency;
 use helenus_replica::failure;
 use helenus_sim::SimCluster;
@@ -187,32 +188,78 @@ fn node_with_a_full_disk_delivers_the_hints_of_a_moving_range() {
     assert_eq!(rows_on(&cluster, RECEIVER), 300);
 }
 
-#[test]
-fn hint_that_cannot_be_copied_is_kept_and_does_not_block_later_ones() {
-    const ROWS: usize = 6_000;
+/// Returns a cluster whose [`HOLDER`] is cut off, with hints for [`GIVER`] up to `rows`. Some belong
+/// to [`RECEIVER`], which is stopped.
+fn cluster_with_hints_to_copy(rows: usize) -> SimCluster {
     let cluster = cluster_with_rows();
     cluster.stop(RECEIVER);
     cluster.partition(&[HOLDER]);
     cluster.run_for(Duration::from_secs(15));
-    // Several batches, each with hints whose ranges belong to the stopped node.
-    for row in 100..ROWS {
+    for row in 100..rows {
         assert!(store_hint(&cluster, host(&cluster, GIVER), row as i32));
     }
     cluster.run_for(Duration::from_secs(2));
-    cluster.disk(HOLDER).set_full(true);
-    cluster.heal();
-    cluster.run_for(Duration::from_secs(30));
-    let delivered_rows = local_rows(&cluster, GIVER);
+    cluster
+}
 
-    // The restart discards the copies that were only buffered.
+/// Frees the disk of [`HOLDER`], and starts [`RECEIVER`]. The holder's restart discards the copies
+/// that were only buffered.
+fn recover_and_deliver(cluster: &SimCluster) {
     cluster.crash(HOLDER);
     cluster.disk(HOLDER).set_full(false);
     cluster.start(HOLDER);
     cluster.start(RECEIVER);
     cluster.await_all_up();
-    await_delivery(&cluster);
+    await_delivery(cluster);
+}
+
+#[test]
+fn hint_that_cannot_be_copied_is_kept_and_does_not_block_later_ones() {
+    // Several batches.
+    const ROWS: usize = 6_000;
+    let cluster = cluster_with_hints_to_copy(ROWS);
+    cluster.disk(HOLDER).set_full(true);
+    cluster.heal();
+    cluster.run_for(Duration::from_secs(30));
+    let delivered_rows = local_rows(&cluster, GIVER);
+
+    recover_and_deliver(&cluster);
     assert_eq!(rows_on(&cluster, RECEIVER), ROWS);
     assert_eq!(delivered_rows, local_rows(&cluster, GIVER));
+}
+
+#[test]
+fn hint_that_cannot_be_copied_is_kept_if_a_later_file_is_unreadable_for_a_while() {
+    let cluster = cluster_with_hints_to_copy(300);
+    // After a restart, the holder begins a second file. Its one hint needs no copy.
+    cluster.restart(HOLDER);
+    let is_on_giver = |row: &i32| {
+        let select = format!("SELECT a FROM k.t WHERE a = {row}");
+        cluster.count_rows(GIVER, &select, Consistency::NodeLocal) == 1
+    };
+    assert!(store_hint(&cluster, host(&cluster, GIVER), (0..100).find(is_on_giver).unwrap()));
+    cluster.run_for(Duration::from_secs(15));
+
+    let disk = cluster.disk(HOLDER);
+    let directory = cluster.machines[HOLDER].config.data_dir.join("hints");
+    let mut names = disk.list_names(&directory).unwrap();
+    names.retain(|name| name.ends_with(".hints"));
+    assert_eq!(names.len(), 2);
+    names.sort();
+    let second_file = directory.join(&names[1]);
+    let hidden_file = directory.with_file_name("hidden");
+    for (from, to) in [(&second_file, &hidden_file), (&hidden_file, &second_file)] {
+        disk.set_full(false);
+        disk.rename(from, to).unwrap();
+        disk.set_full(true);
+        cluster.heal();
+        cluster.run_for(Duration::from_secs(60));
+    }
+    // Its removal would free space for the copies, but a crash could come before they are written.
+    assert!(disk.exists(&directory.join(&names[0])).unwrap(), "the first file was removed");
+
+    recover_and_deliver(&cluster);
+    assert_eq!(rows_on(&cluster, RECEIVER), 300);
 }
 
 #[test]
