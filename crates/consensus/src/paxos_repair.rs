@@ -285,6 +285,20 @@ fn voted_ranges(placement: &Placement, host: HostId) -> TokenRanges {
     select_ranges(placement, |range| is_voter(&range.replicas, index))
 }
 
+/// Returns the nodes that can be in a quorum with this one.
+fn fellow_voters(placement: &Placement) -> BTreeSet<HostId> {
+    let mut hosts = BTreeSet::new();
+    for PlacedRange { replicas, .. } in placement.ranges().iter() {
+        if !is_voter(replicas, placement.local_index()) {
+            continue;
+        }
+        let previous = replicas.previous.iter().flatten();
+        let voters = replicas.natural.iter().chain(&replicas.pending).chain(previous);
+        hosts.extend(voters.filter_map(|index| placement.node(*index)).map(|node| node.host_id));
+    }
+    hosts
+}
+
 /// Returns the ranges whose replicas the ownership transition changes.
 fn moved_ranges(placement: &Placement) -> TokenRanges {
     select_ranges(placement, |range| range.replicas.previous.is_some())
@@ -798,6 +812,41 @@ impl PaxosRepair {
         Ok(true)
     }
 
+    /// Learns from the other replicas how high the ballots of this node's lost votes can be.
+    ///
+    /// The clock cannot tell, because ballots stay in the future after a clock is set back. A vote
+    /// matters only as part of a quorum, so another member of that quorum has a ceiling above it.
+    async fn confirm_lost_ballots(&self) -> Result<(), ReplicaError> {
+        let store = &self.paxos.store;
+        let keyspaces = store.keyspaces_with_estimated_loss();
+        if keyspaces.is_empty() {
+            return Ok(());
+        }
+        let metadata = self.cluster.metadata();
+        let state = metadata.state();
+        let session = Session::begin(self, &state).await;
+        for keyspace in keyspaces {
+            let Ok(placement) = self.cluster.locator.placement(&state, keyspace) else { continue };
+            let uncovered = session.uncovered(keyspace, &placement, false);
+            if !uncovered.intersection(&voted_ranges(&placement, metadata.host_id())).is_empty() {
+                continue;
+            }
+            // Only a later repair makes up for the lost commits of the ballots up to the bound.
+            let mut lost = Ballot(metadata.state().paxos_bounds(keyspace).highest()).next();
+            for host in fellow_voters(&placement) {
+                let status = session.participants.get(&host);
+                let ceiling = status.and_then(|status| status.ceilings.get(&keyspace));
+                lost = lost.max(ceiling.copied().unwrap_or_default());
+            }
+            store.raise_lost(keyspace, lost).await?;
+            // Otherwise the replicas were chosen from an outdated ring, as after a rollback.
+            if metadata.state().ring_epoch == state.ring_epoch {
+                store.confirm_lost(keyspace);
+            }
+        }
+        Ok(())
+    }
+
     /// Runs the periodic repair now, on any member. Returns `false` if a change of the ring has
     /// prevented it.
     ///
@@ -956,6 +1005,7 @@ impl Job for Purge<'_> {
         let engine = cluster.replica.engine();
         self.state = cluster.metadata().state();
         paxos.store.recover_from_corruption(cluster.clock.wall_micros()).await?;
+        self.context.confirm_lost_ballots().await?;
         let own_ranges = |keyspace| {
             let metadata = cluster.metadata();
             let placement = cluster.locator.placement(&metadata.state(), keyspace);

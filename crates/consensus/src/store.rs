@@ -14,6 +14,8 @@ use std::time::Duration;
 use helenus_cluster::range_ballots::RangeBallots;
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::Partition;
+#[cfg(feature = "fault-injection")]
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::{Put, Reader};
 use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
@@ -63,6 +65,9 @@ pub struct Bounds {
     pub repaired: Ballot,
     /// State up to this ballot may have been lost to corruption.
     lost: Ballot,
+    /// Whether higher ballots may be lost too, because `lost` is only an estimate from the clock.
+    /// Until the other replicas have reported their ceilings, `lost` stays above `repaired`.
+    is_lost_estimated: bool,
     /// No value that may still be committed has a lower timestamp. Not persisted.
     oldest: Ballot,
     /// The ceiling at startup.
@@ -79,6 +84,14 @@ impl Bounds {
     /// node's state, or `None` if there are none.
     pub fn oldest_unrepaired(&self) -> Option<Ballot> {
         (self.ceiling > self.repaired).then_some(self.oldest)
+    }
+
+    fn mark_lost_as_estimated(&mut self) {
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::LostBallotsFollowClock.is_active() {
+            return;
+        }
+        self.is_lost_estimated = true;
     }
 
     fn raise(&mut self, column: Column, ballot: Ballot) {
@@ -473,9 +486,14 @@ impl PaxosStore {
             for keyspace in store.replicated_keyspaces() {
                 let bounds = &mut all.entry(keyspace).or_default().common;
                 bounds.raise(Column::Lost, lost_bound(bounds, now_micros));
+                bounds.mark_lost_as_estimated();
             }
         }
         for KeyspaceBounds { common: bounds, .. } in all.values_mut() {
+            // The disk does not record whether the last run had confirmed its estimate.
+            if bounds.is_incomplete() {
+                bounds.mark_lost_as_estimated();
+            }
             (bounds.oldest, bounds.initial_ceiling) = (bounds.repaired, bounds.ceiling);
         }
         if let Err(error) = store.load_reproposals(&mut all) {
@@ -560,7 +578,14 @@ impl PaxosStore {
     #[inline]
     fn with_repair(&self, mut bounds: Bounds, recorded: i64) -> Bounds {
         bounds.raise(Column::Repaired, Ballot(recorded));
-        bounds.raise(Column::Lost, Ballot(self.distrusted.load(Ordering::SeqCst)));
+        let distrusted = Ballot(self.distrusted.load(Ordering::SeqCst));
+        if distrusted != Ballot::NONE {
+            bounds.raise(Column::Lost, distrusted);
+            bounds.mark_lost_as_estimated();
+        }
+        if bounds.is_lost_estimated {
+            bounds.raise(Column::Lost, bounds.repaired.next());
+        }
         bounds
     }
 
@@ -785,6 +810,9 @@ impl PaxosStore {
             let lowest = repaired.lowest();
             has_changed |= lowest > previous.lowest();
             if repaired != previous {
+                if !is_dropped && self.stored(keyspace).common.is_lost_estimated {
+                    self.raise(keyspace, Column::Lost, Ballot(lowest).next())?;
+                }
                 // After a restart, the metadata may briefly be older than what was purged.
                 let mut position = self.raise(keyspace, Column::Repaired, Ballot(lowest))?;
                 if !repaired.is_uniform() {
@@ -903,6 +931,36 @@ impl PaxosStore {
         Ok(())
     }
 
+    fn is_distrusted(&self) -> bool {
+        self.distrusted.load(Ordering::SeqCst) != Ballot::NONE.0
+    }
+
+    /// Returns the keyspaces that wait for [`Self::confirm_lost`].
+    pub(super) fn keyspaces_with_estimated_loss(&self) -> Vec<KeyspaceId> {
+        // Until the metadata has caught up, this node does not know which replicas to ask.
+        if self.is_distrusted() {
+            return Vec::new();
+        }
+        let mut keyspaces = self.replicated_keyspaces();
+        let all = self.bounds.read();
+        keyspaces.retain(|id| all.get(id).is_some_and(|bounds| bounds.common.is_lost_estimated));
+        keyspaces
+    }
+
+    /// Durably records that votes up to `ballot` may be forgotten.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine rejects the write.
+    pub(super) async fn raise_lost(&self, keyspace: KeyspaceId, ballot: Ballot) -> Result<()> {
+        self.replica.wait_until_durable(self.raise(keyspace, Column::Lost, ballot)?).await
+    }
+
+    /// Records that [`Self::raise_lost`] has covered the ceilings of the other replicas.
+    pub(super) fn confirm_lost(&self, keyspace: KeyspaceId) {
+        self.bounds.write().entry(keyspace).or_default().common.is_lost_estimated = false;
+    }
+
     /// Quarantines corrupt SSTables of the Paxos table. This node's votes then count only together
     /// with those of all other replicas, until a Paxos repair has covered what it may have lost. Blocks on disk I/O.
     ///
@@ -914,13 +972,19 @@ impl PaxosStore {
         let mut files = engine.corrupt_sstables();
         files.retain(|file| file.table == TABLE);
         // The floor and the repaired bound may be stored only in a corrupt file.
+        let is_distrusted = self.is_distrusted();
         for keyspace in self.replicated_keyspaces() {
+            if is_distrusted || !files.is_empty() {
+                self.bounds.write().entry(keyspace).or_default().common.mark_lost_as_estimated();
+            }
             let bounds = self.bounds(&self.replica.metadata().state(), keyspace);
             let lost = if files.is_empty() { bounds.lost } else { lost_bound(&bounds, now_micros) };
             if lost > bounds.repaired {
                 self.raise(keyspace, Column::Lost, lost)?;
-                self.raise(keyspace, Column::Repaired, bounds.repaired)?;
-                if let Some(ranges) = self.stored(keyspace).ranges {
+                // A higher bound is left to the purge, which skips one that is already stored.
+                let stored = self.stored(keyspace);
+                self.raise(keyspace, Column::Repaired, stored.common.repaired)?;
+                if let Some(ranges) = stored.ranges {
                     self.store_ranges(keyspace, &ranges.repaired)?;
                 }
                 self.raise_floor(keyspace, bounds.floor).await?;
@@ -947,7 +1011,7 @@ impl PaxosStore {
     }
 }
 
-/// Returns an upper bound for the ballots that this node may have voted for.
+/// Estimates the highest ballot that this node may have voted for.
 fn lost_bound(bounds: &Bounds, now_micros: i64) -> Ballot {
     bounds.ceiling.max(bounds.floor).max(Ballot(now_micros.saturating_add(CLOCK_SKEW_MAX_MICROS)))
 }

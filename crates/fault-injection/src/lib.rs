@@ -42,6 +42,8 @@ pub enum InjectedFault {
     SkipClockCheck,
     /// A Paxos acceptor sends its promise without writing it to disk first.
     PromiseNotPersisted,
+    /// A Paxos acceptor that has lost state assumes that no ballot was far ahead of its clock.
+    LostBallotsFollowClock,
     /// A Paxos proposer ignores an accepted proposal that no acceptor has committed.
     IgnoreInProgressProposal,
     /// New replicas form Paxos quorums without the previous ones and without a Paxos repair.

@@ -37,7 +37,7 @@ fn step(cluster: &SimCluster, node: usize, micros: i64) {
     cluster.machines[node].group.step_wall_clock(micros);
 }
 
-pub(super) fn step_all(cluster: &SimCluster, micros: i64) {
+pub(crate) fn step_all(cluster: &SimCluster, micros: i64) {
     for node in cluster.nodes() {
         step(cluster, node, micros);
     }

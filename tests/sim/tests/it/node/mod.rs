@@ -4,7 +4,7 @@ mod absent_member;
 mod aggregates;
 mod backup;
 mod cdc;
-mod clocks;
+pub(crate) mod clocks;
 mod corruption;
 mod counter_recovery;
 mod ddl;

@@ -12,6 +12,7 @@ use helenus_sim::cluster::transaction::{Cell, Outcome, Transaction};
 
 use super::Message::{Commit, PaxosRepair, Prepare, Propose};
 use super::{KEY, MINUTE_MICROS, Script, assert_detects, insert, swap};
+use crate::node::clocks::step_all;
 use crate::node::{compact, flush};
 
 impl Script {
@@ -31,6 +32,38 @@ impl Script {
         self.cluster.run_until("the Paxos state is purged", || {
             nodes.iter().all(|node| self.stored_partitions(*node) == 0)
         });
+    }
+
+    /// Restarts a node without its Paxos state, by truncating the SSTable that holds it.
+    fn corrupt_state(&self, node: usize) {
+        let cluster = &self.cluster;
+        let table = paxos_table::TABLE;
+        let position = cluster.node(node).engine().flush(Some(table)).unwrap();
+        cluster.run_until("the Paxos table is flushed", || {
+            cluster.node(node).engine().is_flushed(Some(table), position)
+        });
+        let (file, _) = cluster.node(node).engine().table_files(table).pop().unwrap();
+        cluster.stop(node);
+        let path = format!("/data/engine/tables/{:08x}/{file}", table.0);
+        cluster.disk(node).open_write(path.as_ref()).unwrap().set_len(32).unwrap();
+        cluster.start(node);
+        cluster.await_all_up();
+        cluster.run_until("the SSTable is quarantined", || {
+            cluster.node(node).engine().metrics().sstables_quarantined.get() == 1
+        });
+        assert_eq!(self.stored_partitions(node), 0);
+    }
+
+    fn has_incomplete_state(&self, node: usize) -> bool {
+        let node = self.cluster.node(node);
+        let keyspace = node.metadata().schema().keyspace("sim").unwrap().id;
+        node.paxos().store.bounds(&node.metadata().state(), keyspace).is_incomplete()
+    }
+
+    #[track_caller]
+    fn await_complete_state(&self, node: usize) {
+        let is_complete = || !self.has_incomplete_state(node);
+        self.cluster.run_until("a Paxos repair covers the lost state", is_complete);
     }
 }
 
@@ -164,40 +197,92 @@ fn truncate_discards_unfinished_proposals() {
 #[test]
 fn chosen_value_survives_corrupt_paxos_sstable() {
     let script = Script::new();
-    let (cluster, no_repair) = (&script.cluster, (PaxosRepair, &[0, 1, 2][..]));
+    let no_repair = (PaxosRepair, &[0, 1, 2][..]);
     script.drop_messages(&[(Prepare, &[2]), (Propose, &[2]), (Commit, &[1, 2]), no_repair]);
     assert_eq!(script.execute(0, KEY, &insert(1), Consistency::One), Ok(Outcome::Applied));
     script.drop_messages(&[(Prepare, &[0]), (Propose, &[0]), no_repair]);
 
-    let table = paxos_table::TABLE;
-    let position = cluster.node(1).engine().flush(Some(table)).unwrap();
-    cluster.run_until("the Paxos table is flushed", || {
-        cluster.node(1).engine().is_flushed(Some(table), position)
-    });
-    let (file, _) = cluster.node(1).engine().table_files(table).pop().unwrap();
-    cluster.stop(1);
-    let path = format!("/data/engine/tables/{:08x}/{file}", table.0);
-    cluster.disk(1).open_write(path.as_ref()).unwrap().set_len(32).unwrap();
-    cluster.start(1);
-    cluster.await_all_up();
-    cluster.run_until("the SSTable is quarantined", || {
-        cluster.node(1).engine().metrics().sstables_quarantined.get() == 1
-    });
-    assert_eq!(script.stored_partitions(1), 0);
+    script.corrupt_state(1);
     script.read(2).unwrap_err();
     script.write(1, &insert(2)).unwrap_err();
 
     script.drop_messages(&[]);
-    cluster.run_until("a Paxos repair covers the lost state", || {
-        let node = cluster.node(1);
-        let keyspace = node.metadata().schema().keyspace("sim").unwrap().id;
-        let store = &node.paxos().store;
-        !store.bounds(&node.metadata().state(), keyspace).is_incomplete()
-    });
+    script.await_complete_state(1);
     script.exclude(0);
     assert_eq!(script.read(2), Ok(Some(1)));
     assert_eq!(script.write(1, &swap(Cell::A(0), Some(1), 3)), Ok(Outcome::Applied));
     script.assert_linearizable();
+}
+
+/// Like the previous test, but the lost ballot is far ahead of the clocks and of the repairs.
+#[test]
+fn chosen_value_from_the_future_survives_corrupt_paxos_sstable() {
+    assert_detects(InjectedFault::LostBallotsFollowClock, || {
+        let script = Script::new();
+        script.drop_messages(&[(Prepare, &[2]), (Propose, &[2]), (Commit, &[1, 2])]);
+        script.step_clock(0, MINUTE_MICROS);
+        assert_eq!(script.execute(0, KEY, &insert(1), Consistency::One), Ok(Outcome::Applied));
+        script.step_clock(0, -MINUTE_MICROS);
+        script.drop_messages(&[]);
+
+        script.corrupt_state(1);
+        script.await_complete_state(1);
+        script.exclude(0);
+        script.read(2).unwrap();
+        script
+    });
+}
+
+#[test]
+fn acceptor_that_stays_incomplete_keeps_releasing_tombstones() {
+    let script = Script::new();
+    script.step_clock(0, 60 * MINUTE_MICROS);
+    assert_eq!(script.write(0, &insert(1)), Ok(Outcome::Applied));
+    script.step_clock(0, -60 * MINUTE_MICROS);
+    script.corrupt_state(1);
+    let oldest_after_a_minute = || {
+        script.sleep(Duration::from_secs(60));
+        let node = script.cluster.node(1);
+        let keyspace = node.metadata().schema().keyspace("sim").unwrap().id;
+        node.paxos().store.bounds(&node.metadata().state(), keyspace).oldest_unrepaired().unwrap()
+    };
+    assert!(oldest_after_a_minute() < oldest_after_a_minute());
+    assert!(script.has_incomplete_state(1));
+}
+
+/// Once a Paxos repair has run under clocks that were ahead, all later ballots are in the future.
+#[test]
+fn rolled_back_acceptor_is_distrusted_although_the_bound_is_in_the_future() {
+    let is_distrusted = || {
+        let script = Script::new();
+        let cluster = &script.cluster;
+        step_all(cluster, 60 * MINUTE_MICROS);
+        assert_eq!(script.write(0, &insert(1)), Ok(Outcome::Applied));
+        script.await_purge(&[0, 1, 2]);
+        step_all(cluster, -60 * MINUTE_MICROS);
+        let image = cluster.save_disk(1);
+
+        let no_repair = (PaxosRepair, &[0, 1, 2][..]);
+        script.drop_messages(&[(Prepare, &[2]), (Propose, &[2]), no_repair]);
+        assert_eq!(script.write(0, &swap(Cell::A(0), Some(1), 2)), Ok(Outcome::Applied));
+        cluster.restore_disk(1, &image);
+        let mut is_distrusted = true;
+        // The second run no longer detects a rollback.
+        for _ in 0..2 {
+            cluster.restart(1);
+            cluster.await_all_up();
+            script.sleep(Duration::from_secs(30));
+            is_distrusted &= script.has_incomplete_state(1);
+        }
+
+        script.drop_messages(&[]);
+        script.await_complete_state(1);
+        script.exclude(0);
+        assert_eq!(script.read(2), Ok(Some(2)));
+        is_distrusted
+    };
+    assert!(is_distrusted());
+    assert!(!InjectedFault::LostBallotsFollowClock.scope(is_distrusted));
 }
 
 /// A proposal keeps its timestamp when it is completed, so a later tombstone must outlive it.
