@@ -971,8 +971,8 @@ impl PaxosStore {
         let engine = self.replica.engine();
         let mut files = engine.corrupt_sstables();
         files.retain(|file| file.table == TABLE);
-        // The floor and the repaired bound may be stored only in a corrupt file.
         let is_distrusted = self.is_distrusted();
+        // The floor and the repaired bound may be stored only in a corrupt file.
         for keyspace in self.replicated_keyspaces() {
             if is_distrusted || !files.is_empty() {
                 self.bounds.write().entry(keyspace).or_default().common.mark_lost_as_estimated();
