@@ -110,7 +110,10 @@ impl LoadShedder {
         if self.shedding.as_mut().is_some_and(|shedding| shedding.try_reject(now, delay)) {
             return false;
         }
-        self.shedding = None;
+        if self.shedding.take().is_some() {
+            // Requests now run for a while, even if the rejections alone have made them late.
+            self.late_since = None;
+        }
 
         // The last quarter of the timeout is for execution.
         let is_late = |timeout: Duration| delay > timeout - timeout / 4;
@@ -238,6 +241,14 @@ mod tests {
             let (share, delay_max) = closed_loop(in_flight, is_read);
             assert!(share > 0.3, "{in_flight} in flight: {share}");
             assert!(delay_max <= millis(if is_read { 3_750 } else { 2_000 }), "{delay_max:?}");
+        }
+    }
+
+    #[test]
+    fn requests_run_although_rejecting_the_queue_makes_them_late() {
+        for (in_flight, is_read) in [(32_000, false), (50_000, false), (80_000, true)] {
+            let (share, _) = closed_loop(in_flight, is_read);
+            assert!(share > 0.04, "{in_flight} in flight: {share}");
         }
     }
 
