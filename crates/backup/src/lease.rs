@@ -25,6 +25,8 @@ use crate::store::Store;
 const DIR: &str = "leases";
 pub(crate) const DURATION_MICROS: i64 = 600_000_000;
 const RENEW_AFTER_MICROS: i64 = 60_000_000;
+/// The pause between two reads of the leases by [`delete_postdated`].
+pub(crate) const WATCH_INTERVAL: Duration = Duration::from_secs(15);
 /// Leases are padded to this size, so that a renewal never changes the size under a reader.
 const LEASE_BYTES: usize = 512;
 
@@ -43,6 +45,51 @@ pub(crate) enum Holder {
 struct Record {
     holder: Holder,
     expires_at_micros: i64,
+}
+
+/// Returns all leases of the repository, by key.
+async fn read_records(store: &dyn Store) -> Result<BTreeMap<String, Record>> {
+    let mut records = BTreeMap::new();
+    for key in store.list(DIR).await?.into_keys() {
+        if !key.ends_with(".json") {
+            continue;
+        }
+        let bytes = match store.get_all(&key, 2 * LEASE_BYTES as u64).await {
+            Err(BackupError::Missing(_)) => continue,
+            result => result?,
+        };
+        let record = serde_json::from_slice(&bytes).map_err(|error| {
+            let detail = format!("{error}; delete it once no backup or restore is running");
+            BackupError::corrupt(store.location(&key), detail)
+        })?;
+        records.insert(key, record);
+    }
+    Ok(records)
+}
+
+/// Deletes the leases that crashed operations have dated in the future, while their clocks were
+/// ahead. Only watching tells them from those of running operations, so this calls `wait` until each
+/// has been renewed or has stayed unchanged for its whole duration.
+pub(crate) async fn delete_postdated<F: Future<Output = Result<()>>>(
+    store: &dyn Store,
+    clock: &dyn Clock,
+    mut wait: impl FnMut() -> F,
+) -> Result<()> {
+    let mut unchanged = read_records(store).await?;
+    let latest_expiry = clock.wall_micros().saturating_add(DURATION_MICROS + DURATION_MICROS / 2);
+    unchanged.retain(|_, record| record.expires_at_micros > latest_expiry);
+    let deadline = clock.monotonic() + Duration::from_micros(DURATION_MICROS as u64);
+    let mut is_overdue = false;
+    while !unchanged.is_empty() && !is_overdue {
+        wait().await?;
+        is_overdue = clock.monotonic() > deadline;
+        let current = read_records(store).await?;
+        unchanged.retain(|key, record| current.get(key) == Some(record));
+    }
+    for key in unchanged.keys() {
+        store.delete(key).await?;
+    }
+    Ok(())
 }
 
 pub(crate) struct Lease<'a> {
@@ -125,18 +172,10 @@ impl<'a> Lease<'a> {
 
     async fn other_records(&self, now_micros: i64) -> Result<BTreeMap<String, Record>> {
         let mut records = BTreeMap::new();
-        for key in self.store.list(DIR).await?.into_keys() {
-            if key == self.key || !key.ends_with(".json") {
+        for (key, record) in read_records(self.store).await? {
+            if key == self.key {
                 continue;
             }
-            let bytes = match self.store.get_all(&key, 2 * LEASE_BYTES as u64).await {
-                Err(BackupError::Missing(_)) => continue,
-                result => result?,
-            };
-            let record: Record = serde_json::from_slice(&bytes).map_err(|error| {
-                let detail = format!("{error}; delete it once no backup or restore is running");
-                BackupError::corrupt(self.store.location(&key), detail)
-            })?;
             if record.expires_at_micros > now_micros {
                 records.insert(key, record);
             } else if self.holder == Holder::Prune {

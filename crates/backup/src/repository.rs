@@ -21,7 +21,7 @@ use crate::archive::timeline::{self, Timeline};
 use crate::archive::window::{Window, Windows};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::lease::{Holder, Lease};
+use crate::lease::{self, Holder, Lease};
 use crate::manifest::absent::AbsentTable;
 use crate::manifest::{self, Manifest, cluster_tag};
 use crate::store::{self, Store};
@@ -314,6 +314,15 @@ pub(crate) async fn prune_cluster(
     let work = async {
         let store = store::open(context, url)?;
         let clock = context.clock.clone();
+        // This precedes the prune's own lease, for which backups and restores would wait.
+        let wait = || {
+            let reason = "a backup or restore is dated in the future; \
+                          checking for up to 10 minutes whether it still runs";
+            task.set_waiting(Some(reason.into()));
+            context.sleep(lease::WATCH_INTERVAL, task)
+        };
+        lease::delete_postdated(&*store, &*clock, wait).await?;
+        task.set_waiting(None);
         let id = context.random.next_u64();
         let mut lease = Lease::create(&*store, clock, id, Holder::Prune).await?;
         let now_micros = context.engine.guarded_micros(Downtime::Trusted);
@@ -552,6 +561,34 @@ mod tests {
         assert!(!now(backup.sees_prune()));
         assert!(!now(fixture.lease(3, Holder::Backup).sees_prune()));
         assert!(matches!(running.renew().now_or_never(), Some(Err(BackupError::LeaseExpired(_)))));
+    }
+
+    #[test]
+    fn lease_of_a_backup_expires_although_the_clock_was_set_back() {
+        let fixture = Fixture::new();
+        fixture.clock.set_wall_micros(200 * DURATION_MICROS);
+        let mut backup = fixture.lease(1, Holder::Backup);
+        let watch = |mut running: Option<&mut Lease<'_>>| {
+            let started_at = fixture.clock.monotonic();
+            now(lease::delete_postdated(&*fixture.store, &*fixture.clock, || {
+                fixture.clock.advance(Duration::from_secs(30));
+                if let Some(lease) = &mut running {
+                    now(lease.renew());
+                }
+                std::future::ready(Ok(()))
+            }));
+            (fixture.clock.monotonic() - started_at).as_secs()
+        };
+        assert_eq!(watch(None), 0, "the lease is not dated in the future");
+
+        fixture.clock.set_wall_micros(100 * DURATION_MICROS);
+        assert_eq!(watch(Some(&mut backup)), 60);
+        assert!(fixture.prune().unwrap().files_deferred);
+
+        fixture.clock.set_wall_micros(0);
+        assert_eq!(watch(None), 630);
+        assert_eq!(fixture.prune().unwrap().deleted_files, 3);
+        assert!(matches!(backup.renew().now_or_never(), Some(Err(BackupError::LeaseExpired(_)))));
     }
 
     #[test]

@@ -446,6 +446,37 @@ fn cancelled_or_crashed_backup_leaves_no_snapshots() {
 }
 
 #[test]
+fn prune_frees_the_files_of_a_backup_that_crashed_while_the_clocks_were_ahead() {
+    let shared = shared_disk();
+    let cluster = slow_cluster(13, &shared);
+    let step_clocks = |hours: i64| {
+        for machine in &cluster.machines {
+            machine.group.step_wall_clock(hours * 3_600_000_000);
+        }
+        cluster.run_for(Duration::from_secs(10));
+    };
+    step_clocks(48);
+    cluster.admin_detached(0, command(BackupAction::Create)).unwrap();
+    cluster.run_until("uploads", || !files(&*shared, "/shared/backups/sstables").is_empty());
+    cluster.kill(0);
+    step_clocks(-48);
+    cluster.start(0);
+    cluster.await_all_up();
+
+    let prune = command(BackupAction::Prune { keep: None });
+    let pruned = cluster.spawn(cluster.admin_request(1, prune.into()));
+    cluster.run_for(Duration::from_secs(5));
+    cluster.ddl("TRUNCATE k.t");
+    backup(&cluster).unwrap();
+    assert!(pruned.get().is_none(), "the prune waits, and has not delayed the backup");
+    cluster.run_for(Duration::from_secs(630));
+    let pruned = pruned.get().unwrap().as_ref().unwrap();
+    assert_eq!(pruned["files_deferred"], false);
+    assert!(pruned["deleted_files"].as_u64() > Some(0), "{pruned}");
+    assert!(files(&*shared, "/shared/backups/leases").is_empty());
+}
+
+#[test]
 fn interrupted_restore_fails_and_can_be_repeated() {
     let cluster = start(13, 3, &shared_disk());
     populate(&cluster, 3);
