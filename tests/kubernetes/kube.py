@@ -37,11 +37,11 @@ def report(text):
     print(time.strftime("%T"), text, flush=True)
 
 
-def wait_until(description, condition, seconds=DEADLINE_SECONDS):
+def wait_until(description, condition, seconds=DEADLINE_SECONDS, interval=3):
     start = time.monotonic()
     while not condition():
         assert time.monotonic() - start < seconds, f"gave up waiting until {description}"
-        time.sleep(3)
+        time.sleep(interval)
     report(f"{description} after {time.monotonic() - start:.0f} s")
 
 
@@ -153,13 +153,22 @@ class Release:
         for ordinal in ordinals:
             os.kill(int(processes[containers[ordinal]]), number)
 
-    def delete(self, *ordinals):
-        self.kubectl("delete", "pod", *[f"{self.name}-{ordinal}" for ordinal in ordinals])
+    def delete(self, *ordinals, now=False, seconds=DEADLINE_SECONDS):
+        """Deletes pods, and waits at most `seconds` until they are gone."""
+
+        def uids():
+            return {pod["metadata"]["uid"] for ordinal, pod in self.pods().items() if ordinal in ordinals}
+
+        deleted = uids()
+        # kubectl 1.34 can wait for ever if a new pod takes the name (kubernetes/kubernetes#135562).
+        names = [f"{self.name}-{ordinal}" for ordinal in ordinals]
+        self.kubectl("delete", "pod", "--wait=false", f"--now={now}", *names)
+        wait_until("the pods are gone", lambda: deleted.isdisjoint(uids()), seconds, interval=0.3)
 
     def crash(self, *ordinals):
         """Deletes pods at the same moment, without letting their nodes shut down."""
         self.signal(signal.SIGSTOP, *ordinals)
-        self.kubectl("delete", "pod", "--now", *[f"{self.name}-{ordinal}" for ordinal in ordinals])
+        self.delete(*ordinals, now=True)
 
     def wipe(self, *ordinals):
         self.kubectl("delete", "pvc", "--wait=false", *[f"data-{self.name}-{ordinal}" for ordinal in ordinals])

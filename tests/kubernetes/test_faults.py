@@ -51,7 +51,7 @@ def test_hung_pod_is_restarted(cluster):
         cluster.wait_healthy()
 
         cluster.signal(signal.SIGSTOP, 1)
-        cluster.kubectl("delete", "pod", "helenus-1", "--timeout=120s")
+        cluster.delete(1, seconds=120)
         cluster.wait_healthy()
         after = cluster.containers()
         assert (after[0], after[2]) == (before[0], before[2])
@@ -105,8 +105,8 @@ def test_pods_do_not_wait_when_waiting_cannot_help(release):
     release.install("--set=replicas=1")
     release.cql("CREATE KEYSPACE single WITH replication = {'class': 'NetworkTopologyStrategy', 'datacenter1': 1};"
                 "CREATE TABLE single.rows (k int PRIMARY KEY)")
-    release.kubectl("delete", "pod", "helenus-0", "--timeout=120s")
+    release.delete(0, seconds=120)
     release.scale(3)
     with Load(release, expects_outage=True):
-        release.kubectl("delete", "pods", "--all", "--timeout=180s")
+        release.delete(0, 1, 2, seconds=180)
         release.wait_healthy()

@@ -54,7 +54,7 @@ def test_cluster_that_forms_after_a_timeout_is_not_formed_again(release):
     assert release.ready() == set()
     assert "All volumes are lost" in release.kubectl("logs", "helenus-0", "--container=await-seeds")
     release.upgrade()
-    release.kubectl("delete", "pod", "--now", "helenus-0")
+    release.delete(0, now=True)
     wait_until("the empty pod runs", release.containers)
     assert_empty_pods_wait(release)
 
