@@ -22,6 +22,21 @@ fn start(dir: &TempDir, settings: &[&str]) -> (Node, RawClient) {
     (node, client)
 }
 
+/// Starts two nodes that both replicate the table.
+fn start_replicas(dirs: &[TempDir; 2], settings: &[&str]) -> ([Node; 2], RawClient) {
+    let addresses = [free_address(), free_address()];
+    let seeds = seeds_setting(&addresses);
+    let settings = [&[seeds.as_str()], settings].concat();
+    let mut nodes = [0, 1].map(|i| Node::spawn_member(dirs[i].path(), addresses[i], &settings));
+    for node in &mut nodes {
+        node.wait_until_ready();
+    }
+    let mut client = RawClient::open(addresses[0], ProtocolVersion::V5, false);
+    client.run(&KEYSPACE.replace('1', "2"));
+    client.run(TABLE);
+    (nodes, client)
+}
+
 #[test]
 fn tombstone_limit_fails_with_read_failure() {
     let dir = TempDir::new();
@@ -70,16 +85,7 @@ fn tombstone_limit_fails_with_read_failure() {
 #[test]
 fn replicated_aggregate_warns_of_the_tombstones_in_a_full_page() {
     let dirs = [TempDir::new(), TempDir::new()];
-    let addresses = [free_address(), free_address()];
-    let seeds = seeds_setting(&addresses);
-    let settings = [seeds.as_str(), "guardrails.tombstone_warn_threshold=10"];
-    let mut nodes = [0, 1].map(|i| Node::spawn_member(dirs[i].path(), addresses[i], &settings));
-    for node in &mut nodes {
-        node.wait_until_ready();
-    }
-    let mut client = RawClient::open(addresses[0], ProtocolVersion::V5, false);
-    client.run(&KEYSPACE.replace('1', "2"));
-    client.run(TABLE);
+    let (_nodes, mut client) = start_replicas(&dirs, &["guardrails.tombstone_warn_threshold=10"]);
     let mut warnings_of = |text: &str, page_size| {
         let consistency = Consistency::All;
         let options = QueryOptions { consistency, page_size, ..QueryOptions::default() };
@@ -100,6 +106,52 @@ fn replicated_aggregate_warns_of_the_tombstones_in_a_full_page() {
     assert_eq!(warnings_of(count, Some(1)), [""; 0]);
     let warnings = warnings_of(count, Some(2)).concat();
     assert!(warnings.contains(" 12 tombstone cells"), "{warnings}");
+}
+
+#[test]
+fn tombstones_beyond_the_per_partition_limit_neither_warn_nor_fail() {
+    let dirs = [TempDir::new(), TempDir::new()];
+    let settings =
+        ["guardrails.tombstone_warn_threshold=10", "guardrails.tombstone_failure_threshold=30"];
+    let (_nodes, mut client) = start_replicas(&dirs, &settings);
+    let mut run = |text: &str, consistency| {
+        let options = QueryOptions { consistency, ..QueryOptions::default() };
+        let (response, warnings) =
+            client.request_with_warnings(&Request::Query(Query { text, options }));
+        let warns = warnings.iter().any(|warning| warning.contains("tombstone"));
+        match response {
+            Response::Result(ResultBody::Rows(rows)) => Some((rows.iter().count(), warns)),
+            Response::Result(_) => Some((0, warns)),
+            _ => None,
+        }
+    };
+    // Two live rows precede the tombstones: 20 in partition 1, and 40 in partition 2.
+    for k in [1, 2] {
+        for c in 0..2 + 20 * k {
+            let text = match c {
+                0 | 1 => format!("INSERT INTO k.t (k, c, v) VALUES ({k}, {c}, 0x01)"),
+                _ => format!("DELETE FROM k.t WHERE k = {k} AND c = {c}"),
+            };
+            run(&text, Consistency::All).unwrap();
+        }
+    }
+    for consistency in [Consistency::One, Consistency::All, Consistency::Serial] {
+        for (selection, clause) in [("*", ""), ("*", "AND v = 0x01"), ("count(*)", "GROUP BY k, c")]
+        {
+            let mut select = |k, limit| {
+                let text = format!(
+                    "SELECT {selection} FROM k.t WHERE k = {k} {clause} {limit} ALLOW FILTERING"
+                );
+                run(&text, consistency)
+            };
+            let limit = "PER PARTITION LIMIT 1";
+            let results = [select(1, limit), select(2, limit), select(1, ""), select(2, "")];
+            // The first page of a serial read arrives without its count; see docs/tombstones.md.
+            let warns = consistency != Consistency::Serial;
+            let expected = [Some((1, false)), Some((1, false)), Some((2, warns)), None];
+            assert_eq!(results, expected, "{clause} at {consistency}");
+        }
+    }
 }
 
 #[test]

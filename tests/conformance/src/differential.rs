@@ -24,16 +24,6 @@ const WITNESS_QUERY: &str = "SELECT k FROM witness ";
 pub struct KnownDifferences {
     #[serde(rename = "difference")]
     rules: Vec<Rule>,
-    #[serde(default, rename = "cluster_warning")]
-    cluster_warnings: Vec<ClusterWarning>,
-}
-
-/// Statements for which the replicas of a cluster may scan more tombstones than Cassandra does.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ClusterWarning {
-    id: String,
-    statement: Pattern,
 }
 
 #[derive(Debug, Deserialize)]
@@ -73,14 +63,7 @@ impl KnownDifferences {
 
     /// Returns each rule's identifier in `docs/compatibility.md`.
     pub fn ids(&self) -> impl Iterator<Item = &str> {
-        let warnings = self.cluster_warnings.iter().map(|rule| rule.id.as_str());
-        self.rules.iter().map(|rule| rule.id.as_str()).chain(warnings)
-    }
-
-    /// Finds the rule that explains a tombstone warning that only a Helenus cluster gives.
-    fn find_cluster_warning(&self, request: &str) -> Option<&str> {
-        let rule = self.cluster_warnings.iter().find(|rule| rule.statement.0.is_match(request));
-        rule.map(|rule| rule.id.as_str())
+        self.rules.iter().map(|rule| rule.id.as_str())
     }
 
     /// Finds the rule that explains two outcomes. `helenus` is `None` before the statement is sent.
@@ -209,7 +192,6 @@ pub fn compare(
     flusher: &mut Flusher,
     stats: &mut Stats,
 ) -> Result<Vec<String>> {
-    let is_cluster = helenus.contains(',');
     let (mut cassandra, mut helenus) = (Session::open(cassandra)?, Session::open(helenus)?);
     let (mut reports, mut last_write) = (Vec::new(), String::new());
     let mut deferred_writes = Vec::new();
@@ -273,13 +255,11 @@ pub fn compare(
             && cassandra.tombstone_warning().is_none()
             && expected.error_class().is_none()
         {
-            match known.find_cluster_warning(&request).filter(|_| is_cluster) {
-                Some(id) => *stats.known.entry(id.to_owned()).or_default() += 1,
-                None => reports.push(format!(
-                    "{}: {}\n{request}\n  Only Helenus warns: {warning}\n",
-                    step.last_line, case.name
-                )),
-            }
+            let line = step.last_line;
+            reports.push(format!(
+                "{line}: {}\n{request}\n  Only Helenus warns: {warning}\n",
+                case.name
+            ));
         }
         if reports.len() >= MAX_REPORTS_PER_CASE {
             break;

@@ -130,8 +130,9 @@ impl BoundSelect {
         }
         let page_size = page_size.map_or(AGGREGATE_PAGE_ROWS, u64::from);
         let now_seconds = request.now_seconds();
-        let mut command =
-            read_command(plan, now_seconds, guardrails.tombstone.fail(), environment)?;
+        let tombstones_max =
+            if plan.reads_past_limit() { u64::MAX } else { guardrails.tombstone.fail() };
+        let mut command = read_command(plan, now_seconds, tombstones_max, environment)?;
         check_in_guardrails(plan, guardrails, &command, writer)?;
         // Cassandra accepts a paged query, because its pager reads one partition at a time.
         if consistency.is_serial()
@@ -155,6 +156,18 @@ impl BoundSelect {
 }
 
 impl SelectPlan {
+    /// Returns whether each row that is read becomes a row of the result. Only then can replicas
+    /// count toward `PER PARTITION LIMIT`.
+    fn returns_every_row(&self) -> bool {
+        !self.restrictions.has_filters() && self.aggregates.is_none()
+    }
+
+    /// Returns whether replicas may read past the `PER PARTITION LIMIT`. The tombstone thresholds
+    /// then do not apply, because they would count rows that the query does not concern.
+    fn reads_past_limit(&self) -> bool {
+        self.per_partition_limit.is_some() && !self.returns_every_row()
+    }
+
     /// Plans the read of a stored table or materialized view.
     #[inline(always)]
     pub(super) fn open_read(
@@ -512,7 +525,7 @@ impl SelectExecution {
         }
         let guardrails = &services.guardrails.limits;
         let tombstones = self.read_stats().max_page_tombstones;
-        if tombstones > guardrails.tombstone.warn() {
+        if tombstones > guardrails.tombstone.warn() && !self.plan.reads_past_limit() {
             writer.warn(tombstone_warning(rows_read, tombstones, &self.plan.text, self.token()));
         }
         let warn_threshold = guardrails.coordinator_read_size.warn();
@@ -1126,9 +1139,10 @@ pub(super) fn read_command(
     if slices.is_empty() {
         partitions = Partitions::Many(Vec::new());
     }
-    let can_push_down = !plan.restrictions.has_filters() && plan.aggregates.is_none();
-    let per_partition = match (can_push_down, &plan.per_partition_limit) {
-        (true, Some(term)) => limit_value(Some(term), "PER PARTITION LIMIT", environment)?,
+    let per_partition = match &plan.per_partition_limit {
+        Some(term) if plan.returns_every_row() => {
+            limit_value(Some(term), "PER PARTITION LIMIT", environment)?
+        }
         _ => u64::MAX,
     };
     Ok(ReadCommand {
