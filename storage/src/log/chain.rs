@@ -103,6 +103,9 @@ pub(crate) fn read_entry(
     }
 }
 
+/// The offsets that [`find_header`] can skip at once.
+const SEARCH_BLOCK_BYTES: usize = 4096;
+
 /// Finds the first intact group header at or after `from`, at any alignment.
 pub(crate) fn find_header(
     segment: &SegmentHeader,
@@ -110,16 +113,24 @@ pub(crate) fn find_header(
     bytes: &[u8],
     from: usize,
 ) -> Option<(usize, GroupHeader)> {
-    let rest = bytes.get(from..)?;
-    for (index, window) in rest.windows(GROUP_HEADER_BYTES).enumerate() {
-        let position = segment.base + (from + index) as u64;
-        // This cheap comparison rejects almost every offset.
-        let mut reader = Reader::new(window.get(8..).unwrap_or_default());
-        if reader.u64_le() != Ok(position) {
+    const ZEROS: &[u8] = &[0; SEARCH_BLOCK_BYTES + GROUP_HEADER_BYTES - 1];
+    for start in (from..bytes.len()).step_by(SEARCH_BLOCK_BYTES) {
+        let block = bytes.get(start..bytes.len().min(start + ZEROS.len()))?;
+        // Most of an active segment has never been written. No header is all zeros, since it holds
+        // its position, which lies after the header of the segment.
+        if block == ZEROS {
             continue;
         }
-        if let Ok(header) = GroupHeader::decode(window, salt, position) {
-            return Some((from + index, header));
+        for (index, window) in block.windows(GROUP_HEADER_BYTES).enumerate() {
+            let position = segment.base + (start + index) as u64;
+            // This cheap comparison rejects almost every offset.
+            let mut reader = Reader::new(window.get(8..).unwrap_or_default());
+            if reader.u64_le() != Ok(position) {
+                continue;
+            }
+            if let Ok(header) = GroupHeader::decode(window, salt, position) {
+                return Some((start + index, header));
+            }
         }
     }
     None
@@ -308,4 +319,32 @@ pub(crate) fn first_torn_group(segment: &Segment, bytes: &mut [u8], from: u64) -
         offset = end;
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_among_zeros_is_found_on_either_side_of_a_block_boundary() {
+        let segment = SegmentHeader {
+            id: [1; 16],
+            base: 1 << 32,
+            capacity: 1 << 20,
+            created_micros: 0,
+            previous: 0,
+            encryption: None,
+        };
+        let from = 3;
+        let boundary = from + 2 * SEARCH_BLOCK_BYTES;
+        for offset in boundary - 2 * GROUP_HEADER_BYTES..boundary + GROUP_HEADER_BYTES {
+            let position = segment.base + offset as u64;
+            let header = GroupHeader { length: 0, position, durable: 0, records: 0, is_seal: true };
+            for padding in [0, 2 * SEARCH_BLOCK_BYTES] {
+                let bytes = [&vec![0; offset][..], &header.encode(7), &vec![0; padding]].concat();
+                let find = |from| find_header(&segment, 7, &bytes, from).map(|(offset, _)| offset);
+                assert_eq!((find(from), find(offset + 1)), (Some(offset), None));
+            }
+        }
+    }
 }
