@@ -14,6 +14,7 @@ use helenus_data_dir::open::INIT_PROGRESS_FILE;
 use helenus_node::Node;
 use helenus_node::config::Config;
 use helenus_platform::channel;
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::MemoryNetwork;
 use helenus_shell::ShellError;
@@ -144,7 +145,7 @@ fn list_scripts(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, InitScriptE
             tracing::warn!(file = %path.display(), "ignoring init script: not a .cql file")
         }
     }
-    scripts.sort();
+    scripts.sort_indirect();
     Ok(scripts)
 }
 

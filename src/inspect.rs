@@ -1,12 +1,12 @@
 //! `helenus inspect`: decodes the files of a data directory. Read-only.
 
-use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_backup::keys::DirectoryKeys;
 use helenus_node::config::EncryptionConfig;
+use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::encryption::{KeyError, KeyId, WrappedKey};
 use helenus_platform::random::{Random, RealRandom};
@@ -95,7 +95,7 @@ fn open_disk(
         &config,
     )?;
     let Some(keyring) = disk.keyring() else { return Ok(disk) };
-    let mut dirs = BTreeSet::new();
+    let mut dirs = SortedSet::new();
     for file in files {
         dirs.extend(std::path::absolute(file)?.ancestors().skip(1).map(Path::to_owned));
     }

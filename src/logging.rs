@@ -2,30 +2,42 @@
 
 use std::io::{self, IsTerminal};
 
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
+use tracing_subscriber::{Layer, Registry, fmt, reload};
 
 /// Changes which messages are logged.
-pub(crate) struct LogFilter(reload::Handle<EnvFilter, Registry>);
+pub(crate) struct LogFilter(reload::Handle<Targets, Registry>);
 
 impl LogFilter {
-    /// Replaces the filter. `directives` has the syntax of `RUST_LOG`.
+    /// Replaces the filter, unless `directives` lacks the syntax of `log.level`.
     pub(crate) fn set(&self, directives: &str) {
-        if let Err(error) = self.0.reload(EnvFilter::new(directives)) {
-            tracing::error!(%error, "cannot change the log levels");
+        match directives.parse::<Targets>() {
+            Ok(targets) => {
+                if let Err(error) = self.0.reload(targets) {
+                    tracing::error!(%error, "cannot change the log levels");
+                }
+            }
+            Err(error) => tracing::warn!(
+                %error,
+                "ignoring the log levels '{directives}'; expected LEVEL[,MODULE=LEVEL]..."
+            ),
         }
     }
 }
 
 /// Logs to standard error: colored text on a terminal, JSON otherwise. `directives` has the syntax
-/// of `RUST_LOG`.
+/// of `log.level`.
 pub(crate) fn init(directives: &str) -> LogFilter {
-    let (filter, handle) = reload::Layer::new(EnvFilter::new(directives));
+    let (filter, handle) = reload::Layer::new(Targets::new().with_default(Level::INFO));
     // Reporting a failed write would panic once the terminal has been closed.
     let output = fmt::layer().with_writer(io::stderr).log_internal_errors(false);
     let output = if io::stderr().is_terminal() { output.boxed() } else { output.json().boxed() };
     // If a subscriber is already installed, keep it.
     drop(tracing_subscriber::registry().with(filter).with(output).try_init());
-    LogFilter(handle)
+    let filter = LogFilter(handle);
+    filter.set(directives);
+    filter
 }

@@ -202,7 +202,7 @@ fn main() -> ExitCode {
         Command::Cdc(command) => {
             let directives = std::env::var("RUST_LOG");
             logging::init(directives.as_deref().unwrap_or(helenus_bridge::LOG_FILTER));
-            report(helenus_bridge::run(&command))
+            report(helenus_bridge::run(&command, helenus_console::serve_metrics))
         }
         Command::Cert(command) => report(cert::run(command)),
         Command::Man { command } => report(manual::page(Cli::command(), command.as_deref())),

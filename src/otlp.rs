@@ -5,6 +5,7 @@
 //! cache, and slow down the allocator for every request. A failed export is not retried: its spans
 //! are dropped and counted.
 
+mod decode;
 mod encode;
 
 use std::error::Error;
@@ -13,9 +14,7 @@ use std::time::Duration;
 
 use helenus_node::Node;
 use helenus_telemetry::{AttributeValue, LogRateLimiter, SpanData, Tracer};
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use parking_lot::Mutex;
-use prost::Message;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 
 const EXPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -191,9 +190,7 @@ impl OtlpExporter {
         {
             body.extend(chunk);
         }
-        let response = ExportTraceServiceResponse::decode(&*body);
-        let outcome = response.map_err(|_| "the response is not OTLP")?.partial_success;
-        Ok(outcome.map_or(0, |outcome| outcome.rejected_spans.max(0).unsigned_abs()))
+        Ok(decode::rejected_spans(&body).ok_or("the response is not OTLP")?)
     }
 }
 

@@ -71,16 +71,17 @@ fn no_leftover_markers_or_unused_matches() {
         [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("XX", "X"), concat!("HA", "CK:")];
     let mut problems = Vec::new();
     for (name, text) in read_files("rs") {
+        let has_marker = markers.iter().any(|word| text.contains(word));
+        let mut is_statement = true;
         for (index, line) in text.lines().enumerate() {
-            if markers.iter().any(|word| line.contains(word)) {
+            if has_marker && markers.iter().any(|word| line.contains(word)) {
                 problems.push(format!("{name}:{}: {}", index + 1, line.trim()));
             }
             let trimmed = line.trim_start();
-            let is_statement =
-                index == 0 || text.lines().nth(index - 1).is_some_and(ends_statement);
             if is_statement && trimmed.starts_with("matches!(") && trimmed.ends_with(");") {
                 problems.push(format!("{name}:{}: unused `matches!` result", index + 1));
             }
+            is_statement = ends_statement(line);
         }
     }
     assert_no_problems(&problems);
@@ -95,15 +96,8 @@ fn ends_statement(line: &str) -> bool {
 const LAYERS: &[&[&str]] = &[
     &["platform"],
     &["cql-lite", "storage", "gossip"],
-    &["crates/telemetry", "crates/fault-injection"],
-    &[
-        "crates/config",
-        "crates/encoding",
-        "crates/request",
-        "crates/jobs",
-        "crates/workload-stats",
-        "tools/client",
-    ],
+    &["crates/telemetry", "crates/fault-injection", "crates/config"],
+    &["crates/encoding", "crates/request", "crates/jobs", "crates/workload-stats", "tools/client"],
     &["crates/schema", "crates/auth", "crates/tls", "crates/internode", "crates/transport"],
     &["crates/cluster", "crates/advice", "tools/terminal"],
     &["crates/replica", "tools/shell"],
@@ -111,15 +105,14 @@ const LAYERS: &[&[&str]] = &[
     &["crates/streaming"],
     &["crates/repair"],
     &["crates/consensus"],
-    &["crates/topology", "crates/query", "crates/backup", "crates/cdc", "crates/views"],
+    &["crates/topology", "crates/backup", "crates/cdc", "crates/views"],
     &["crates/node-config"],
     &["crates/data-dir"],
-    &["crates/membership", "crates/recovery"],
+    &["crates/membership", "crates/recovery", "crates/query"],
     &["crates/frontend"],
     &["crates/node", "tools/migrate", "crates/import"],
-    &["crates/admin"],
-    &["driver", "crates/console"],
-    &["tools/bridge"],
+    &["crates/admin", "driver"],
+    &["crates/console", "tools/bridge"],
     &["tests/sim"],
 ];
 
@@ -149,6 +142,37 @@ fn crates_depend_on_lower_layers_only() {
         }
     }
     assert_no_problems(&problems);
+}
+
+/// Starting rustdoc or compiling a test program takes seconds even if there is no test, so crates
+/// turn off the kinds of test that they lack. A test that is added later must not go unnoticed.
+#[test]
+fn disabled_test_targets_have_no_tests() {
+    let sources = read_files("rs");
+    let mut problems = Vec::new();
+    for (name, manifest) in read_files("toml") {
+        let Some(dir) = name.strip_suffix("/Cargo.toml") else { continue };
+        let Some(library) = manifest.split("\n[lib]").nth(1) else { continue };
+        let library = library.split("\n[").next().unwrap();
+        let source_dir = format!("{dir}/src/");
+        for (name, text) in sources.iter().filter(|(name, _)| name.starts_with(&source_dir)) {
+            if library.contains("\ntest = false") && text.contains("#[test]") {
+                problems.push(format!("{name}: has a test, but its crate says `test = false`"));
+            }
+            if library.contains("\ndoctest = false") && has_doc_test(text) {
+                problems.push(format!("{name}: has an example, but `doctest = false`"));
+            }
+        }
+    }
+    assert_no_problems(&problems);
+}
+
+fn has_doc_test(text: &str) -> bool {
+    let comments = text.lines().map(str::trim_start).filter(|line| line.starts_with("//"));
+    let fences = comments.filter_map(|line| line.get(3..)?.trim_start().strip_prefix("```"));
+    let is_rust =
+        |language| ["", "rust", "no_run", "compile_fail", "should_panic"].contains(&language);
+    fences.step_by(2).any(is_rust)
 }
 
 /// Returns the top-level modules that `text` names after `crate::`, outside comments and unit tests.
@@ -230,13 +254,21 @@ fn links_in_the_documentation_resolve() {
 #[test]
 fn guarantees_name_existing_tests() {
     let sources = read_files("rs");
+    let lines = sources.iter().flat_map(|(_, text)| text.lines());
+    let mut functions = BTreeSet::new();
+    for line in lines.filter(|line| line.ends_with('{')) {
+        let Some((head, parameters)) = line.split_once('(') else { continue };
+        // The second kind is a simulation; see `seeded_tests`.
+        if parameters.starts_with(')') || parameters.starts_with("seeds: Range<u64>)") {
+            functions.extend(head.split_once("fn ").map(|(_, name)| name));
+        }
+    }
     let guarantees = std::fs::read_to_string(root().join("docs/guarantees.md")).unwrap();
     let mut problems = Vec::new();
     for row in guarantees.lines().filter(|line| line.ends_with("` |")) {
         let tests = row.split('|').nth(2).unwrap();
         for name in tests.split('`').skip(1).step_by(2) {
-            let declaration = format!("fn {name}()");
-            if !sources.iter().any(|(_, text)| text.contains(&declaration)) {
+            if !functions.contains(name) {
                 problems.push(format!("docs/guarantees.md: there is no test `{name}`"));
             }
         }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use helenus_platform::codec::Put;
 use helenus_telemetry::{AttributeValue, SpanData, SpanKind};
 
-const VARINT: u8 = 0;
-const FIXED64: u8 = 1;
-const LENGTH_DELIMITED: u8 = 2;
+pub(super) const VARINT: u8 = 0;
+pub(super) const FIXED64: u8 = 1;
+pub(super) const LENGTH_DELIMITED: u8 = 2;
 const STATUS_CODE_ERROR: u64 = 2;
 
 fn put_number(out: &mut Vec<u8>, field: u8, number: u64) {

@@ -43,7 +43,6 @@ pub mod memtable;
 pub mod metrics;
 pub mod model;
 pub mod options;
-pub mod persistent_map;
 pub mod read;
 pub mod replica;
 pub mod sstable;

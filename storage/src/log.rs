@@ -12,13 +12,13 @@
 //! the end of the log), `replay` (reading records), `retention` (segment retention), `reader`
 //! (reading for the archive), `inspect` (text dump).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
@@ -365,7 +365,7 @@ impl CommitLog {
     pub fn recycle(
         &self,
         is_flushed: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
-        persist_gaps: &dyn Fn(BTreeSet<LogPosition>) -> Result<()>,
+        persist_gaps: &dyn Fn(SortedSet<LogPosition>) -> Result<()>,
     ) -> Result<usize> {
         let _recycling_guard = self.recycle_lock.lock();
         let mut segments = self.sealed_segments.recyclable(self.durable().0, is_flushed);
@@ -390,7 +390,7 @@ impl CommitLog {
     /// Returns the base positions of removed segments whose successor is still live. Pass these as
     /// [`LogOptions::gaps`] on the next start.
     #[must_use]
-    pub fn gaps(&self) -> BTreeSet<LogPosition> {
+    pub fn gaps(&self) -> SortedSet<LogPosition> {
         self.gaps_without(&[])
     }
 
@@ -403,10 +403,10 @@ impl CommitLog {
         links
     }
 
-    fn gaps_without(&self, removed: &[SealedSegment]) -> BTreeSet<LogPosition> {
+    fn gaps_without(&self, removed: &[SealedSegment]) -> SortedSet<LogPosition> {
         let links = self.predecessor_links();
         let is_removed = |base: &u64| removed.iter().any(|sealed| sealed.base == *base);
-        let remaining: BTreeMap<u64, Option<u64>> =
+        let remaining: SortedMap<u64, Option<u64>> =
             links.into_iter().filter(|(base, _)| !is_removed(base)).collect();
         let predecessors = remaining.values().flatten();
         predecessors

@@ -1,6 +1,6 @@
 //! Roles, users, identities and permissions.
 
-use std::collections::BTreeSet;
+use helenus_platform::collections::SortedSet;
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
@@ -39,7 +39,7 @@ impl Parser<'_> {
             return Ok(Vec::new());
         }
         let position = self.position();
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         let options = self.and_separated(|parser| {
             let position = parser.position();
             let option = parser.role_option()?;

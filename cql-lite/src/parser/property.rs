@@ -1,6 +1,6 @@
 //! Properties in WITH clauses.
 
-use std::collections::BTreeSet;
+use helenus_platform::collections::SortedSet;
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
@@ -10,7 +10,7 @@ use crate::ast::{
 use crate::lexer::{Keyword, Symbol};
 
 /// The names of the properties seen so far.
-type SeenNames = BTreeSet<String>;
+type SeenNames = SortedSet<String>;
 
 impl Parser<'_> {
     /// `name = value AND …`

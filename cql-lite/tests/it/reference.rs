@@ -1,7 +1,6 @@
 //! Checks that the CQL reference in docs/cql is complete. tests/site executes each `cql` block there.
 #![expect(clippy::disallowed_methods, reason = "reads the source tree, not the database's files")]
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::path::{Path, PathBuf};
 use cql_lite::ast::{IfClause, InsertSource, NativeType, Permissions, Relation, Select, Statement};
 use cql_lite::lexer::{Keyword, KeywordClass};
 use cql_lite::parser::split_statements;
+use helenus_platform::collections::SortedSet;
 
 /// The enums of the syntax tree that tell kinds of statements and clauses apart. Each of their
 /// variants needs an example.
@@ -90,7 +90,7 @@ fn declared_variants(source: &str, name: &str) -> Vec<String> {
 
 /// The variants that the examples use, in the form `Statement::Select`.
 #[derive(Default)]
-struct Coverage(BTreeSet<String>);
+struct Coverage(SortedSet<String>);
 
 impl Coverage {
     fn add<T: Debug>(&mut self, value: &T) {
@@ -184,7 +184,7 @@ fn every_kind_of_statement_has_an_example() {
     }
 
     let source = read_files("cql-lite/src/ast");
-    let mut declared = BTreeSet::new();
+    let mut declared = SortedSet::new();
     for name in KINDS {
         declared.extend(declared_variants(&source, name));
     }
@@ -212,7 +212,7 @@ fn every_function_has_an_example() {
     // `toJson` is another spelling of `to_json`.
     let normalize = |name: &str| name.to_lowercase().replace('_', "");
     let page = fs::read_to_string(repository_path("docs/cql/functions.md")).unwrap();
-    let mut called = BTreeSet::new();
+    let mut called = SortedSet::new();
     for example in examples(&page) {
         for (offset, _) in example.match_indices('(') {
             called.extend(words(&example[..offset]).last().map(normalize));
@@ -228,7 +228,7 @@ fn every_function_has_an_example() {
 #[test]
 fn every_type_has_an_example() {
     let page = fs::read_to_string(repository_path("docs/cql/types.md")).unwrap();
-    let mut used = BTreeSet::new();
+    let mut used = SortedSet::new();
     for example in examples(&page) {
         if example.starts_with("CREATE TABLE") {
             used.extend(words(example));

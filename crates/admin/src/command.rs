@@ -188,18 +188,20 @@ impl<C> Scope<C> {
 }
 
 /// The constants of a [`Command`].
-pub(crate) struct Properties {
-    pub(crate) access: Access,
+#[expect(missing_docs, reason = "public only for the tests")]
+pub struct Properties {
+    pub access: Access,
     pub(crate) changes_setting: bool,
     pub(crate) is_filtered: bool,
     pub(crate) is_polled: bool,
-    pub(crate) is_allowed_from_peer: bool,
-    pub(crate) reports_on_one_node: bool,
+    pub is_allowed_from_peer: bool,
+    pub reports_on_one_node: bool,
     is_allowed_while_starting: bool,
 }
 
 /// A [`Command`] of any type, with its output in the wire format.
-pub(crate) trait AnyCommand: Any + Send + Sync {
+#[expect(missing_docs, reason = "public only for the tests")]
+pub trait AnyCommand: Any + Send + Sync {
     fn properties(&self) -> Properties;
     fn to_request(&self) -> Request;
     fn category(&self) -> Category;

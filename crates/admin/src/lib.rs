@@ -28,8 +28,6 @@ mod remote;
 mod selection;
 mod socket;
 mod subcommand;
-#[cfg(test)]
-mod tests;
 
 pub use access::{Access, RemoteClient};
 pub use audit::reload_config;
@@ -52,6 +50,14 @@ pub use remote::serve_remote;
 pub use selection::TableSelection;
 pub use socket::AdminSocket;
 pub use subcommand::{AdminCommand, subcommand_names};
+
+/// For `tests/requests.rs`.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::command::{AnyCommand, Properties};
+    pub use crate::registry::{all_requests, decode_command, parse_request};
+    pub use crate::socket::COMMANDS_MAX;
+}
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
 pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![

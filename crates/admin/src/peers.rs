@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use helenus_cluster::members::Member;
 use helenus_internode::{BASE_LEVEL, Failure, RequestError, Rpc, Target, Verb};
 use helenus_node::managed::ManagedServices;
+use helenus_platform::collections::IndirectSort;
 use minicbor::{Decode, Encode};
 
 use crate::command::{AnyCommand, Gather, Scope, run_command};
@@ -86,7 +87,7 @@ pub(crate) async fn execute_on_members(
 ) -> Vec<NodeResult> {
     let state = node.store.metadata.state();
     let mut members: Vec<&Member> = state.members.active().map(|member| &**member).collect();
-    members.sort_by_key(|member| member.internode_address);
+    members.sort_indirect_by_key(|member| member.internode_address);
     let execute = |member| execute_on(node, member, command, timeout);
     join_all(members.into_iter().map(execute)).await
 }

@@ -19,7 +19,7 @@ use crate::protocol::{ALL_NODES, NodeResult, Request, VERSION, WaitTask};
 use crate::registration::{Decoder, Registration, SubcommandEntry, command, request, subcommand};
 
 /// Every command, under its heading and in its order in `helenus --help`.
-pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
+pub(crate) const TOPICS: &[(&str, &[Registration])] = &[
     (
         "Server",
         &[
@@ -251,7 +251,8 @@ fn registrations() -> impl Iterator<Item = &'static Registration> {
     TOPICS.iter().flat_map(|(_, registrations)| *registrations)
 }
 
-pub(crate) fn all_requests() -> impl Iterator<Item = (&'static str, Decoder)> {
+/// Returns the name and the decoder of each command that nodes accept.
+pub fn all_requests() -> impl Iterator<Item = (&'static str, Decoder)> {
     registrations().filter_map(|registration| registration.request)
 }
 
@@ -263,7 +264,8 @@ pub(crate) fn find_subcommand(name: &str) -> Option<SubcommandEntry> {
     all_subcommands().find(|subcommand| subcommand.name == name)
 }
 
-pub(crate) fn parse_request(bytes: &[u8]) -> Result<Box<dyn AnyCommand>, String> {
+/// Decodes a line of the admin protocol, or returns the message for the client.
+pub fn parse_request(bytes: &[u8]) -> Result<Box<dyn AnyCommand>, String> {
     // Check the version first, since a newer request may not deserialize.
     let value: Value =
         serde_json::from_slice(bytes).map_err(|error| format!("malformed request: {error}"))?;
@@ -280,7 +282,7 @@ pub(crate) fn parse_request(bytes: &[u8]) -> Result<Box<dyn AnyCommand>, String>
 }
 
 /// Returns the command that `request` names.
-pub(crate) fn decode_command(request: &Request) -> serde_json::Result<Box<dyn AnyCommand>> {
+pub fn decode_command(request: &Request) -> serde_json::Result<Box<dyn AnyCommand>> {
     let Some(name) = request.name() else {
         return Err(serde::de::Error::missing_field("command"));
     };

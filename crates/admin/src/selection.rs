@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use clap::Args;
+use helenus_platform::collections::IndirectSort;
 use helenus_schema::{Schema, Table, TableSource};
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +59,7 @@ pub(crate) fn resolve_names(schema: &Schema, names: &[String]) -> Result<Vec<Arc
             None => tables.extend(keyspace_tables(schema, name)?),
         }
     }
-    tables.sort_by_key(|table| table.id);
+    tables.sort_indirect_by_key(|table| table.id);
     tables.dedup_by_key(|table| table.id);
     Ok(tables)
 }

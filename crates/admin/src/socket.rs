@@ -27,7 +27,7 @@ use crate::registry::parse_request;
 /// Time allowed for a client to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent commands.
-pub(crate) const COMMANDS_MAX: usize = 16;
+pub const COMMANDS_MAX: usize = 16;
 
 /// A node's admin socket. Dropping it stops the listener and removes the socket file.
 pub struct AdminSocket {

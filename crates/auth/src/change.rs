@@ -2,10 +2,10 @@
 //! specifies.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use helenus_encoding::{self as encoding, EncodeResult};
+use helenus_platform::collections::SortedSet;
 use helenus_request::identity::RoleId;
 use minicbor::decode::Error;
 use minicbor::encode::Write;
@@ -28,7 +28,7 @@ pub struct RoleOptions {
     pub password_hash: Option<String>,
     /// `ACCESS TO DATACENTERS`, or `None` for all.
     #[cbor(n(3), decode_with = "encoding::bounded_text::<TEXT_BYTES_MAX, _>")]
-    pub datacenters: Option<BTreeSet<String>>,
+    pub datacenters: Option<SortedSet<String>>,
 }
 
 impl fmt::Debug for RoleOptions {

@@ -1,9 +1,9 @@
 //! Roles, and the immutable snapshot of all roles at one metadata epoch.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::cpu_shares::LEVELS_MAX;
 use helenus_request::identity::RoleId;
 
@@ -52,11 +52,11 @@ pub struct Role {
     /// The bcrypt hash of the password.
     pub password_hash: Option<String>,
     /// The roles that are granted directly to this role.
-    pub member_of: BTreeSet<String>,
+    pub member_of: SortedSet<String>,
     /// The permissions that are granted directly to this role. No set is empty.
-    pub grants: BTreeMap<Resource, PermissionSet>,
+    pub grants: SortedMap<Resource, PermissionSet>,
     /// The data centers to which the role may connect, or `None` for all.
-    pub datacenters: Option<BTreeSet<String>>,
+    pub datacenters: Option<SortedSet<String>>,
 }
 
 impl Role {
@@ -85,11 +85,11 @@ impl fmt::Debug for Role {
 /// An immutable snapshot of all roles.
 #[derive(Debug, Default)]
 pub struct Roles {
-    by_name: BTreeMap<Arc<str>, Arc<Role>>,
+    by_name: SortedMap<Arc<str>, Arc<Role>>,
     /// Derived from `by_name`. Privileges are resolved on first use.
-    by_id: BTreeMap<u64, (Arc<Role>, OnceLock<Box<Privileges>>)>,
+    by_id: SortedMap<u64, (Arc<Role>, OnceLock<Box<Privileges>>)>,
     /// The role name of each certificate identity.
-    identities: BTreeMap<String, String>,
+    identities: SortedMap<String, String>,
     /// The highest id that was ever assigned.
     last_id: u64,
     service_levels: ServiceLevels,
@@ -135,7 +135,7 @@ impl Roles {
 
     /// Returns `role` and all roles granted to it, directly or indirectly, ordered by name.
     pub fn inherited<'a>(&'a self, role: &'a Arc<Role>) -> Vec<&'a Arc<Role>> {
-        let mut visited = BTreeMap::new();
+        let mut visited = SortedMap::new();
         let mut pending = vec![role];
         while let Some(role) = pending.pop() {
             if visited.insert(&role.name, role).is_none() {
@@ -239,7 +239,13 @@ impl Roles {
         let by_name = self.by_name.clone();
         let identities = self.identities.clone();
         let service_levels = self.service_levels.clone();
-        Roles { by_name, by_id: BTreeMap::new(), identities, last_id: self.last_id, service_levels }
+        Roles {
+            by_name,
+            by_id: SortedMap::new(),
+            identities,
+            last_id: self.last_id,
+            service_levels,
+        }
     }
 
     fn index(&mut self) {

@@ -1,7 +1,6 @@
 //! Taking a backup: every live node flushes, links its SSTables and uploads those that are new, and
 //! the coordinator then writes the manifest.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,6 +16,7 @@ use helenus_consensus::PaxosRepair;
 use helenus_internode::Ping;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::File;
 use helenus_platform::io_budget::Work;
@@ -140,7 +140,7 @@ impl Purpose {
         &self,
         state: &ClusterState,
         manifest: &Manifest,
-        unfinished: &BTreeSet<KeyspaceId>,
+        unfinished: &SortedSet<KeyspaceId>,
     ) -> Result<()> {
         let Purpose::Extra(needed) = self else { return Ok(()) };
         let mut reason = String::new();
@@ -218,7 +218,7 @@ async fn coordinate_with_lease(
         };
         let snapshots_started_at = context.clock.wall_micros();
         let snapshots_started_monotonic = context.clock.monotonic();
-        let mut transactions = Transactions { context, unfinished: BTreeSet::new(), task };
+        let mut transactions = Transactions { context, unfinished: SortedSet::new(), task };
         // The snapshots must have all of a transaction that is too old to be replayed.
         let state = metadata.state();
         transactions.finish(&state, &plan(&state)?, Duration::ZERO, lease).await?;
@@ -330,7 +330,7 @@ async fn clock_spread(context: &BackupContext, state: &ClusterState) -> ClockSpr
 struct Transactions<'a> {
     context: &'a BackupContext,
     /// The keyspaces that have missed a Paxos repair, and so get no window.
-    unfinished: BTreeSet<KeyspaceId>,
+    unfinished: SortedSet<KeyspaceId>,
     task: &'a Task,
 }
 
@@ -349,7 +349,7 @@ impl Transactions<'_> {
         if !context.config.is_archiving() || !has_transactions(&context.metadata.state()) {
             return Ok(());
         }
-        let mut keyspaces = BTreeSet::new();
+        let mut keyspaces = SortedSet::new();
         for keyspace in state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty()) {
             if !manifest.keyspaces.contains_key(&keyspace.name) {
                 self.unfinished.insert(keyspace.id);
@@ -377,7 +377,7 @@ impl Transactions<'_> {
             // One keyspace must not cost the others their windows.
             if keyspaces.len() > 1 {
                 lease.renew().await?;
-                failure = self.attempt(repair, &BTreeSet::from([*id])).await?;
+                failure = self.attempt(repair, &SortedSet::from([*id])).await?;
             }
             let Some(error) = &failure else { continue };
             self.unfinished.insert(*id);
@@ -396,7 +396,7 @@ impl Transactions<'_> {
     async fn attempt(
         &self,
         repair: &PaxosRepair,
-        keyspaces: &BTreeSet<KeyspaceId>,
+        keyspaces: &SortedSet<KeyspaceId>,
     ) -> Result<Option<String>> {
         let attempt = repair.repair_old_ballots_of(keyspaces);
         Ok(match self.task.unless_cancelled(attempt).await.ok_or(BackupError::Cancelled)? {
@@ -561,7 +561,7 @@ pub(crate) async fn upload(
     let resumed_at = Mutex::new(context.clock.monotonic());
     let store = &*store;
     let uploader = Uploader { context, resumed_at, store, prefix, existing, rotation, task };
-    let mut entries = BTreeMap::<u32, Vec<FileEntry>>::new();
+    let mut entries = SortedMap::<u32, Vec<FileEntry>>::new();
     let mut file_errors = Vec::new();
     let mut completed_bytes = 0;
     for file in &files {
@@ -657,7 +657,7 @@ struct Uploader<'a> {
     store: &'a dyn Store,
     prefix: String,
     /// This node's objects in the repository, with their sizes.
-    existing: BTreeMap<String, u64>,
+    existing: SortedMap<String, u64>,
     /// `None` if reused objects are not verified.
     rotation: Option<Rotation>,
     task: &'a Task,

@@ -9,13 +9,13 @@
 //! lease's duration, which leaves the other half for clock skew and requests in flight. Both sides
 //! also count monotonic time, because a clock that is set back leaves the expiry in the future.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use crate::context::BackupContext;
@@ -48,8 +48,8 @@ struct Record {
 }
 
 /// Returns all leases of the repository, by key.
-async fn read_records(store: &dyn Store) -> Result<BTreeMap<String, Record>> {
-    let mut records = BTreeMap::new();
+async fn read_records(store: &dyn Store) -> Result<SortedMap<String, Record>> {
+    let mut records = SortedMap::new();
     for key in store.list(DIR).await?.into_keys() {
         if !key.ends_with(".json") {
             continue;
@@ -100,7 +100,7 @@ pub(crate) struct Lease<'a> {
     renewed_at_micros: i64,
     renewed_at_monotonic: Duration,
     /// The leases of the prunes that this one waits for, by key.
-    prunes: BTreeMap<String, Record>,
+    prunes: SortedMap<String, Record>,
     /// Monotonic.
     prunes_changed_at: Duration,
 }
@@ -118,7 +118,7 @@ impl<'a> Lease<'a> {
             holder,
             renewed_at_micros: clock.wall_micros(),
             renewed_at_monotonic: clock.monotonic(),
-            prunes: BTreeMap::new(),
+            prunes: SortedMap::new(),
             prunes_changed_at: clock.monotonic(),
             clock,
         };
@@ -170,8 +170,8 @@ impl<'a> Lease<'a> {
         Ok(records.into_values().map(|record| record.holder).collect())
     }
 
-    async fn other_records(&self, now_micros: i64) -> Result<BTreeMap<String, Record>> {
-        let mut records = BTreeMap::new();
+    async fn other_records(&self, now_micros: i64) -> Result<SortedMap<String, Record>> {
+        let mut records = SortedMap::new();
         for (key, record) in read_records(self.store).await? {
             if key == self.key {
                 continue;

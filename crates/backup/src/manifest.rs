@@ -13,7 +13,6 @@ mod archive_base;
 pub(crate) mod removal;
 mod v2;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
 use std::sync::Arc;
 
@@ -29,6 +28,7 @@ use helenus_encoding as encoding;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::CodecError;
+use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::disk::Disk;
 use helenus_schema::{Change, Keyspace, KeyspaceDefinition, Schema, Table};
 use helenus_storage::Engine;
@@ -67,7 +67,7 @@ pub struct Manifest {
     pub(crate) required_release: Option<String>,
     pub(crate) cluster_id: String,
     pub(crate) ring_epoch: u64,
-    pub(crate) keyspaces: BTreeMap<String, KeyspaceEntry>,
+    pub(crate) keyspaces: SortedMap<String, KeyspaceEntry>,
     /// The encoded changes that create the roles, in hex. Snapshots have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     roles: Vec<String>,
@@ -109,7 +109,7 @@ pub struct NodeEntry {
     data_center: String,
     /// The inclusive token ranges that the node replicated, by keyspace. Its other data is stale.
     #[n(2)]
-    pub(crate) ranges: BTreeMap<String, Vec<(i64, i64)>>,
+    pub(crate) ranges: SortedMap<String, Vec<(i64, i64)>>,
     /// The node's tables.
     #[n(3)]
     pub tables: Vec<TableEntry>,
@@ -172,7 +172,7 @@ impl Manifest {
             required_release: state.feature_release.clone(),
             cluster_id: hex(&cluster.0),
             ring_epoch: state.ring_epoch,
-            keyspaces: BTreeMap::new(),
+            keyspaces: SortedMap::new(),
             roles: Vec::new(),
             removal: None,
             archive: None,
@@ -293,7 +293,7 @@ impl Manifest {
             let change = encoding::decode::<Change>(&bytes);
             changes.push(change.map_err(|error| corrupt(error.to_string()))?);
         }
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         for change in &changes {
             if let Change::PutTable(table) = change
                 && !names.insert((&table.keyspace, &table.name))
@@ -328,7 +328,7 @@ impl Manifest {
 
     /// Checks that, for every token of `tables`, the nodes intersect every write quorum.
     pub(crate) fn check_coverage(&self, tables: &[Arc<Table>], remedy: &str) -> Result<()> {
-        let mut gaps = BTreeMap::new();
+        let mut gaps = SortedMap::new();
         for table in tables {
             if let Some(gap) = self.coverage_gap(table) {
                 gaps.entry(&table.keyspace).or_insert(gap);
@@ -477,7 +477,7 @@ fn required_replicas(placement: &Placement) -> Vec<RequiredReplicas> {
 }
 
 /// Returns whether `hosts` intersect every write quorum of every range.
-pub(crate) fn has_required_replicas(placement: &Placement, hosts: &BTreeSet<HostId>) -> bool {
+pub(crate) fn has_required_replicas(placement: &Placement, hosts: &SortedSet<HostId>) -> bool {
     let required = required_replicas(placement);
     placement.ranges().iter().all(|range| {
         let mut replicas = placement.resolve_nodes(&range.replicas.natural);
@@ -513,8 +513,8 @@ pub(crate) fn select_ranges(
 /// Returns the smallest number of sets that contain any one token.
 fn minimum_depth(sets: impl Iterator<Item = TokenRanges>) -> usize {
     let (mut starts, mut ends): (Vec<i64>, Vec<i64>) = sets.flat_map(|set| to_stored(&set)).unzip();
-    starts.sort_unstable();
-    ends.sort_unstable();
+    starts.sort_indirect();
+    ends.sort_indirect();
     let depth = |token: i64| {
         starts.partition_point(|start| *start <= token) - ends.partition_point(|end| *end < token)
     };
@@ -526,7 +526,7 @@ fn minimum_depth(sets: impl Iterator<Item = TokenRanges>) -> usize {
 impl NodeEntry {
     /// Describes what `host` replicates of `tables` in `state`, without any files.
     pub fn new(state: &ClusterState, host: HostId, tables: &[Arc<Table>]) -> NodeEntry {
-        let mut replicated = BTreeMap::new();
+        let mut replicated = SortedMap::new();
         for keyspace in tables.iter().filter_map(|table| state.schema.keyspace(&table.keyspace)) {
             replicated.entry(keyspace.name.clone()).or_insert_with(|| {
                 let placement = Placement::new(state, keyspace, &host);

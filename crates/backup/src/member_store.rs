@@ -1,7 +1,6 @@
 //! A read-only [`Store`] of the snapshots in the members' data directories, and the handler that
 //! serves them to other nodes. A key is `<host id>/<tag>/<path in the snapshot>`.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
@@ -15,6 +14,7 @@ use helenus_encoding as encoding;
 use helenus_internode::{Failure, RequestError, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::ClusterContext;
@@ -177,7 +177,7 @@ pub(crate) struct MemberStore {
     local: LocalSnapshots,
     cluster: ClusterContext,
     /// The members that hold data, by the text of their host id.
-    members: BTreeMap<String, Arc<Member>>,
+    members: SortedMap<String, Arc<Member>>,
 }
 
 impl MemberStore {

@@ -5,10 +5,9 @@
 
 mod unfinished;
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use helenus_jobs::task::Task;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::io_budget::Work;
 use helenus_schema::Table;
 use helenus_storage::Ingest;
@@ -78,7 +77,7 @@ pub(crate) async fn stage(
     let Some(log) = &source.log else { return Ok(0) };
     task.set_activity("replaying the commit log archive");
     let unfinished = find_unfinished(source, log, task).await?;
-    let mut buffers = BTreeMap::new();
+    let mut buffers = SortedMap::new();
     for (index, TableLoad { original, .. }) in tables.iter().enumerate() {
         let buffer = TableBuffer {
             index,
@@ -211,7 +210,7 @@ pub(crate) struct VerifiedChunks {
     /// The key and the error of each chunk that is missing or corrupt.
     pub(crate) lost: Vec<(String, String)>,
     /// The size of the mutations up to the moment of the restore, by table id.
-    pub(crate) table_bytes: BTreeMap<u32, u64>,
+    pub(crate) table_bytes: SortedMap<u32, u64>,
 }
 
 /// Reads and checks `chunks`.

@@ -1,7 +1,6 @@
 //! Restoring into a running cluster. The nodes verify the source, the coordinator creates the
 //! schema, and each node then imports its ranges from every node of the source.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use helenus_cluster::placement::Placement;
 use helenus_cluster::provenance::TableCopy;
 use helenus_cluster::state::ClusterState;
 use helenus_jobs::task::Task;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::io_budget::Work;
 use helenus_replica::outbox::QueueId;
 use helenus_replica::{LocalReplica, ReplicaError};
@@ -218,7 +218,7 @@ async fn archive_recent_writes(
 
 /// Returns the changes that restore the permissions on the tables that `changes` recreate.
 fn retained_grants(state: &ClusterState, changes: &[helenus_schema::Change]) -> Vec<Change> {
-    let mut dropped = BTreeSet::new();
+    let mut dropped = SortedSet::new();
     for change in changes {
         if let helenus_schema::Change::DropTable { keyspace, name, .. } = change {
             dropped.insert(Resource::Table(keyspace.clone(), name.clone()));
@@ -568,7 +568,7 @@ impl Restore<'_> {
         &mut self,
         state: &ClusterState,
         plan: &RestorePlan,
-        archived_bytes: &BTreeMap<u32, u64>,
+        archived_bytes: &SortedMap<u32, u64>,
     ) -> Result<()> {
         if self.options.skip_space_check {
             return Ok(());
@@ -585,7 +585,7 @@ impl Restore<'_> {
         &mut self,
         state: &ClusterState,
         plan: &RestorePlan,
-    ) -> Result<(Vec<CorruptCopy>, BTreeMap<u32, u64>)> {
+    ) -> Result<(Vec<CorruptCopy>, SortedMap<u32, u64>)> {
         if !self.options.partial {
             let remedy = "A snapshot holds the data of one node: pass the snapshots of the other \
                           nodes too, or accept missing rows with --partial. `helenus backup` saves \
@@ -593,7 +593,7 @@ impl Restore<'_> {
             self.source.manifest.check_coverage(&self.source.backed_up(&plan.sources), remedy)?;
         }
         let members = self.members(state, plan)?;
-        self.check_space(state, plan, &BTreeMap::new()).await?;
+        self.check_space(state, plan, &SortedMap::new()).await?;
         let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
         let mut empty_tables = Vec::new();
         if !self.options.force && !self.options.replace {
@@ -613,9 +613,9 @@ impl Restore<'_> {
         };
         let results = steps::run(self.runner, &members, step, self.lease.as_mut(), self.task);
         let outputs = results.await?.require_all()?;
-        let mut corrupt = BTreeMap::new();
+        let mut corrupt = SortedMap::new();
         let mut lost = Vec::new();
-        let mut archived = BTreeMap::<u32, u64>::new();
+        let mut archived = SortedMap::<u32, u64>::new();
         for output in outputs {
             let StepOutput::Verified { corrupt: copies, lost_chunks, archived_bytes } = output
             else {

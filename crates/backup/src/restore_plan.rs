@@ -1,12 +1,12 @@
 //! Maps the schema of a backup onto the cluster's: what must be created, and whether what exists is
 //! compatible.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::{CqlType, UdtType};
 use helenus_cluster::ring::{STRATEGY_PACKAGE, Strategy};
 use helenus_cluster::state::ClusterState;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use helenus_schema::{
     Change, Column, Index, Keyspace, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Schema,
@@ -68,7 +68,7 @@ pub(crate) struct TableMapping {
 }
 
 impl TableMapping {
-    pub(crate) fn column_ids(&self) -> BTreeMap<ColumnId, ColumnId> {
+    pub(crate) fn column_ids(&self) -> SortedMap<ColumnId, ColumnId> {
         self.columns.iter().map(|(from, to)| (ColumnId(*from), ColumnId(*to))).collect()
     }
 }
@@ -82,7 +82,7 @@ pub(crate) struct RestorePlan {
     pub(crate) targets: Vec<Arc<Table>>,
     pub(crate) mappings: Vec<TableMapping>,
     /// The target keyspaces, which may not exist yet, by their names in the source.
-    pub(crate) keyspaces: BTreeMap<String, Keyspace>,
+    pub(crate) keyspaces: SortedMap<String, Keyspace>,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -244,7 +244,7 @@ impl Planner<'_> {
         source: &Keyspace,
         name: &str,
         factor: Option<usize>,
-    ) -> Result<BTreeMap<String, String>> {
+    ) -> Result<SortedMap<String, String>> {
         let data_centers = self.state.ring.data_centers();
         let mut options = source.options.replication.clone();
         let strategy = match factor {
@@ -257,7 +257,7 @@ impl Planner<'_> {
                     ));
                 }
                 let class = format!("{STRATEGY_PACKAGE}NetworkTopologyStrategy");
-                options = BTreeMap::from([("class".to_owned(), class)]);
+                options = SortedMap::from([("class".to_owned(), class)]);
                 let factors = data_centers.keys().map(|name| ((*name).to_owned(), factor));
                 Strategy::NetworkTopology { factors: factors.collect() }
             }
@@ -519,7 +519,7 @@ impl Planner<'_> {
 /// Returns the view of `source` as one of `base`, or `None` unless that table has the same columns
 /// as the view's original base table.
 fn rebase_view(source: &ViewMapping, base: &Table) -> Option<Table> {
-    let columns = |table: &Table| -> BTreeMap<ColumnId, String> {
+    let columns = |table: &Table| -> SortedMap<ColumnId, String> {
         table.columns().map(|column| (column.id, column.name.clone())).collect()
     };
     if columns(base) != columns(&source.base) {

@@ -5,7 +5,6 @@
 //! that member. It also takes an extra backup for a table whose restorable window has closed, or
 //! that the latest backup lacks, once that table has its quorums.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
+use helenus_platform::collections::SortedSet;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::archive::Archiver;
@@ -277,7 +277,7 @@ fn has_all_nodes(context: &BackupContext, manifest: &Manifest) -> bool {
 fn tables_without_quorums(context: &BackupContext) -> TableSet {
     let state = context.metadata.state();
     let hosts = state.members.active().map(|member| member.host_id);
-    let live: BTreeSet<HostId> = hosts.filter(|host| context.is_up(host)).collect();
+    let live: SortedSet<HostId> = hosts.filter(|host| context.is_up(host)).collect();
     let mut placements = SharedPlacements::new(&state, HostId::NIL);
     let mut tables = TableSet::default();
     for keyspace in state.user_keyspaces() {

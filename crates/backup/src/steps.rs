@@ -4,7 +4,6 @@
 //! each response carries that task's status. Steps are idempotent: a node that has restarted simply
 //! begins again. A node cancels a step that is no longer polled.
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +17,7 @@ use helenus_internode::{Failure, VerbRegistry};
 use helenus_jobs::task::{Task, TaskStatus};
 use helenus_jobs::{Job, Next, PolledJobs, Retry};
 use helenus_platform::backoff::Backoff;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
 
@@ -229,7 +229,7 @@ struct StepDriver<'a> {
     id: u64,
     is_aborted: AtomicBool,
     /// The latest status of each node, by address.
-    statuses: Mutex<BTreeMap<String, StepProgress>>,
+    statuses: Mutex<SortedMap<String, StepProgress>>,
 }
 
 /// Runs `step_for(index)` on each member and waits for all of them, renewing `lease` meanwhile.

@@ -4,7 +4,7 @@
 //! *defer* it, and publish it only if no peer reports having done so. An entry is deleted only after
 //! its change is in the log at QUORUM, so timing affects duplicates but never completeness.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_coordinator::WriteOptions;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::signal::any_notified;
 use helenus_replica::WriteSpace;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence, Watermark};
@@ -75,7 +76,7 @@ struct Batch {
     generation: u64,
     first_captured_micros: Option<i64>,
     /// The published changes that each replica, including this one, has captured.
-    published: BTreeMap<NodeIndex, Vec<ChangeId>>,
+    published: SortedMap<NodeIndex, Vec<ChangeId>>,
     deferred: Vec<ChangeId>,
 }
 
@@ -340,12 +341,12 @@ impl BatchReader {
             stream: self.stream,
             generation: self.generation,
             first_captured_micros: None,
-            published: BTreeMap::new(),
+            published: SortedMap::new(),
             deferred: Vec::new(),
         };
         let mut entry_count = 0;
         let mut result = Ok(());
-        let mut is_up = BTreeMap::new();
+        let mut is_up = SortedMap::new();
         let queue = QueueId::changes(schema.base.id);
         (batch.end, batch.position) =
             service.outbox.read(queue, range.clone(), |sequence, entry| {
@@ -406,7 +407,7 @@ impl BatchReader {
         &mut self,
         encoder: &mut Encoder<'_>,
         batch: &mut Batch,
-        is_up: &mut BTreeMap<NodeIndex, bool>,
+        is_up: &mut SortedMap<NodeIndex, bool>,
         sequence: Sequence,
         entry: &OutboxEntry<'_>,
     ) -> Result<()> {

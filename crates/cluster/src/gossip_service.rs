@@ -12,12 +12,13 @@
 //! are retained until the state machine applies them, even if the queue is full. Peer messages that
 //! arrive at a full queue are dropped, as the network might drop them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
+
+use helenus_platform::collections::{SortedMap, SortedSet};
 
 use crate::health::Conditions;
 use arc_swap::ArcSwap;
@@ -124,10 +125,10 @@ struct Shared {
     changed: Signal,
     /// The reason the node must shut down.
     fatal_error: OnceLock<String>,
-    pending_states: Mutex<BTreeMap<StateKey, Value>>,
-    removed: Mutex<BTreeSet<HostId>>,
+    pending_states: Mutex<SortedMap<StateKey, Value>>,
+    removed: Mutex<SortedSet<HostId>>,
     /// The peers whose shadow rounds reached this node before it announced itself.
-    shadow_requesters: Mutex<BTreeSet<SocketAddr>>,
+    shadow_requesters: Mutex<SortedSet<SocketAddr>>,
     /// See [`GossipService::set_reported_seeds`].
     reported_seeds: Mutex<Option<Vec<SocketAddr>>>,
 }
@@ -229,9 +230,9 @@ impl GossipService {
             next_tick: Duration::ZERO,
             is_announced: false,
             shadow_reply: None,
-            shadow_requests: BTreeSet::new(),
+            shadow_requests: SortedSet::new(),
             seed_lists: SeedLists::new(),
-            senders: BTreeMap::new(),
+            senders: SortedMap::new(),
             last_name_mismatch_log: None,
             options,
         };
@@ -432,11 +433,11 @@ struct GossipTask {
     /// Receives the report of the current shadow round.
     shadow_reply: Option<Sender<(ShadowReport, SeedLists)>>,
     /// The destination and exchange id of each SYN of the current shadow round.
-    shadow_requests: BTreeSet<(SocketAddr, u64)>,
+    shadow_requests: SortedSet<(SocketAddr, u64)>,
     /// The seed lists in the responses to those SYNs.
     seed_lists: SeedLists,
     /// The senders of the current batch of messages, by address.
-    senders: BTreeMap<SocketAddr, HostId>,
+    senders: SortedMap<SocketAddr, HostId>,
     last_name_mismatch_log: Option<Duration>,
 }
 

@@ -35,7 +35,6 @@ mod survey;
 mod transactions;
 mod turns;
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -46,6 +45,7 @@ use arc_swap::ArcSwap;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::channel;
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::Signal;
@@ -354,7 +354,7 @@ impl Metadata {
     /// # Errors
     ///
     /// Fails if the metadata service is not running.
-    pub async fn applied_by(&self, epoch: u64) -> Result<BTreeSet<HostId>> {
+    pub async fn applied_by(&self, epoch: u64) -> Result<SortedSet<HostId>> {
         let hosts = self.state().members.active().map(|member| member.host_id).collect();
         self.applied_among(epoch, &hosts).await
     }
@@ -367,8 +367,8 @@ impl Metadata {
     pub async fn applied_among(
         &self,
         epoch: u64,
-        hosts: &BTreeSet<HostId>,
-    ) -> Result<BTreeSet<HostId>> {
+        hosts: &SortedSet<HostId>,
+    ) -> Result<SortedSet<HostId>> {
         let proposer = Proposer::new(&self.inner)?;
         Ok(proposer.applied_by(epoch, hosts).await)
     }

@@ -9,13 +9,12 @@
 //! A former replica also stays pending while reads may still use the previous ring
 //! ([`OwnershipTransition`](crate::ownership_transition::OwnershipTransition)).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use helenus_gossip::HostId;
+use helenus_platform::collections::{IndirectSort, PersistentMap, SortedMap, SortedSet};
 use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
-use helenus_storage::persistent_map::PersistentMap;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
@@ -232,9 +231,9 @@ impl Placement {
         ends.extend(
             previous_layout.iter().flat_map(|map| map.ring().ranges().map(|range| range.end)),
         );
-        ends.sort_unstable();
+        ends.sort_indirect();
         ends.dedup();
-        let mut interned: BTreeMap<Replicas, Arc<Replicas>> = BTreeMap::new();
+        let mut interned: SortedMap<Replicas, Arc<Replicas>> = SortedMap::new();
         let mut replicas = Vec::with_capacity(ends.len());
         for end in &ends {
             let natural = to_node_indexes(&state.ring, current.replicas(*end));
@@ -438,8 +437,8 @@ impl Placement {
     }
 
     /// Returns the nodes that are a natural or pending replica of any range.
-    pub fn replica_hosts(&self) -> BTreeSet<HostId> {
-        let mut hosts = BTreeSet::new();
+    pub fn replica_hosts(&self) -> SortedSet<HostId> {
+        let mut hosts = SortedSet::new();
         for range in self.ranges() {
             let indexes = range.replicas.natural.iter().chain(&range.replicas.pending);
             hosts.extend(indexes.filter_map(|index| self.node(*index)).map(|node| node.host_id));
@@ -515,13 +514,13 @@ pub struct SharedPlacements<'a> {
     state: &'a ClusterState,
     local_host: HostId,
     /// By the future, current and previous replication options.
-    placements: BTreeMap<[Option<&'a Replication>; 3], Arc<Placement>>,
+    placements: SortedMap<[Option<&'a Replication>; 3], Arc<Placement>>,
 }
 
 impl<'a> SharedPlacements<'a> {
     /// Prepares to compute placements as seen from `local_host`.
     pub fn new(state: &'a ClusterState, local_host: HostId) -> SharedPlacements<'a> {
-        SharedPlacements { state, local_host, placements: BTreeMap::new() }
+        SharedPlacements { state, local_host, placements: SortedMap::new() }
     }
 
     /// Returns the equivalent of [`Placement::new`].

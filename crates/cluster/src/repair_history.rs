@@ -12,10 +12,10 @@
 
 mod range_records;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::murmur3;
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::{KeyspaceId, RepairTimes, TableId, Token, TokenRanges};
@@ -40,7 +40,7 @@ pub struct FullRepair {
 
 impl FullRepair {
     /// Describes a full repair among `replicas`.
-    pub fn new(repaired_at: i64, replicas: &BTreeSet<HostId>) -> FullRepair {
+    pub fn new(repaired_at: i64, replicas: &SortedSet<HostId>) -> FullRepair {
         let bytes: Vec<u8> = replicas.iter().flat_map(|host| host.0).collect();
         FullRepair { repaired_at, replicas_hash: murmur3::token(&bytes) }
     }
@@ -79,15 +79,15 @@ fn settled_ranges(
     state: &ClusterState,
     keyspace: KeyspaceId,
     local_host: &HostId,
-) -> BTreeMap<BTreeSet<HostId>, Vec<(Token, Token)>> {
-    let mut ranges: BTreeMap<_, Vec<_>> = BTreeMap::new();
+) -> SortedMap<SortedSet<HostId>, Vec<(Token, Token)>> {
+    let mut ranges: SortedMap<_, Vec<_>> = SortedMap::new();
     let Some(keyspace) = state.schema.keyspace_by_id(keyspace) else { return ranges };
     let placement = Placement::new(state, keyspace, local_host);
     for range in placement.ranges() {
         let replicas = &range.replicas;
         if replicas.streaming_targets().next().is_none() && replicas.suspended.is_empty() {
             let nodes = replicas.natural.iter().filter_map(|index| placement.node(*index));
-            let hosts: BTreeSet<HostId> = nodes.map(|node| node.host_id).collect();
+            let hosts: SortedSet<HostId> = nodes.map(|node| node.host_id).collect();
             ranges.entry(hosts).or_default().extend(range.tokens());
         }
     }

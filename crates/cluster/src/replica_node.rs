@@ -1,8 +1,7 @@
 //! A replica as seen from this node, and the number of replicas that a keyspace requires.
 
-use std::collections::BTreeMap;
-
 use helenus_gossip::HostId;
+use helenus_platform::collections::SortedMap;
 
 use crate::ring::{Ring, Strategy};
 use helenus_internode::Target;
@@ -28,7 +27,7 @@ pub enum ReplicationFactors {
     /// One factor that ignores data centers.
     Global(usize),
     /// A factor for each data center.
-    PerDataCenter(BTreeMap<String, usize>),
+    PerDataCenter(SortedMap<String, usize>),
 }
 
 impl ReplicationFactors {

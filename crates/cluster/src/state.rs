@@ -1,16 +1,16 @@
 //! An immutable snapshot of the cluster metadata at one epoch: schema, roles, members and ring.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use helenus_auth::{Resource, Roles};
 use helenus_encoding as encoding;
 use helenus_gossip::HostId;
+use helenus_platform::collections::{PersistentMap, SortedMap, SortedSet};
 use helenus_platform::random::Random;
 use helenus_request::error::Error;
 use helenus_storage::model::{KeyspaceId, TableId, Token, TokenRanges};
-use helenus_storage::persistent_map::PersistentMap;
 use minicbor::{Decode, Encode};
 
 use super::change::{Change, ProposalId, decode_payload, strip_version};
@@ -53,7 +53,7 @@ pub struct ClusterState {
     /// The cluster's members.
     pub members: Arc<Members>,
     /// The members that were declared lost when the Raft group was recovered.
-    pub lost_members: Arc<BTreeSet<HostId>>,
+    pub lost_members: Arc<SortedSet<HostId>>,
     /// See [`crate::single_copy`].
     pub(crate) is_single_copy: bool,
     /// The current token ring.
@@ -77,11 +77,11 @@ pub struct ClusterState {
     pub transition: Option<Arc<OwnershipTransition>>,
     /// The previous replication options of altered keyspaces. They determine placement until all
     /// new replicas have the data.
-    pub previous_replication: Arc<BTreeMap<KeyspaceId, Replication>>,
+    pub previous_replication: Arc<SortedMap<KeyspaceId, Replication>>,
     /// The ring epoch for which each member has completed streaming.
-    pub streamed_epochs: Arc<BTreeMap<HostId, u64>>,
+    pub streamed_epochs: Arc<SortedMap<HostId, u64>>,
     /// The members that are [suspended](crate::suspension) from their range movements.
-    pub suspended: Arc<BTreeSet<HostId>>,
+    pub suspended: Arc<SortedSet<HostId>>,
     /// The ranges that members own without having streamed them.
     pub skipped_ranges: Arc<Vec<SkippedRanges>>,
     /// The topology operations in progress, and the most recent finished ones.
@@ -108,7 +108,7 @@ pub struct ClusterState {
     /// Where the data of each table came from.
     pub(crate) provenances: Arc<PersistentMap<TableId, Provenance>>,
     /// The bound of the last Paxos repair of each keyspace's ranges.
-    paxos_repairs: Arc<BTreeMap<KeyspaceId, RangeBallots>>,
+    paxos_repairs: Arc<SortedMap<KeyspaceId, RangeBallots>>,
     /// The epoch of each table's last truncation.
     truncation_epochs: Arc<PersistentMap<TableId, u64>>,
     /// Oldest first.
@@ -453,14 +453,14 @@ impl ClusterState {
         }
         self.track_replication_changes(&mut new_state, &schema_delta);
         let mut members = None;
-        let mut completed_keyspaces = BTreeMap::new();
+        let mut completed_keyspaces = SortedMap::new();
         for change in changes {
             match change {
                 Change::StreamingComplete { host, ring_epoch } => {
                     Arc::make_mut(&mut new_state.streamed_epochs).insert(*host, *ring_epoch);
                 }
                 Change::ReplicationChangeComplete { keyspace } => {
-                    let mut previous_replication = BTreeMap::clone(&new_state.previous_replication);
+                    let mut previous_replication = (*new_state.previous_replication).clone();
                     if let Some(old_replication) = previous_replication.remove(keyspace) {
                         completed_keyspaces.insert(*keyspace, old_replication);
                         new_state.ring_epoch = epoch;
@@ -529,7 +529,7 @@ impl ClusterState {
             if new_state.ring != self.ring || new_state.pending_ring != self.pending_ring {
                 new_state.ring_epoch = epoch;
             }
-            let mut streamed_epochs = BTreeMap::clone(&new_state.streamed_epochs);
+            let mut streamed_epochs = SortedMap::clone(&new_state.streamed_epochs);
             streamed_epochs.retain(|host, _| !new_state.members.has_left(host));
             new_state.streamed_epochs = Arc::new(streamed_epochs);
         }
@@ -582,7 +582,7 @@ impl ClusterState {
     fn update_transition(
         &self,
         new_state: &mut ClusterState,
-        completed_keyspaces: BTreeMap<KeyspaceId, Replication>,
+        completed_keyspaces: SortedMap<KeyspaceId, Replication>,
     ) {
         let owners_changed =
             !self.ring.members().is_empty() && !self.ring.has_same_owners(&new_state.ring);
@@ -593,7 +593,7 @@ impl ClusterState {
             Some(ongoing) => ongoing,
             None if !owners_changed && completed_keyspaces.is_empty() => return,
             None => {
-                let replications = BTreeMap::new();
+                let replications = SortedMap::new();
                 OwnershipTransition {
                     start_epoch: new_state.epoch,
                     ring: self.ring.clone(),
@@ -622,7 +622,7 @@ impl ClusterState {
     /// there is no transition.
     pub fn before_transition(&self) -> Option<ClusterState> {
         let transition = self.transition.as_ref()?;
-        let mut previous_replication = BTreeMap::clone(&self.previous_replication);
+        let mut previous_replication = SortedMap::clone(&self.previous_replication);
         previous_replication.extend(transition.replications.clone());
         let ring = transition.ring.clone();
         let pending_ring = transition.ring.clone();
@@ -642,7 +642,7 @@ impl ClusterState {
         new_state: &mut ClusterState,
         changes: &[helenus_schema::Change],
     ) {
-        let mut previous_replication = BTreeMap::clone(&self.previous_replication);
+        let mut previous_replication = SortedMap::clone(&self.previous_replication);
         for change in changes {
             let helenus_schema::Change::PutKeyspace(new_keyspace) = change else { continue };
             let Some(old_keyspace) = self.schema.keyspace(&new_keyspace.name) else { continue };
@@ -756,7 +756,7 @@ impl ClusterState {
         if self.is_single_copy {
             changes.push(Change::SingleCopy);
         }
-        let provenances: BTreeMap<TableId, Provenance> =
+        let provenances: SortedMap<TableId, Provenance> =
             self.provenances.iter().map(|(table, entry)| (*table, entry.clone())).collect();
         let encoded = EncodedState {
             schema_version: self.schema.epoch,
@@ -765,8 +765,8 @@ impl ClusterState {
             truncation_epochs: self.truncations().collect(),
             recent_proposals: VecDeque::clone(&self.recent_proposals),
             ring_epoch: self.ring_epoch,
-            previous_replication: BTreeMap::clone(&self.previous_replication),
-            streamed_epochs: BTreeMap::clone(&self.streamed_epochs),
+            previous_replication: SortedMap::clone(&self.previous_replication),
+            streamed_epochs: SortedMap::clone(&self.streamed_epochs),
             ownership_epoch: self.ownership_epoch,
             transition: self.transition.as_deref().cloned(),
             changes,
@@ -837,7 +837,7 @@ pub(super) fn snapshot_changes(bytes: &[u8]) -> Result<Vec<Change>, StateError> 
 }
 
 /// Returns the views of an encoded state.
-pub(super) fn snapshot_views(bytes: &[u8]) -> Result<BTreeMap<TableId, ViewState>, StateError> {
+pub(super) fn snapshot_views(bytes: &[u8]) -> Result<SortedMap<TableId, ViewState>, StateError> {
     EncodedState::read(bytes).map(|encoded| encoded.views.unwrap_or_default())
 }
 
@@ -851,15 +851,15 @@ struct EncodedState {
     #[n(2)]
     next_table_id: u32,
     #[cbor(n(3), decode_with = "encoding::bounded::<TABLES_MAX, _>")]
-    truncation_epochs: BTreeMap<TableId, u64>,
+    truncation_epochs: SortedMap<TableId, u64>,
     #[cbor(n(4), decode_with = "encoding::bounded::<RECENT_PROPOSALS_MAX, _>")]
     recent_proposals: VecDeque<(u64, ProposalId)>,
     #[n(5)]
     ring_epoch: u64,
     #[cbor(n(6), decode_with = "encoding::bounded_text::<OPTION_BYTES_MAX, _>")]
-    previous_replication: BTreeMap<KeyspaceId, Replication>,
+    previous_replication: SortedMap<KeyspaceId, Replication>,
     #[n(7)]
-    streamed_epochs: BTreeMap<HostId, u64>,
+    streamed_epochs: SortedMap<HostId, u64>,
     #[n(8)]
     ownership_epoch: u64,
     #[cbor(n(9), decode_with = "encoding::strict")]
@@ -869,13 +869,13 @@ struct EncodedState {
     #[n(11)]
     history_epoch: Option<u64>,
     #[n(12)]
-    views: Option<BTreeMap<TableId, ViewState>>,
+    views: Option<SortedMap<TableId, ViewState>>,
     #[n(13)]
     view_builds: Option<ViewBuilds>,
     #[n(14)]
-    transactions: Option<BTreeMap<TableId, TransactionState>>,
+    transactions: Option<SortedMap<TableId, TransactionState>>,
     #[n(15)]
-    provenances: Option<BTreeMap<TableId, Provenance>>,
+    provenances: Option<SortedMap<TableId, Provenance>>,
 }
 
 impl EncodedState {

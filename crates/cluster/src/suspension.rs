@@ -9,9 +9,8 @@
 //! Discarding loses nothing, because a pending replica's acknowledgement never stands in for that
 //! of a natural one.
 
-use std::collections::BTreeSet;
-
 use helenus_gossip::HostId;
+use helenus_platform::collections::SortedSet;
 use helenus_storage::model::{KeyspaceId, Token};
 use minicbor::{Decode, Encode};
 
@@ -42,8 +41,8 @@ pub struct SkippedRanges {
 }
 
 /// Returns the members that have ranges to stream, and those that gain tokens or are suspended.
-pub fn receivers(state: &ClusterState) -> BTreeSet<HostId> {
-    let mut hosts = BTreeSet::clone(&state.suspended);
+pub fn receivers(state: &ClusterState) -> SortedSet<HostId> {
+    let mut hosts = SortedSet::clone(&state.suspended);
     if !state.has_range_movements() {
         return hosts;
     }

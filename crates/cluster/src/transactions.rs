@@ -18,10 +18,10 @@
 //! created before the fence.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_encoding as encoding;
+use helenus_platform::collections::SortedMap;
 use helenus_storage::model::TableId;
 use minicbor::{Decode, Encode};
 
@@ -174,7 +174,7 @@ impl From<TransactionChange> for Change {
 /// The state of every table that has one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TransactionStates {
-    states: Arc<BTreeMap<TableId, TransactionState>>,
+    states: Arc<SortedMap<TableId, TransactionState>>,
     /// The highest fence epoch of `states`, or 0.
     fence_epoch: u64,
     /// The highest sealed epoch of `states`, or 0.
@@ -182,15 +182,15 @@ pub(crate) struct TransactionStates {
 }
 
 impl TransactionStates {
-    pub(crate) fn new(states: BTreeMap<TableId, TransactionState>) -> TransactionStates {
+    pub(crate) fn new(states: SortedMap<TableId, TransactionState>) -> TransactionStates {
         let mut all = TransactionStates { states: Arc::new(states), ..Self::default() };
         all.update_epochs();
         all
     }
 
     /// Returns the states for a snapshot, which omits them if there is none.
-    pub(crate) fn encoded(&self) -> Option<BTreeMap<TableId, TransactionState>> {
-        (!self.states.is_empty()).then(|| BTreeMap::clone(&self.states))
+    pub(crate) fn encoded(&self) -> Option<SortedMap<TableId, TransactionState>> {
+        (!self.states.is_empty()).then(|| SortedMap::clone(&self.states))
     }
 
     fn fence(&mut self, table: TableId, phase: TransactionPhase, epoch: u64) {

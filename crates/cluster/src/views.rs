@@ -7,9 +7,9 @@
 //!
 //! Creating a view is a fence, and so is truncating it or its base table.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use helenus_platform::collections::SortedMap;
 use helenus_schema::Schema;
 use helenus_storage::model::{MutationRef, TableId};
 use minicbor::{Decode, Encode};
@@ -44,21 +44,21 @@ impl ViewState {
 /// The state of every view of the schema.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ViewStates {
-    pub(crate) states: Arc<BTreeMap<TableId, ViewState>>,
+    pub(crate) states: Arc<SortedMap<TableId, ViewState>>,
     /// The highest fence epoch of `states`, or 0.
     fence_epoch: u64,
 }
 
 impl ViewStates {
-    pub(crate) fn new(states: BTreeMap<TableId, ViewState>) -> ViewStates {
+    pub(crate) fn new(states: SortedMap<TableId, ViewState>) -> ViewStates {
         let mut views = ViewStates { states: Arc::new(states), fence_epoch: 0 };
         views.update_fence_epoch();
         views
     }
 
     /// Returns the states for a snapshot, which omits them if there is no view.
-    pub(crate) fn encoded(&self) -> Option<BTreeMap<TableId, ViewState>> {
-        (!self.states.is_empty()).then(|| BTreeMap::clone(&self.states))
+    pub(crate) fn encoded(&self) -> Option<SortedMap<TableId, ViewState>> {
+        (!self.states.is_empty()).then(|| SortedMap::clone(&self.states))
     }
 
     pub(crate) fn get_mut(&mut self, view: TableId) -> Option<&mut ViewState> {

@@ -8,12 +8,14 @@ use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::{
     ReadSelection, Update, UpdateOutcome, UpdateParams, UpdateStart, WriteGuard,
 };
+use helenus_platform::runtime::BoxFuture;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_storage::Budget;
 use smallvec::SmallVec;
 
 use crate::Paxos;
+use crate::any_update::AnyUpdate;
 use crate::group::Reply;
 use crate::proposer::Proposer;
 use crate::sole_replica::SoleReplicaUpdate;
@@ -70,6 +72,26 @@ impl Paxos {
         Ok(UpdateStart::Deferred(Box::new(PendingCas { work, _guard: guard })))
     }
 
+    /// Runs a conditional update with other replicas. Boxed, so that the rounds are compiled once.
+    fn cas_in_rounds<'a>(
+        self: &'a Arc<Self>,
+        context: &'a RequestContext,
+        mut request: TransactionRequest<AnyUpdate>,
+    ) -> BoxFuture<'a, Result<UpdateOutcome<AnyUpdate>>> {
+        Box::pin(async move {
+            let partition = request.selection.first().ok_or_else(no_partition)?;
+            let mut transaction =
+                Transaction::conditional(self, context, partition, request.access);
+            let Some(turn) = self.queue.try_lock([transaction.first().partition.lock_key()]) else {
+                return Box::pin(self.cas_after_others(context, transaction, request)).await;
+            };
+            transaction.start_turn(turn);
+            transaction.wait_for_leases().await;
+            let result = transaction.run(&mut request).await;
+            finish(transaction.first(), request.update, result)
+        })
+    }
+
     /// Runs a conditional update whose partition is in use on this node.
     async fn cas_after_others<U: Update>(
         self: &Arc<Self>,
@@ -117,7 +139,7 @@ impl<U: Update> PendingCas<U> {
         context: &RequestContext,
         monitor: &mut impl RequestMonitor,
     ) -> Result<UpdateOutcome<U>> {
-        let mut request = match self.work {
+        let request = match self.work {
             Either::Right(request) => request,
             Either::Left(update) => {
                 match Box::pin(update.complete(paxos, context, None, monitor)).await? {
@@ -126,15 +148,7 @@ impl<U: Update> PendingCas<U> {
                 }
             }
         };
-        let partition = request.selection.first().ok_or_else(no_partition)?;
-        let mut transaction = Transaction::conditional(paxos, context, partition, request.access);
-        let Some(turn) = paxos.queue.try_lock([transaction.first().partition.lock_key()]) else {
-            return Box::pin(paxos.cas_after_others(context, transaction, request)).await;
-        };
-        transaction.start_turn(turn);
-        transaction.wait_for_leases().await;
-        let result = transaction.run(&mut request).await;
-        finish(transaction.first(), request.update, result)
+        Ok(AnyUpdate::downcast(paxos.cas_in_rounds(context, AnyUpdate::erase(request)).await?))
     }
 }
 

@@ -34,6 +34,7 @@
 //! its latest proposal. A commit is an ordinary replicated write that also records the ballot.
 
 mod acceptor;
+mod any_update;
 mod cas;
 mod checks;
 mod electorate;

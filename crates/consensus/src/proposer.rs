@@ -19,6 +19,7 @@ use helenus_coordinator::{
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::WriteSpace;
 use helenus_replica::failure::{ReplicaFailure, describe_failures};
@@ -830,8 +831,9 @@ impl Proposer {
         proposers: &mut [&mut Proposer],
         mut interruptions: Vec<(usize, Interruption)>,
     ) -> Result<()> {
-        interruptions
-            .sort_by_key(|(_, interruption)| !matches!(interruption, Interruption::Failed(_)));
+        interruptions.sort_indirect_by_key(|(_, interruption)| {
+            !matches!(interruption, Interruption::Failed(_))
+        });
         let mut resolved: Vec<Lock> = Vec::new();
         let mut has_waited = false;
         let mut lock_waits = proposers[0].retries.lock_waits;

@@ -5,7 +5,6 @@
 //! metadata log for the ranges in which that has succeeded. Only then are their rows up to that
 //! bound purged.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -18,6 +17,7 @@ use helenus_coordinator::Partition;
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::{Put, Reader};
+use helenus_platform::collections::SortedMap;
 use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
 use helenus_replica::{LocalReplica, ReplicaError, ReplicaWrite, WriteSpace, local_tables};
 use helenus_storage::model::{
@@ -120,7 +120,7 @@ struct KeyspaceBounds {
     /// The timestamp of the last [`Column::RepairedRanges`] cell.
     ranges_version: Ballot,
     /// The lowest timestamp of the values that were proposed again, by their new ballot, rounded up.
-    reproposals: BTreeMap<i64, i64>,
+    reproposals: SortedMap<i64, i64>,
 }
 
 #[derive(Clone)]
@@ -185,7 +185,7 @@ impl KeyspaceBounds {
             && let Some((_, dropped)) = self.reproposals.pop_first()
             && let Some(mut next) = self.reproposals.first_entry()
         {
-            next.insert(dropped.min(*next.get()));
+            *next.get_mut() = dropped.min(*next.get());
         }
     }
 
@@ -228,7 +228,7 @@ impl KeyspaceBounds {
             return Ok(());
         }
         self.ranges_version = ballot;
-        let groups: BTreeMap<i64, Vec<(Token, Token)>> = helenus_encoding::decode(value)
+        let groups: SortedMap<i64, Vec<(Token, Token)>> = helenus_encoding::decode(value)
             .map_err(|_| Reader::new(value).error("Paxos bounds of ranges"))?;
         let mut repaired = RangeBallots::default();
         for (bound, tokens) in groups {
@@ -416,7 +416,7 @@ impl<F: FnMut(&PartitionKey, TableId, &[u8]) -> Result<bool>> Sink for RowVisito
 pub struct PaxosStore {
     replica: LocalReplica,
     clock: Arc<dyn Clock>,
-    bounds: RwLock<BTreeMap<KeyspaceId, KeyspaceBounds>>,
+    bounds: RwLock<SortedMap<KeyspaceId, KeyspaceBounds>>,
     /// The highest timestamp that the fast path of a sole replica has written, striped by token.
     local_timestamps: Vec<AtomicI64>,
     /// A `lost` bound for all keyspaces, including those that this node does not know yet.
@@ -471,7 +471,7 @@ impl PaxosStore {
             local_timestamps,
             distrusted: AtomicI64::new(Ballot::NONE.0),
         };
-        let mut all = BTreeMap::<KeyspaceId, KeyspaceBounds>::new();
+        let mut all = SortedMap::<KeyspaceId, KeyspaceBounds>::new();
         let result = store.visit(Partitions::Single(bounds_key()), |_, _, row| {
             for_each_cell(row, |keyspace, column, ballot, value| {
                 let now = store.clock.monotonic();
@@ -510,7 +510,7 @@ impl PaxosStore {
     }
 
     /// Finds the stored values that were proposed again above their bound, and may predate it.
-    fn load_reproposals(&self, all: &mut BTreeMap<KeyspaceId, KeyspaceBounds>) -> Result<()> {
+    fn load_reproposals(&self, all: &mut SortedMap<KeyspaceId, KeyspaceBounds>) -> Result<()> {
         if all.values().all(|bounds| bounds.common.oldest_unrepaired().is_none()) {
             return Ok(());
         }
@@ -796,7 +796,8 @@ impl PaxosStore {
     ) -> Result<bool> {
         let (stored, mut drops, mut has_changed) = (self.bounds.read().clone(), Vec::new(), false);
         let mut keyspaces = self.replicated_keyspaces();
-        let existing = std::collections::BTreeSet::from_iter(keyspaces.iter().copied());
+        let existing =
+            helenus_platform::collections::SortedSet::from_iter(keyspaces.iter().copied());
         keyspaces.extend(stored.keys().filter(|keyspace| !existing.contains(keyspace)));
         for keyspace in keyspaces {
             let is_dropped =
@@ -850,7 +851,7 @@ impl PaxosStore {
     /// dropped column cannot hide. Returns whether there was any.
     async fn delete_obsolete_rows(&self) -> Result<bool> {
         let now = self.clock.monotonic();
-        let mut due = BTreeMap::new();
+        let mut due = SortedMap::new();
         for (keyspace, stored) in self.bounds.read().iter() {
             if let Some(ranges) = &stored.ranges
                 && ranges.has_obsolete_rows

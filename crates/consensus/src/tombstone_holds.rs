@@ -4,13 +4,13 @@
 //! one replica needs no data repair, so nothing else would keep its tombstones. A table on which this
 //! node has not voted is not affected, and a range without a quorum does not affect the others.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_cluster::range_ballots::RangeBallots;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::SortedMap;
 use helenus_replica::paxos_table::Ballot;
 use helenus_storage::Engine;
 use helenus_storage::model::{KeyspaceId, RepairTimes, TableId, Token};
@@ -76,7 +76,7 @@ pub(super) struct RepairProgress {
 pub(super) struct TombstoneHolds {
     engine: Engine,
     clock: Arc<dyn Clock>,
-    tables: RwLock<BTreeMap<TableId, Hold>>,
+    tables: RwLock<SortedMap<TableId, Hold>>,
 }
 
 impl TombstoneHolds {
@@ -121,7 +121,7 @@ impl TombstoneHolds {
     /// sees the bounds and the ring of every vote that the holds cover.
     pub(super) fn release(&self, progress: impl Fn(KeyspaceId) -> RepairProgress) {
         let mut tables = self.tables.write();
-        let mut keyspaces = BTreeMap::new();
+        let mut keyspaces = SortedMap::new();
         for (table, hold) in tables.iter_mut() {
             let keyspace = hold.keyspace;
             let progress = keyspaces.entry(keyspace).or_insert_with(|| progress(keyspace));

@@ -34,6 +34,7 @@ use helenus_coordinator::{
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
+use helenus_platform::runtime::BoxFuture;
 use helenus_replica::WriteSpace;
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
@@ -44,6 +45,7 @@ use helenus_storage::replica::ReplicaCommand;
 use parking_lot::Mutex;
 
 use crate::Paxos;
+use crate::any_update::AnyUpdate;
 use crate::checks::{Writes, check_tables, find_conflict, records};
 use crate::electorate::RoundError;
 use crate::group::Reply;
@@ -208,6 +210,23 @@ impl Paxos {
         context: &RequestContext,
         request: TransactionRequest<U>,
     ) -> Result<UpdateOutcome<U>> {
+        Ok(AnyUpdate::downcast(self.transact_any(context, AnyUpdate::erase(request)).await?))
+    }
+
+    /// Boxed, so that the rounds are compiled once, and in this crate.
+    fn transact_any<'a>(
+        self: &'a Arc<Self>,
+        context: &'a RequestContext,
+        request: TransactionRequest<AnyUpdate>,
+    ) -> BoxFuture<'a, Result<UpdateOutcome<AnyUpdate>>> {
+        Box::pin(self.transact_and_record(context, request))
+    }
+
+    async fn transact_and_record(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        request: TransactionRequest<AnyUpdate>,
+    ) -> Result<UpdateOutcome<AnyUpdate>> {
         let access = request.access;
         let started_at = self.coordinator.clock.monotonic();
         let result = if self.should_group(context, &request) {
@@ -232,11 +251,11 @@ impl Paxos {
         Err(error)
     }
 
-    async fn transact_in_group<U: Update>(
+    async fn transact_in_group(
         self: &Arc<Self>,
         context: &RequestContext,
-        request: TransactionRequest<U>,
-    ) -> TransactionResult<UpdateOutcome<U>> {
+        request: TransactionRequest<AnyUpdate>,
+    ) -> TransactionResult<UpdateOutcome<AnyUpdate>> {
         let first = request.selection.first().ok_or_else(no_partition)?;
         let kind = TransactionKind::Write;
         let proposer = Proposer::new(self, context, first, Consistency::Serial, kind);
@@ -247,11 +266,11 @@ impl Paxos {
         }
     }
 
-    async fn transact_alone<U: Update>(
+    async fn transact_alone(
         self: &Arc<Self>,
         context: &RequestContext,
-        mut request: TransactionRequest<U>,
-    ) -> TransactionResult<UpdateOutcome<U>> {
+        mut request: TransactionRequest<AnyUpdate>,
+    ) -> TransactionResult<UpdateOutcome<AnyUpdate>> {
         let mut transaction = Transaction::start(self, context, &mut request).await?;
         let members = &transaction.members;
         if members.iter().all(|member| self.is_only_voter(member.partition())) {

@@ -107,14 +107,15 @@ impl Drop for HttpServer {
     }
 }
 
-/// Serves only `/metrics`, for a process that is not a node. The future never completes.
-pub async fn serve_metrics(
+/// Starts a task that serves only `/metrics`, for a process that is not a node.
+pub fn serve_metrics(
     listener: Box<dyn Listener>,
     registry: Arc<Registry>,
-    runtime: Arc<dyn Runtime>,
+    runtime: &Arc<dyn Runtime>,
 ) {
     let router = Router::new().route("/metrics", get(metrics)).with_state(registry);
-    server::accept(listener, router, Supervisor::nested(runtime)).await;
+    let server = server::accept(listener, router, Supervisor::nested(runtime.clone()));
+    runtime.spawn("http", Box::pin(server));
 }
 
 async fn metrics(State(registry): State<Arc<Registry>>) -> impl IntoResponse {

@@ -13,6 +13,7 @@ use std::time::Duration;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::{Clock, CpuTimes};
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
@@ -160,7 +161,7 @@ impl GuardedClock {
     pub fn count_votes(&self, peer_origins: impl IntoIterator<Item = i64>) {
         let mut votes: Vec<i64> = peer_origins.into_iter().collect();
         votes.push(self.own_vote());
-        votes.sort_unstable();
+        votes.sort_indirect();
         let median = votes[(votes.len() - 1) / 2];
         let agreeing = votes.iter().filter(|vote| self.agree(**vote, median)).count();
         let has_majority = agreeing > votes.len().max(VOTERS_MIN) / 2;

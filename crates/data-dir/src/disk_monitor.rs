@@ -14,7 +14,7 @@ use helenus_config::Live;
 use helenus_node_config::Config;
 use helenus_platform::open_files::{self, is_descriptor_shortage};
 use helenus_platform::runtime::Supervisor;
-use helenus_query::Guardrails;
+use helenus_request::guardrails::Guardrails;
 use helenus_storage::SpaceShortage;
 
 use crate::reserve::Reserve;

@@ -5,7 +5,6 @@
 //! "HMRN" | u16 LE format version (1) | encoded state | u32 LE CRC-32 of all preceding bytes
 //! ```
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use helenus_gossip::HostId;
 use helenus_internode::DurableProgress;
 use helenus_node_config::Config;
 use helenus_platform::checksum::crc32;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_platform::signal::Signal;
 use helenus_storage::Engine;
@@ -75,7 +75,7 @@ pub(crate) struct State {
     #[n(2)]
     earlier: Vec<DurableProgress>,
     #[n(3)]
-    peers: BTreeMap<HostId, Vec<DurableProgress>>,
+    peers: SortedMap<HostId, Vec<DurableProgress>>,
 }
 
 impl State {
@@ -258,7 +258,7 @@ impl RunHistory {
     }
 
     /// Returns the recorded progress of each peer's recent runs.
-    pub fn peers(&self) -> BTreeMap<HostId, Vec<DurableProgress>> {
+    pub fn peers(&self) -> SortedMap<HostId, Vec<DurableProgress>> {
         self.state.lock().peers.clone()
     }
 
@@ -266,7 +266,7 @@ impl RunHistory {
     pub fn set_progress(
         &self,
         local: DurableProgress,
-        peers: BTreeMap<HostId, Vec<DurableProgress>>,
+        peers: SortedMap<HostId, Vec<DurableProgress>>,
     ) {
         let mut state = self.state.lock();
         state.latest = local;

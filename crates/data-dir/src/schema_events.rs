@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
+use helenus_platform::collections::PersistentMap;
 
 use helenus_schema::Schema;
-use helenus_storage::persistent_map::PersistentMap;
 
 /// Returns the events between two schemas, in dependency order.
 pub(crate) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<SchemaChange> {

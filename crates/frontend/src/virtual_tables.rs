@@ -18,7 +18,6 @@ mod stats;
 mod traces;
 mod views;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::ast::AnnotationKind;
@@ -27,6 +26,7 @@ use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::pool_error;
 use helenus_data_dir::snapshots::Snapshots;
 use helenus_internode::Direction;
+use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_storage::model::PartitionKey;
 
 use crate::handler::RequestState;
@@ -271,9 +271,14 @@ impl NodeVirtualTables {
 
 /// Builds a row from values by column name. The other columns are null.
 fn named_row<'a>(table: &Table, cells: impl IntoIterator<Item = (&'a str, Cell)>) -> VirtualRow {
-    let mut cells = BTreeMap::from_iter(cells);
+    let mut cells = SortedMap::from_iter(cells);
     let row = table.columns().map(|column| cells.remove(column.name.as_str()).flatten()).collect();
-    debug_assert!(cells.is_empty(), "{} has no columns {:?}", table.name, cells.keys());
+    debug_assert!(
+        cells.is_empty(),
+        "{} has no columns {:?}",
+        table.name,
+        Vec::from_iter(cells.keys())
+    );
     row
 }
 
@@ -304,7 +309,7 @@ fn task_row(task: &TaskStatus) -> Vec<Cell> {
 fn token_set(tokens: &[i64]) -> Cell {
     let mut tokens: Vec<String> = tokens.iter().map(ToString::to_string).collect();
     // A set<text> is sorted lexicographically, not numerically.
-    tokens.sort_unstable();
+    tokens.sort_indirect();
     texts(tokens)
 }
 

@@ -4,13 +4,12 @@
 //! It then drops columns with their original timestamps, and adds some of them again.
 //! ScyllaDB omits the types, and gives each index a directory and a script of its own.
 
-use std::collections::BTreeMap;
-
 use cql_lite::ast::{QualifiedName, Statement, TableAlteration, TableOption};
 use cql_lite::parser::parse_statements;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::Meter;
-use helenus_query::config::GuardrailConfig;
 use helenus_query::ddl::{self, DdlContext, DdlPlan};
+use helenus_request::guardrails::GuardrailConfig;
 use helenus_schema::{Change, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Schema, Table};
 
 /// The statements of a `schema.cql`.
@@ -70,7 +69,7 @@ fn plan_and_apply(
         keyspace: Some(keyspace),
         now: 0,
         uuid: [0; 16],
-        datacenters: &BTreeMap::new(),
+        datacenters: &SortedMap::new(),
         is_single_copy: false,
         limits: &GuardrailConfig::default(),
         meter: &Meter::unlimited(),
@@ -207,7 +206,7 @@ impl Script {
 /// Declares each column that is dropped and added again with its final type and kind. ScyllaDB lets
 /// the type change, and does not record that a dropped column was static.
 fn declare_added_columns(statements: &mut [Statement]) {
-    let mut added = BTreeMap::new();
+    let mut added = SortedMap::new();
     for statement in statements.iter() {
         if let Statement::AlterTable(alter) = statement
             && let TableAlteration::Add { columns, .. } = &alter.alteration

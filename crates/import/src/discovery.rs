@@ -10,10 +10,10 @@
 //! <keyspace>/<table>-<id>/pending_delete/      ScyllaDB: lists of SSTables that it is deleting
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, Entry};
 use helenus_platform::open_files::is_descriptor_shortage;
 use serde::Deserialize;
@@ -90,10 +90,10 @@ impl SnapshotManifest {
 
 /// Returns the table directories at or below `options.directories`, ordered by path.
 pub(crate) fn find(disk: &dyn Disk, options: &ImportOptions) -> Result<Vec<TableDirectory>> {
-    let mut found = BTreeMap::new();
+    let mut found = SortedMap::new();
     for root in &options.directories {
         let tag = options.snapshot.as_deref();
-        let mut search = Search { disk, tag, other_tags: BTreeSet::new(), found: Vec::new() };
+        let mut search = Search { disk, tag, other_tags: SortedSet::new(), found: Vec::new() };
         search.visit(Path::new(root), 0)?;
         if search.found.is_empty() {
             return Err(search.nothing_found(root));
@@ -106,7 +106,7 @@ pub(crate) fn find(disk: &dyn Disk, options: &ImportOptions) -> Result<Vec<Table
 /// Returns the SSTables in a directory of a system table, which [`find`] skips.
 pub(crate) fn sstables(disk: &dyn Disk, dir: &Path) -> Result<Vec<Descriptor>> {
     let entries = disk.list(dir).map_err(ImportError::io("list", dir))?;
-    let search = Search { disk, tag: None, other_tags: BTreeSet::new(), found: Vec::new() };
+    let search = Search { disk, tag: None, other_tags: SortedSet::new(), found: Vec::new() };
     search.sstables(dir, &entries)
 }
 
@@ -144,7 +144,7 @@ struct Search<'a> {
     disk: &'a dyn Disk,
     tag: Option<&'a str>,
     /// The snapshots that were skipped.
-    other_tags: BTreeSet<String>,
+    other_tags: SortedSet<String>,
     found: Vec<TableDirectory>,
 }
 
@@ -213,7 +213,7 @@ impl Search<'_> {
             sstables.extend(descriptor.map_err(ImportError::io("read", &path))?);
         }
         // Two files identify each SSTable, so that one that lacks either is reported.
-        sstables.sort();
+        sstables.sort_indirect();
         sstables.dedup();
         self.check_manifest(dir, &sstables)?;
         Ok(sstables)
@@ -234,7 +234,7 @@ impl Search<'_> {
         let manifest: SnapshotManifest = serde_json::from_slice(&bytes).map_err(|error| {
             ImportError::Rejected(format!("a snapshot's manifest is invalid ({error}): {remedy}"))
         })?;
-        let present: BTreeSet<&str> = sstables.iter().map(|input| input.name.as_str()).collect();
+        let present: SortedSet<&str> = sstables.iter().map(|input| input.name.as_str()).collect();
         let mut missing = match manifest.data_files() {
             Some(files) => files,
             // ScyllaDB may omit an empty list.

@@ -3,12 +3,12 @@
 //! Most releases omit the drops from `schema.cql` (scylladb#13350), and a table's own files do not
 //! record them. Without its drop, a column that was added again would show its old values.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use cql_lite::types::CqlType;
 use cql_lite::types::key::clustering::{self, KeyColumn};
 use helenus_platform::codec::Reader;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_query::ddl::without_user_types;
 use helenus_schema::{Column, DroppedColumn, Table};
@@ -27,13 +27,13 @@ const DEFINITION: &str = "CREATE TABLE source.dropped_columns (
 const BYTES_MAX: u64 = 16 << 20;
 
 /// The timestamp of the latest drop of each column of a table.
-pub(crate) type Drops = BTreeMap<String, i64>;
+pub(crate) type Drops = SortedMap<String, i64>;
 /// The drops that one node records, by keyspace and table.
-type NodeDrops = BTreeMap<(String, String), Drops>;
+type NodeDrops = SortedMap<(String, String), Drops>;
 
 /// Reads each node's drops once.
 #[derive(Default)]
-pub(crate) struct DropCache(BTreeMap<PathBuf, NodeDrops>);
+pub(crate) struct DropCache(SortedMap<PathBuf, NodeDrops>);
 
 impl DropCache {
     /// Returns the drops of the table in `dirs`, or `None` if no node's records are beside them.
@@ -65,7 +65,7 @@ fn read_node(disk: &dyn Disk, dir: &Path) -> Result<NodeDrops> {
         ImportError::Rejected(format!("cannot read the source's dropped columns: {path} {error}"))
     };
     let mut remaining_bytes = BYTES_MAX;
-    let mut keyspaces: BTreeMap<String, Vec<Partition>> = BTreeMap::new();
+    let mut keyspaces: SortedMap<String, Vec<Partition>> = SortedMap::new();
     for input in discovery::sstables(disk, dir)? {
         let partitions = sstable::read(disk, &input, &table, &mut remaining_bytes);
         for partition in partitions.map_err(|error| unreadable(&input.data_path(), error))? {
@@ -87,8 +87,8 @@ fn read_node(disk: &dyn Disk, dir: &Path) -> Result<NodeDrops> {
 fn merge(
     versions: &[Partition],
     time_column: ColumnId,
-) -> Result<BTreeMap<String, Drops>, SsTableError> {
-    let mut newest = BTreeMap::new();
+) -> Result<SortedMap<String, Drops>, SsTableError> {
+    let mut newest = SortedMap::new();
     for (position, row) in versions.iter().flat_map(|version| &version.rows) {
         for entry in RowRef::parse(row)?.entries() {
             if let Entry::Cell(cell) = entry?
@@ -100,7 +100,7 @@ fn merge(
         }
     }
     let key_columns = [KeyColumn { ty: &CqlType::Text, descending: false }; 2];
-    let mut tables: BTreeMap<String, Drops> = BTreeMap::new();
+    let mut tables: SortedMap<String, Drops> = SortedMap::new();
     for (position, cell) in newest {
         let mut is_deleted = cell.is_tombstone();
         for version in versions {
@@ -130,7 +130,7 @@ pub(crate) fn apply(disk: &dyn Disk, drops: Drops, sstables: &[Descriptor], tabl
     }
     // The conversion reports an SSTable whose header is unreadable.
     let headers = sstables.iter().filter_map(|input| input.columns(disk).ok());
-    let mut stored = BTreeMap::new();
+    let mut stored = SortedMap::new();
     for columns in headers {
         stored.extend(columns);
     }

@@ -1,12 +1,12 @@
 //! State shared by all internode connections of a node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::net::Network;
 use helenus_platform::random::Random;
@@ -47,7 +47,7 @@ pub(super) struct Shared {
     pub(super) progress: ProgressTracker,
     pub(super) limits: Limits,
     pub(super) metrics: Arc<InternodeMetrics>,
-    pub(super) connections: RwLock<BTreeMap<ConnectionKey, Arc<OutboundConnection>>>,
+    pub(super) connections: RwLock<SortedMap<ConnectionKey, Arc<OutboundConnection>>>,
     /// Bytes in all queues.
     pub(super) queued_bytes: AtomicUsize,
     /// Set when a connection has queued messages without waking its task.

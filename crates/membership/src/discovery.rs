@@ -1,12 +1,12 @@
 //! Seed discovery for a node with an empty data directory: decides whether to initialize a cluster
 //! or join one, and waits until a dead member may be replaced.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use helenus_gossip::{ClusterId, HostId, SEEDS_MAX, ShadowReport};
 use helenus_platform::backoff::Backoff;
+use helenus_platform::collections::SortedSet;
 
 use crate::addresses::Seeds;
 use crate::init::init_cluster;
@@ -210,7 +210,7 @@ impl Discovery<'_> {
             return Ok(action);
         }
         let mut lists = SeedLists::from([(local, reported_seeds(seeds))]);
-        let mut queried: BTreeSet<SocketAddr> = seeds.addresses.iter().copied().collect();
+        let mut queried: SortedSet<SocketAddr> = seeds.addresses.iter().copied().collect();
         queried.insert(local);
         loop {
             for response in &report.responses {

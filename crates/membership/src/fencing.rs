@@ -9,7 +9,6 @@
 //!         id of a named node that has left its cluster while it owned no ranges
 //! ```
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,6 +26,7 @@ use helenus_gossip::{ClusterId, GossipView};
 use helenus_internode::{Internode, RejectReason, Rejection};
 use helenus_node_config::Config;
 use helenus_platform::Platform;
+use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::Disk;
 use helenus_schema::KeyspaceKind;
 
@@ -53,7 +53,7 @@ pub(crate) fn fence_peers(internode: &Internode, state: &ClusterState, view: &Go
         Some((host, Rejection { reason: Some(reason), text: fence.describe(host), epoch }))
     });
     let lost = state.lost_members.iter().filter_map(|host| state.members.get(host));
-    let mut lost: BTreeSet<SocketAddr> = lost.map(|member| member.internode_address).collect();
+    let mut lost: SortedSet<SocketAddr> = lost.map(|member| member.internode_address).collect();
     lost.retain(|address| {
         let mut users =
             state.members.active().filter(|member| member.internode_address == *address);

@@ -16,6 +16,7 @@ use helenus_gossip::{ClusterId, Conflict, ShadowReport};
 use helenus_internode::Target;
 use helenus_node_config::Config;
 use helenus_platform::Platform;
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::net::Network;
 use helenus_telemetry::Registry;
 
@@ -170,7 +171,7 @@ fn gossip_contacts(
 ) -> Vec<SocketAddr> {
     seeds.extend(peer_addresses(metadata));
     seeds.retain(|address| *address != local.internode);
-    seeds.sort_unstable();
+    seeds.sort_indirect();
     seeds.dedup();
     seeds.truncate(helenus_gossip::SEEDS_MAX);
     seeds

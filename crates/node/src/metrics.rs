@@ -3,9 +3,10 @@
 mod resources;
 mod tables;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use helenus_platform::collections::SortedMap;
 
 use crate::managed::ManagedServices;
 use crate::pools::pool_rows;
@@ -181,7 +182,7 @@ impl NodeMetrics<'_> {
         let help = "Cluster members by state and liveness, as seen by this node.";
         self.add("helenus_members", help, MetricKind::Gauge, |managed| {
             // Always present, so that a query for down members has a result.
-            let mut counts = BTreeMap::from([(("normal".to_owned(), false), 0_u64)]);
+            let mut counts = SortedMap::from([(("normal".to_owned(), false), 0_u64)]);
             for member in managed.store.metadata.state().members.active() {
                 let up = managed.membership.liveness.is_up(&member.host_id);
                 *counts.entry((member.state.to_string(), up)).or_default() += 1;
@@ -376,7 +377,7 @@ impl NodeMetrics<'_> {
                 .membership
                 .internode()
                 .map_or_else(Vec::new, |internode| internode.connections());
-            let mut reconnects_by_peer: BTreeMap<String, u64> = BTreeMap::new();
+            let mut reconnects_by_peer: SortedMap<String, u64> = SortedMap::new();
             for connection in
                 connections.iter().filter(|connection| connection.direction == Direction::Outbound)
             {

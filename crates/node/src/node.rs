@@ -43,8 +43,9 @@ use helenus_membership::{
 };
 use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::Supervisor;
-use helenus_query::{Guardrails, Services};
+use helenus_query::Services;
 use helenus_replica::{ClusterContext, LocalReplica, WriteWaitQueue};
+use helenus_request::guardrails::Guardrails;
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, Tracer};
 use helenus_transport::{EventHub, Limits, Server, ServerMetrics};

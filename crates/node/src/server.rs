@@ -1,7 +1,6 @@
 //! What only a server does: joining a cluster, serving its peers and reporting metrics. An embedded
 //! database is built without this module, and so without streaming, repair and topology operations.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use helenus_data_dir::reserve::Reserve;
 use helenus_frontend::login::superuser;
 use helenus_gossip::HostId;
 use helenus_membership::{ClusterWatcher, ShutdownReason, fencing, follow_seed_names, open_member};
+use helenus_platform::collections::SortedMap;
 use helenus_platform::net::Network;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::wait_for;
@@ -320,7 +320,7 @@ impl ManagedServices {
     }
 
     /// Returns the repair age of every member, or only that of `member`.
-    pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
+    pub fn repair_ages(&self, member: Option<HostId>) -> SortedMap<HostId, RepairAge> {
         let replication = self.replication.as_ref();
         replication.map(|replication| replication.repair.repair_ages(member)).unwrap_or_default()
     }

@@ -9,7 +9,7 @@ use helenus_coordinator::Coordinator;
 use helenus_coordinator::hints::Hints;
 use helenus_platform::io_budget::Work;
 use helenus_platform::net::Network;
-use helenus_query::Guardrails;
+use helenus_request::guardrails::Guardrails;
 use helenus_storage::Engine;
 use helenus_telemetry::Tracer;
 use helenus_transport::Limits;

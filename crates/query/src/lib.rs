@@ -5,7 +5,6 @@
 mod audit;
 mod authorize;
 mod bindings;
-pub mod config;
 mod constraint;
 pub mod ddl;
 mod deferred;
@@ -15,7 +14,6 @@ mod explain;
 mod extension;
 mod function;
 mod guardrails;
-mod internal_clients;
 mod masks;
 mod modify;
 mod number;
@@ -38,10 +36,7 @@ mod type_name;
 
 pub use authorize::{Authorizer, owns_trace, trace_owner_tag};
 pub use deferred::{Deferred, DeferredOutput, Execution};
-pub use describe::schema_script;
 pub use execution::{execute, execute_batch};
-pub use guardrails::Guardrails;
-pub use internal_clients::InternalClients;
 pub use prepared::{Prepared, STATEMENT_BYTES_MAX, prepare, statement_id};
 pub use rate_limit::PartitionRates;
 pub use request::Request;

@@ -4,9 +4,9 @@
 //! for another partition of the same slot lowers the count, and takes the slot once that is zero. A
 //! hot partition thus keeps its slot, and no partition is rejected for the requests of another.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
+use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 use helenus_storage::model::{PartitionKey, TableId, Token};
@@ -134,7 +134,7 @@ pub(crate) fn admit_writes<'a>(
     request: &Request<'_>,
     statements: impl IntoIterator<Item = (&'a Arc<ModifyPlan>, &'a Bindings<'a>)>,
 ) -> Result<()> {
-    let mut counted = BTreeSet::new();
+    let mut counted = SortedSet::new();
     for (plan, bindings) in statements {
         if Access::Write.limit(&plan.table).is_none() {
             continue;

@@ -9,6 +9,7 @@ use cql_lite::types::key::clustering::{ClusteringReader, KeyColumn};
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, partition_key};
 use helenus_platform::codec::Put;
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
 use helenus_storage::model::{
@@ -53,7 +54,7 @@ impl RowProjection {
     ) -> RowProjection {
         let sorted = |columns: &[ColumnRef]| {
             let mut sorted = columns.to_vec();
-            sorted.sort_unstable();
+            sorted.sort_indirect();
             sorted
         };
         let columns = sorted(columns);
@@ -63,7 +64,7 @@ impl RowProjection {
                 |index: usize| columns.binary_search(&ColumnRef { kind, index }).is_ok();
             let mut selected: Vec<(usize, &Column)> =
                 list.iter().enumerate().filter(|(index, _)| is_needed(*index)).collect();
-            selected.sort_by_key(|(_, column)| column.id);
+            selected.sort_indirect_by_key(|(_, column)| column.id);
             let mut slots = vec![usize::MAX; list.len()];
             for (slot, (index, _)) in selected.iter().enumerate() {
                 if let Some(entry) = slots.get_mut(*index) {

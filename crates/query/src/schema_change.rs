@@ -1,6 +1,5 @@
 //! Commits DDL statements and truncations to the metadata log.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use helenus_cluster::change::Change;
 use helenus_cluster::members::EXTENDED_CQL_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::Truncation;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::BoxFuture;
 use helenus_request::error::{Error, Result};
@@ -70,7 +70,7 @@ impl SchemaChange {
                     Plan::Ddl(statement) => {
                         let to_owned_entry =
                             |(name, nodes): (&str, usize)| (name.to_owned(), nodes);
-                        let datacenters: BTreeMap<String, usize> =
+                        let datacenters: SortedMap<String, usize> =
                             state.ring.data_centers().into_iter().map(to_owned_entry).collect();
                         let context = DdlContext {
                             keyspace: self.keyspace.as_deref(),

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use helenus_platform::memory::MemoryPool;
+use helenus_request::guardrails::Guardrails;
+use helenus_request::internal_clients::InternalClients;
 
 use helenus_auth::HashPool;
 use helenus_auth::audit::AuditSwitch;
@@ -12,11 +14,9 @@ use helenus_consensus::Paxos;
 use helenus_coordinator::Coordinator;
 use helenus_workload_stats::PartitionSampler;
 
-use super::guardrails::Guardrails;
 use super::rate_limit::PartitionRates;
 use super::select::AggregateMetrics;
 use super::source::VirtualTableProvider;
-use crate::InternalClients;
 
 /// The node services that statement execution depends on.
 #[expect(missing_docs, reason = "the types describe the fields")]

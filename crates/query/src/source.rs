@@ -3,7 +3,6 @@
 //! Virtual table rows are converted to the storage format, so statements on them are planned and
 //! executed like any other.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::functions::time::timeuuid_at;
@@ -12,6 +11,7 @@ use cql_lite::types::key::clustering::{
 };
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, partition_key, serialization};
+use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::storage_error;
 use helenus_schema::system::rows::SchemaSelection;
@@ -127,14 +127,14 @@ fn first_clustering_values(table: &Table, slices: &[PositionRange]) -> Option<Ve
 #[derive(Debug, Default)]
 struct VirtualPartition {
     static_row: Option<Vec<u8>>,
-    rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    rows: SortedMap<Vec<u8>, Vec<u8>>,
 }
 
 /// A virtual table's rows in storage order and format, with the resume position.
 #[derive(Debug)]
 pub(crate) struct VirtualTableRead {
     command: ReadCommand,
-    partitions: BTreeMap<PartitionKey, VirtualPartition>,
+    partitions: SortedMap<PartitionKey, VirtualPartition>,
     /// Resume after this partition or, if there is a position, after that row.
     resume_after: Option<(PartitionKey, Option<Slice>)>,
 }
@@ -147,7 +147,7 @@ impl VirtualTableRead {
         rows: Vec<VirtualRow>,
         resume_after: Option<(PartitionKey, Option<Slice>)>,
     ) -> Result<VirtualTableRead> {
-        let mut read = VirtualTableRead { command, partitions: BTreeMap::new(), resume_after };
+        let mut read = VirtualTableRead { command, partitions: SortedMap::new(), resume_after };
         read.extend(table, rows)?;
         Ok(read)
     }

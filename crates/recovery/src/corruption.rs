@@ -1,7 +1,6 @@
 //! Recovery from corrupt SSTables: salvages their readable blocks and repairs the lost token ranges
 //! from the other replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +15,7 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_node_config::DiskFailurePolicy;
 use helenus_platform::backoff::Backoff;
+use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::runtime::Supervisor;
 use helenus_repair::{RepairError, RepairService};
 use helenus_replica::ReplicaError;
@@ -237,7 +237,7 @@ impl CorruptionRecovery {
     }
 
     async fn run_salvage(self: Arc<Self>, tasks: Supervisor) {
-        let mut failed_at = BTreeMap::<PathBuf, (Duration, SalvageMode)>::new();
+        let mut failed_at = SortedMap::<PathBuf, (Duration, SalvageMode)>::new();
         while !tasks.is_stopping() {
             let files = self.store.engine.corrupt_sstables();
             failed_at.retain(|path, _| files.iter().any(|file| file.path == *path));
@@ -294,7 +294,7 @@ impl CorruptionRecovery {
 
     async fn run_repair(self: Arc<Self>, tasks: Supervisor) {
         let engine = &self.store.engine;
-        let mut running = BTreeMap::<TableId, Task>::new();
+        let mut running = SortedMap::<TableId, Task>::new();
         let mut backoff = REPAIR_BACKOFF;
         while !tasks.is_stopping() {
             let mut has_failed = false;
@@ -359,14 +359,14 @@ impl CorruptionRecovery {
         if engine.has_pending_cleanup(table)? {
             return Ok(Some("the cleanup of the lost ranges".to_owned()));
         }
-        let mut by_sources = BTreeMap::<(Vec<HostId>, bool), Vec<(Token, Token)>>::new();
-        let mut down = BTreeSet::new();
+        let mut by_sources = SortedMap::<(Vec<HostId>, bool), Vec<(Token, Token)>>::new();
+        let mut down = SortedSet::new();
         let mut has_unreplicated = false;
         for range in split(&self.store.metadata, placement, &engine.incomplete_ranges(table)) {
             let peers = range.peers.iter().map(|node| node.host_id);
             let mut sources: Vec<HostId> =
                 peers.filter(|host| self.locator.is_member_up(host)).collect();
-            sources.sort_unstable();
+            sources.sort_indirect();
             let mut available = sources.clone();
             available.retain(|host| self.repair.is_available(host));
             if !available.is_empty() && !range.may_miss_write(&placement.factors, &available) {

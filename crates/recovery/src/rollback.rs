@@ -7,7 +7,6 @@
 //! 2. catches up with the metadata log, and rejects client statements meanwhile;
 //! 3. waits until the recovery of incomplete ranges has repaired every table.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,6 +25,7 @@ use helenus_data_dir::run_history::{CATCHING_UP, RollbackPhase, SOLE_VOTER};
 use helenus_data_dir::store::LocalStore;
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, DurableProgress, Internode, Rpc, Target, Verb, VerbRegistry};
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::any_notified;
 use helenus_replica::ReplicaError;
@@ -91,7 +91,7 @@ pub struct RollbackRecovery {
     /// The highest metadata epoch that a peer has seen this node reach.
     pub seen_epoch: AtomicU64,
     /// The members whose record this run has checked.
-    pub checked: Mutex<BTreeSet<HostId>>,
+    pub checked: Mutex<SortedSet<HostId>>,
     /// Whether a rollback is known that `withdraw` has not handled yet.
     pub must_withdraw: Mutex<bool>,
 }
@@ -119,9 +119,9 @@ impl RollbackRecovery {
 
     /// Returns the peers that have not responded yet. Stale metadata may lack some, or have their
     /// former addresses.
-    fn unchecked_peers(&self) -> BTreeMap<HostId, SocketAddr> {
+    fn unchecked_peers(&self) -> SortedMap<HostId, SocketAddr> {
         let state = self.store.metadata.state();
-        let mut peers = BTreeMap::new();
+        let mut peers = SortedMap::new();
         for member in state.members.active() {
             peers.insert(member.host_id, member.internode_address);
         }
@@ -270,7 +270,7 @@ impl RollbackRecovery {
         }
         let state = self.store.metadata.state();
         let tracker = self.internode.progress();
-        let mut peers = BTreeMap::new();
+        let mut peers = SortedMap::new();
         for member in state.members.active() {
             peers.insert(member.host_id, tracker.reported_by(&member.host_id));
         }

@@ -33,7 +33,6 @@ mod session;
 mod state_file;
 mod table_ranges;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,6 +50,7 @@ use helenus_internode::{Encoded, Internode, Payload, Rpc, Target};
 use helenus_jobs::activity::{Activity, ActivityLog};
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::BoxFuture;
@@ -106,7 +106,7 @@ pub struct RepairScope {
     /// Limits the repair to the ring range `(start, end]`, which may wrap around.
     pub token_range: Option<(i64, i64)>,
     /// Limits the repair to these replicas and this node.
-    pub hosts: Option<BTreeSet<HostId>>,
+    pub hosts: Option<SortedSet<HostId>>,
     /// Omits the replicas that are not [available](RepairService::is_available) instead of failing.
     pub force: bool,
     /// Compares all data, even what an earlier repair has covered.
@@ -234,7 +234,7 @@ pub struct RepairService {
     /// The highest of this node's sequence numbers that a peer has reported.
     reported_sequence: AtomicU64,
     sequence_reported: Signal,
-    first_seen: Mutex<BTreeMap<TableId, FirstSeen>>,
+    first_seen: Mutex<SortedMap<TableId, FirstSeen>>,
     unresponsive: UnresponsivePeers,
 }
 
@@ -387,9 +387,9 @@ impl RepairService {
 
     /// Returns the repair age of each member that shares a range with another replica, or only that
     /// of `member`.
-    pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
+    pub fn repair_ages(&self, member: Option<HostId>) -> SortedMap<HostId, RepairAge> {
         let state = self.metadata().state();
-        let mut ages: BTreeMap<HostId, RepairAge> = BTreeMap::new();
+        let mut ages: SortedMap<HostId, RepairAge> = SortedMap::new();
         for keyspace in state.user_keyspaces() {
             let tables: TableSet = keyspace.stored_tables().map(|table| table.id).collect();
             for mut range in replicated_ranges(self, &state, keyspace) {
@@ -422,7 +422,7 @@ impl RepairService {
     /// Returns the repair age of each table that has more than one replica.
     pub fn table_repair_ages(&self) -> Vec<RepairAge> {
         let state = self.metadata().state();
-        let mut ages = BTreeMap::new();
+        let mut ages = SortedMap::new();
         for keyspace in state.user_keyspaces() {
             let tables: TableSet = keyspace.stored_tables().map(|table| table.id).collect();
             let ranges = replicated_ranges(self, &state, keyspace);

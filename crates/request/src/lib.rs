@@ -1,10 +1,12 @@
-//! The context, client identity and errors of a request, which every layer shares.
+//! The context, client identity, guardrails and errors of a request, which every layer shares.
 //!
 //! The constants are the versions that a node reports to its clients.
 
 pub mod context;
 pub mod error;
+pub mod guardrails;
 pub mod identity;
+pub mod internal_clients;
 pub mod service_level;
 
 /// The Cassandra release reported to clients. Drivers use it to select their schema queries.

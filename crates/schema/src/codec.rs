@@ -1,13 +1,13 @@
 //! Validation and field adapters for the derived encoding of schema changes.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
 use cql_lite::types::{CqlType, UdtType};
 use helenus_encoding::{self as encoding, EncodeResult};
 use helenus_platform::codec::{CodecError, Reader};
+use helenus_platform::collections::SortedMap;
 use minicbor::bytes::ByteSlice;
 use minicbor::decode::Error;
 use minicbor::encode::Write;
@@ -118,7 +118,7 @@ pub(super) mod extensions {
     use super::*;
 
     pub(crate) fn encode<W: Write>(
-        extensions: &BTreeMap<String, Vec<u8>>,
+        extensions: &SortedMap<String, Vec<u8>>,
         encoder: &mut Encoder<W>,
         _: &mut impl Sized,
     ) -> EncodeResult<W> {
@@ -132,8 +132,8 @@ pub(super) mod extensions {
     pub(crate) fn decode(
         decoder: &mut Decoder<'_>,
         _: &mut impl Sized,
-    ) -> Result<BTreeMap<String, Vec<u8>>, Error> {
-        let mut extensions = BTreeMap::new();
+    ) -> Result<SortedMap<String, Vec<u8>>, Error> {
+        let mut extensions = SortedMap::new();
         for entry in decoder.map_iter::<String, &ByteSlice>()? {
             let (name, value) = entry?;
             extensions.insert(name, copy_bounded(value, EXTENSION_BYTES_MAX)?);

@@ -1,11 +1,10 @@
 //! Keyspace definitions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
+use helenus_platform::collections::{PersistentMap, SortedMap};
 use helenus_storage::model::KeyspaceId;
-use helenus_storage::persistent_map::PersistentMap;
 use minicbor::{Decode, Encode};
 
 use super::annotation::Annotations;
@@ -32,7 +31,7 @@ pub enum KeyspaceKind {
 pub struct KeyspaceOptions {
     /// The replication options, including the strategy's fully qualified Java name under `class`.
     #[n(0)]
-    pub replication: BTreeMap<String, String>,
+    pub replication: SortedMap<String, String>,
     /// Stored for compatibility. Helenus always writes to the commit log.
     #[n(1)]
     pub durable_writes: bool,
@@ -42,12 +41,12 @@ pub struct KeyspaceOptions {
     /// The texts of the keyspace's types by type name, if there are any. They are not part of the
     /// types, which every table that uses them embeds. Requires feature level 3.
     #[n(3)]
-    pub type_annotations: Option<BTreeMap<String, Annotations>>,
+    pub type_annotations: Option<SortedMap<String, Annotations>>,
 }
 
 impl KeyspaceOptions {
     /// Creates the options of a keyspace without comments or security labels.
-    pub fn new(replication: BTreeMap<String, String>, durable_writes: bool) -> KeyspaceOptions {
+    pub fn new(replication: SortedMap<String, String>, durable_writes: bool) -> KeyspaceOptions {
         KeyspaceOptions { replication, durable_writes, annotations: None, type_annotations: None }
     }
 }

@@ -12,6 +12,7 @@ mod column;
 mod compact;
 mod constraint;
 mod derived;
+pub mod describe;
 mod error;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
@@ -35,8 +36,8 @@ mod view_tests;
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
+use helenus_platform::collections::PersistentMap;
 use helenus_storage::model::{KeyspaceId, TableId};
-use helenus_storage::persistent_map::PersistentMap;
 
 use error::Result;
 use totals::Totals;

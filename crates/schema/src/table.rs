@@ -1,9 +1,8 @@
 //! Table definitions: columns, options and dropped columns.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use cql_lite::ast::AnnotationKind;
 use helenus_encoding as encoding;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 use minicbor::{Decode, Encode};
 
@@ -75,10 +74,10 @@ pub struct Table {
     pub indexes: Vec<Index>,
     /// The masks of existing columns.
     #[n(10)]
-    pub masks: BTreeMap<ColumnId, ColumnMask>,
+    pub masks: SortedMap<ColumnId, ColumnMask>,
     /// Dropped columns by name, including those that were added again.
     #[n(11)]
-    pub dropped: BTreeMap<String, DroppedColumn>,
+    pub dropped: SortedMap<String, DroppedColumn>,
     /// The id to assign to the next new column.
     #[n(12)]
     pub next_column_id: u32,
@@ -96,7 +95,7 @@ pub struct Table {
     pub compact: Option<CompactLayout>,
     /// The constraints of existing columns, if there are any. Requires feature level 3.
     #[cbor(n(17), decode_with = "encoding::strict")]
-    pub constraints: Option<BTreeMap<ColumnId, Vec<ColumnConstraint>>>,
+    pub constraints: Option<SortedMap<ColumnId, Vec<ColumnConstraint>>>,
     /// The table's security label and the texts of its columns, if there are any. Requires feature
     /// level 3.
     #[n(18)]
@@ -128,8 +127,8 @@ impl Table {
             regulars: Vec::new(),
             options,
             indexes: Vec::new(),
-            masks: BTreeMap::new(),
-            dropped: BTreeMap::new(),
+            masks: SortedMap::new(),
+            dropped: SortedMap::new(),
             next_column_id: 1,
             counter: false,
             source: TableSource::Stored,
@@ -252,7 +251,7 @@ impl Table {
 
     /// Returns the storage engine's configuration for this table.
     pub fn engine_options(&self) -> helenus_storage::TableOptions {
-        let column_ids: BTreeSet<ColumnId> = self.columns().map(|column| column.id).collect();
+        let column_ids: SortedSet<ColumnId> = self.columns().map(|column| column.id).collect();
         let drops = self.dropped.values().map(|dropped| ColumnDrop {
             column: dropped.column.id,
             // A counter column cannot be added again, so all of its cells can be purged.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cql_lite::types::UdtType;
 use helenus_encoding as encoding;
-use helenus_storage::persistent_map::PersistentMap;
+use helenus_platform::collections::PersistentMap;
 use md5::{Digest, Md5};
 
 use super::change::{Change, KeyspaceDefinition};

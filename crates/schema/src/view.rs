@@ -13,7 +13,6 @@
 //!   more component before its terminator: the base partition key, as a blob.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -24,10 +23,10 @@ use cql_lite::types::names::maybe_quote;
 use cql_lite::types::order::{compare, equal};
 use cql_lite::types::{CqlType, partition_key, serialization};
 use helenus_encoding as encoding;
+use helenus_platform::collections::{IndirectSort, PersistentMap, SortedMap, SortedSet};
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::position::POSITION_BYTES_MAX;
 use helenus_storage::model::{ColumnId, TableId};
-use helenus_storage::persistent_map::PersistentMap;
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use smallvec::SmallVec;
@@ -542,8 +541,8 @@ fn decode_clustering(
 /// The mappings of all views in a schema.
 #[derive(Debug, Default)]
 pub(crate) struct Views {
-    by_id: BTreeMap<TableId, Arc<ViewMapping>>,
-    by_base: BTreeMap<TableId, Vec<Arc<ViewMapping>>>,
+    by_id: SortedMap<TableId, Arc<ViewMapping>>,
+    by_base: SortedMap<TableId, Vec<Arc<ViewMapping>>>,
 }
 
 impl Views {
@@ -559,7 +558,7 @@ impl Views {
                 ids.push(*entry.key);
             }
         }
-        ids.sort_unstable();
+        ids.sort_indirect();
         ids.dedup();
 
         let mut views = Views::default();
@@ -593,10 +592,10 @@ impl Table {
     /// Returns this view with the current names, types and masks of the columns of `base`, and with
     /// its new regular columns if the view selects `*`. Returns `None` if a key column is missing.
     pub(crate) fn following_base(&self, base: &Table) -> Option<Table> {
-        let base_columns: BTreeMap<ColumnId, &Column> =
+        let base_columns: SortedMap<ColumnId, &Column> =
             base.columns().map(|column| (column.id, column)).collect();
         let mut view = self.clone();
-        let mut renames = BTreeMap::new();
+        let mut renames = SortedMap::new();
         for column in view.partition_key.iter_mut().chain(&mut view.clustering) {
             let source = base_columns.get(&column.id)?;
             column.ty = source.ty.clone();
@@ -615,8 +614,8 @@ impl Table {
         }
         let includes_all_columns = definition.includes_all_columns;
 
-        let key: BTreeSet<ColumnId> = self.primary_key().map(|column| column.id).collect();
-        let regulars: BTreeSet<ColumnId> = self.regulars.iter().map(|column| column.id).collect();
+        let key: SortedSet<ColumnId> = self.primary_key().map(|column| column.id).collect();
+        let regulars: SortedSet<ColumnId> = self.regulars.iter().map(|column| column.id).collect();
         let is_regular =
             |id: &ColumnId| regulars.contains(id) || (includes_all_columns && !key.contains(id));
         view.regulars = base.regulars.iter().filter(|c| is_regular(&c.id)).cloned().collect();

@@ -1,6 +1,6 @@
 //! The target of a stream: requests files, stages and commits them, and handles failures.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,6 +11,7 @@ use helenus_gossip::HostId;
 use helenus_internode::{Call, Direction, Encoded, Internode, RequestError, Target};
 use helenus_jobs::activity::{ActivityGuard, ActivityState};
 use helenus_jobs::task::Task;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::io_budget::Work;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::outbox::QueueId;
@@ -256,7 +257,7 @@ impl StreamService {
         source: HostId,
         keyspace: KeyspaceId,
         tokens: &'a [(Token, Token)],
-    ) -> BoxFuture<'a, Result<BTreeMap<TableId, u64>>> {
+    ) -> BoxFuture<'a, Result<SortedMap<TableId, u64>>> {
         Box::pin(async move {
             let (internode, target) = self.resolve(source)?;
             let epoch = self.context.metadata().state().epoch;

@@ -1,12 +1,12 @@
 //! The source of a stream: serves the chunks of exported SSTables, in sequence.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
 use helenus_internode::{Caller, Direction, Encoded, Failure, Responder, Served};
 use helenus_jobs::activity::{ActivityGuard, ActivityLog, ActivityState};
+use helenus_platform::collections::SortedMap;
 use helenus_platform::io_budget::Work;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
@@ -43,12 +43,12 @@ pub(super) struct StreamSender {
     runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
     reports: Arc<ActivityLog<StreamReport>>,
-    sessions: Mutex<BTreeMap<SessionId, SessionSlot>>,
+    sessions: Mutex<SortedMap<SessionId, SessionSlot>>,
     /// Notified when a session starts, ends or becomes ready for its next chunk.
     sessions_changed: Signal,
     bytes_sent: Arc<Counter>,
     /// A ring epoch, and the bytes sent to each peer during it.
-    bytes_by_peer: Mutex<(u64, BTreeMap<HostId, u64>)>,
+    bytes_by_peer: Mutex<(u64, SortedMap<HostId, u64>)>,
 }
 
 struct SessionSlot {
@@ -421,7 +421,7 @@ impl StreamSender {
         let ring_epoch = self.context.metadata().ring_epoch();
         let mut by_peer = self.bytes_by_peer.lock();
         if by_peer.0 < ring_epoch {
-            *by_peer = (ring_epoch, BTreeMap::new());
+            *by_peer = (ring_epoch, SortedMap::new());
         }
         *by_peer.1.entry(peer).or_default() += bytes;
     }

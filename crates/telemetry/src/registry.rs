@@ -3,9 +3,9 @@
 //! Names start with `helenus_`, end with their unit (`_seconds`, `_bytes`) and, for counters, with
 //! `_total`. Registering a name again with different labels adds a series to its family.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
 use crate::metric::{Counter, Gauge, LatencyHistogram};
@@ -40,7 +40,7 @@ pub(crate) struct Family {
 /// The metric families of a node, by name.
 #[derive(Default)]
 pub struct Registry {
-    pub(crate) families: Mutex<BTreeMap<&'static str, Family>>,
+    pub(crate) families: Mutex<SortedMap<&'static str, Family>>,
 }
 
 impl std::fmt::Debug for Registry {
@@ -60,6 +60,16 @@ impl Registry {
         let counter = Arc::new(Counter::default());
         self.add(name, help, MetricKind::Counter, MetricSource::Counter(labels, counter.clone()));
         counter
+    }
+
+    /// Returns the sum of the counters with this name, if there are any, without rendering all metrics.
+    pub fn counter_total(&self, name: &str) -> Option<u64> {
+        let families = self.families.lock();
+        let values = families.get(name)?.sources.iter().map(|source| match source {
+            MetricSource::Counter(_, counter) => Some(counter.get()),
+            _ => None,
+        });
+        values.sum()
     }
 
     /// Registers and returns a gauge.

@@ -5,7 +5,7 @@
 //! different ring, with replicas that have no data; such operations complete together or in another
 //! order. Nothing completes during an ownership transition.
 
-use std::collections::BTreeSet;
+use helenus_platform::collections::SortedSet;
 
 use crate::coverage::new_replicas_have_data;
 use crate::error::Result;
@@ -47,7 +47,7 @@ pub(crate) fn completion_changes(
             .with_changes(state.epoch + 1, ProposalId([0; 16]), &changes)
             .map_err(MetadataError::State)?;
         let is_forced = group.iter().any(|(operation, _)| operation.is_forced);
-        let skipped = if is_forced { down_receivers(state, is_up) } else { BTreeSet::new() };
+        let skipped = if is_forced { down_receivers(state, is_up) } else { SortedSet::new() };
         if next_state.ring.members().is_empty()
             || !new_replicas_have_data(state, &next_state, &skipped)
         {
@@ -138,8 +138,8 @@ pub(crate) fn empty_target_data_center(
 }
 
 /// Returns the normal members that are suspended and down.
-fn down_receivers(state: &ClusterState, is_up: &impl Fn(&HostId) -> bool) -> BTreeSet<HostId> {
-    let mut hosts = BTreeSet::clone(&state.suspended);
+fn down_receivers(state: &ClusterState, is_up: &impl Fn(&HostId) -> bool) -> SortedSet<HostId> {
+    let mut hosts = SortedSet::clone(&state.suspended);
     hosts.retain(|host| {
         state.members.get(host).is_some_and(|member| member.state == MemberState::Normal)
             && !is_up(host)

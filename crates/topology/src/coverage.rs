@@ -1,9 +1,8 @@
 //! Safety checks for range movements: that new replicas hold all acknowledged writes, and that
 //! former replicas no longer serve reads.
 
-use std::collections::BTreeSet;
-
 use helenus_gossip::HostId;
+use helenus_platform::collections::SortedSet;
 
 use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_cluster::quorums::{quorum, stale_replicas};
@@ -18,7 +17,7 @@ use helenus_cluster::state::ClusterState;
 pub(crate) fn new_replicas_have_data(
     before: &ClusterState,
     after: &ClusterState,
-    skipped: &BTreeSet<HostId>,
+    skipped: &SortedSet<HostId>,
 ) -> bool {
     let local_host = HostId::NIL;
     after.user_keyspaces().all(|keyspace| {
@@ -121,8 +120,8 @@ pub(crate) fn is_transition_complete(
             let old_replicas = old.replicas(token);
             let new_replicas = new.replicas(token);
             let replica_set = |replicas: &Replicas| replicas.natural.iter().copied().collect();
-            let old_set: BTreeSet<NodeIndex> = replica_set(old_replicas);
-            let new_set: BTreeSet<NodeIndex> = replica_set(new_replicas);
+            let old_set: SortedSet<NodeIndex> = replica_set(old_replicas);
+            let new_set: SortedSet<NodeIndex> = replica_set(new_replicas);
             if old_set == new_set {
                 return true;
             }

@@ -4,7 +4,6 @@
 //! Every decision is derived from the cluster state, so a new leader continues where the previous
 //! one stopped.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use helenus_consensus::PaxosRepair;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next};
+use helenus_platform::collections::SortedMap;
 use helenus_replica::ClusterContext;
 
 use crate::completion::completion_changes;
@@ -29,7 +29,7 @@ pub(crate) struct Leader<'a> {
     paxos: &'a PaxosRepair,
     bootstrap_timeout: Duration,
     /// The time since which each joining member has been down, as observed by this leader.
-    down_since: BTreeMap<HostId, Duration>,
+    down_since: SortedMap<HostId, Duration>,
     /// The state, and the version of the metadata's signal, at the start of the last step.
     state: Arc<ClusterState>,
     version: u64,
@@ -83,7 +83,14 @@ impl<'a> Leader<'a> {
     pub(crate) fn new(paxos: &'a PaxosRepair, bootstrap_timeout: Duration) -> Leader<'a> {
         let context = &paxos.cluster;
         let state = context.metadata().state();
-        Leader { context, paxos, bootstrap_timeout, down_since: BTreeMap::new(), state, version: 0 }
+        Leader {
+            context,
+            paxos,
+            bootstrap_timeout,
+            down_since: SortedMap::new(),
+            state,
+            version: 0,
+        }
     }
 
     async fn advance(&mut self, state: &Arc<ClusterState>) -> Result<()> {

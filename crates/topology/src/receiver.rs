@@ -9,7 +9,6 @@
 //! were planned without the receiver. No acknowledged write can miss both the stream and the
 //! receiver, unless a quorum of the future replicas has it anyway.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,6 +25,7 @@ use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::signal::wait_for;
 use helenus_repair::RepairService;
 use helenus_replica::ClusterContext;
@@ -98,7 +98,7 @@ impl Route {
 }
 
 /// The estimated bytes of the non-empty tables on each source of a route.
-type TableSizes = BTreeMap<HostId, BTreeMap<TableId, u64>>;
+type TableSizes = SortedMap<HostId, SortedMap<TableId, u64>>;
 
 /// The ranges of one keyspace that have the same sources.
 struct RangeGroup {
@@ -111,7 +111,7 @@ struct RangeGroup {
 #[derive(Default)]
 struct Plan {
     /// Groups by their first source.
-    groups: BTreeMap<Option<HostId>, Vec<RangeGroup>>,
+    groups: SortedMap<Option<HostId>, Vec<RangeGroup>>,
     /// Why some ranges have no group.
     error: Option<TopologyError>,
     ranges_total: u64,
@@ -141,7 +141,7 @@ pub(crate) struct RangeReceiver {
     /// How long to wait for a giver that is down.
     giver_timeout: Duration,
     /// The monotonic time at which each giver was first found down.
-    givers_down_since: Mutex<BTreeMap<HostId, Duration>>,
+    givers_down_since: Mutex<SortedMap<HostId, Duration>>,
     /// Collects the progress of all attempts, and keeps the reason of the last failure.
     task: Mutex<Option<Task>>,
     pub(crate) stats: StreamingStats,
@@ -182,7 +182,7 @@ impl RangeReceiver {
         rebuild: Option<&TopologyOperation>,
     ) -> Result<()> {
         self.givers_down_since.lock().retain(|host, _| !self.context.is_up(host));
-        let mut incomplete = BTreeSet::new();
+        let mut incomplete = SortedSet::new();
         let plan = self.plan(state, rebuild, &incomplete);
         if plan.groups.is_empty() && plan.error.is_none() {
             return Ok(());
@@ -216,18 +216,18 @@ impl RangeReceiver {
         &self,
         state: &Arc<ClusterState>,
         rebuild: Option<&TopologyOperation>,
-        incomplete: &BTreeSet<HostId>,
+        incomplete: &SortedSet<HostId>,
     ) -> Plan {
         let host = self.context.metadata().host_id();
         let is_up = |h: &HostId| self.context.is_up(h);
         let mut plan = Plan::default();
-        let mut assigned_widths = BTreeMap::<HostId, u128>::new();
+        let mut assigned_widths = SortedMap::<HostId, u128>::new();
         for keyspace in state.user_keyspaces().filter(|k| k.stored_tables().next().is_some()) {
             let locator = &self.context.locator;
             let Ok(placement) = &locator.placement(state, keyspace.id) else { continue };
             let key =
                 CheckpointKey { keyspace: keyspace.id, host, rebuild: rebuild.map(|op| op.id) };
-            let mut routes: BTreeMap<Route, Vec<(Token, Token)>> = BTreeMap::new();
+            let mut routes: SortedMap<Route, Vec<(Token, Token)>> = SortedMap::new();
             let ends = placement.end_tokens().chain(state.checkpoints.end_tokens(&key));
             for (first, last) in split_tokens(ends) {
                 let replicas = placement.replicas(last.0);

@@ -1,8 +1,6 @@
 //! Starts the operations in which this node gains or gives up tokens: its join, and weight changes.
 //! Each is divided into [steps](token_steps).
 
-use std::collections::BTreeMap;
-
 use helenus_cluster::change::{Change, ProposalId};
 use helenus_cluster::config::TokenConfig;
 use helenus_cluster::error::{MembershipError, MetadataError, StateError};
@@ -14,6 +12,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::token_steps;
 use helenus_config::units::format_rounded_size;
 use helenus_gossip::HostId;
+use helenus_platform::collections::SortedMap;
 use helenus_request::error::Error;
 
 use crate::disk_usage::ClusterUsage;
@@ -163,7 +162,7 @@ fn added_bytes(
     state: &ClusterState,
     member: &Member,
     usage: &ClusterUsage,
-) -> Result<BTreeMap<HostId, u64>, MetadataError> {
+) -> Result<SortedMap<HostId, u64>, MetadataError> {
     let changes = [Change::PutMember(member.clone())];
     let next_state = state.with_changes(state.epoch + 1, ProposalId::default(), &changes)?;
     let before = usage.incoming_bytes(state)?;

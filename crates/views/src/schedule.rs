@@ -7,7 +7,6 @@
 //! changed or expired since the last one amount to a tenth of the view. Each node extrapolates
 //! that from its own share of the ring.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use helenus_cluster::view_build::{ScanKind, ViewBuild, ViewScan};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::views::ScanReplicas;
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::SortedMap;
 use helenus_schema::ViewMapping;
 use helenus_storage::Engine;
 use helenus_storage::model::{TableId, TokenRanges};
@@ -120,7 +120,7 @@ struct Expiries {
     sweep_epoch: u64,
     kept: u64,
     /// The numbers of pointers by rounded time, in seconds since the Unix epoch.
-    counts: BTreeMap<i64, u64>,
+    counts: SortedMap<i64, u64>,
 }
 
 impl Expiries {
@@ -399,7 +399,7 @@ pub(crate) fn is_fruitful(sweep: &ViewScan) -> bool {
 /// The trackers of all views.
 #[derive(Default)]
 pub(crate) struct Schedule {
-    trackers: BTreeMap<TableId, Tracker>,
+    trackers: SortedMap<TableId, Tracker>,
 }
 
 impl Schedule {

@@ -1,6 +1,5 @@
 //! The [`ViewService`]: starts this node's jobs when the metadata changes or work becomes due.
 
-use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +17,7 @@ use helenus_coordinator::Coordinator;
 use helenus_jobs::WARNING_INTERVAL;
 use helenus_jobs::task::TaskRegistry;
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::SortedSet;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_replica::LocalReplica;
 use helenus_storage::model::{TableId, Token};
@@ -84,7 +84,7 @@ enum JobId {
 
 #[derive(Default)]
 struct RunningJobs<'a> {
-    running: BTreeSet<JobId>,
+    running: SortedSet<JobId>,
     futures: FuturesUnordered<BoxFuture<'a, JobId>>,
 }
 

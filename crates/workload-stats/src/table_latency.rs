@@ -6,10 +6,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Cache};
+use helenus_platform::collections::PersistentMap;
 use helenus_platform::counter::Counter;
 use helenus_platform::histogram::{BucketCounts, DecayedSnapshot, DecayingHistogram};
 use helenus_storage::model::TableId;
-use helenus_storage::persistent_map::PersistentMap;
 use helenus_telemetry::OperationType;
 
 /// The tables that a request accesses.

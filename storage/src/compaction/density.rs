@@ -1,6 +1,6 @@
 //! SSTable density: file size divided by the fraction of the token ring that the file covers.
 
-use std::collections::BTreeMap;
+use helenus_platform::collections::{IndirectSort, SortedMap};
 
 use super::strategy::Candidate;
 
@@ -11,7 +11,7 @@ const RUN_SKEW_MAX: f64 = 2.0;
 
 /// Returns the density of each candidate's run, or its own if that is very different.
 pub(super) fn run_densities(candidates: &[Candidate]) -> Vec<f64> {
-    let mut runs = BTreeMap::new();
+    let mut runs = SortedMap::new();
     for candidate in candidates {
         let (bytes, fraction) = runs.entry(candidate.log_interval).or_insert((0.0, 0.0));
         *bytes += candidate.file_bytes as f64;
@@ -36,7 +36,7 @@ pub(super) fn density(candidate: &Candidate) -> f64 {
 pub(super) fn merged_density(candidates: &[&Candidate]) -> f64 {
     let mut spans: Vec<(i64, i64)> =
         candidates.iter().map(|c| (c.token_min.0, c.token_max.0)).collect();
-    spans.sort_unstable();
+    spans.sort_indirect();
     let mut covered_fraction = 0.0;
     let mut current_span: Option<(i64, i64)> = None;
     for (start, end) in spans {

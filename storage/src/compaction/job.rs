@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::io_budget::Work;
 
 use super::expiry::shadowed_timestamp_max;
@@ -71,7 +72,7 @@ impl CompactionJob {
         let full_plans_before = compactions.full_plans;
         let PlannedCompaction { mut plan, inputs, space_error } =
             CompactionPlanner::new(shared, table).next(compactions)?;
-        plan.inputs.sort_unstable();
+        plan.inputs.sort_indirect();
         compactions.compacting_sstables.extend(&plan.inputs);
         let files = inputs.iter().map(Arc::as_ref);
         let total_remaining = shared.disk_space.compacting_bytes.clone();

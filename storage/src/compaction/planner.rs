@@ -2,13 +2,13 @@
 
 use std::cell::LazyCell;
 use std::cell::OnceCell;
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::{IndirectSort, SortedSet};
 
 use super::disk_space::{DiskSpace, select_fitting};
 use super::expiry::{
@@ -147,7 +147,7 @@ impl<'a> CompactionPlanner<'a> {
             else {
                 break rejected_plan.or_else(|| self.cleanup_blocked_on_space(&available))?;
             };
-            let planned_inputs: BTreeSet<SsTableId> = plan.inputs.iter().copied().collect();
+            let planned_inputs: SortedSet<SsTableId> = plan.inputs.iter().copied().collect();
             limit_row_versions(&mut plan, &available, self.readable_row_bytes);
             let fit_result = self.disk_space.trim_plan_to_fit(self.table, &mut plan, &available);
             let has_running_compactions = !compactions.running.is_empty();
@@ -155,7 +155,7 @@ impl<'a> CompactionPlanner<'a> {
             match (fit_result, requested) {
                 (Ok(()), requested) => {
                     if let Some(requested) = requested {
-                        let kept = BTreeSet::from_iter(&plan.inputs);
+                        let kept = SortedSet::from_iter(&plan.inputs);
                         requested.exclude(|id| planned_inputs.contains(&id) && !kept.contains(&id));
                     }
                     break (plan, None);
@@ -182,7 +182,7 @@ impl<'a> CompactionPlanner<'a> {
         let Some(state) = state.tables.get(&self.table.id) else { return Vec::new() };
         let mut files = files.to_vec();
         files.retain(|file| state.needs_cleanup(file.id()));
-        files.sort_by_key(|file| file.file_bytes());
+        files.sort_indirect_by_key(|file| file.file_bytes());
         files
     }
 
@@ -629,7 +629,7 @@ pub(super) fn find_sstables<'f>(
     files: &[&'f Arc<SsTable>],
     ids: &[SsTableId],
 ) -> impl Iterator<Item = &'f Arc<SsTable>> {
-    let ids: BTreeSet<SsTableId> = ids.iter().copied().collect();
+    let ids: SortedSet<SsTableId> = ids.iter().copied().collect();
     ids.into_iter().filter_map(move |id| {
         let index = files.binary_search_by_key(&id, |file| file.id()).ok()?;
         Some(files[index])
@@ -696,7 +696,7 @@ fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>], readable_ro
     if deepest.is_none_or(|(_, bytes)| bytes <= bytes_max) {
         return;
     }
-    let selected = BTreeSet::from_iter(select_fitting(files, bytes_max));
+    let selected = SortedSet::from_iter(select_fitting(files, bytes_max));
     // None are selected if no two overlap, and then no row has several versions.
     if selected.is_empty() || selected.len() == plan.inputs.len() {
         return;

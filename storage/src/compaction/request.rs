@@ -6,7 +6,7 @@
 //! deleted separately. Flushed SSTables span the whole ring and would join all groups into one; if
 //! they are a small fraction of the data, they are first split at shard boundaries.
 
-use std::collections::BTreeSet;
+use helenus_platform::collections::{IndirectSort, SortedSet};
 
 use super::shards::shard_for_token;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
@@ -23,7 +23,7 @@ pub(crate) enum CompactionScope {
     /// SSTables that intersect the token range `(start, end]`, which wraps around the ring if `end
     /// <= start`. A range that starts at the minimum token includes it.
     Tokens(Token, Token),
-    Files(BTreeSet<SsTableId>),
+    Files(SortedSet<SsTableId>),
 }
 
 impl CompactionScope {
@@ -49,9 +49,9 @@ pub(crate) struct CompactionRequest {
     /// Reason assigned to the request's plans.
     reason: Reason,
     /// SSTables still to be merged; `None` until the first `refresh`.
-    remaining: Option<BTreeSet<SsTableId>>,
+    remaining: Option<SortedSet<SsTableId>>,
     /// Subset of `remaining` produced by splitting.
-    split_outputs: BTreeSet<SsTableId>,
+    split_outputs: SortedSet<SsTableId>,
 }
 
 impl CompactionRequest {
@@ -60,19 +60,19 @@ impl CompactionRequest {
             scope,
             reason: Reason::Manual,
             remaining: None,
-            split_outputs: BTreeSet::new(),
+            split_outputs: SortedSet::new(),
         }
     }
 
     /// Creates a request that executes a strategy's plan one group at a time.
     pub(crate) fn from_plan(plan: &Plan) -> CompactionRequest {
-        let files: BTreeSet<SsTableId> = plan.inputs.iter().copied().collect();
+        let files: SortedSet<SsTableId> = plan.inputs.iter().copied().collect();
         let scope = CompactionScope::Files(files.clone());
         CompactionRequest {
             scope,
             reason: plan.reason,
             remaining: Some(files),
-            split_outputs: BTreeSet::new(),
+            split_outputs: SortedSet::new(),
         }
     }
 
@@ -100,12 +100,12 @@ impl CompactionRequest {
     }
 
     /// Resolves the inputs on the first call, and forgets inputs that no longer exist.
-    pub(crate) fn refresh(&mut self, available: &[Candidate], busy: &BTreeSet<SsTableId>) {
+    pub(crate) fn refresh(&mut self, available: &[Candidate], busy: &SortedSet<SsTableId>) {
         let scope = &self.scope;
         let remaining = self.remaining.get_or_insert_with(|| {
             available.iter().filter(|file| scope.includes(file)).map(|file| file.id).collect()
         });
-        let available: BTreeSet<SsTableId> = available.iter().map(|file| file.id).collect();
+        let available: SortedSet<SsTableId> = available.iter().map(|file| file.id).collect();
         remaining.retain(|id| busy.contains(id) || available.contains(id));
     }
 
@@ -135,7 +135,7 @@ impl CompactionRequest {
     fn next_group<'a>(&self, available: &'a [Candidate]) -> Vec<&'a Candidate> {
         let mut files: Vec<&Candidate> =
             available.iter().filter(|file| self.includes_input(file.id)).collect();
-        files.sort_by_key(|file| file.token_min);
+        files.sort_indirect_by_key(|file| file.token_min);
         let mut end = Token(i64::MIN);
         let group_end = files.iter().enumerate().position(|(index, file)| {
             let is_disjoint = index > 0 && file.token_min > end;
@@ -168,7 +168,7 @@ impl CompactionRequest {
 
     /// Returns whether all inputs have been merged.
     pub(crate) fn is_done(&self) -> bool {
-        self.remaining.as_ref().is_some_and(BTreeSet::is_empty)
+        self.remaining.as_ref().is_some_and(SortedSet::is_empty)
     }
 
     /// Records the completion and outputs of one of the request's plans.
@@ -218,7 +218,7 @@ mod tests {
         scope: CompactionScope,
     ) -> (Vec<(usize, Reason)>, u64) {
         let mut request = CompactionRequest::new(scope);
-        let busy = BTreeSet::new();
+        let busy = SortedSet::new();
         let mut plans = Vec::new();
         let mut peak_bytes = 0;
         let mut next_id = 100;
@@ -294,11 +294,11 @@ mod tests {
         let mut files = [quarters(0, 8), quarters(10, 8)].concat();
         let mut request = CompactionRequest::new(CompactionScope::All);
         assert!(!request.has_started());
-        request.refresh(&files, &BTreeSet::new());
+        request.refresh(&files, &SortedSet::new());
         files.clear();
         request.refresh(&files, &[SsTableId([3; 16])].into());
         assert!(request.has_started() && !request.is_done());
-        request.refresh(&files, &BTreeSet::new());
+        request.refresh(&files, &SortedSet::new());
         assert!(request.is_done());
     }
 }

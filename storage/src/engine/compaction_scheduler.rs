@@ -1,12 +1,13 @@
 //! Decides when each table is considered for compaction.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::io_budget::IoBudget;
 use parking_lot::Mutex;
 
@@ -38,7 +39,7 @@ pub(crate) struct CompactionScheduler {
 /// Times are on the monotonic clock.
 #[derive(Default)]
 struct State {
-    postponed_until: BTreeMap<TableId, Duration>,
+    postponed_until: SortedMap<TableId, Duration>,
     last_full_scan: Option<Duration>,
     history: VecDeque<FinishedCompaction>,
 }

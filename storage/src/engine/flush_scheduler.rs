@@ -1,12 +1,12 @@
 //! Decides which table to flush next, and tracks running and failed flushes.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
@@ -49,11 +49,11 @@ pub(super) struct FlushScheduler {
 #[derive(Default)]
 struct State {
     /// The running flushes of each table that has any.
-    running: BTreeMap<TableId, RunningFlushes>,
+    running: SortedMap<TableId, RunningFlushes>,
     /// Earliest retry after a failure, on the monotonic clock.
-    retry_at: BTreeMap<TableId, Duration>,
+    retry_at: SortedMap<TableId, Duration>,
     /// The error of each table whose last flush ran out of disk space or file descriptors.
-    shortage_errors: BTreeMap<TableId, Arc<Error>>,
+    shortage_errors: SortedMap<TableId, Arc<Error>>,
 }
 
 #[derive(Default)]
@@ -300,7 +300,7 @@ impl FlushScheduler {
         if (total_bytes as f64) < self.active_bytes_max {
             return None;
         }
-        candidates.sort_unstable_by_key(|(bytes, table)| Reverse((*bytes, table.id)));
+        candidates.sort_indirect_by_key(|(bytes, table)| Reverse((*bytes, table.id)));
         let ((largest_bytes, largest), others) = candidates.split_first()?;
         if *largest_bytes < largest_waiting_bytes / 2 {
             // The pressure comes from a table whose turn follows its running flush.

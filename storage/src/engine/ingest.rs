@@ -11,12 +11,12 @@
 //! | Cleanup of an ingested range | [`Ingest::commit`] adds nothing |
 //! | Compaction | Purges no tombstone of the table, since one may shadow the staged data |
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::File;
 use parking_lot::Mutex;
 
@@ -84,7 +84,7 @@ pub struct Ingest {
     incoming: Option<IncomingFile>,
     /// Monotonic.
     next_sync_at: Duration,
-    unsynced_dirs: BTreeSet<PathBuf>,
+    unsynced_dirs: SortedSet<PathBuf>,
     /// See [`Ingest::mark_as_repair`].
     is_repair: bool,
 }
@@ -118,7 +118,7 @@ impl Engine {
             staged,
             incoming: None,
             next_sync_at: Duration::ZERO,
-            unsynced_dirs: BTreeSet::new(),
+            unsynced_dirs: SortedSet::new(),
             is_repair: false,
         })
     }
@@ -258,7 +258,7 @@ impl Ingest {
         &mut self,
         path: &Path,
         spans: &[TableSpan],
-        columns: &BTreeMap<ColumnId, ColumnId>,
+        columns: &SortedMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<u64> {
         let file = self.run(|ingest| {
@@ -274,7 +274,7 @@ impl Ingest {
         &mut self,
         memtable: Memtable,
         spans: &[TableSpan],
-        columns: &BTreeMap<ColumnId, ColumnId>,
+        columns: &SortedMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<u64> {
         let sources = PinnedSources { memtables: vec![Arc::new(memtable)], sstables: Vec::new() };
@@ -285,7 +285,7 @@ impl Ingest {
         &mut self,
         sources: PinnedSources,
         spans: &[TableSpan],
-        columns: &BTreeMap<ColumnId, ColumnId>,
+        columns: &SortedMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<u64> {
         self.run(|ingest| {

@@ -14,11 +14,11 @@
 //! 6. Replay the log into memtables, skipping data that was flushed, truncated or dropped
 //!    (`replay`).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, Entry};
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
@@ -79,7 +79,7 @@ pub(super) fn open(
     let compactions = CompactionScheduler::new(clock.clone(), worklists.clone());
     let mut tables = Tables::new();
     let mut discarded_index_files = Vec::new();
-    let mut orphans = BTreeMap::new();
+    let mut orphans = SortedMap::new();
     for (id, keyspace, table_options) in listed_tables {
         let (files, length_errors) =
             open_files(manifest.directory(), &manifest.state(), *id, &cache, &mut orphans)
@@ -149,7 +149,7 @@ pub(super) fn check_formats(disk: Arc<dyn Disk>, dir: &Path, log_dir: &Path) -> 
     };
     let cache = BlockCache::for_one_pass();
     for table in state.tables.keys() {
-        let files = open_files(&directory, &state, *table, &cache, &mut BTreeMap::new());
+        let files = open_files(&directory, &state, *table, &cache, &mut SortedMap::new());
         keep_newer_format(files.map(drop))?;
     }
     for name in list_names(&directory, log_dir).unwrap_or_default() {
@@ -209,7 +209,7 @@ fn drop_unlisted_tables(
 ) -> Result<()> {
     let state = manifest.state();
     let position = state.last_position();
-    let listed_ids: BTreeSet<TableId> = listed_tables.iter().map(|(id, ..)| *id).collect();
+    let listed_ids: SortedSet<TableId> = listed_tables.iter().map(|(id, ..)| *id).collect();
     let unlisted_ids = state.tables.keys().filter(|id| !listed_ids.contains(id));
     let edits: Vec<Edit> = unlisted_ids.map(|&table| Edit::DropTable { table, position }).collect();
     if edits.is_empty() { Ok(()) } else { manifest.commit(&edits) }
@@ -224,7 +224,7 @@ fn open_files(
     state: &ManifestState,
     table: TableId,
     cache: &BlockCache,
-    orphans: &mut BTreeMap<TableId, Vec<String>>,
+    orphans: &mut SortedMap<TableId, Vec<String>>,
 ) -> Result<(OpenedSsTables, Vec<Error>)> {
     let Some(table_state) = state.tables.get(&table).filter(|table| !table.sstables.is_empty())
     else {
@@ -296,7 +296,7 @@ fn remove_garbage(
     manifest: &Manifest,
     metrics: &Metrics,
     tables: &Tables,
-    mut known_orphans: BTreeMap<TableId, Vec<String>>,
+    mut known_orphans: SortedMap<TableId, Vec<String>>,
 ) -> Result<()> {
     let state = manifest.state();
     let directory = manifest.directory();

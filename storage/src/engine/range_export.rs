@@ -4,9 +4,10 @@
 //! must be ingested together: one may hold data that a tombstone in another shadows, and that
 //! tombstone may have been purged by the time of a second attempt.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use helenus_platform::collections::SortedMap;
 use minicbor::{Decode, Encode};
 
 use super::cleanup::memtable_overlaps;
@@ -138,7 +139,7 @@ impl Engine {
         // The memtables sort first, so that their memory is released soonest.
         let memtables = view.memtables().cloned().collect();
         let mut windows =
-            BTreeMap::from([(None, PinnedSources { memtables, sstables: Vec::new() })]);
+            SortedMap::from([(None, PinnedSources { memtables, sstables: Vec::new() })]);
         let strategy = CompactionPlanner::new(&self.inner, &table).strategy();
         let mut copies = Vec::new();
         for file in files {

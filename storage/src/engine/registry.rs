@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
+use helenus_platform::collections::PersistentMap;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::table::Table;
 use crate::error::{Error, ErrorKind, ErrorLocation, Result};
 use crate::model::{SsTableId, TableId};
-use crate::persistent_map::PersistentMap;
 use crate::sstable::parse_file_name;
 use crate::worklist::{Worklist, WorklistEntry};
 

@@ -4,9 +4,9 @@
 //! moves to the current one. It sees every write that was applied before it started, and one
 //! snapshot of each partition. An export is short, and scans pinned sources instead.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use helenus_platform::collections::SortedMap;
 use minicbor::{Decode, Encode};
 
 use super::registry::table_not_found;
@@ -140,7 +140,7 @@ struct RowFilter {
     options: ScanOptions,
     dropped_columns: DroppedColumns,
     /// For an import, the new id of each column to keep.
-    columns: Option<BTreeMap<ColumnId, ColumnId>>,
+    columns: Option<SortedMap<ColumnId, ColumnId>>,
     scratch: Vec<u8>,
 }
 
@@ -191,7 +191,7 @@ impl SpanScanner {
         inner: &Arc<EngineInner>,
         sources: PinnedSources,
         spans: &[TableSpan],
-        columns: &BTreeMap<ColumnId, ColumnId>,
+        columns: &SortedMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<SpanScanner> {
         let filter = RowFilter {
@@ -516,7 +516,7 @@ impl RowFilter {
 }
 
 /// Returns the row with new column ids, and without the columns that have none.
-fn renumber_columns(row: RowRef<'_>, columns: &BTreeMap<ColumnId, ColumnId>) -> Result<Vec<u8>> {
+fn renumber_columns(row: RowRef<'_>, columns: &SortedMap<ColumnId, ColumnId>) -> Result<Vec<u8>> {
     let mut builder = RowBuilder::new();
     if let Some(liveness) = row.liveness() {
         builder.liveness(liveness);

@@ -4,10 +4,11 @@
 //! latest small files, the *recent* ones, outside the index, and merges them without looking at the
 //! others. The index is rebuilt when they are numerous or large enough to pay for that.
 
-use std::collections::BTreeSet;
 use std::iter::Chain;
 use std::slice::Iter;
 use std::sync::{Arc, OnceLock};
+
+use helenus_platform::collections::{IndirectSort, SortedSet};
 
 use crate::compaction::{DataBounds, overlap_count};
 use crate::model::{SsTableId, Token};
@@ -98,7 +99,7 @@ impl SsTableSet {
     }
 
     pub(super) fn replace(&self, removed: &[SsTableId], added: &[Arc<SsTable>]) -> SsTableSet {
-        let removed: BTreeSet<SsTableId> = removed.iter().copied().collect();
+        let removed: SortedSet<SsTableId> = removed.iter().copied().collect();
         let is_retained = |file: &&Arc<SsTable>| !removed.contains(&file.id());
         let recent: Vec<_> = self.recent.iter().filter(is_retained).chain(added).cloned().collect();
         let files = &self.indexed.files;
@@ -162,7 +163,7 @@ fn bucket_starts(ranges: &[(Token, Token)]) -> Vec<Token> {
     let entries_max = INDEX_ENTRIES_MIN.max(INDEX_ENTRIES_PER_FILE * ranges.len());
     let step = overlap_count(ranges) / entries_max + 1;
     let mut starts: Vec<Token> = ranges.iter().map(|(first, _)| *first).collect();
-    starts.sort_unstable();
+    starts.sort_indirect();
     starts.into_iter().step_by(step).collect()
 }
 
@@ -172,7 +173,7 @@ fn bucket_index(bucket_starts: &[Token], token: Token) -> usize {
 }
 
 fn sorted_by_id(mut files: Vec<Arc<SsTable>>) -> Vec<Arc<SsTable>> {
-    files.sort_by_key(|file| file.id());
+    files.sort_indirect_by_key(|file| file.id());
     files
 }
 

@@ -5,10 +5,10 @@
 //! From then on each write adds its terms before it returns, while queries *backfill* the rows that
 //! were written earlier. Entries are never removed.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use helenus_platform::collections::SortedSet;
 use parking_lot::{Mutex, RwLock};
 
 use super::options::{IndexKind, IndexOptions, IndexedRow};
@@ -42,7 +42,7 @@ pub(super) struct MemtableIndex {
     options: IndexOptions,
     /// The first key that has not been backfilled, or `None` once all have been.
     backfill_from: Mutex<Option<RowKey>>,
-    pub(super) shards: [Mutex<BTreeSet<TermEntry>>; SHARDS],
+    pub(super) shards: [Mutex<SortedSet<TermEntry>>; SHARDS],
     /// For a vector index, the vectors and the key of each.
     pub(super) vectors: Option<RwLock<(VectorSet, Vec<RowKey>)>>,
 }

@@ -1,8 +1,9 @@
 //! Approximate nearest neighbors across the sources of a table.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+
+use helenus_platform::collections::SortedMap;
 
 use super::file::{BLOCK_KEYS, IndexFile, IndexVersion, KeyReader, SegmentGraph};
 use super::memtable::MemtableIndex;
@@ -214,7 +215,7 @@ impl CandidateRanking {
             view.memtables().all(|memtable| memtable.partition(&key.partition).is_none())
                 && near.iter().filter(|base| base.may_contain(&key.partition)).count() == 1
         };
-        let mut segments = BTreeMap::new();
+        let mut segments = SortedMap::new();
         for (number, (key, location)) in candidates.iter().enumerate() {
             if let Some(RowLocation { file, segment, row_id }) = location
                 && file.ordinal(index.id).is_some()

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use helenus_platform::collections::IndirectSort;
+
 use super::file::IndexFile;
 use super::options::IndexKind;
 use super::postings::{Postings, RowLocation, TermQuery};
@@ -168,7 +170,7 @@ impl IndexSearch {
             unions.push(Union { query, sources, last_target: None });
         }
         // A single term is cheapest, and may rule out every row before a range is evaluated.
-        unions.sort_by_key(|union| !union.query.is_single_term());
+        unions.sort_indirect_by_key(|union| !union.query.is_single_term());
         metrics.index_searches.add(u64::from(!unions.is_empty()));
         (!unions.is_empty()).then_some(IndexSearch { unions, skipped: None, rejected_keys: 0 })
     }

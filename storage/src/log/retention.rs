@@ -1,9 +1,9 @@
 //! Segment retention: tracks each table's dirty log interval per segment.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
 use crate::model::{LogPosition, TableId};
@@ -11,7 +11,7 @@ use crate::model::{LogPosition, TableId};
 const REPORTED_TABLES_MAX: usize = 64;
 
 /// For each table, the interval from the start of its first record to the end of its last.
-pub(crate) type DirtyIntervals = BTreeMap<TableId, (u64, u64)>;
+pub(crate) type DirtyIntervals = SortedMap<TableId, (u64, u64)>;
 
 /// Extends the dirty intervals of `tables` to include a record at `start..end`.
 pub(crate) fn mark_dirty(dirty: &mut DirtyIntervals, tables: &[TableId], start: u64, end: u64) {
@@ -80,7 +80,7 @@ impl SealedSegments {
             }
             if let Some(sealed) = self.0.lock().get(index)
                 && sealed.end <= durable
-                && sealed.dirty.as_ref().is_some_and(BTreeMap::is_empty)
+                && sealed.dirty.as_ref().is_some_and(SortedMap::is_empty)
             {
                 recyclable.push(sealed.clone());
             }

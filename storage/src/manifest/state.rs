@@ -1,12 +1,12 @@
 //! The manifest's state: the result of applying all edits.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use helenus_platform::collections::{PersistentMap, SortedSet};
 
 use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites};
 use super::intervals::IntervalSet;
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token, TokenRanges};
-use crate::persistent_map::PersistentMap;
 use crate::sstable::SsTableProperties;
 
 /// The persistent metadata of a data directory.
@@ -27,7 +27,7 @@ pub(crate) struct ManifestState {
     /// The commit log's files at the last clean shutdown. Cleared on open.
     pub(crate) log_files: Vec<String>,
     /// Base positions of recycled segments that live segments may still name as their predecessor.
-    pub(crate) log_gaps: BTreeSet<LogPosition>,
+    pub(crate) log_gaps: SortedSet<LogPosition>,
     /// Live tables.
     pub(crate) tables: PersistentMap<TableId, Arc<TableState>>,
     /// Dropped tables, with the log position of the drop.
@@ -46,7 +46,7 @@ pub(crate) struct TableState {
     /// Live SSTables.
     pub(crate) sstables: PersistentMap<SsTableId, SsTableState>,
     /// Corrupt SSTables that were removed from the table.
-    pub(crate) quarantined: BTreeSet<SsTableId>,
+    pub(crate) quarantined: SortedSet<SsTableId>,
     /// Cleanups whose data may still be in SSTables or the log, oldest first.
     pub(crate) cleanups: Vec<PendingCleanup>,
     pub(crate) late_tombstones: LateTombstones,
@@ -135,7 +135,7 @@ impl ManifestState {
                     truncated_at: LogPosition(0),
                     flushed_intervals: IntervalSet::default(),
                     sstables: PersistentMap::new(),
-                    quarantined: BTreeSet::new(),
+                    quarantined: SortedSet::new(),
                     cleanups: Vec::new(),
                     late_tombstones: LateTombstones::default(),
                     late_writes: LateWrites::new(),
@@ -351,7 +351,7 @@ mod tests {
             Edit::LogCreated,
             Edit::LogDurable { position: LogPosition(4711) },
             Edit::LogClosed { files: vec!["segment".to_owned()] },
-            Edit::LogGaps { positions: BTreeSet::from([LogPosition(3)]) },
+            Edit::LogGaps { positions: SortedSet::from([LogPosition(3)]) },
             create(),
             Edit::PurgeHorizon { table: TABLE, micros: 88 },
             add(1),

@@ -112,7 +112,7 @@ fn manifest_is_read_in_parts() {
 #[test]
 fn sstable_ids_are_never_reused() {
     let disk = MemoryDisk::new();
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = helenus_platform::collections::SortedSet::new();
     for _ in 0..3 {
         let manifest = open(&disk).unwrap();
         for _ in 0..ID_RESERVATION_BATCH + 3 {

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use helenus_platform::collections::IndirectSort;
+
 use crate::model::ColumnId;
 
 const LINEAR_SEARCH_MAX: usize = 8;
@@ -20,7 +22,7 @@ impl ColumnSet {
     /// Creates a set from columns in any order.
     pub fn new(columns: impl IntoIterator<Item = ColumnId>) -> ColumnSet {
         let mut columns: Vec<ColumnId> = columns.into_iter().collect();
-        columns.sort_unstable();
+        columns.sort_indirect();
         columns.dedup();
         ColumnSet::Some(columns.into())
     }

@@ -5,8 +5,9 @@
 //! selective filter, the neighbors come from its candidates instead of the graph. Without a usable
 //! index, all rows that match the filter are read.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use helenus_platform::collections::SortedSet;
 
 use super::candidates::Candidates;
 use super::command::{Flow, Partitions, ReadCommand, ReadStatus, Sink};
@@ -40,7 +41,7 @@ pub(super) struct NearestSearch {
     /// All candidates of a selective filter with their approximate scores, best first.
     ranked_candidates: Option<Vec<(f32, RowKey)>>,
     /// The neighbors that earlier rounds have read.
-    visited: BTreeSet<RowKey>,
+    visited: SortedSet<RowKey>,
     /// The newest log position of any row read, including those that were rejected.
     pub(super) newest_log_position: LogPosition,
 }
@@ -100,7 +101,7 @@ impl NearestSearch {
             stage: Stage::Scoring(Box::default(), None),
             neighbor_count: query.limit.saturating_mul(2).max(16),
             ranked_candidates: None,
-            visited: BTreeSet::new(),
+            visited: SortedSet::new(),
             newest_log_position: LogPosition::START,
         };
         search.stage = match &command.partitions {

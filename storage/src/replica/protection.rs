@@ -7,6 +7,8 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use helenus_platform::collections::IndirectSort;
+
 use super::command::PagingPosition;
 use super::reader::{PageItem, PageReader};
 use super::reconcile::PageRequest;
@@ -147,7 +149,7 @@ impl RowList {
         }
         let to_key = |((_, partition), position)| RowKey { partition, position };
         let mut rows: Vec<RowKey> = rows.into_iter().map(to_key).collect();
-        rows.sort_unstable();
+        rows.sort_indirect();
         rows.dedup();
         let end =
             end.map(|((_, key), progress)| PagingPosition { key, progress, partition_rows: 0 });

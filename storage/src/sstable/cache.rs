@@ -6,11 +6,11 @@
 //! grow by the size of its filters and indexes, which a node with little data then never pays for.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use helenus_platform::collections::{SortedMap, SortedSet};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use quick_cache::{Lifecycle, OptionsBuilder, Weighter};
@@ -90,7 +90,7 @@ impl MetadataUsage {
 /// SSTables whose blocks are no longer needed, but may still be cached.
 #[derive(Default)]
 struct RemovedTables {
-    handles: BTreeSet<u64>,
+    handles: SortedSet<u64>,
     /// An estimate of the most that their blocks can occupy.
     bytes: u64,
 }
@@ -102,7 +102,7 @@ struct RemovedTables {
 pub struct BlockCache {
     blocks: Cache<Key, Arc<Block>, BlockWeighter, BuildHasherDefault<KeyHasher>, EvictionPolicy>,
     /// By SSTable handle. This lock is never held while a shard is accessed.
-    metadata_usage: Mutex<BTreeMap<u64, MetadataUsage>>,
+    metadata_usage: Mutex<SortedMap<u64, MetadataUsage>>,
     /// The sum of `metadata_usage`.
     metadata_bytes: Arc<AtomicU64>,
     /// Up to this many `metadata_bytes`, none of them are evicted.

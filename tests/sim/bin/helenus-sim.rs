@@ -7,9 +7,9 @@
     reason = "a command-line tool prints its output"
 )]
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use helenus_platform::collections::SortedMap;
 use helenus_sim::cluster::{
     Fault, InjectedBug, Options, Progress, Report, Workload, run_plan, shrink,
 };
@@ -46,7 +46,7 @@ struct Arguments {
 fn run() -> Option<bool> {
     let first: u64 = std::env::args().nth(1)?.parse().ok()?;
     let seeds = parse_arguments(first)?.seeds;
-    let (mut failed, mut events) = (Vec::new(), BTreeMap::<String, u64>::new());
+    let (mut failed, mut events) = (Vec::new(), SortedMap::<String, u64>::new());
     let mut progress = Progress::default();
     let mut runs = 0;
     for seed in first..first + seeds {

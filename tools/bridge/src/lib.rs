@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use helenus_driver::cdc::{ChangeLog, Lag, Start};
-use helenus_platform::net::{Network, TokioNetwork};
+use helenus_platform::net::{Listener, Network, TokioNetwork};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use helenus_telemetry::{Labels, MetricKind, Registry};
 use helenus_terminal::{ConnectionArgs, Host};
@@ -184,12 +184,15 @@ impl std::str::FromStr for TableName {
     }
 }
 
+/// Starts an HTTP server for `/metrics`. The binary has one for the console already.
+pub type MetricsServer = fn(Box<dyn Listener>, Arc<Registry>, &Arc<dyn Runtime>);
+
 /// Runs a `helenus cdc` command.
 ///
 /// # Errors
 ///
 /// Fails if no node is reachable at the start, or on an error that a retry cannot fix.
-pub fn run(command: &CdcCommand) -> Result<()> {
+pub fn run(command: &CdcCommand, serve_metrics: MetricsServer) -> Result<()> {
     let runtime = TokioRuntime::new(1).map_err(BridgeError::Threads)?;
     let runtime = Arc::new(runtime);
     let table = match command {
@@ -209,7 +212,7 @@ pub fn run(command: &CdcCommand) -> Result<()> {
                 let pipeline = client.pipeline(consumer.as_deref(), *from, *snapshot, skips, sink);
                 pipeline.await?.run(&client.runtime).await
             }
-            CdcCommand::Kafka(args) => client.bridge(args).await,
+            CdcCommand::Kafka(args) => client.bridge(args, serve_metrics).await,
             CdcCommand::Consumers(args) => client.print_consumers(args.json).await,
             CdcCommand::Reset(args) => client.reset(&args.consumer).await,
         }
@@ -260,7 +263,7 @@ impl Client<'_> {
         })
     }
 
-    async fn bridge(&self, args: &BridgeArgs) -> Result<()> {
+    async fn bridge(&self, args: &BridgeArgs, serve_metrics: MetricsServer) -> Result<()> {
         let default_consumer = match args.mode {
             Mode::Changes if args.state_dir.is_some() => return Err(BridgeError::StateWithoutRows),
             Mode::Changes => "kafka",
@@ -287,9 +290,7 @@ impl Client<'_> {
             let listener = TokioNetwork.bind(address).await;
             let listener = listener.map_err(|error| BridgeError::Listen(address, error))?;
             export_lag(&registry, &labels, acknowledged.clone(), runtime);
-            let server =
-                helenus_console::serve_metrics(listener, registry.clone(), runtime.clone());
-            runtime.spawn("http", Box::pin(server));
+            serve_metrics(listener, registry.clone(), runtime);
         }
         let skips = &args.skips;
         if let Some(state_dir) = &args.state_dir {

@@ -1,6 +1,5 @@
 //! A connection pool that fails over between nodes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use cql_lite::wire::{
     Batch, BatchBuilder, BatchKind, BatchStatement, BoundValue, Prepared, ProtocolVersion,
     QueryOptions, Request, Response, ResultBody, Rows, StatementSource, ValuesBuilder, WireError,
 };
+use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use parking_lot::Mutex;
 
@@ -116,7 +116,7 @@ struct PooledConnection {
     node: usize,
     endpoint: Arc<Endpoint>,
     connection: Connection,
-    prepared: BTreeMap<String, Prepared>,
+    prepared: SortedMap<String, Prepared>,
 }
 
 impl Pool {
@@ -242,7 +242,7 @@ impl Pool {
         {
             return Err(PoolError::OldProtocol(version));
         }
-        Ok(PooledConnection { node, endpoint, connection, prepared: BTreeMap::new() })
+        Ok(PooledConnection { node, endpoint, connection, prepared: SortedMap::new() })
     }
 
     /// Ends an operation, whose `outcome` is `None` after a timeout.

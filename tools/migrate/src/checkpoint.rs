@@ -3,12 +3,12 @@
 //! The file is JSON and is replaced atomically. It may lag behind the copy, which then repeats some
 //! pages, but it is never ahead.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cql_lite::types::text::{hex, parse_hex};
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, DiskLock, RealDisk};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -34,9 +34,9 @@ struct Entry {
     identity: String,
     /// The scan to which the paging states belong.
     statement: String,
-    completed_ranges: BTreeSet<u16>,
+    completed_ranges: SortedSet<u16>,
     /// The hexadecimal paging states of the ranges in progress.
-    paging_states: BTreeMap<u16, String>,
+    paging_states: SortedMap<u16, String>,
 }
 
 /// An open checkpoint file, locked against other runs.
@@ -44,7 +44,7 @@ pub(super) struct Checkpoint {
     path: PathBuf,
     disk: RealDisk,
     /// Entries by [`Layout::label`].
-    entries: Mutex<BTreeMap<String, Entry>>,
+    entries: Mutex<SortedMap<String, Entry>>,
     /// The monotonic time of the last periodic save.
     saved_at: Mutex<Duration>,
     is_resumed: bool,
@@ -57,9 +57,9 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-fn read_entries(disk: &RealDisk, path: &Path) -> io::Result<BTreeMap<String, Entry>> {
+fn read_entries(disk: &RealDisk, path: &Path) -> io::Result<SortedMap<String, Entry>> {
     if !disk.exists(path)? {
-        return Ok(BTreeMap::new());
+        return Ok(SortedMap::new());
     }
     Ok(serde_json::from_slice(&disk.read_file(path, u64::MAX)?)?)
 }

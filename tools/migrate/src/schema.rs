@@ -1,16 +1,16 @@
 //! Schema migration. The source's `DESCRIBE` output runs through the DDL planner of a node, which
 //! decides what is supported and yields the table definitions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::parser::parse_statements;
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::ErrorKind;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::SeededRandom;
-use helenus_query::config::GuardrailConfig;
 use helenus_query::ddl::{self, DdlContext};
+use helenus_request::guardrails::GuardrailConfig;
 use helenus_schema::{ColumnKind, Schema, Table, TableOptions, TombstoneGc};
 
 use super::catalog::{Catalog, Object, SCYLLA_KEYSPACES, VIEW_KIND, describe, user_keyspaces};
@@ -29,18 +29,18 @@ const PLANNED_KINDS: [&str; 3] = ["type", "table", VIEW_KIND];
 /// Applies DDL to a schema in memory.
 struct Planner<'a> {
     schema: Schema,
-    datacenters: &'a BTreeMap<String, usize>,
+    datacenters: &'a SortedMap<String, usize>,
     /// Whether the last script asks for encryption, which the schema does not record.
     requires_encryption: bool,
 }
 
 impl<'a> Planner<'a> {
-    fn new(datacenters: &'a BTreeMap<String, usize>) -> Self {
+    fn new(datacenters: &'a SortedMap<String, usize>) -> Self {
         Planner { schema: Schema::new(), datacenters, requires_encryption: false }
     }
 
     /// Starts with an empty keyspace, so that its contents are checked whatever its replication.
-    fn with_keyspace(name: &str, datacenters: &'a BTreeMap<String, usize>) -> Result<Self> {
+    fn with_keyspace(name: &str, datacenters: &'a SortedMap<String, usize>) -> Result<Self> {
         let mut planner = Planner::new(datacenters);
         let replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
         let name = maybe_quote(name);
@@ -130,20 +130,20 @@ impl SchemaPlan {
         {
             return Err(MigrateError::TargetIsNotHelenus);
         }
-        let mut datacenters = BTreeMap::from([(datacenter, 1)]);
+        let mut datacenters = SortedMap::from([(datacenter, 1)]);
         for [name] in target.query_text("SELECT data_center FROM system.peers").await? {
             *datacenters.entry(name).or_default() += 1;
         }
 
         // An empty set selects the whole keyspace.
-        let mut selection: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        let mut selection: SortedMap<String, SortedSet<&str>> = SortedMap::new();
         for (keyspace, table) in options.names.iter().filter_map(|name| name.split_once('.')) {
             selection.entry(keyspace.to_owned()).or_default().insert(table);
         }
         let keyspaces = user_keyspaces(source).await?;
         let whole = options.names.iter().filter(|name| !name.contains('.'));
         let whole = whole.chain(keyspaces.iter().filter(|_| options.names.is_empty()));
-        selection.extend(whole.map(|name| (name.clone(), BTreeSet::new())));
+        selection.extend(whole.map(|name| (name.clone(), SortedSet::new())));
 
         let mut plan = SchemaPlan::default();
         for (keyspace, tables) in &selection {
@@ -172,9 +172,9 @@ impl SchemaPlan {
         &mut self,
         sessions: &Sessions,
         options: &MigrateOptions,
-        datacenters: &BTreeMap<String, usize>,
+        datacenters: &SortedMap<String, usize>,
         keyspace: &str,
-        tables: &BTreeSet<&str>,
+        tables: &SortedSet<&str>,
     ) -> Result<()> {
         let catalog = Catalog::load(&sessions.source, keyspace, &options.names).await?;
         if catalog.is_alternator(keyspace) {
@@ -228,7 +228,7 @@ impl SchemaPlan {
         options: &MigrateOptions,
         planner: &mut Planner<'_>,
         keyspace: &str,
-        tables: &BTreeSet<&str>,
+        tables: &SortedSet<&str>,
         objects: Vec<Object>,
     ) -> Result<()> {
         let datacenters = planner.datacenters;

@@ -6,6 +6,7 @@
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::names::maybe_quote;
 use helenus_advice::builtins::{FUNCTIONS, MASKS, TYPES};
+use helenus_platform::collections::IndirectSort;
 
 use super::backslash;
 use super::copy::format::FORMAT_NAMES;
@@ -392,7 +393,7 @@ impl CompletionContext<'_> {
             (None, _) => {
                 let mut first_words: Vec<_> =
                     STATEMENT_KEYWORDS.into_iter().chain(COMMANDS).collect();
-                first_words.sort_unstable();
+                first_words.sort_indirect();
                 keywords(first_words)
             }
             (Some("EXPLAIN"), _) => {

@@ -1,10 +1,9 @@
 //! A client-side schema cache for completion, header colors and suggestions.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use cql_lite::types::{CqlType, Value, decode};
 use cql_lite::wire::Rows;
 use helenus_advice::{Catalog, Names};
+use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_schema::ColumnKind;
 
 use super::error::ShellError;
@@ -27,14 +26,14 @@ pub(super) struct Column {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Keyspace {
     /// Tables and views with their columns: primary key first, then the rest by name.
-    pub(super) tables: BTreeMap<String, Vec<Column>>,
+    pub(super) tables: SortedMap<String, Vec<Column>>,
     /// The names of the materialized views.
-    pub(super) views: BTreeSet<String>,
+    pub(super) views: SortedSet<String>,
     /// The names of the compact tables with clustering columns, whose rows may have only a prefix
     /// of the clustering values.
-    pub(super) dense_tables: BTreeSet<String>,
+    pub(super) dense_tables: SortedSet<String>,
     /// User-defined types, with the names of their fields.
-    pub(super) types: BTreeMap<String, Vec<String>>,
+    pub(super) types: SortedMap<String, Vec<String>>,
     /// The names of the secondary indexes.
     pub(super) indexes: Vec<String>,
 }
@@ -61,7 +60,7 @@ impl Keyspace {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Schema {
     /// Keyspaces by name.
-    pub(super) keyspaces: BTreeMap<String, Keyspace>,
+    pub(super) keyspaces: SortedMap<String, Keyspace>,
     /// The roles that the session may list. Loaded only in an interactive session.
     pub(super) roles: Vec<String>,
 }
@@ -118,7 +117,7 @@ impl Schema {
         }
         for keyspace in schema.keyspaces.values_mut() {
             for columns in keyspace.tables.values_mut() {
-                columns.sort_by(|a, b| {
+                columns.sort_indirect_by(|a, b| {
                     (a.kind, a.position, &a.name).cmp(&(b.kind, b.position, &b.name))
                 });
             }

@@ -128,13 +128,11 @@ impl NodeArgs {
         render: impl FnOnce(&mut dyn Write, T) -> io::Result<()>,
     ) -> Result<(), String> {
         let mut out = io::stdout().lock();
-        match if self.json { write_json(&mut out, &result) } else { render(&mut out, result) } {
-            // The reader (for example `head`) closed the pipe.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-            write_result => {
-                write_result.map_err(|error| format!("failed to write output: {error}"))
-            }
-        }
+        check_output(if self.json {
+            write_json(&mut out, &result)
+        } else {
+            render(&mut out, result)
+        })
     }
 
     /// Runs a request to completion. With `--detach`, prints any task that it starts and returns
@@ -197,6 +195,14 @@ impl NodeArgs {
             Some(output) => self.print(decode(output)?, render),
             None => Ok(()),
         }
+    }
+}
+
+fn check_output(result: io::Result<()>) -> Result<(), String> {
+    match result {
+        // The reader (for example `head`) closed the pipe.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        result => result.map_err(|error| format!("failed to write output: {error}")),
     }
 }
 

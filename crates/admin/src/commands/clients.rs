@@ -1,12 +1,12 @@
 //! Commands that list client connections, and close and open the native protocol port.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use clap::Args;
 use helenus_node::managed::ManagedServices;
+use helenus_platform::collections::SortedMap;
 use helenus_transport::ClientState;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ use crate::error::Result;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientStatsReport {
     /// The number of connections of each role.
-    pub connections_by_user: BTreeMap<String, u64>,
+    pub connections_by_user: SortedMap<String, u64>,
     /// The connections, oldest first, if they were requested.
     pub connections: Vec<ClientConnection>,
 }
@@ -43,7 +43,7 @@ pub struct ClientConnection {
     /// The number of requests.
     pub requests: u64,
     /// The STARTUP options, such as `DRIVER_NAME`.
-    pub options: BTreeMap<String, String>,
+    pub options: SortedMap<String, String>,
 }
 
 impl From<ClientState> for ClientConnection {

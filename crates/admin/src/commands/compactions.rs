@@ -1,6 +1,5 @@
 //! Commands that flush and compact tables, and that inspect and control compactions.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -9,6 +8,7 @@ use clap::builder::TypedValueParser;
 use helenus_frontend::reports::{ActiveCompaction, sstable_tasks};
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
+use helenus_platform::collections::SortedMap;
 use helenus_schema::{Schema, Table};
 use helenus_storage::Engine;
 use helenus_storage::options::StrategyOptions;
@@ -30,7 +30,7 @@ pub struct CompactionStatsReport {
     /// Combined write rate limit in bytes per second, or `None` if unlimited.
     pub compaction_throughput: Option<u64>,
     /// Estimated number of pending compactions, by `keyspace.table`.
-    pub pending_tasks: BTreeMap<String, u64>,
+    pub pending_tasks: SortedMap<String, u64>,
     /// Compactions completed since startup.
     pub compactions_completed: u64,
     /// Compactions that failed. They are retried.

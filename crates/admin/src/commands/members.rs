@@ -1,6 +1,5 @@
 //! Commands that describe the members and the ring, `finalizeupgrade` and `recovermetadata`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,6 +15,7 @@ use helenus_membership::gossip_states::{ApplicationState, application_states, sc
 use helenus_membership::{ClockSkews, Membership};
 use helenus_node::config::Config;
 use helenus_node::managed::ManagedServices;
+use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_repair::RepairAge;
 use helenus_request::PARTITIONER;
 use helenus_schema::{Keyspace, KeyspaceKind};
@@ -109,9 +109,9 @@ pub struct ClusterDescription {
     pub partitioner: String,
     /// Addresses by schema version. Down nodes are listed under `UNREACHABLE`, and nodes with a
     /// schema unknown to this node under `metadata epoch N`.
-    pub schema_versions: BTreeMap<String, Vec<String>>,
+    pub schema_versions: SortedMap<String, Vec<String>>,
     /// Addresses by Helenus version.
-    pub database_versions: BTreeMap<String, Vec<String>>,
+    pub database_versions: SortedMap<String, Vec<String>>,
     pub members: Vec<DescribedMember>,
     /// The metadata epoch that this node has applied.
     pub metadata_epoch: u64,
@@ -124,7 +124,7 @@ pub struct ClusterDescription {
     /// The level of an upgrade that has begun and is not finalized.
     pub pending_feature_level: Option<u32>,
     /// Replication options by user keyspace.
-    pub keyspaces: BTreeMap<String, BTreeMap<String, String>>,
+    pub keyspaces: SortedMap<String, SortedMap<String, String>>,
 }
 
 /// A member in a [`ClusterDescription`].
@@ -175,7 +175,7 @@ pub struct GossipInfoReport {
 /// Token ownership per member.
 struct Ownership {
     /// Percentages by host id, or `None` if keyspaces differ in replication.
-    shares: Option<BTreeMap<HostId, f64>>,
+    shares: Option<SortedMap<HostId, f64>>,
     is_effective: bool,
 }
 
@@ -183,14 +183,14 @@ struct Ownership {
 fn ownership_percentages(
     ring: &helenus_cluster::ring::Ring,
     shares: &[f64],
-) -> BTreeMap<HostId, f64> {
+) -> SortedMap<HostId, f64> {
     let members = ring.members().iter().zip(shares);
     members.map(|(member, share)| (member.host_id, share * 100.0)).collect()
 }
 
 fn members_by_address(state: &ClusterState) -> Vec<&Arc<Member>> {
     let mut members: Vec<_> = state.members.active().collect();
-    members.sort_by_key(|member| member.internode_address);
+    members.sort_indirect_by_key(|member| member.internode_address);
     members
 }
 
@@ -260,7 +260,7 @@ impl Command for Status {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let mut members = status(&node.store, &node.membership, self.keyspace.as_deref())?;
         let ages = node.repair_ages(None).into_iter();
-        let mut ages: BTreeMap<_, _> = ages.map(|(host, age)| (host.to_string(), age)).collect();
+        let mut ages: SortedMap<_, _> = ages.map(|(host, age)| (host.to_string(), age)).collect();
         for member in &mut members {
             member.unrepaired = ages.remove(&member.host_id);
         }
@@ -423,7 +423,7 @@ impl Command for DescribeCluster {
         writeln!(out, "\tUnreachable: {}", count(&|member| !member.up))?;
         writeln!(out, "\nData Centers:")?;
         let members = cluster.members.iter();
-        let datacenters: BTreeSet<&str> =
+        let datacenters: SortedSet<&str> =
             members.map(|member| member.datacenter.as_str()).collect();
         for name in datacenters {
             let nodes = count(&|member| member.datacenter == name);
@@ -495,8 +495,8 @@ fn describe_cluster(
     let raft_status = membership.metadata.raft_status();
     let local_id = membership.metadata.host_id();
     let view = membership.gossip().map(|gossip| gossip.view());
-    let mut schema_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let mut database_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut schema_versions: SortedMap<String, Vec<String>> = SortedMap::new();
+    let mut database_versions: SortedMap<String, Vec<String>> = SortedMap::new();
     let mut members = Vec::new();
     let skews = clock_skews.all();
     for member in members_by_address(&state) {
@@ -616,7 +616,7 @@ fn gossip_info(membership: &Membership) -> Vec<GossipInfoReport> {
     };
     let view = reader.view();
     let mut nodes: Vec<&EndpointView> = view.nodes().collect();
-    nodes.sort_by_key(|node| node.address);
+    nodes.sort_indirect_by_key(|node| node.address);
     nodes.into_iter().map(info).collect()
 }
 
@@ -723,7 +723,7 @@ impl MetadataRecovery {
                 lagging.push(member.internode_address);
             }
         }
-        fenced.sort_unstable();
+        fenced.sort_indirect();
         MetadataRecovery { epoch: outcome.state.epoch, fenced, lagging }
     }
 }
@@ -740,7 +740,7 @@ fn format_percent(percent: Option<f64>, digits: usize) -> String {
 fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::Result<()> {
     let pairs = nodes.iter().map(|node| (node.address.as_str(), node.host_id.as_str()));
     let format_address = address_formatter(pairs, print_port);
-    let datacenters: BTreeSet<&str> = nodes.iter().map(|node| node.datacenter.as_str()).collect();
+    let datacenters: SortedSet<&str> = nodes.iter().map(|node| node.datacenter.as_str()).collect();
     let is_effective = nodes.iter().any(|node| node.effective);
     let drained_legend =
         if nodes.iter().any(|node| node.status.ends_with('D')) { "/Drained" } else { "" };
@@ -783,7 +783,7 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
 fn write_ring(out: Out<'_>, tokens: Vec<RingToken>, print_port: bool) -> io::Result<()> {
     let pairs = tokens.iter().map(|entry| (entry.address.as_str(), entry.port));
     let format_address = address_formatter(pairs, print_port);
-    let datacenters: BTreeSet<&str> =
+    let datacenters: SortedSet<&str> =
         tokens.iter().map(|entry| entry.datacenter.as_str()).collect();
     let address = |entry: &RingToken| format_address(&entry.address, entry.port);
     let width = tokens.iter().map(|entry| address(entry).len()).max().unwrap_or(0);

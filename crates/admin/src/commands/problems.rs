@@ -1,7 +1,6 @@
 //! The problems that the console and `helenus status` list. docs/console.md has their thresholds.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use futures_util::future::join_all;
 use helenus_cluster::health::Condition;
 use helenus_jobs::task::TaskState;
 use helenus_node::managed::ManagedServices;
+use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::runtime::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -131,7 +131,7 @@ impl Command for Problems {
             checks.bounded("errors", checks.errors()),
         ]);
         let mut problems: Vec<Problem> = all.await.concat();
-        problems.sort_by_key(|problem| !problem.is_critical);
+        problems.sort_indirect_by_key(|problem| !problem.is_critical);
         Ok(Reply::Done(problems))
     }
 }
@@ -214,7 +214,7 @@ impl Checks {
 
     async fn hints(&self) -> Result<Vec<Problem>> {
         let members = self.on_members(ListPendingHints).await?;
-        let mut sizes = BTreeMap::<String, u64>::new();
+        let mut sizes = SortedMap::<String, u64>::new();
         for hints in members.into_iter().flat_map(|(_, hints)| hints) {
             let target = match hints.address.parse::<SocketAddr>() {
                 Ok(address) => node_name(&self.node, &address.ip().to_string(), address.port()),
@@ -236,7 +236,7 @@ impl Checks {
         let command = StatementStats::default();
         let (parts, unreachable) = gather_within(&self.node, &command, self.timeout).await;
         let mut report = StatementReport::merge(parts, unreachable);
-        report.statements.sort_by_key(|summary| Reverse(summary.tombstones));
+        report.statements.sort_indirect_by_key(|summary| Reverse(summary.tombstones));
         let mut problems = Vec::new();
         for summary in report.statements {
             let per_call = summary.tombstones / summary.calls.max(1);
@@ -298,7 +298,7 @@ impl Checks {
     async fn tasks(&self) -> Result<Vec<Problem>> {
         let members = self.on_members(ListTasks::default()).await?;
         let since_millis = self.node.store.clock.wall_micros() / 1000 - FAILED_TASK_MILLIS;
-        let mut failures = BTreeMap::<String, (usize, String)>::new();
+        let mut failures = SortedMap::<String, (usize, String)>::new();
         for (name, tasks) in members {
             for task in tasks {
                 let end_millis =
@@ -410,7 +410,7 @@ fn storage_problems(name: &str, storage: StorageState) -> Vec<Problem> {
     let files = storage.corrupt_sstables.iter();
     let mut tables: Vec<_> =
         files.map(|file| format!("{}.{}", file.keyspace, file.table)).collect();
-    tables.sort();
+    tables.sort_indirect();
     tables.dedup();
     if !tables.is_empty() {
         let title = format!("Node {name} has corrupt SSTables in {}", tables.join(", "));
@@ -423,7 +423,7 @@ fn storage_problems(name: &str, storage: StorageState) -> Vec<Problem> {
 
 /// Returns a problem for the hottest partition of each table. `partitions` is in descending order.
 fn hot_partition_problems(partitions: Vec<HotPartition>, kind: &str, period: &str) -> Vec<Problem> {
-    let mut tables = BTreeMap::<String, (HotPartition, usize)>::new();
+    let mut tables = SortedMap::<String, (HotPartition, usize)>::new();
     for partition in partitions.into_iter().filter(|partition| partition.is_hot) {
         let table = format!("{}.{}", partition.name.keyspace, partition.name.table);
         let (_, count) = tables.entry(table).or_insert((partition, 0));

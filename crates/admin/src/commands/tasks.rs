@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use helenus_jobs::task::{Task, TaskId, TaskState, TaskStatus};
 use helenus_node::managed::ManagedServices;
+use helenus_platform::collections::IndirectSort;
 use helenus_request::error::Error;
 use helenus_schema::Table;
 use serde::{Deserialize, Serialize};
@@ -109,7 +110,7 @@ impl Command for ListTasks {
             return writeln!(out, "There are no tasks");
         }
         // The running tasks come last, where a terminal shows them however many have finished.
-        tasks.sort_by_key(|task| !task.state.is_finished());
+        tasks.sort_indirect_by_key(|task| !task.state.is_finished());
         let mut rows =
             vec![header_row(["ID", "Kind", "Description", "State", "Elapsed", "Progress"])];
         for task in &tasks {

@@ -1,7 +1,6 @@
 //! Internode, thread pool and coordinator latency statistics: `netstats`, `tpstats` and
 //! `proxyhistograms`, and the streaming rate limit.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +14,7 @@ use helenus_internode::{Channel, ConnectionInfo, ConnectionState, Direction, Ver
 use helenus_membership::Membership;
 use helenus_node::managed::{ManagedServices, Replication};
 use helenus_node::{PoolRow, pool_rows};
+use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_schema::KeyspaceKind;
 use helenus_telemetry::OperationType;
 use helenus_transport::ServerMetrics;
@@ -151,9 +151,9 @@ pub struct PoolStats {
     /// Task counts per pool.
     pub pools: Vec<PoolRow>,
     /// Dropped internode messages by verb.
-    pub dropped: BTreeMap<String, u64>,
+    pub dropped: SortedMap<String, u64>,
     /// Outbound queue wait time by verb, in microseconds.
-    pub queue_wait: BTreeMap<String, Percentiles>,
+    pub queue_wait: SortedMap<String, Percentiles>,
 }
 
 /// Coordinator latencies in microseconds (`nodetool proxyhistograms`).
@@ -232,7 +232,7 @@ fn net_stats(
         membership.internode().map_or_else(Vec::new, |internode| internode.connections());
     let mut connections: Vec<ConnectionStats> =
         connection_infos.into_iter().map(connection_stats).collect();
-    connections.sort_by(|a, b| {
+    connections.sort_indirect_by(|a, b| {
         (&a.address, &b.direction, &a.channel).cmp(&(&b.address, &a.direction, &b.channel))
     });
     let read_metrics = replication.map(|replication| &replication.read_metrics);
@@ -291,7 +291,7 @@ fn range_movements(
             continue;
         }
         let placement = locator.placement(state, keyspace.id)?;
-        let mut targets: BTreeMap<u16, (usize, BTreeSet<u16>)> = BTreeMap::new();
+        let mut targets: SortedMap<u16, (usize, SortedSet<u16>)> = SortedMap::new();
         for range in placement.ranges() {
             let suspended = range.replicas.suspended.iter().copied();
             for pending in range.replicas.streaming_targets().chain(suspended) {

@@ -1,12 +1,12 @@
 //! The command that rewrites SSTables in the current format.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
 use clap::Args;
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
+use helenus_platform::collections::SortedSet;
 use helenus_schema::Table;
 use serde::{Deserialize, Serialize};
 
@@ -75,7 +75,7 @@ impl Command for UpgradeSsTables {
 /// Rewrites the named files of each table. Cancellation stops the current table's compactions.
 async fn rewrite_sstables(
     node: &ManagedServices,
-    selected: &[(Arc<Table>, BTreeSet<String>)],
+    selected: &[(Arc<Table>, SortedSet<String>)],
     task: &Task,
 ) -> Result<u64> {
     let engine = &node.store.engine;

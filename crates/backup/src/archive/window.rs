@@ -5,7 +5,6 @@
 //! It ends a write timeout before the first moment that is not covered, or earlier at a bulk load
 //! of that table or a break in the history. Design decision 0017 has the argument.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,6 +12,7 @@ use helenus_cluster::placement::{Placement, SharedPlacements};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
 use helenus_gossip::HostId;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::Table;
 use helenus_storage::model::{KeyspaceId, TableId};
 
@@ -62,7 +62,7 @@ pub(crate) struct TableWindow {
 pub(crate) struct Windows {
     /// Contains the window of every table.
     pub(crate) shared: Window,
-    pub(crate) tables: BTreeMap<TableId, TableWindow>,
+    pub(crate) tables: SortedMap<TableId, TableWindow>,
 }
 
 impl Windows {
@@ -82,7 +82,7 @@ impl Windows {
 struct Gaps {
     /// For all keyspaces, including later ones.
     shared: Option<i64>,
-    keyspaces: BTreeMap<KeyspaceId, i64>,
+    keyspaces: SortedMap<KeyspaceId, i64>,
 }
 
 impl Gaps {
@@ -133,7 +133,7 @@ impl TableWindow {
 
 /// Records the tables that were created or dropped at `micros`, between `old` and `new`.
 fn track_lifetimes(
-    tables: &mut BTreeMap<TableId, TableWindow>,
+    tables: &mut SortedMap<TableId, TableWindow>,
     old: &ClusterState,
     new: &ClusterState,
     micros: i64,
@@ -153,7 +153,7 @@ fn track_lifetimes(
 struct Course {
     /// The metadata after the last event.
     state: ClusterState,
-    tables: BTreeMap<TableId, TableWindow>,
+    tables: SortedMap<TableId, TableWindow>,
     gaps: Gaps,
 }
 
@@ -191,12 +191,12 @@ impl Timeline {
 
     /// Applies the history that follows `base` to its `state`.
     fn follow(&self, base: &ArchiveBase, mut state: ClusterState) -> Result<Course> {
-        let mut tables = BTreeMap::new();
+        let mut tables = SortedMap::new();
         for table in user_tables(&state) {
             tables.insert(table.id, TableWindow::new(&state, &table, i64::MIN));
         }
         let mut gaps = Gaps::default();
-        let mut altered: BTreeSet<_> = state.previous_replication.keys().copied().collect();
+        let mut altered: SortedSet<_> = state.previous_replication.keys().copied().collect();
         let mut since = base.replay_from_micros();
         for event in self.events_after(base) {
             let time = event.wall_micros.max(since);
@@ -251,7 +251,7 @@ impl Timeline {
     fn find_gaps(
         &self,
         state: &ClusterState,
-        altered: &BTreeSet<KeyspaceId>,
+        altered: &SortedSet<KeyspaceId>,
         moments: Range<i64>,
         gaps: &mut Gaps,
     ) {
@@ -263,8 +263,8 @@ impl Timeline {
             if gaps.shared.is_some() {
                 return;
             }
-            let ring: BTreeSet<HostId> = state.ring.members().iter().map(|m| m.host_id).collect();
-            let archived: BTreeSet<HostId> =
+            let ring: SortedSet<HostId> = state.ring.members().iter().map(|m| m.host_id).collect();
+            let archived: SortedSet<HostId> =
                 ring.iter().copied().filter(|host| self.has_archived(host, moment)).collect();
             let may_split_batch =
                 !self.accepts_partial_batches && self.may_lack_batches(state, &ring, moment);
@@ -286,8 +286,13 @@ impl Timeline {
 
     /// Returns whether the nodes that have not archived `moment` may hold all copies of a batchlog
     /// entry. Any nodes of the coordinator's data center may, whichever tables the batch writes.
-    fn may_lack_batches(&self, state: &ClusterState, ring: &BTreeSet<HostId>, moment: i64) -> bool {
-        let mut data_centers = BTreeMap::<&str, (usize, usize)>::new();
+    fn may_lack_batches(
+        &self,
+        state: &ClusterState,
+        ring: &SortedSet<HostId>,
+        moment: i64,
+    ) -> bool {
+        let mut data_centers = SortedMap::<&str, (usize, usize)>::new();
         for member in state.members.active() {
             // A new member is registered before it runs, and uploads its first round at once.
             let intervals = self.intervals.get(&member.host_id.to_string());
@@ -306,8 +311,8 @@ impl Timeline {
 /// decision of a transaction.
 fn uncovered_keyspaces(
     state: &ClusterState,
-    altered: &BTreeSet<KeyspaceId>,
-    archived: &BTreeSet<HostId>,
+    altered: &SortedSet<KeyspaceId>,
+    archived: &SortedSet<HostId>,
 ) -> Vec<KeyspaceId> {
     let mut placements = SharedPlacements::new(state, HostId::NIL);
     let keyspaces = state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty());

@@ -3,12 +3,12 @@
 //! A backup is the only way to carry data over from a build that wrote this version. The layout is
 //! frozen: give any new field its default here.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_auth::{PermissionSet, Resource, RoleChange, RoleId, RoleOptions};
 use helenus_encoding as encoding;
 use helenus_platform::codec::{CodecError, Reader};
+use helenus_platform::collections::SortedMap;
 use helenus_schema::cdc::CdcRole;
 use helenus_schema::type_codec::{read_count, read_text, read_type, read_udt};
 use helenus_schema::{
@@ -133,7 +133,7 @@ fn read_bool(reader: &mut Reader<'_>) -> DecodeResult<bool> {
     }
 }
 
-fn read_map(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<String, String>> {
+fn read_map(reader: &mut Reader<'_>) -> DecodeResult<SortedMap<String, String>> {
     let count = read_count(reader)?;
     (0..count).map(|_| Ok((read_text(reader)?, read_text(reader)?))).collect()
 }
@@ -170,7 +170,7 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
         (0..column_count).map(|_| read_column(reader)).collect::<DecodeResult<_>>()?;
     let options = read_options(reader)?;
     let dropped_count = read_count(reader)?;
-    let mut dropped = BTreeMap::new();
+    let mut dropped = SortedMap::new();
     for _ in 0..dropped_count {
         let column = read_column(reader)?;
         let dropped_at = reader.zigzag()?;
@@ -188,7 +188,7 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
         regulars: Vec::new(),
         options,
         indexes: Vec::new(),
-        masks: BTreeMap::new(),
+        masks: SortedMap::new(),
         dropped,
         next_column_id,
         counter: flags & FLAG_COUNTER != 0,
@@ -331,7 +331,7 @@ fn read_rows_cached(reader: &mut Reader<'_>) -> DecodeResult<RowsCached> {
     }
 }
 
-fn read_extensions(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<String, Vec<u8>>> {
+fn read_extensions(reader: &mut Reader<'_>) -> DecodeResult<SortedMap<String, Vec<u8>>> {
     let count = read_count(reader)?;
     (0..count)
         .map(|_| Ok((read_text(reader)?, reader.bytes_varint(EXTENSION_BYTES_MAX)?.to_vec())))

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use helenus_platform::collections::IndirectSort;
+
 use super::propose::{Agreement, COMMIT_TIMEOUT, Proposer};
 use super::shared::{Inner, Result};
 use super::survey::Survey;
@@ -85,6 +87,6 @@ fn check_members(
     if problems.is_empty() {
         return Ok(());
     }
-    problems.sort();
+    problems.sort_indirect();
     Err(MembershipError::UpgradeIncomplete { level, members: problems.join(", ") }.into())
 }

@@ -1,7 +1,6 @@
 //! Metadata changes: plan against a state, propose to the leader, replan on conflict, and wait
 //! until every live member has applied the result.
 
-use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, join_all, select};
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
+use helenus_platform::collections::SortedSet;
 use helenus_platform::runtime::{BoxFuture, block_in_place};
 
 use super::relay;
@@ -389,8 +389,8 @@ impl<'a> Proposer<'a> {
     pub(super) fn applied_by<'f>(
         &'f self,
         epoch: u64,
-        hosts: &'f BTreeSet<HostId>,
-    ) -> BoxFuture<'f, BTreeSet<HostId>> {
+        hosts: &'f SortedSet<HostId>,
+    ) -> BoxFuture<'f, SortedSet<HostId>> {
         Box::pin(async move {
             let query = |host: HostId| async move {
                 let has_applied = if host == self.inner.host_id {

@@ -2,7 +2,7 @@
 //! sending messages or applying entries. It blocks only on its own disk, including when the disk is
 //! full.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::{self, Receiver, Sender};
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::Supervisor;
 
 use super::shared::{ApplyTask, Inner, Input, MetadataContext, RaftStatus};
@@ -47,7 +48,7 @@ pub(super) struct RaftDriver {
     compaction: Compaction,
     turns: Turns,
     /// The last logged failure of each peer that has not responded since.
-    failures: BTreeMap<HostId, String>,
+    failures: SortedMap<HostId, String>,
 }
 
 /// The progress of log compaction. The applier encodes and writes the snapshot, so that heartbeats
@@ -95,7 +96,7 @@ impl RaftDriver {
             deferred: VecDeque::new(),
             compaction: Compaction::Idle(Duration::ZERO),
             turns: Turns::default(),
-            failures: BTreeMap::new(),
+            failures: SortedMap::new(),
         };
         driver.publish_status();
         driver
@@ -239,7 +240,7 @@ impl RaftDriver {
         &mut self,
         last_entry: (u64, u64),
         term: u64,
-        survivors: &BTreeSet<HostId>,
+        survivors: &SortedSet<HostId>,
     ) -> Result<u64, MetadataError> {
         // The old group may have committed any entry in this log, so all of them are kept.
         let mut state = self.inner.state.load_full();

@@ -6,10 +6,10 @@
 //! Every member must either take part or be declared lost. An absent member, even a learner, may
 //! have applied a different entry at the same epoch, so lost members are fenced permanently.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
+use helenus_platform::collections::SortedSet;
 
 use super::propose::{AGREEMENT_TIMEOUT, Agreement, ChangeOutcome, Proposer};
 use super::shared::{Inner, Input, Result};
@@ -90,7 +90,7 @@ async fn force_leadership(inner: &Inner, survey: &Survey) -> Result<Response> {
 pub(super) fn plan(
     state: &ClusterState,
     leader: HostId,
-    survivors: &BTreeSet<HostId>,
+    survivors: &SortedSet<HostId>,
 ) -> Vec<Change> {
     let mut changes = Vec::new();
     for member in state.members.active() {

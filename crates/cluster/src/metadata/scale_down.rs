@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use helenus_auth::audit::{AuditEvent, Category, Outcome};
 use helenus_gossip::HostId;
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::runtime::Runtime;
 
 use super::join::call_seed;
@@ -108,7 +109,7 @@ pub(super) async fn handle(
         return Ok(Response::ScaleDown(ScaleDownStatus::Aborted));
     }
     let mut names = Vec::from_iter(target.surplus(&state).into_iter().map(Member::label));
-    names.sort();
+    names.sort_indirect();
     if names.is_empty() {
         return Ok(Response::ScaleDown(ScaleDownStatus::Complete));
     }

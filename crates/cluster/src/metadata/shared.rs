@@ -1,11 +1,13 @@
 //! The state that the metadata handle, its workers and its tasks share, and the messages that they
 //! send to each other.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use helenus_platform::collections::{SortedMap, SortedSet};
 
 use crate::health::Condition;
 use arc_swap::ArcSwap;
@@ -159,7 +161,7 @@ pub(super) enum Input {
     Recover {
         last_entry: (u64, u64),
         term: u64,
-        survivors: BTreeSet<HostId>,
+        survivors: SortedSet<HostId>,
         reply: Sender<Response>,
     },
     /// A request to `peer` failed or timed out. There is no `reason` if that only shows it to be down.
@@ -256,9 +258,9 @@ pub(super) struct Inner {
     /// Read by the Raft driver before each input.
     pub(super) vote_floor: Mutex<VoteFloor>,
     /// Members whose current address differs from the one in the cluster state.
-    pub(super) address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
+    pub(super) address_overrides: Mutex<SortedMap<HostId, SocketAddr>>,
     /// Members whose last response came through a relay.
-    pub(super) relayed_peers: Mutex<BTreeSet<HostId>>,
+    pub(super) relayed_peers: Mutex<SortedSet<HostId>>,
     /// Taken by `start`.
     pub(super) recovered_log: Mutex<Option<(MetadataLog, Recovered)>>,
     /// Taken by `take_unapplied_changes`.

@@ -1,9 +1,8 @@
 //! Raft group configuration: voters and learners.
 
-use std::collections::BTreeSet;
-
 use helenus_encoding as encoding;
 use helenus_gossip::HostId;
+use helenus_platform::collections::SortedSet;
 use minicbor::{Decode, Encode};
 
 /// Sanity limit for decoding, above the maximum ring size.
@@ -14,15 +13,15 @@ const MEMBERS_MAX: usize = 16_384;
 pub struct Config {
     /// Members that count toward election and commit quorums.
     #[cbor(n(0), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
-    pub voters: BTreeSet<HostId>,
+    pub voters: SortedSet<HostId>,
     /// Non-voting members that only replicate the log.
     #[cbor(n(1), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
-    pub learners: BTreeSet<HostId>,
+    pub learners: SortedSet<HostId>,
 }
 
 impl Config {
     /// Returns whether `nodes` includes a majority of the voters.
-    pub fn is_majority(&self, nodes: &BTreeSet<HostId>) -> bool {
+    pub fn is_majority(&self, nodes: &SortedSet<HostId>) -> bool {
         2 * self.voters.intersection(nodes).count() > self.voters.len()
     }
 

@@ -12,8 +12,7 @@
 //! A position is rounded to the grid on which compaction cuts SSTables ([`Ring::grid_shards`]), so
 //! that a new token splits no file.
 
-use std::collections::BTreeMap;
-
+use helenus_platform::collections::SortedMap;
 use helenus_platform::random::{Random, SeededRandom};
 use minicbor::{Decode, Decoder, Encode, decode};
 
@@ -218,7 +217,7 @@ struct Allocator<'a> {
 impl<'a> Allocator<'a> {
     /// Returns `None` if the data center has no tokens.
     fn new(ring: &'a Ring, joining: &Member, request: TokenRequest) -> Option<Self> {
-        let mut racks = BTreeMap::from([(joining.rack.as_str(), JOINING.rack)]);
+        let mut racks = SortedMap::from([(joining.rack.as_str(), JOINING.rack)]);
         let mut tokens = Vec::new();
         let mut token_counts = vec![0.0];
         let members = ring.members.iter().filter(|member| {

@@ -14,10 +14,9 @@ mod strategy;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
 use helenus_encoding as encoding;
 use helenus_gossip::HostId;
+use helenus_platform::collections::SortedMap;
 use minicbor::{Decode, Encode};
 
 pub(crate) use allocation::evenly_spaced_tokens;
@@ -173,8 +172,8 @@ impl Ring {
     }
 
     /// Returns the number of members in each data center.
-    pub fn data_centers(&self) -> BTreeMap<&str, usize> {
-        let mut counts = BTreeMap::new();
+    pub fn data_centers(&self) -> SortedMap<&str, usize> {
+        let mut counts = SortedMap::new();
         for member in &self.members {
             *counts.entry(member.data_center.as_str()).or_default() += 1;
         }

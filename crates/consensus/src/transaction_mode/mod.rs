@@ -15,7 +15,6 @@
 
 pub(crate) mod member;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +32,7 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_jobs::{Job, Next, PolledJobs, Wait};
 use helenus_platform::backoff::Backoff;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::ClusterContext;
 use helenus_schema::Table;
@@ -89,7 +89,7 @@ struct ModeChanges<'a> {
     /// The state that the last attempt was based on, or `None` if there was no work.
     attempted: Option<Arc<ClusterState>>,
     /// For each table and fence, the time of the first attempt or the last report.
-    waiting_since: BTreeMap<(TableId, u64), Duration>,
+    waiting_since: SortedMap<(TableId, u64), Duration>,
 }
 
 impl ModeChanges<'_> {
@@ -175,7 +175,7 @@ impl TransactionModeService {
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let job =
-                ModeChanges { service: &self, attempted: None, waiting_since: BTreeMap::new() };
+                ModeChanges { service: &self, attempted: None, waiting_since: SortedMap::new() };
             join(self.context.run_job(job), self.report()).await;
         })
     }
@@ -184,7 +184,7 @@ impl TransactionModeService {
     async fn attempt_all(
         self: &Arc<Self>,
         state: &Arc<ClusterState>,
-        waiting_since: &mut BTreeMap<(TableId, u64), Duration>,
+        waiting_since: &mut SortedMap<(TableId, u64), Duration>,
     ) -> Vec<(TableId, TransactionChange)> {
         let tables: Vec<PendingTable<'_>> = pending_tables(state).collect();
         let mut attempts = Vec::with_capacity(tables.len());
@@ -193,7 +193,7 @@ impl TransactionModeService {
         }
         let attempts = futures_util::stream::iter(attempts).buffered(CONCURRENT_TABLES_MAX);
         let results: Vec<Progress> = attempts.collect().await;
-        let mut paxos_repairs: BTreeMap<KeyspaceId, Progress> = BTreeMap::new();
+        let mut paxos_repairs: SortedMap<KeyspaceId, Progress> = SortedMap::new();
         let mut changes = Vec::new();
         for (pending, mut progress) in tables.iter().zip(results) {
             let PendingTable { id: table, keyspace, transactions } = *pending;
@@ -308,7 +308,7 @@ impl TransactionModeService {
         &self,
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
-    ) -> Progress<BTreeSet<HostId>> {
+    ) -> Progress<SortedSet<HostId>> {
         check_no_transition(state)?;
         let placement = self.context.locator.placement(state, keyspace);
         let placement = placement.map_err(|error| error.to_string())?;
@@ -343,13 +343,13 @@ impl TransactionModeService {
     /// Shows each table whose change of mode has been waiting as a task.
     async fn report(&self) {
         let metadata = self.context.metadata();
-        let mut waits: BTreeMap<(TableId, Direction), Wait<'_>> = BTreeMap::new();
+        let mut waits: SortedMap<(TableId, Direction), Wait<'_>> = SortedMap::new();
         loop {
             let state = metadata.state();
             let has_ended = |(table, direction): &(TableId, Direction)| {
                 state.transaction_state(*table).and_then(Direction::of) != Some(*direction)
             };
-            for ((table, _), wait) in waits.extract_if(.., |key, _| has_ended(key)) {
+            for ((table, _), wait) in waits.take_where(|key, _| has_ended(key)) {
                 wait.finish(
                     serde_json::json!({ "enabled": state.are_transactions_enabled(table) }),
                 );

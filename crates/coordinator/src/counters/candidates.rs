@@ -9,6 +9,7 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{Placement, ReplicaNode};
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::random::Random;
 use helenus_storage::model::Token;
 
@@ -60,7 +61,7 @@ impl<'a> LeaderCandidates<'a> {
                 });
             }
         }
-        candidates.sort_by_key(|candidate| {
+        candidates.sort_indirect_by_key(|candidate| {
             (
                 candidate.tier(),
                 candidate.rank.sickness,

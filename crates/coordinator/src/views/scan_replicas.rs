@@ -4,7 +4,6 @@
 //! which intersects every quorum of a client, and they must remain one if the range moves. The
 //! argument is in docs/decisions/0018-materialized-views.md.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::wire::Consistency;
@@ -14,6 +13,7 @@ use helenus_cluster::placement::{
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::ScanKind;
+use helenus_platform::collections::SortedSet;
 use helenus_request::error::Result;
 use helenus_storage::model::{KeyspaceId, TokenRanges};
 
@@ -119,7 +119,7 @@ impl ScanReplicas {
         if unavailable.is_empty() {
             return None;
         }
-        let mut needed = BTreeSet::<NodeIndex>::new();
+        let mut needed = SortedSet::<NodeIndex>::new();
         for range in self.placement.ranges() {
             let replicas = &range.replicas;
             if replicas.natural.is_empty() {
@@ -138,7 +138,7 @@ impl ScanReplicas {
         let addresses_of_needed = |nodes: &[NodeIndex]| {
             let nodes = nodes.iter().filter(|index| needed.contains(*index));
             let nodes = nodes.filter_map(|index| self.placement.node(*index));
-            let addresses = BTreeSet::from_iter(nodes.map(|node| node.target.address.ip()));
+            let addresses = SortedSet::from_iter(nodes.map(|node| node.target.address.ip()));
             Vec::from_iter(addresses.iter().map(ToString::to_string)).join(", ")
         };
         let down = addresses_of_needed(&self.down);

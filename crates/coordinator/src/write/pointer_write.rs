@@ -11,6 +11,7 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_
 use helenus_cluster::state::ClusterState;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::tables_of;
 use helenus_request::context::RequestContext;
@@ -327,7 +328,7 @@ impl WriteAttempt<'_> {
 /// Returns the views of the tables that `records` update.
 fn views_of(state: &ClusterState, records: &[&[u8]]) -> Vec<TableId> {
     let mut tables: Vec<TableId> = tables_of(records).collect();
-    tables.sort_unstable();
+    tables.sort_indirect();
     tables.dedup();
     let mappings = tables.into_iter().flat_map(|table| state.schema.views_of(table));
     mappings.map(|mapping| mapping.view.id).collect()

@@ -14,7 +14,6 @@ mod automatic;
 pub(crate) mod deferred;
 mod error;
 
-use std::collections::BTreeMap;
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,6 +25,7 @@ use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAM
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::signal::wait_for;
@@ -150,7 +150,7 @@ fn describe(
     host_id: HostId,
     tables: &[Arc<Table>],
 ) -> Manifest {
-    let mut by_keyspace = BTreeMap::<&str, Vec<Arc<Table>>>::new();
+    let mut by_keyspace = SortedMap::<&str, Vec<Arc<Table>>>::new();
     let definitions = with_views(state, tables);
     for table in &definitions {
         by_keyspace.entry(&table.keyspace).or_default().push(table.clone());
@@ -233,7 +233,7 @@ impl Snapshots {
         let mut node = manifest.nodes.remove(0);
         node.record_incomplete_ranges(&self.engine);
         let schema = manifest.schema()?;
-        let script = helenus_query::schema_script(&schema);
+        let script = helenus_schema::describe::script(&schema);
         write_file(disk, &dir.join(SCHEMA_FILE_NAME), script.as_bytes())?;
         let mut targets = Vec::new();
         for table in node.tables.iter().filter_map(|entry| schema.table_by_id(TableId(entry.id))) {
@@ -265,7 +265,7 @@ impl Snapshots {
     fn write_manifest(&self, pending: PendingSnapshot, files: Vec<SnapshotFile>) -> Result<()> {
         let PendingSnapshot { mut manifest, mut node, dir, .. } = pending;
         node.record_incomplete_ranges(&self.engine);
-        let mut files_by_table: BTreeMap<TableId, Vec<FileEntry>> = BTreeMap::new();
+        let mut files_by_table: SortedMap<TableId, Vec<FileEntry>> = SortedMap::new();
         for file in files {
             let path = file.path.strip_prefix(&dir).unwrap_or(&file.path).display().to_string();
             let entry = FileEntry { path, bytes: file.bytes, crc32: None, tokens: None };

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_platform::collections::IndirectSort;
 use helenus_query::Prepared;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -94,7 +95,7 @@ impl RunningRequests {
             let shard = shard.lock();
             requests.extend(shard.slots.iter().flatten().cloned());
         }
-        requests.sort_by_key(|request| request.deferred_at);
+        requests.sort_indirect_by_key(|request| request.deferred_at);
         requests
     }
 }

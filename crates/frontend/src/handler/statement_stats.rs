@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{BatchKind, Values};
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::murmur3;
 use helenus_query::Prepared;
 use helenus_schema::Schema;
@@ -45,7 +46,7 @@ impl RequestHandler {
     ) -> Option<Arc<StatementStats>> {
         let mut members: SmallVec<[&Arc<StatementStats>; 16]> =
             statements.iter().filter_map(|(prepared, _)| self.statement_stats(prepared)).collect();
-        members.sort_unstable_by_key(|member| member.id);
+        members.sort_indirect_by_key(|member| member.id);
         members.dedup_by_key(|member| member.id);
         let begin = match kind {
             _ if members.is_empty() => return None,

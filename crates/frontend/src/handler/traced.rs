@@ -1,6 +1,5 @@
 //! Starts and describes the traces of client requests.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::redact_passwords;
@@ -8,6 +7,7 @@ use cql_lite::types::text::to_literal;
 use cql_lite::wire::{
     Batch, ColumnSpec, Execute, Prepare, Query, QueryOptions, ResponseWriter, Values,
 };
+use helenus_platform::collections::SortedMap;
 
 use super::RequestHandler;
 use super::normalize::statement_text;
@@ -39,7 +39,7 @@ impl ClientRequest<'_> {
     }
 
     /// Returns Cassandra's description and parameters of the request, including its values.
-    fn describe(self) -> (&'static str, BTreeMap<String, String>) {
+    fn describe(self) -> (&'static str, SortedMap<String, String>) {
         let query = |text: &str| ("query".to_owned(), redact_passwords(text).into_owned());
         match self {
             ClientRequest::Query(request) => {
@@ -169,8 +169,8 @@ impl RequestHandler {
 }
 
 /// Returns the query options as trace parameters, named as in Cassandra.
-fn trace_parameters(options: &QueryOptions<'_>) -> BTreeMap<String, String> {
-    let mut parameters = BTreeMap::new();
+fn trace_parameters(options: &QueryOptions<'_>) -> SortedMap<String, String> {
+    let mut parameters = SortedMap::new();
     let mut put = |name: &str, value: String| parameters.insert(name.to_owned(), value);
     put("consistency_level", options.consistency.to_string());
     if let Some(level) = options.serial_consistency {
@@ -183,7 +183,7 @@ fn trace_parameters(options: &QueryOptions<'_>) -> BTreeMap<String, String> {
 }
 
 fn insert_bound_values(
-    parameters: &mut BTreeMap<String, String>,
+    parameters: &mut SortedMap<String, String>,
     values: &Values<'_>,
     markers: &[ColumnSpec],
 ) {

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use cql_lite::types::text::{parse_uuid, print_uuid};
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::histogram::BucketCounts;
 use helenus_schema::Schema;
 use helenus_workload_stats::{StatementStats, StatementStatsTable};
@@ -99,6 +100,6 @@ pub fn statement_summaries(schema: &Schema, table: &StatementStatsTable) -> Vec<
     let all = table.all();
     let mut summaries: Vec<_> =
         all.iter().filter_map(|stats| StatementSummary::new(schema, stats)).collect();
-    summaries.sort_by_key(|summary| Reverse(summary.total_micros));
+    summaries.sort_indirect_by_key(|summary| Reverse(summary.total_micros));
     summaries
 }

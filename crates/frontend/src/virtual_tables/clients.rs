@@ -1,6 +1,6 @@
 //! `system_views.clients` and `system.prepared_statements`.
 
-use std::collections::BTreeMap;
+use helenus_platform::collections::SortedMap;
 
 use super::{NodeVirtualTables, saturating_i64};
 use helenus_schema::system::values::{Cell, bigint, boolean, inet, int, map, text};
@@ -9,7 +9,7 @@ use helenus_transport::ClientState;
 impl NodeVirtualTables {
     pub(super) fn clients(&self) -> Vec<Vec<Cell>> {
         let row = |client: ClientState| {
-            let options: BTreeMap<&str, &str> =
+            let options: SortedMap<&str, &str> =
                 client.options.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
             let option = |name| options.get(name).copied().and_then(text);
             vec![

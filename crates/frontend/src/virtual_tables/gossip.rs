@@ -1,8 +1,7 @@
 //! `system_views.gossip_info`: one row per endpoint, with Cassandra's columns.
 
-use std::collections::BTreeMap;
-
 use helenus_gossip::EndpointView;
+use helenus_platform::collections::SortedMap;
 
 use super::NodeVirtualTables;
 use helenus_membership::gossip_states::application_states;
@@ -22,7 +21,7 @@ impl NodeVirtualTables {
         let row = |node: &EndpointView| {
             let address = node.address?;
             let heartbeat = heartbeats.iter().find(|heartbeat| heartbeat.host == node.host);
-            let mut cells: BTreeMap<String, Cell> = BTreeMap::new();
+            let mut cells: SortedMap<String, Cell> = SortedMap::new();
             for entry in application_states(node, &state) {
                 let name = entry.name.to_lowercase();
                 cells.insert(format!("{name}_version"), saturating_int(entry.version));

@@ -24,7 +24,6 @@ mod scylla;
 mod statistics;
 mod vint;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -32,6 +31,7 @@ use cql_lite::types::CqlType;
 use helenus_backup::manifest::FileEntry;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::crc32;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_schema::{ColumnKind, Table};
 
@@ -104,10 +104,10 @@ impl Descriptor {
     pub(crate) fn columns(
         &self,
         disk: &dyn Disk,
-    ) -> Result<BTreeMap<String, (ColumnKind, CqlType)>> {
+    ) -> Result<SortedMap<String, (ColumnKind, CqlType)>> {
         let statistics = self.read_statistics(disk)?;
         let Header { statics, regulars, .. } = Header::decode(&statistics, self.version(disk)?)?;
-        let mut columns = BTreeMap::new();
+        let mut columns = SortedMap::new();
         for (kind, stored) in [(ColumnKind::Static, statics), (ColumnKind::Regular, regulars)] {
             for (name, class) in stored {
                 columns.insert(name.to_owned(), (kind, layout::parse_type(class)?));

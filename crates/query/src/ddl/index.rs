@@ -1,12 +1,12 @@
 //! CREATE INDEX and DROP INDEX. Checks run in Cassandra's order, so that the same error wins.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::ast::{self, CreateIndex, Drop, IndexTargetKind};
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::SchemaChangeKind;
+use helenus_platform::collections::{SortedMap, SortedSet};
 
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
@@ -151,7 +151,7 @@ pub(crate) fn suggest_index(
             column: column.id,
             target: *target,
             class: IndexClass::Sai,
-            options: BTreeMap::from([(Index::CLASS_OPTION.to_owned(), SAI_CLASS.to_owned())]),
+            options: SortedMap::from([(Index::CLASS_OPTION.to_owned(), SAI_CLASS.to_owned())]),
         };
         index.supports(column, operator)
             && check_target(table, column, *target).is_ok()
@@ -169,13 +169,13 @@ fn update_table(table: Table) -> DdlPlan {
 }
 
 /// Returns the class and the options of a custom index, and nothing for a plain one.
-fn options(statement: &CreateIndex, properties: &Properties) -> Result<BTreeMap<String, String>> {
+fn options(statement: &CreateIndex, properties: &Properties) -> Result<SortedMap<String, String>> {
     let class = statement.class.as_deref().unwrap_or(LEGACY_CLASS);
     if !statement.custom && class.eq_ignore_ascii_case(LEGACY_CLASS) {
         if !properties.is_empty() {
             return Err(Error::invalid("Cannot specify options for a non-CUSTOM index"));
         }
-        return Ok(BTreeMap::new());
+        return Ok(SortedMap::new());
     }
     let mut options = properties.map("options")?.cloned().unwrap_or_default();
     for reserved in [Index::CLASS_OPTION, Index::TARGET_OPTION] {
@@ -218,7 +218,7 @@ fn single_target<'t>(
         return Ok((column, target));
     }
     let is_custom = !matches!(class, Ok(IndexClass::Legacy));
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     if is_custom && let Some((column, _)) = targets.iter().find(|(c, _)| !seen.insert(c.id)) {
         let name = &column.name;
         return Err(Error::invalid(format!("Duplicate column '{name}' in index target list")));

@@ -29,11 +29,11 @@ pub use dropped_type::without_user_types;
 pub(crate) use index::suggest_index;
 pub(crate) use view::check_no_markers;
 
-use std::collections::BTreeMap;
-
 use cql_lite::ast::{self, QualifiedName, Statement};
 use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
+use helenus_platform::collections::SortedMap;
+use helenus_request::guardrails::GuardrailConfig;
 
 use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
@@ -41,7 +41,6 @@ use helenus_schema::{
     Change, Keyspace, KeyspaceKind, NativeProperties, Properties, Property, Schema,
 };
 
-use crate::config::GuardrailConfig;
 use crate::guardrails::definition::DefinitionGuard;
 
 /// Cassandra's limit.
@@ -61,7 +60,7 @@ pub struct DdlContext<'a> {
     /// The id for a newly created table. Must be fresh for every plan.
     pub uuid: [u8; 16],
     /// The node count of each data center.
-    pub datacenters: &'a BTreeMap<String, usize>,
+    pub datacenters: &'a SortedMap<String, usize>,
     /// Whether one node [stands in](helenus_cluster::single_copy) for any data centers and replicas,
     /// and no peer is joining it.
     pub is_single_copy: bool,
@@ -237,7 +236,7 @@ fn properties<'a>(list: impl IntoIterator<Item = &'a ast::Property>) -> Result<P
     Ok(properties)
 }
 
-fn text_map(map: &ast::MapLiteral<ast::Literal>) -> BTreeMap<String, String> {
+fn text_map(map: &ast::MapLiteral<ast::Literal>) -> SortedMap<String, String> {
     map.entries.iter().map(|(key, value)| (key.text.clone(), value.text.clone())).collect()
 }
 

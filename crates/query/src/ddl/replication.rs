@@ -1,6 +1,6 @@
 //! The `replication` option of a keyspace.
 
-use std::collections::BTreeMap;
+use helenus_platform::collections::SortedMap;
 
 use crate::guardrails::definition::DefinitionGuard;
 use helenus_cluster::ring::{STRATEGY_PACKAGE, StrategyError, parse_replication_factor};
@@ -23,8 +23,8 @@ pub(super) fn automatic(
     context: &DdlContext<'_>,
     keyspace: &str,
     guard: &mut DefinitionGuard<'_>,
-) -> Result<BTreeMap<String, String>> {
-    let mut options = BTreeMap::from([("class".to_owned(), NETWORK_TOPOLOGY.to_owned())]);
+) -> Result<SortedMap<String, String>> {
+    let mut options = SortedMap::from([("class".to_owned(), NETWORK_TOPOLOGY.to_owned())]);
     for (datacenter, &nodes) in context.datacenters {
         if nodes < AUTOMATIC_FACTOR {
             guard.warn(format!(
@@ -43,10 +43,10 @@ pub(super) fn automatic(
 pub(super) fn normalize(
     context: &DdlContext<'_>,
     keyspace: &str,
-    specified_options: &BTreeMap<String, String>,
-    previous: Option<&BTreeMap<String, String>>,
+    specified_options: &SortedMap<String, String>,
+    previous: Option<&SortedMap<String, String>>,
     guard: &mut DefinitionGuard<'_>,
-) -> Result<BTreeMap<String, String>> {
+) -> Result<SortedMap<String, String>> {
     let mut options = specified_options.clone();
     let class = options.remove("class").ok_or(StrategyError::MissingClass)?;
     let short_name = class.strip_prefix(STRATEGY_PACKAGE).unwrap_or(&class).to_owned();
@@ -80,7 +80,7 @@ pub(super) fn normalize(
 fn validate_simple(
     context: &DdlContext<'_>,
     keyspace: &str,
-    options: &BTreeMap<String, String>,
+    options: &SortedMap<String, String>,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<()> {
     check_known_options(options, &[REPLICATION_FACTOR], SIMPLE, keyspace)?;
@@ -101,10 +101,10 @@ fn validate_simple(
 fn expand_topology(
     context: &DdlContext<'_>,
     keyspace: &str,
-    mut options: BTreeMap<String, String>,
-    previous: Option<&BTreeMap<String, String>>,
+    mut options: SortedMap<String, String>,
+    previous: Option<&SortedMap<String, String>>,
     guard: &mut DefinitionGuard<'_>,
-) -> Result<BTreeMap<String, String>> {
+) -> Result<SortedMap<String, String>> {
     // `replication_factor` is the default for data centers that are not listed. On ALTER, existing
     // factors are kept, so that changing the default never removes replicas implicitly.
     if let Some(text) = options.remove(REPLICATION_FACTOR) {
@@ -145,7 +145,7 @@ fn expand_topology(
 }
 
 fn check_known_options(
-    options: &BTreeMap<String, String>,
+    options: &SortedMap<String, String>,
     known_options: &[&str],
     strategy: &str,
     keyspace: &str,
@@ -161,9 +161,9 @@ fn check_known_options(
 #[cfg(test)]
 mod tests {
     use helenus_platform::meter::Meter;
+    use helenus_request::guardrails::GuardrailConfig;
 
     use super::*;
-    use crate::config::GuardrailConfig;
 
     #[test]
     fn automatic_replication_has_up_to_three_replicas_per_data_center() {
@@ -172,7 +172,7 @@ mod tests {
             keyspace: None,
             now: 0,
             uuid: [0; 16],
-            datacenters: &BTreeMap::from(nodes),
+            datacenters: &SortedMap::from(nodes),
             is_single_copy: false,
             limits: &GuardrailConfig::default(),
             meter: &Meter::unlimited(),

@@ -1,9 +1,8 @@
 //! ScyllaDB's forms of `CREATE INDEX`, and the statements that alter its internal tables.
 
-use std::collections::BTreeMap;
-
 use cql_lite::ast::{AlterTable, CreateIndex, Statement, TableAlteration};
 use cql_lite::types::names::maybe_quote;
+use helenus_platform::collections::SortedMap;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Index, NativeProperties, Schema, Table, TableOptions};
 
@@ -41,7 +40,7 @@ pub(super) fn is_vector_index(statement: &CreateIndex) -> bool {
 /// Turns the options of a `vector_index` into those of a storage-attached index.
 pub(super) fn translate_vector_index(
     statement: &CreateIndex,
-    options: &mut BTreeMap<String, String>,
+    options: &mut SortedMap<String, String>,
     native: &mut NativeProperties,
 ) -> Result<()> {
     if let Some(filter) = statement.targets.get(1) {

@@ -1,10 +1,10 @@
 //! ALTER TABLE.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::ast::{AlterTable, ColumnDefinition, Identifier, TableAlteration};
 use cql_lite::types::names::maybe_quote;
+use helenus_platform::collections::SortedSet;
 
 use cql_lite::wire::SchemaChangeKind;
 
@@ -72,7 +72,7 @@ pub(super) fn alter(
         }
         TableAlteration::Drop { if_exists, columns, timestamp } => {
             let dropped_at = timestamp.unwrap_or(context.now);
-            let mut seen = BTreeSet::new();
+            let mut seen = SortedSet::new();
             for column in columns.iter().filter(|column| seen.insert(column.as_str())) {
                 context.meter.charge(SHIFT_COST * table.column_count())?;
                 drop_column(&mut table, column, *if_exists, dropped_at)?;

@@ -3,12 +3,12 @@
 //! Definitions embed the types they use, so altering a type also rewrites every type and table that
 //! uses it.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::ast::{AlterType, CreateType, Drop, Identifier, TypeAlteration, TypeName};
 use cql_lite::types::names::maybe_quote;
 use cql_lite::types::{CqlType, UdtType};
+use helenus_platform::collections::SortedSet;
 
 use cql_lite::wire::SchemaChangeKind;
 
@@ -31,7 +31,7 @@ pub(super) fn create(
         let message = format!("A user type with name '{name}' already exists");
         return DdlPlan::no_op_if(statement.if_not_exists, message);
     }
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     for (field, _) in &statement.fields {
         if !seen.insert(field.as_str()) {
             return Err(Error::invalid(format!(
@@ -207,7 +207,7 @@ fn with_renamed_fields(
             }
         }
     }
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     for (name, _) in &new.fields {
         if !seen.insert(name) {
             // Cassandra's message also prints the keyspace instead of the type.

@@ -1,12 +1,12 @@
 //! Guardrails on schema changes: size limits and disabled operations.
 
 use cql_lite::types::CqlType;
+use helenus_request::guardrails::GuardrailConfig;
 
 use helenus_request::error::Result;
 use helenus_schema::{Properties, Schema, Table, TableOptions};
 
 use super::{Guardrail, Violation};
-use crate::config::GuardrailConfig;
 
 const KEYSPACES: Guardrail = Guardrail::new("keyspaces");
 const TABLES: Guardrail = Guardrail::new("tables");

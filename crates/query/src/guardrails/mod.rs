@@ -12,35 +12,9 @@ pub(crate) mod read;
 pub(crate) mod statement;
 pub(crate) mod value;
 
+use helenus_platform::collections::IndirectSort;
 use helenus_request::error::{Error, Result};
-
-use crate::config::{GuardrailConfig, Threshold};
-
-/// A node's guardrail configuration, with precomputed flags for skipping disabled checks.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Guardrails {
-    /// The configured thresholds and feature switches.
-    pub limits: GuardrailConfig,
-    /// Whether any `SELECT` guardrail is enabled.
-    pub(crate) checks_reads: bool,
-    /// Whether any modification guardrail is enabled.
-    pub(crate) checks_writes: bool,
-    /// Whether any value guardrail is enabled.
-    pub(crate) checks_values: bool,
-}
-
-impl Guardrails {
-    /// Creates the guardrails for a configuration.
-    #[must_use]
-    pub fn new(limits: GuardrailConfig) -> Guardrails {
-        Guardrails {
-            checks_reads: limits.checks_reads(),
-            checks_writes: limits.checks_writes(),
-            checks_values: limits.checks_values(),
-            limits,
-        }
-    }
-}
+use helenus_request::guardrails::Threshold;
 
 /// The threshold that a value violated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,7 +143,7 @@ impl Guardrail {
 fn format_intersection(values: &[&str], configured: &[&str]) -> Option<String> {
     let mut matches: Vec<&str> =
         values.iter().copied().filter(|value| configured.contains(value)).collect();
-    matches.sort_unstable();
+    matches.sort_indirect();
     matches.dedup();
     (!matches.is_empty()).then(|| format_list(&matches))
 }

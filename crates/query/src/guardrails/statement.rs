@@ -1,8 +1,8 @@
 //! Guardrails that are checked before a statement executes.
 
 use cql_lite::wire::{Consistency, QueryOptions, ResponseWriter};
+use helenus_request::guardrails::GuardrailConfig;
 
-use crate::config::GuardrailConfig;
 use crate::modify::{ModifyPlan, WriteStatement, timestamp_value};
 use crate::request::Request;
 use crate::select::SelectPlan;

@@ -5,12 +5,12 @@
 use std::cell::RefCell;
 
 use cql_lite::types::{CqlType, serialization};
+use helenus_request::guardrails::{GuardrailConfig, Guardrails, Threshold};
 
 use helenus_request::error::Result;
 use helenus_schema::Column;
 
-use super::{Guardrail, Guardrails};
-use crate::config::{GuardrailConfig, Threshold};
+use super::Guardrail;
 
 const COLUMN_VALUE_SIZE: Guardrail = Guardrail::new("column_value_size");
 const COLLECTION_SIZE: Guardrail = Guardrail::new("collection_size");

@@ -1,8 +1,7 @@
 //! Batch validation and warnings.
 
-use std::collections::BTreeMap;
-
 use cql_lite::wire::BatchKind;
+use helenus_platform::collections::{IndirectSort, SortedMap};
 
 use crate::services::Services;
 use helenus_request::error::{Error, Result};
@@ -124,14 +123,14 @@ pub(super) fn check_size(
 fn format_table_names(tables: &[&Table]) -> (&'static str, String) {
     let qualified_name = |table: &&Table| format!("{}.{}", table.keyspace, table.name);
     let mut names: Vec<String> = tables.iter().map(qualified_name).collect();
-    names.sort_unstable();
+    names.sort_indirect();
     names.dedup();
     (if names.len() == 1 { "" } else { "s" }, format!("[{}]", names.join(", ")))
 }
 
 /// The kind of condition that a batch places on each row.
 #[derive(Debug, Default)]
-pub(super) struct RowConditions(BTreeMap<Option<Vec<u8>>, u8>);
+pub(super) struct RowConditions(SortedMap<Option<Vec<u8>>, u8>);
 
 const EXISTS: u8 = 1;
 const NOT_EXISTS: u8 = 2;

@@ -1,10 +1,10 @@
 //! Validates and plans `INSERT`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::ast::{self, Identifier, Insert, InsertSource, JsonDefault, JsonValue};
 use cql_lite::types::{CqlType, cost};
+use helenus_platform::collections::SortedSet;
 
 use crate::restriction::{ClusteringRestriction, ColumnRef, KeyComponentRestriction, find_column};
 use crate::term::{JsonColumn, JsonSource, Receiver, Term, TermCompiler};
@@ -65,7 +65,7 @@ impl Assignments {
         if columns.len() != values.len() {
             return Err(Error::invalid("Unmatched column names/values"));
         }
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         for (name, value) in columns.iter().zip(values) {
             if !names.insert(name.as_str()) {
                 return Err(Error::invalid(format!(
@@ -103,7 +103,7 @@ impl Assignments {
             }
             JsonValue::Marker(marker) => compiler.compile_marker(marker, &receiver),
         };
-        let mut columns = BTreeSet::new();
+        let mut columns = SortedSet::new();
         let mut type_components = 0;
         for column in table.visible_columns() {
             compiler.charge_node(&column.name, &column.ty)?;

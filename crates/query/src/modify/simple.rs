@@ -231,9 +231,9 @@ mod tests {
 
     use helenus_platform::clock::ManualClock;
     use helenus_platform::random::SeededRandom;
+    use helenus_request::guardrails::Guardrails;
 
     use super::*;
-    use crate::Guardrails;
     use crate::bindings::Bindings;
     use crate::guardrails::value::ValueGuard;
     use crate::modify::read::ReadSet;

@@ -1,10 +1,9 @@
 //! Encodes a modification plan and its bound values as storage mutations.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_position};
 use cql_lite::wire::BatchKind;
 use helenus_platform::codec::Reader;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_replica::storage_error;
 use helenus_storage::model::{
     Deletion, KeyspaceId, Liveness, MutationBuilder, MutationRef, PartitionKey, PositionRange,
@@ -85,7 +84,7 @@ const LINEAR_SEARCH_MAX: usize = 16;
 pub(crate) struct MutationSet {
     mutations: Vec<(KeyspaceId, PartitionKey, MutationBuilder)>,
     /// Indexes into `mutations`, populated once there are more than [`LINEAR_SEARCH_MAX`].
-    indexes: BTreeMap<(KeyspaceId, PartitionKey), usize>,
+    indexes: SortedMap<(KeyspaceId, PartitionKey), usize>,
     /// Size of the rows added so far. Slightly less than their encoded size.
     bytes: usize,
     /// Counter deltas, which [`MutationSet::write_counters`] adds to the mutations.
@@ -366,7 +365,7 @@ impl ModifyPlan {
             }
             BoundTarget::Rows(rows) => {
                 let is_single_row = rows.len() == 1;
-                let mut written_positions = BTreeSet::new();
+                let mut written_positions = SortedSet::new();
                 for values in rows {
                     self.check_clustering(values, context)?;
                     let (position, original_key) = clustering_position(&self.table, values)?;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use cql_lite::types::CqlType;
 use cql_lite::types::key::path;
 use cql_lite::types::names::maybe_quote;
+use helenus_platform::collections::IndirectSort;
 use helenus_storage::index::IndexId;
 use helenus_storage::read::RowFilter;
 
@@ -175,13 +176,13 @@ impl Filter {
             })
             .collect();
         // Cassandra prefers other classes to SAI, which matters if their analyzers differ.
-        indexes.sort_by_key(|index| index.definition.class == IndexClass::Sai);
+        indexes.sort_indirect_by_key(|index| index.definition.class == IndexClass::Sai);
         Some(Filter { column, definition, reader, indexes, predicate })
     }
 
     /// Makes the index `name` the first choice. Returns `false` if it does not support this filter.
     pub(super) fn prefer_index(&mut self, name: &str) -> bool {
-        self.indexes.sort_by_key(|index| index.definition.name != name);
+        self.indexes.sort_indirect_by_key(|index| index.definition.name != name);
         self.index_name() == Some(name)
     }
 

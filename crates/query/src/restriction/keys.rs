@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use cql_lite::types::order::compare;
 use cql_lite::types::partition_key;
 use helenus_platform::codec::Reader;
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::murmur3;
 use helenus_storage::model::{PartitionBound, PartitionKey, Slice, Token};
 
@@ -75,7 +76,7 @@ pub(crate) fn partition_keys(
             return Ok(Vec::new());
         }
         // Equal decimals can have different encodings, which are distinct partitions.
-        values.sort_by(|a, b| compare(&column.ty, a, b).then_with(|| a.cmp(b)));
+        values.sort_indirect_by(|a, b| compare(&column.ty, a, b).then_with(|| a.cmp(b)));
         values.dedup();
         // A view's partition key may have a descending clustering column of its base table.
         if column.descending {

@@ -12,6 +12,7 @@
 use cql_lite::types::CqlType;
 use cql_lite::types::key::encode_component;
 use cql_lite::types::serialization;
+use helenus_platform::collections::IndirectSort;
 use helenus_storage::model::position::{AFTER, BEFORE};
 use helenus_storage::model::{PositionRange, Slice};
 
@@ -479,7 +480,7 @@ fn with_terminator(prefix: &[u8], terminator: u8) -> Slice {
 /// Sorts ranges and merges those that overlap or are adjacent.
 fn coalesce(mut ranges: Vec<PositionRange>) -> Vec<PositionRange> {
     ranges.retain(|range| !range.is_empty());
-    ranges.sort_by(|a, b| a.start.cmp(&b.start).then_with(|| a.end.cmp(&b.end)));
+    ranges.sort_indirect_by(|a, b| a.start.cmp(&b.start).then_with(|| a.end.cmp(&b.end)));
     let mut out: Vec<PositionRange> = Vec::with_capacity(ranges.len());
     for range in ranges {
         match out.last_mut() {

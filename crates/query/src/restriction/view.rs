@@ -1,8 +1,7 @@
 //! Evaluates the `WHERE` clause of a materialized view to the restrictions that the schema stores.
 
-use std::collections::BTreeSet;
-
 use cql_lite::ast::{self, CompareOperator, InValues, Predicate, RelationTarget};
+use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, LikeKind, Table, ViewOperator, ViewRestriction};
 
@@ -33,7 +32,7 @@ pub(crate) fn view_restrictions(
     // An index must not decide whether the output of `DESCRIBE` is valid.
     let unindexed = Table { indexes: Default::default(), ..base.clone() };
     let mut builder = RestrictionsBuilder::new(&unindexed, StatementKind::Select, true);
-    let mut restricted = BTreeSet::new();
+    let mut restricted = SortedSet::new();
     let mut tests = Vec::new();
     let mut not_null_tests = Vec::new();
     let mut has_filter = false;

@@ -2,6 +2,7 @@
 
 use helenus_auth::config::Authenticator;
 use helenus_auth::{Permission, Roles};
+use helenus_platform::collections::IndirectSort;
 use helenus_schema::system::values::{boolean, text, texts};
 
 use crate::source::VirtualRow;
@@ -49,7 +50,7 @@ pub fn rows(roles: &Roles, table: &str, authenticator: Authenticator) -> Vec<Vir
         "role_permissions" => grants()
             .map(|(role, (resource, permissions))| {
                 let mut names: Vec<&str> = permissions.iter().map(Permission::name).collect();
-                names.sort_unstable();
+                names.sort_indirect();
                 vec![text(&role.name), text(resource.name()), texts(names)]
             })
             .collect(),

@@ -1,10 +1,9 @@
 //! Plans aggregates and `GROUP BY`.
 
-use std::collections::BTreeSet;
-
 use cql_lite::ast;
 use cql_lite::types::CqlType;
 use cql_lite::types::functions::aggregates::{Accumulator, AggregateFunction};
+use helenus_platform::collections::{IndirectSort, SortedSet};
 
 use crate::restriction::{ColumnRef, Restrictions};
 use helenus_request::error::{Error, Result};
@@ -63,7 +62,7 @@ pub(super) struct Aggregates {
     /// Whether a filter tests the partition key or static columns.
     pub(super) filters_partitions: bool,
     /// The columns of a group's first row that the result shows or `HAVING` tests.
-    pub(super) first_row_columns: BTreeSet<ColumnId>,
+    pub(super) first_row_columns: SortedSet<ColumnId>,
 }
 
 impl Aggregates {
@@ -87,7 +86,7 @@ impl Aggregates {
         for output in outputs.iter() {
             collect_calls(output, &mut calls);
         }
-        calls.sort_by_key(|(index, _)| *index);
+        calls.sort_indirect_by_key(|(index, _)| *index);
         let mut calls: Vec<AggregateCall> = calls.into_iter().map(|(_, call)| call).collect();
         let having = Having::compile(compiler.terms, compiler.table, statement, &mut calls)?;
         if calls.is_empty() && grouping == Grouping::Single {

@@ -1,6 +1,6 @@
 //! Collects the columns that selectors read, and those whose timestamps or TTLs they need.
 
-use std::collections::BTreeSet;
+use helenus_platform::collections::SortedSet;
 
 use crate::restriction::ColumnRef;
 
@@ -13,7 +13,7 @@ pub(super) struct NeededColumns {
     pub(super) columns: Vec<ColumnRef>,
     /// The columns whose timestamps or TTLs are selected.
     pub(super) metadata_columns: Vec<ColumnRef>,
-    seen: BTreeSet<ColumnRef>,
+    seen: SortedSet<ColumnRef>,
     /// Whether the arguments of aggregates are left out.
     skips_aggregates: bool,
 }

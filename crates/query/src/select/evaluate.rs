@@ -7,6 +7,7 @@ use cql_lite::types::functions::aggregates::Accumulator;
 use cql_lite::types::order::compare;
 use cql_lite::types::{CqlType, cost, serialization};
 use helenus_platform::codec::Put;
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 
@@ -290,7 +291,7 @@ fn serialize_composite(ty: &CqlType, components: &[Option<&[u8]>]) -> Result<Vec
             };
             // Reversed, so that the last of several equal keys wins.
             let mut entries: Vec<_> = components.as_chunks::<2>().0.iter().rev().copied().collect();
-            entries.sort_by(order);
+            entries.sort_indirect_by(order);
             entries.dedup_by(|a, b| order(a, b).is_eq());
             Ok(pack(entries.len(), entries.as_flattened()))
         }

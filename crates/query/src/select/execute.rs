@@ -1,6 +1,5 @@
 //! Executes one page of a planned `SELECT`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -8,7 +7,9 @@ use std::time::Duration;
 use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_platform::codec::Reader;
+use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::Meter;
+use helenus_request::guardrails::GuardrailConfig;
 use helenus_storage::model::{
     KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionKey, PositionRange, Slice,
     Token,
@@ -18,7 +19,6 @@ use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection,
 
 use crate::authorize::RowVisibility;
 use crate::bindings::Bindings;
-use crate::config::GuardrailConfig;
 use crate::deferred::{DeferredOutput, Execution, RemainingWork};
 use crate::execution::begin_rows;
 use crate::extension::require_level;
@@ -866,7 +866,7 @@ fn open_virtual_table(
 fn describe_read(plan: &SelectPlan, command: &ReadCommand) -> String {
     let name = format!("{}.{}", plan.table.keyspace, plan.table.name);
     let restrictions = &plan.restrictions;
-    let indexes: BTreeSet<&str> = (restrictions.filters.iter().filter_map(Filter::index_name))
+    let indexes: SortedSet<&str> = (restrictions.filters.iter().filter_map(Filter::index_name))
         .chain(restrictions.nearest.iter().map(|ordering| ordering.index_name.as_str()))
         .collect();
     match &command.partitions {

@@ -6,10 +6,10 @@ use cql_lite::types::functions::aggregates::Accumulator;
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::runtime::block_in_place;
 use helenus_request::error::{Error, Result};
+use helenus_request::guardrails::GuardrailConfig;
 use helenus_schema::Table;
 
 use super::aggregate::{Aggregates, Grouping};
-use crate::config::GuardrailConfig;
 
 /// Freeing groups of this size takes about a millisecond.
 const INLINE_DROP_BYTES_MAX: usize = 1 << 20;

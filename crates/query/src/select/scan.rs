@@ -20,6 +20,7 @@ use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
 use helenus_gossip::HostId;
 use helenus_internode::Encoded;
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::BoxFuture;
 use helenus_request::context::RequestContext;
@@ -151,7 +152,9 @@ impl RangeScan {
             &template.command,
         )?;
         let replicas = ranges.iter().flat_map(|range| range.replicas.iter());
-        let nodes = replicas.map(|node| node.host_id).collect::<std::collections::BTreeSet<_>>();
+        let nodes = replicas
+            .map(|node| node.host_id)
+            .collect::<helenus_platform::collections::SortedSet<_>>();
         let steps_per_node = services.coordinator.workers.compute().stats().workers;
         let grouping = template.query.aggregates.grouping;
         // A range with too few tokens for its slices is read completely.
@@ -341,7 +344,9 @@ impl RangeScan {
                 .filter(|replica| replica.is_self || can_delegate)
                 .map(|replica| (!replica.is_self).then(|| replica.clone()))
                 .collect();
-            nodes.sort_by_key(|node| (stays_local && node.is_some(), has_failed(node), load(node)));
+            nodes.sort_indirect_by_key(|node| {
+                (stays_local && node.is_some(), has_failed(node), load(node))
+            });
             let is_replica = nodes.contains(&None);
             nodes.extend((!is_replica).then_some(None));
             let first_node = nodes.first().unwrap_or(&None);
@@ -507,7 +512,7 @@ fn choose_slices(limit: ScanLimit, random: &dyn Random) -> Vec<usize> {
     }
     if let ScanLimit::Sample(fraction) = limit {
         slices.truncate(((fraction * SLICES as f64).round() as usize).max(1));
-        slices.sort_unstable();
+        slices.sort_indirect();
     }
     slices
 }

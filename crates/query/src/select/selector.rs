@@ -1,6 +1,5 @@
 //! Compiles the expressions of a selection clause into typed selectors.
 
-use std::collections::BTreeSet;
 use std::slice;
 
 use cql_lite::ast::{self, CellInfoKind, LiteralKind, PathStep};
@@ -9,6 +8,7 @@ use cql_lite::types::functions::aggregates::{AggregateFunction, Aggregation};
 use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::functions::{Argument, ArgumentKind};
 use cql_lite::types::text::infer_constant_type;
+use helenus_platform::collections::SortedSet;
 
 use crate::function::{Call, cast_function, format_argument, native_name};
 use crate::restriction::{ColumnRef, find_column};
@@ -132,7 +132,7 @@ pub(super) struct SelectorCompiler<'c, 's> {
     allows_extensions: bool,
     /// The line and column of each redundant cast, whose operand already has the target type.
     /// Column names omit these casts.
-    pub(super) redundant_casts: BTreeSet<(u32, u32)>,
+    pub(super) redundant_casts: SortedSet<(u32, u32)>,
 }
 
 impl<'c, 's> SelectorCompiler<'c, 's> {
@@ -141,7 +141,7 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         table: &'c Table,
         allows_extensions: bool,
     ) -> Self {
-        let redundant_casts = BTreeSet::new();
+        let redundant_casts = SortedSet::new();
         SelectorCompiler {
             terms,
             table,

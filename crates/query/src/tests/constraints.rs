@@ -3,7 +3,6 @@
 use cql_lite::parser::parse_statements;
 
 use super::harness::TestNode;
-use crate::schema_script;
 
 fn node_with(statements: &[&str]) -> TestNode {
     let node = TestNode::with_keyspace();
@@ -32,7 +31,7 @@ fn description_recreates_constraints_and_comments() {
         &format!("ALTER TABLE t WITH comment = '{long_comment}'"),
         &format!("COMMENT ON TABLE t IS '{long_comment}'"),
     ]);
-    let script = schema_script(&node.services.coordinator.metadata.schema());
+    let script = helenus_schema::describe::script(&node.services.coordinator.metadata.schema());
     for expected in [
         "id int CHECK id > 0 PRIMARY KEY",
         "\"W\" double CHECK \"W\" < 1e3 AND NOT NULL",
@@ -48,7 +47,10 @@ fn description_recreates_constraints_and_comments() {
     for parsed in parse_statements(&script).unwrap() {
         node.run(parsed.text).unwrap();
     }
-    assert_eq!(schema_script(&node.services.coordinator.metadata.schema()), script);
+    assert_eq!(
+        helenus_schema::describe::script(&node.services.coordinator.metadata.schema()),
+        script
+    );
 }
 
 #[test]

@@ -47,13 +47,16 @@ fn schema_script_recreates_indexes() {
     ] {
         node.run(statement).unwrap();
     }
-    let script = crate::schema_script(&node.services.coordinator.metadata.schema());
+    let script = helenus_schema::describe::script(&node.services.coordinator.metadata.schema());
     assert_eq!(script.matches(" INDEX ").count(), 2, "{script}");
     node.run("DROP KEYSPACE ks").unwrap();
     for statement in script.trim_end().split_terminator(';') {
         node.run(statement).unwrap();
     }
-    assert_eq!(crate::schema_script(&node.services.coordinator.metadata.schema()), script);
+    assert_eq!(
+        helenus_schema::describe::script(&node.services.coordinator.metadata.schema()),
+        script
+    );
 }
 
 #[test]
@@ -197,13 +200,13 @@ fn schema_script_recreates_views() {
         node.run(statement).unwrap();
     }
     let before = node.services.coordinator.metadata.schema();
-    let script = crate::schema_script(&before);
+    let script = helenus_schema::describe::script(&before);
     node.run("DROP KEYSPACE ks").unwrap();
     for statement in script.split_terminator("\n\n") {
         node.run(statement).unwrap();
     }
     let after = node.services.coordinator.metadata.schema();
-    assert_eq!(crate::schema_script(&after), script);
+    assert_eq!(helenus_schema::describe::script(&after), script);
     let [old, new] = [&before, &after].map(|schema| schema.table("ks", "a").unwrap());
     assert_eq!(new.view, old.view);
     assert_eq!(new.masks.len(), 1);

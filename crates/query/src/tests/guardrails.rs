@@ -6,10 +6,9 @@ use cql_lite::wire::{
     BoundValue, Consistency, ErrorKind, Failures, QueryOptions, ResponseCounts, ValuesBuilder,
     failure_reason,
 };
+use helenus_request::guardrails::{GuardrailConfig, Guardrails};
 
 use super::harness::TestNode;
-use crate::Guardrails;
-use crate::config::GuardrailConfig;
 use helenus_config::Section;
 
 /// Returns a node with a keyspace and the given `[guardrails]` settings.

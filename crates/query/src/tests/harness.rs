@@ -15,14 +15,14 @@ use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::SimRuntime;
+use helenus_request::guardrails::{GuardrailConfig, Guardrails, Threshold};
 use helenus_storage::model::PartitionKey;
 use helenus_storage::model::counter::CounterId;
 use helenus_storage::{Budget, Engine, Options};
 use parking_lot::Mutex;
 
-use crate::config::{GuardrailConfig, Threshold};
 use crate::source::{VirtualRow, VirtualTableProvider};
-use crate::{DeferredOutput, Execution, Guardrails, Prepared, Request, Services, execute, prepare};
+use crate::{DeferredOutput, Execution, Prepared, Request, Services, execute, prepare};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::{Applier, Metadata, MetadataContext};

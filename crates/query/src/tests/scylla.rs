@@ -22,7 +22,7 @@ fn node_with_table() -> TestNode {
 }
 
 fn script(node: &TestNode) -> String {
-    crate::schema_script(&node.services.coordinator.metadata.schema())
+    helenus_schema::describe::script(&node.services.coordinator.metadata.schema())
 }
 
 #[test]

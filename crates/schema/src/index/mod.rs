@@ -10,8 +10,7 @@ mod filter_tests;
 mod metadata;
 mod terms;
 
-use std::collections::BTreeMap;
-
+use helenus_platform::collections::SortedMap;
 use helenus_storage::model::ColumnId;
 use minicbor::{Decode, Encode};
 
@@ -38,7 +37,7 @@ pub struct Index {
     pub class: IndexClass,
     /// The validated options as written, including `class_name` but not `target`.
     #[n(4)]
-    pub options: BTreeMap<String, String>,
+    pub options: SortedMap<String, String>,
 }
 
 /// The indexed part of a column.

@@ -4,8 +4,9 @@
 mod engine;
 mod unified;
 
-use std::collections::BTreeMap;
 use std::str::FromStr;
+
+use helenus_platform::collections::SortedMap;
 
 use super::parse::qualified_class_name;
 use crate::error::{Result, invalid_option};
@@ -69,17 +70,17 @@ const IGNORED_OPTIONS: &[&str] = &[
 ];
 
 /// Returns whether `map` selects `LeveledCompactionStrategy`.
-pub(super) fn is_leveled(map: &BTreeMap<String, String>) -> bool {
+pub(super) fn is_leveled(map: &SortedMap<String, String>) -> bool {
     map.get("class").is_some_and(|class| class.ends_with(LEVELED))
 }
 
 /// Returns whether `map` selects `TimeWindowCompactionStrategy`.
-pub(super) fn is_time_window(map: &BTreeMap<String, String>) -> bool {
+pub(super) fn is_time_window(map: &SortedMap<String, String>) -> bool {
     map.get("class").is_some_and(|class| class.ends_with(TIME_WINDOW))
 }
 
 /// Validates a compaction map and returns its normalized form.
-pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
+pub(super) fn normalize(input: &SortedMap<String, String>) -> Result<SortedMap<String, String>> {
     let mut map = input.clone();
     let Some(class) = map.remove("class") else {
         return Err(invalid_option("Missing sub-option 'class' for the 'compaction' option"));
@@ -125,7 +126,7 @@ pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<Str
 }
 
 /// Parses the numeric sub-option `name`, if present.
-fn parse_number<T: FromStr>(map: &BTreeMap<String, String>, name: &str) -> Result<Option<T>> {
+fn parse_number<T: FromStr>(map: &SortedMap<String, String>, name: &str) -> Result<Option<T>> {
     let parse = |text: &String| {
         text.parse().map_err(|_| {
             invalid_option(format!("{text} is not a parsable int (base10) for {name}"))
@@ -138,7 +139,7 @@ fn is_boolean(text: &str) -> bool {
     text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
 }
 
-fn check_common(map: &BTreeMap<String, String>) -> Result<()> {
+fn check_common(map: &SortedMap<String, String>) -> Result<()> {
     if let Some(threshold) = parse_number::<f32>(map, "tombstone_threshold")?
         && threshold < 0.0
     {
@@ -182,7 +183,7 @@ fn check_common(map: &BTreeMap<String, String>) -> Result<()> {
 }
 
 /// Validates strategy-specific values. The caller checks that the strategy accepts each sub-option.
-fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
+fn check_strategy_options(map: &SortedMap<String, String>) -> Result<()> {
     let low = parse_number::<f64>(map, "bucket_low")?.unwrap_or(0.5);
     let high = parse_number::<f64>(map, "bucket_high")?.unwrap_or(1.5);
     if high <= low {
@@ -242,7 +243,7 @@ fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
     Ok(())
 }
 
-fn check_thresholds(map: &BTreeMap<String, String>) -> Result<()> {
+fn check_thresholds(map: &SortedMap<String, String>) -> Result<()> {
     let parse = |name: &str| -> Result<i32> {
         let text = map.get(name).map_or("", String::as_str);
         text.parse().map_err(|_| {
@@ -282,7 +283,7 @@ pub(super) fn is_ignored(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    pub(super) fn map(text: &str) -> BTreeMap<String, String> {
+    pub(super) fn map(text: &str) -> SortedMap<String, String> {
         let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
         pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }

@@ -4,10 +4,10 @@ mod definitions;
 pub mod rows;
 pub mod values;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
+use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 use md5::{Digest, Md5};
 
@@ -53,7 +53,7 @@ pub(super) fn default_options(keyspace: &str) -> KeyspaceOptions {
     KeyspaceOptions::new(default_replication(keyspace), true)
 }
 
-fn default_replication(keyspace: &str) -> BTreeMap<String, String> {
+fn default_replication(keyspace: &str) -> SortedMap<String, String> {
     let strategy = |name| ("class".to_string(), format!("org.apache.cassandra.locator.{name}"));
     let factor = |n: &str| ("replication_factor".to_string(), n.to_string());
     match keyspace {
@@ -84,7 +84,7 @@ fn build_table(id: TableId, definition: &definitions::TableDefinition) -> Table 
     let partition_key = columns(&definition.partition_key, ColumnKind::PartitionKey);
     let clustering = columns(&definition.clustering, ColumnKind::Clustering);
     let mut regulars = columns(&definition.regulars, ColumnKind::Regular);
-    regulars.sort_by(|a, b| a.name.cmp(&b.name));
+    regulars.sort_indirect_by(|a, b| a.name.cmp(&b.name));
     Table {
         id,
         uuid: table_uuid(definition.keyspace, definition.name),
@@ -96,8 +96,8 @@ fn build_table(id: TableId, definition: &definitions::TableDefinition) -> Table 
         regulars,
         options: TableOptions { gc_grace_seconds: 0, ..TableOptions::default() },
         indexes: Vec::new(),
-        masks: BTreeMap::new(),
-        dropped: BTreeMap::new(),
+        masks: SortedMap::new(),
+        dropped: SortedMap::new(),
         next_column_id,
         counter: false,
         source: TableSource::Virtual,

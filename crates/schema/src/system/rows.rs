@@ -2,12 +2,11 @@
 //!
 //! A row holds its values in `Table::columns` order.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::text::{cast_text, hex};
 use cql_lite::types::{CqlType, UdtType, serialization};
-use helenus_storage::persistent_map::PersistentMap;
+use helenus_platform::collections::{PersistentMap, SortedMap};
 
 use super::super::{Column, IndexClass, Keyspace, KeyspaceKind, Schema, Table, TableOptions};
 use super::values::{Cell, bigint, boolean, booleans, double, int, map, text, texts, uuid};
@@ -88,7 +87,7 @@ fn virtual_table_row(table: &Table) -> Vec<Cell> {
     vec![text(&table.keyspace), text(&table.name), text(&table.options.comment)]
 }
 
-fn text_map(entries: &BTreeMap<String, String>) -> Cell {
+fn text_map(entries: &SortedMap<String, String>) -> Cell {
     map(entries)
 }
 
@@ -106,7 +105,7 @@ fn keyspace_row(keyspace: &Keyspace, single_copy_data_center: Option<&str>) -> V
 
 /// Returns the two key columns, then the other columns sorted by name.
 fn table_row(table: &Table) -> Vec<Cell> {
-    let mut cells: BTreeMap<&str, Cell> = option_cells(&table.options);
+    let mut cells: SortedMap<&str, Cell> = option_cells(&table.options);
     cells.insert("flags", texts(table.flags()));
     cells.insert("id", uuid(table.uuid));
     [text(&table.keyspace), text(&table.name)].into_iter().chain(cells.into_values()).collect()
@@ -115,7 +114,7 @@ fn table_row(table: &Table) -> Vec<Cell> {
 /// Returns `None` unless `table` is a view.
 fn view_row(schema: &Schema, table: &Table) -> Option<Vec<Cell>> {
     let view = table.view.as_ref()?;
-    let mut cells: BTreeMap<&str, Cell> = option_cells(&table.options);
+    let mut cells: SortedMap<&str, Cell> = option_cells(&table.options);
     cells.insert("base_table_id", uuid(schema.base_of(table)?.uuid));
     cells.insert("base_table_name", text(&view.base));
     cells.insert("id", uuid(table.uuid));
@@ -125,10 +124,10 @@ fn view_row(schema: &Schema, table: &Table) -> Option<Vec<Cell>> {
     Some(key.into_iter().chain(cells.into_values()).collect())
 }
 
-fn option_cells(options: &TableOptions) -> BTreeMap<&'static str, Cell> {
+fn option_cells(options: &TableOptions) -> SortedMap<&'static str, Cell> {
     // Cassandra omits the defaults of options that were added after 4.0.
     let null_if_true = |value: bool| if value { None } else { boolean(false) };
-    BTreeMap::from([
+    SortedMap::from([
         ("additional_write_policy", text(&options.additional_write_policy)),
         ("allow_auto_snapshot", null_if_true(options.allow_auto_snapshot)),
         ("bloom_filter_fp_chance", double(options.bloom_filter_fp_chance)),

@@ -19,10 +19,10 @@
 //!
 //! `entry` is the entry node plus one, or 0 if there is none.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::collections::SortedMap;
 
 use super::Similarity;
 use super::beam::{Beam, UPPER_BEAM_WIDTH, search_width};
@@ -65,7 +65,7 @@ pub(crate) struct VectorGraph {
     /// A linked node on the highest layer.
     entry: Option<u32>,
     /// The unlinked nodes that equal a linked node, in ascending order.
-    duplicates: BTreeMap<u32, Vec<u32>>,
+    duplicates: SortedMap<u32, Vec<u32>>,
 }
 
 /// Returns the highest layer of `node`. Fibonacci hashing spreads each layer evenly over the ids.
@@ -81,7 +81,7 @@ impl VectorGraph {
             links: Vec::new(),
             first_links: Vec::new(),
             entry: None,
-            duplicates: BTreeMap::new(),
+            duplicates: SortedMap::new(),
         }
     }
 

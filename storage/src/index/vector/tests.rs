@@ -1,8 +1,8 @@
 //! Recall, range and encoding tests of the vector graph.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
+use helenus_platform::collections::SortedSet;
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::Similarity::{self, Cosine, DotProduct, Euclidean};
@@ -38,7 +38,10 @@ fn search(graph: &VectorGraph, query: &[f32], count: usize, nodes: Range<u32>) -
     assert_eq!(results.len(), count.min(nodes.len()));
     assert!(results.iter().all(|(score, node)| !score.is_nan() && nodes.contains(node)));
     assert!(results.is_sorted_by(|a, b| a.0 >= b.0));
-    assert_eq!(results.iter().map(|result| result.1).collect::<BTreeSet<_>>().len(), results.len());
+    assert_eq!(
+        results.iter().map(|result| result.1).collect::<SortedSet<_>>().len(),
+        results.len()
+    );
     results
 }
 

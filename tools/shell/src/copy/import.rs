@@ -16,6 +16,7 @@ use cql_lite::types::names::maybe_quote;
 use flate2::read::MultiGzDecoder;
 use helenus_config::text::strip_byte_order_mark;
 use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
+use helenus_platform::collections::IndirectSort;
 use helenus_platform::runtime::Runtime;
 use helenus_schema::ColumnKind;
 use helenus_terminal::{Progress, counted};
@@ -257,7 +258,7 @@ fn build_plan(
     }
     if is_counter_table {
         // An UPDATE binds the non-key columns first, then the key columns.
-        names.sort_by_key(is_key);
+        names.sort_indirect_by_key(is_key);
     }
     let ttl = options.ttl.map_or(String::new(), |ttl| format!(" USING TTL {ttl}"));
     let statement_for = |names: &[String]| {

@@ -7,9 +7,8 @@
 //!
 //! The section is empty if every block was stored as rows.
 
-use std::collections::BTreeMap;
-
 use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::collections::SortedMap;
 
 use crate::model::ColumnId;
 
@@ -25,7 +24,7 @@ pub struct ColumnSizes {
     /// Static rows, deletions and the structure of the blocks.
     pub other_bytes: u64,
     /// The cells of each regular column.
-    pub columns: BTreeMap<ColumnId, u64>,
+    pub columns: SortedMap<ColumnId, u64>,
 }
 
 impl ColumnSizes {
@@ -65,7 +64,7 @@ impl ColumnSizes {
             clustering_bytes: reader.varint()?,
             timestamp_bytes: reader.varint()?,
             other_bytes: reader.varint()?,
-            columns: BTreeMap::new(),
+            columns: SortedMap::new(),
         };
         while !reader.is_empty() {
             let id = u32::try_from(reader.varint()?).map_err(|_| reader.error("column id"))?;

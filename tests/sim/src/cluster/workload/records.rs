@@ -9,11 +9,10 @@
 mod rate_limit;
 mod tombstone_gc;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use cql_lite::wire::Consistency;
 use helenus_admin::{Backup, BackupAction, Restore, RestoreOptions};
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::Random;
 
 use super::{ClientTask, Inspector, bigint};
@@ -80,9 +79,9 @@ pub(crate) struct Records {
     /// Indexed by the row's `p`, which is also its `v`.
     rows: Vec<Record>,
     /// The rows of each insert that writes two, while it is in flight.
-    pairs_in_flight: BTreeSet<[usize; 2]>,
+    pairs_in_flight: SortedSet<[usize; 2]>,
     /// Additions to [`Report::events`](crate::cluster::Report::events).
-    events: BTreeMap<&'static str, u64>,
+    events: SortedMap<&'static str, u64>,
 }
 
 /// The rows of one table that a query selects.
@@ -104,7 +103,7 @@ impl Records {
         start: &[Record],
         table: usize,
         selection: Selection,
-        found: &BTreeSet<usize>,
+        found: &SortedSet<usize>,
     ) -> Result<(), String> {
         if let Some(p) = found.range(self.rows.len()..).next() {
             return Err(format!("row {p} was never written"));
@@ -443,7 +442,7 @@ impl ClientTask {
                 break;
             }
         }
-        let unique: BTreeSet<usize> = found.iter().copied().collect();
+        let unique: SortedSet<usize> = found.iter().copied().collect();
         let mut oracle = locked(&self.context.oracle);
         oracle.record_check();
         oracle.records.count("record queries checked");

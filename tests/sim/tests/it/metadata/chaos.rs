@@ -4,13 +4,13 @@
 //! Checks that there is a single history, that no acknowledged change is lost, and that all members
 //! converge.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_fault_injection::InjectedFault;
 use helenus_node::Node;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::net::Latency;
 use helenus_platform::random::Random;
@@ -27,8 +27,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Default)]
 struct History {
     /// The state at each epoch, which must be identical on all members.
-    states: BTreeMap<u64, Bytes>,
-    acknowledged: BTreeSet<String>,
+    states: SortedMap<u64, Bytes>,
+    acknowledged: SortedSet<String>,
     violations: Vec<String>,
 }
 
@@ -55,7 +55,7 @@ struct ChaosTest {
     /// The number of machines that have been started.
     members: usize,
     /// Nodes whose current process has an observer.
-    observed_nodes: BTreeSet<usize>,
+    observed_nodes: SortedSet<usize>,
     /// Probability per step that a connection is reset, which loses its messages in flight.
     reset_probability: f64,
     proposals: u64,
@@ -232,7 +232,7 @@ fn run(seed: u64, fault: Option<InjectedFault>, rounds: u64) -> Outcome {
         cluster: start_cluster(seed, members, MACHINES),
         history: Arc::default(),
         members,
-        observed_nodes: BTreeSet::new(),
+        observed_nodes: SortedSet::new(),
         reset_probability: 0.0,
         proposals: 0,
     };

@@ -1,6 +1,5 @@
 //! Cluster formation, joins, restarts and removal of nodes.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use cql_lite::wire::{Consistency, Event, StatusChangeKind, TopologyChangeKind};
 use helenus_admin::{Ready, RemoveNode};
 use helenus_cluster::members::MemberState;
 use helenus_fault_injection::InjectedFault;
+use helenus_platform::collections::SortedSet;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
 
@@ -223,7 +223,7 @@ fn cluster_of_the_highest_seed(seed: u64) -> SimCluster {
 fn cluster_count(cluster: &SimCluster) -> usize {
     cluster.await_serving(cluster.nodes());
     let ids = cluster.nodes().map(|node| cluster.node(node).identity().cluster_id);
-    ids.collect::<BTreeSet<_>>().len()
+    ids.collect::<SortedSet<_>>().len()
 }
 
 /// Starts two empty seeds while the third, which has the data, is paused.
@@ -366,7 +366,7 @@ fn peers_table_shows_schema_disagreement() {
     let schema_version_count = |cluster: &SimCluster| {
         let cql = "SELECT schema_version FROM system.peers_v2";
         let rows = cluster.execute(0, cql, Consistency::One).unwrap();
-        rows.iter().map(|row| row[0].unwrap().to_vec()).collect::<BTreeSet<_>>().len()
+        rows.iter().map(|row| row[0].unwrap().to_vec()).collect::<SortedSet<_>>().len()
     };
     cluster.crash(2);
     cluster.run_for(Duration::from_secs(10));

@@ -2,7 +2,6 @@
 
 mod service_levels;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use helenus_admin::{Backup, BackupAction, Restore, RestoreOptions};
 use helenus_auth::config::Authenticator;
 use helenus_client::{ClientError, ConnectOptions, Connection};
 use helenus_config::Secret;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_sim::SimCluster;
 
@@ -108,7 +108,7 @@ impl Session<'_> {
 #[test]
 fn role_statements_match_cassandra() {
     let cluster = start(secured(1, 1, "p"));
-    let mut sessions = BTreeMap::new();
+    let mut sessions = SortedMap::new();
     let mut differences = Vec::new();
     let mut lines = include_str!("roles.txt").lines().peekable();
     while let Some(line) = lines.next() {

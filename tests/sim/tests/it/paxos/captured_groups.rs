@@ -1,7 +1,6 @@
 //! Each member of a group has the change events that it would have had alone.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +14,7 @@ use helenus_internode::Verb;
 use helenus_internode::fault_injection::Interceptor;
 use helenus_node::config::Config;
 use helenus_platform::clock::Clock;
+use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::FaultyDisk;
 use helenus_sim::SimCluster;
 use helenus_storage::model::MutationRef;
@@ -75,7 +75,7 @@ impl Script {
 
     /// Returns the events that a consumer keeps if it drops duplicates by their id.
     fn distinct_events(&self, table: &str) -> Vec<String> {
-        let mut ids = BTreeSet::new();
+        let mut ids = SortedSet::new();
         let mut events = self.log(table);
         events.retain(|event| ids.insert(event.id.clone()));
         events.into_iter().map(|event| event.partition + &event.content).collect()
@@ -305,7 +305,7 @@ fn archiving_node_forms_no_groups_at_level_2() {
 #[test]
 fn other_groups_are_one_update_at_level_2() {
     let script = start_at_level(2, |_| {});
-    let update_counts = Rc::new(RefCell::new(BTreeSet::new()));
+    let update_counts = Rc::new(RefCell::new(SortedSet::new()));
     let counts = update_counts.clone();
     let _observer = Interceptor::install(move |message| {
         if message.verb == Verb::Paxos
@@ -317,6 +317,6 @@ fn other_groups_are_one_update_at_level_2() {
         None
     });
     script.run_as_group(BLOCKING_UPDATE, &inserts(5, ""));
-    assert_eq!(*update_counts.borrow(), BTreeSet::from([1]));
+    assert_eq!(*update_counts.borrow(), SortedSet::from([1]));
     assert_eq!(script.cluster.count_rows(1, "SELECT c FROM sim.t", Consistency::Quorum), 5);
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Once};
 
 use cql_lite::types::text::json::to_json_with_nan;
 use cql_lite::wire::ColumnSpec;
+use helenus_platform::collections::IndirectSort;
 
 use super::pages::PageFile;
 use super::reader::FileReader;
@@ -54,7 +55,7 @@ impl ParquetSource {
                 // pandas adds such columns for an index that has no name.
                 names.retain(|name| !name.starts_with("__index_level_"));
                 names.retain(|name| !command.options.skip_columns.contains(name));
-                names.sort_unstable();
+                names.sort_indirect();
                 if inputs.is_empty() {
                     table.selected = names;
                     table.validate_columns()?;

@@ -3,8 +3,7 @@
 //! Every write also appends to the account's list, so the cycle check covers transfers too, and
 //! each balance can be checked against the transfers that led to it.
 
-use std::collections::BTreeMap;
-
+use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 
 use super::request::{Change, Condition, Form, Key, Request, Row, TABLES};
@@ -27,7 +26,7 @@ pub(super) struct Bank {
     is_open: bool,
     transfers: u64,
     /// The amount that each transaction adds to each account.
-    amounts: BTreeMap<(TransactionId, Key), i64>,
+    amounts: SortedMap<(TransactionId, Key), i64>,
 }
 
 impl Bank {

@@ -268,6 +268,32 @@ impl GuardrailConfig {
     }
 }
 
+/// A node's guardrail configuration, with precomputed flags for skipping disabled checks.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Guardrails {
+    /// The configured thresholds and feature switches.
+    pub limits: GuardrailConfig,
+    /// Whether any `SELECT` guardrail is enabled.
+    pub checks_reads: bool,
+    /// Whether any modification guardrail is enabled.
+    pub checks_writes: bool,
+    /// Whether any value guardrail is enabled.
+    pub checks_values: bool,
+}
+
+impl Guardrails {
+    /// Creates the guardrails for a configuration.
+    #[must_use]
+    pub fn new(limits: GuardrailConfig) -> Guardrails {
+        Guardrails {
+            checks_reads: limits.checks_reads(),
+            checks_writes: limits.checks_writes(),
+            checks_values: limits.checks_values(),
+            limits,
+        }
+    }
+}
+
 const LEVELS: Custom<Vec<Consistency>> = Custom {
     valid_values: "a comma-separated list of consistency levels, or empty",
     parse: |text| split(text).map(|name| Consistency::from_name(&name.to_uppercase())).collect(),

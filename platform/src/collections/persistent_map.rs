@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-const LEAF_ENTRIES_MAX: usize = 64;
+use super::{LEAF_ENTRIES_MAX, search};
 
 type Leaf<K, V> = Arc<Vec<(K, V)>>;
 
@@ -77,11 +77,6 @@ impl<K, V> PersistentMap<K, V> {
         let later_leaves = self.leaves.get(1..).unwrap_or_default();
         later_leaves.partition_point(|leaf| leaf[0].0.borrow() <= key)
     }
-}
-
-#[inline]
-fn search<K: Borrow<Q>, V, Q: Ord + ?Sized>(leaf: &[(K, V)], key: &Q) -> Result<usize, usize> {
-    leaf.binary_search_by(|(other, _)| other.borrow().cmp(key))
 }
 
 impl<K: Ord + Clone, V: Clone> PersistentMap<K, V> {
@@ -273,9 +268,8 @@ impl<K: std::fmt::Debug, V: std::fmt::Debug> std::fmt::Debug for PersistentMap<K
 mod tests {
     use std::collections::BTreeMap;
 
-    use helenus_platform::random::{Random, SeededRandom};
-
     use super::*;
+    use crate::random::{Random, SeededRandom};
 
     #[test]
     fn versions_and_their_changes_match_a_model() {

@@ -1,29 +1,26 @@
 //! Admin socket protocol tests. The commands are tested against a real node in `tests/it/admin.rs`.
+//!
+//! These tests reach every command, so as unit tests they would compile all of them a second time.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_admin::internals::{COMMANDS_MAX, all_requests, decode_command, parse_request};
+use helenus_admin::protocol::{REQUEST_BYTES_MAX, Request, Response, read_line};
+use helenus_admin::{
+    Access, AdminSocket, AllNodes, Drain, Flush, Info, ReloadConfig, StatementStats,
+    TableSelection, WaitTask,
+};
 use helenus_jobs::task::TaskId;
 use helenus_node::config::Config;
 use helenus_node::{Node, Platform};
 use helenus_platform::clock::ManualClock;
+use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::MemoryDisk;
 use helenus_platform::net::{MemoryNetwork, Network, write_all};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{Runtime, SimRuntime};
-
-use crate::access::Access;
-use crate::commands::compactions::Flush;
-use crate::commands::lifecycle::Drain;
-use crate::commands::settings::ReloadConfig;
-use crate::commands::statements::StatementStats;
-use crate::commands::stats::Info;
-use crate::protocol::{REQUEST_BYTES_MAX, Request, Response, WaitTask, read_line};
-use crate::registry::{AllNodes, all_requests, decode_command, parse_request};
-use crate::selection::TableSelection;
-use crate::socket::{AdminSocket, COMMANDS_MAX};
 
 #[test]
 fn invalid_and_excess_requests_are_rejected() {
@@ -83,7 +80,7 @@ fn invalid_and_excess_requests_are_rejected() {
 
 #[test]
 fn command_names_are_unique() {
-    let mut names = BTreeSet::new();
+    let mut names = SortedSet::new();
     for (name, _) in all_requests() {
         assert!(names.insert(name), "{name} is registered twice");
     }
@@ -91,9 +88,11 @@ fn command_names_are_unique() {
 
 #[test]
 fn peers_run_only_reports_and_changes_of_settings() {
+    let mut cluster_wide = StatementStats::default();
+    cluster_wide.cluster = true;
     for (request, from_peer, in_all_nodes) in [
         (Request::from(Info::default()), true, true),
-        (StatementStats { cluster: true, ..Default::default() }.into(), true, false),
+        (cluster_wide.into(), true, false),
         (WaitTask { id: TaskId(1), timeout_millis: 0 }.into(), false, false),
         (AllNodes { inner: Info::default().into() }.into(), false, false),
         (ReloadConfig.into(), true, false),

@@ -1,0 +1,1 @@
+//! Empty: the package exists for the features that its manifest selects.
