@@ -31,6 +31,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use cql_lite::wire::{Query, QueryOptions, Request};
 use helenus_client::raw::{encode_v4, execute_v4};
+use parking_lot::Mutex;
 
 use generator::{LoadStats, Workload, generate_load};
 use node::Node;
@@ -49,6 +50,7 @@ const OVERHEAD_MIB: f64 = 64.0;
 /// Interval between probe requests on each connection.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
+#[derive(Clone)]
 struct Settings {
     is_full_size: bool,
     only_scenario: Option<String>,
@@ -541,6 +543,20 @@ fn reads_during_scan(report: &mut Report, _: &tokio::runtime::Runtime) {
 
 type Scenario = fn(&mut Report, &tokio::runtime::Runtime);
 
+const SCENARIOS: [(&str, Scenario); 9] = [
+    ("idle", idle_connections),
+    ("active", active_connections),
+    ("unread", unread_responses),
+    ("storm", connection_storm),
+    ("overload", overload),
+    ("scan", reads_during_scan),
+    ("crowded", scan_under_saturation),
+    ("hostile", hostile::hostile_statements),
+    ("growing", hostile::growing_rows),
+];
+/// Each has its own node, and none of their checks depends on the speed of the machine.
+const SMALL_SCENARIOS_AT_ONCE: usize = 3;
+
 fn main() {
     if !cfg!(target_os = "linux") {
         println!("skipped: the load tests measure the node through the /proc of Linux");
@@ -559,28 +575,32 @@ fn main() {
     };
     // Each connection also uses a file descriptor in this process.
     helenus_platform::open_files::raise_open_file_limit();
+    println!("load average {}", load_average());
+    let mut scenarios = SCENARIOS.to_vec();
+    if let Some(only) = &settings.only_scenario {
+        scenarios.retain(|(name, _)| name == only);
+    }
+    let scenarios = Mutex::new(scenarios.into_iter());
+    let lanes = if settings.is_full_size { 1 } else { SMALL_SCENARIOS_AT_ONCE };
+    let failed: Vec<String> = std::thread::scope(|scope| {
+        let spawn = |_| scope.spawn(|| run_scenarios(&scenarios, settings.clone()));
+        let lanes: Vec<_> = (0..lanes).map(spawn).collect();
+        lanes.into_iter().flat_map(|lane| lane.join().unwrap()).collect()
+    });
+    println!("load average {}", load_average());
+    assert!(failed.is_empty(), "failed: {}", failed.join(", "));
+}
+
+/// Runs scenarios until none is left, and returns the names of those that failed.
+fn run_scenarios(
+    scenarios: &Mutex<std::vec::IntoIter<(&str, Scenario)>>,
+    settings: Settings,
+) -> Vec<String> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let scenarios: [(&str, Scenario); 9] = [
-        ("idle", idle_connections),
-        ("active", active_connections),
-        ("unread", unread_responses),
-        ("storm", connection_storm),
-        ("overload", overload),
-        ("scan", reads_during_scan),
-        ("crowded", scan_under_saturation),
-        ("hostile", hostile::hostile_statements),
-        ("growing", hostile::growing_rows),
-    ];
-    println!("load average {}", load_average());
     let mut report = Report { settings, failed_scenarios: Vec::new() };
-    for (name, scenario) in scenarios {
-        if report.settings.only_scenario.as_deref().is_none_or(|only| only == name) {
-            scenario(&mut report, &runtime);
-        }
-    }
-    println!("load average {}", load_average());
-    if !report.failed_scenarios.is_empty() {
-        panic!("failed: {}", report.failed_scenarios.join(", "));
+    loop {
+        let Some((_, scenario)) = scenarios.lock().next() else { return report.failed_scenarios };
+        scenario(&mut report, &runtime);
     }
 }

@@ -138,6 +138,11 @@ impl Model {
 }
 
 fn merged(rows: &[Vec<u8>]) -> Slice {
+    // One merge takes quadratic time in the number of rows.
+    if rows.len() > 1000 {
+        let parts: Vec<_> = rows.chunks(100).map(|part| merged(part).to_vec()).collect();
+        return merged(&parts);
+    }
     let rows: Vec<_> = rows.iter().map(|row| RowRef::parse(row).unwrap()).collect();
     let mut out = Vec::new();
     assert!(merge_rows(&rows, Deletion::NONE, &mut out).unwrap());

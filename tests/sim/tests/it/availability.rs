@@ -4,6 +4,7 @@
 #![expect(clippy::print_stdout, reason = "each run prints its seed")]
 
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, QueryOptions};
@@ -15,7 +16,7 @@ use helenus_platform::random::{Random, SeededRandom};
 use helenus_sim::SimCluster;
 
 use crate::node::{flush, sstable};
-use crate::seeds;
+use crate::{search_seeds, seeded_tests};
 
 const DETECTION_TIME: Duration = Duration::from_secs(5);
 const SUSPENSION_TIME: Duration = Duration::from_secs(30);
@@ -326,10 +327,9 @@ fn check_availability(seed: u64, fault: Fault) -> Result<(), String> {
     Ok(())
 }
 
-#[test]
-fn one_fault_fails_no_request() {
+fn one_fault_fails_no_request(seeds: Range<u64>) {
     let mut violations = Vec::new();
-    for seed in seeds(FAULTS.len() as u64) {
+    for seed in seeds {
         let fault = FAULTS[usize::try_from(seed).unwrap() % FAULTS.len()];
         if let Err(violation) = check_availability(seed, fault) {
             violations.push(format!("seed {seed}, {fault:?}: {violation}"));
@@ -337,10 +337,12 @@ fn one_fault_fails_no_request() {
     }
     assert!(violations.is_empty(), "{violations:#?}");
 }
+seeded_tests!(one_fault_fails_no_request, 1..FAULTS.len() as u64);
 
 #[test]
 fn scan_without_a_spare_replica_is_detected() {
-    let find_violation = || (0..10).find_map(|seed| check_availability(seed, Fault::CutLink).err());
+    let find_violation =
+        || search_seeds(0, 0..10, |seed| check_availability(seed, Fault::CutLink).err());
     let violation = InjectedFault::IgnoreSickReplicas.scope(find_violation).unwrap();
     assert!(violation.starts_with("unavailable: `SELECT"), "{violation}");
 }

@@ -3,6 +3,7 @@
 #![expect(clippy::print_stdout, reason = "failures print their history")]
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::time::Duration;
 
 use helenus_fault_injection::InjectedFault;
@@ -14,15 +15,15 @@ use helenus_sim::cluster::{
     Fault, FaultKind, FaultSet, Options, Progress, Report, Workload, run, run_plan,
 };
 
-use crate::{env_number, seeds};
+use crate::{env_number, search_seeds, seeded_tests, selected_seeds};
 
 /// Fault phase duration for tests in which the particular faults do not matter.
 const SHORT_DURATION: Duration = Duration::from_secs(4);
 /// Number of history lines printed on failure.
 const HISTORY_LINES: usize = 40;
 
-fn run_seeds(default_count: u64, configure: impl Fn(Options) -> Options) -> SortedMap<String, u64> {
-    assert_passes(seeds(default_count).map(|seed| {
+fn run_seeds(seeds: Range<u64>, configure: impl Fn(Options) -> Options) -> SortedMap<String, u64> {
+    assert_passes(seeds.map(|seed| {
         let options = configure(Options::new(seed));
         let plan = options.plan();
         (options, plan)
@@ -89,13 +90,12 @@ fn same_seed_gives_same_run() {
     );
 }
 
-#[test]
-fn cluster_heals_after_permanent_losses() {
-    const SEEDS: u64 = 3;
-    let events = run_seeds(SEEDS, |options| Options::self_healing(options.seed));
+fn cluster_heals_after_permanent_losses(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
+    let events = run_seeds(seeds, |options| Options::self_healing(options.seed));
     println!("{events:#?}");
-    // A replay of a single seed need not contain everything.
-    if seeds(SEEDS).count() as u64 >= SEEDS {
+    // A single seed need not contain everything.
+    if seed_count >= 3 {
         for event in [
             "nodes destroyed",
             "replace completed",
@@ -108,15 +108,15 @@ fn cluster_heals_after_permanent_losses() {
         }
     }
 }
+seeded_tests!(cluster_heals_after_permanent_losses, 0..3);
 
-#[test]
-fn replacement_by_name_fences_the_former_owner() {
-    const SEEDS: u64 = 4;
-    let events = run_seeds(SEEDS, |options| Options::names(options.seed));
+fn replacement_by_name_fences_the_former_owner(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
+    let events = run_seeds(seeds, |options| Options::names(options.seed));
     println!("{events:#?}");
-    assert_eq!(events["former owners fenced"], 2 * seeds(SEEDS).count() as u64);
-    // A replay of a single seed need not contain everything.
-    if seeds(SEEDS).count() as u64 >= SEEDS {
+    assert_eq!(events["former owners fenced"], 2 * seed_count);
+    // A single seed need not contain everything.
+    if seed_count >= 4 {
         for event in [
             "bytes streamed",
             "returns before the replacement",
@@ -127,30 +127,30 @@ fn replacement_by_name_fences_the_former_owner() {
         }
     }
 }
+seeded_tests!(replacement_by_name_fences_the_former_owner, 0..4);
 
-#[test]
-fn invariants_hold_under_random_faults() {
-    run_seeds(4, |options| options);
+fn invariants_hold_under_random_faults(seeds: Range<u64>) {
+    run_seeds(seeds, |options| options);
 }
+seeded_tests!(invariants_hold_under_random_faults, 1..4);
 
 #[test]
 fn single_node_invariants_hold_over_network() {
-    run_seeds(1, |options| Options { nodes: 1, ..options });
+    run_seeds(selected_seeds(), |options| Options { nodes: 1, ..options });
 }
 
-#[test]
-fn schema_history_is_identical_on_all_nodes() {
-    run_seeds(2, |options| Options { workloads: Workload::Schema.into(), ..options });
+fn schema_history_is_identical_on_all_nodes(seeds: Range<u64>) {
+    run_seeds(seeds, |options| Options { workloads: Workload::Schema.into(), ..options });
 }
+seeded_tests!(schema_history_is_identical_on_all_nodes, 1..2);
 
-#[test]
-fn nodes_join_and_leave_under_load() {
-    run_seeds(2, |options| Options { topology_changes: true, ..options });
+fn nodes_join_and_leave_under_load(seeds: Range<u64>) {
+    run_seeds(seeds, |options| Options { topology_changes: true, ..options });
 }
+seeded_tests!(nodes_join_and_leave_under_load, 1..2);
 
-#[test]
-fn transactions_are_linearizable() {
-    let events = run_seeds(2, |options| {
+fn transactions_are_linearizable(seeds: Range<u64>) {
+    let events = run_seeds(seeds, |options| {
         let options = Options::paxos(options.seed);
         Options { duration: 2 * SHORT_DURATION, incidents: options.incidents.min(1), ..options }
     });
@@ -160,14 +160,14 @@ fn transactions_are_linearizable() {
         assert!(events.contains_key(event), "no {event} on any seed");
     }
 }
+seeded_tests!(transactions_are_linearizable, 1..2);
 
-#[test]
-fn multi_partition_transactions_are_strictly_serializable() {
-    const SEEDS: u64 = 3;
-    let events = run_seeds(SEEDS, |options| Options::multi_partition(options.seed));
+fn multi_partition_transactions_are_strictly_serializable(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
+    let events = run_seeds(seeds, |options| Options::multi_partition(options.seed));
     println!("{events:#?}");
-    // A replay of a single seed need not contain everything.
-    if seeds(SEEDS).count() as u64 >= SEEDS {
+    // A single seed need not contain everything.
+    if seed_count >= 3 {
         for event in [
             "transactions applied",
             "read-only transactions",
@@ -184,6 +184,7 @@ fn multi_partition_transactions_are_strictly_serializable() {
         }
     }
 }
+seeded_tests!(multi_partition_transactions_are_strictly_serializable, 0..3);
 
 /// Returns the violations of a run in which transactions race, because leases are refused, and in
 /// which many are left unfinished, because half of the early commits fail.
@@ -214,26 +215,28 @@ fn run_racing_transactions(seed: u64) -> Vec<String> {
 
 #[test]
 fn racing_transactions_are_strictly_serializable() {
-    for seed in seeds(1) {
+    for seed in selected_seeds() {
         assert_eq!(run_racing_transactions(seed), Vec::<String>::new(), "seed {seed}");
     }
 }
 
-/// Asserts that `fault` causes one of `anomalies` on some seed.
-fn assert_transaction_anomaly(fault: InjectedFault, anomalies: &[&str]) {
+/// Asserts that `fault` causes one of `anomalies` on the recorded seed, or on another.
+fn assert_transaction_anomaly(fault: InjectedFault, recorded_seed: u64, anomalies: &[&str]) {
     let detect = |seed| {
         let violations = fault.scope(|| run_racing_transactions(seed));
         let is_expected = |message: &String| anomalies.iter().any(|name| message.contains(name));
         let violation = violations.into_iter().find(is_expected)?;
         Some(format!("{fault:?} on seed {seed}: {violation}"))
     };
-    let Some(detection) = (0..15).find_map(detect) else { panic!("{fault:?} was not detected") };
+    let Some(detection) = search_seeds(recorded_seed, 0..15, detect) else {
+        panic!("{fault:?} was not detected")
+    };
     println!("{detection}");
 }
 
 #[test]
 fn unvalidated_read_set_is_detected_as_write_skew() {
-    assert_transaction_anomaly(InjectedFault::TransactionSkipsReadSet, &["write skew"]);
+    assert_transaction_anomaly(InjectedFault::TransactionSkipsReadSet, 1, &["write skew"]);
 }
 
 /// The symptoms of a write that reaches one of its partitions late or never.
@@ -247,12 +250,12 @@ const TORN_TRANSACTION: &[&str] = &[
 
 #[test]
 fn primary_committed_first_is_detected() {
-    assert_transaction_anomaly(InjectedFault::PrimaryCommittedFirst, TORN_TRANSACTION);
+    assert_transaction_anomaly(InjectedFault::PrimaryCommittedFirst, 0, TORN_TRANSACTION);
 }
 
 #[test]
 fn lock_presumed_dead_is_detected() {
-    assert_transaction_anomaly(InjectedFault::LockPresumedDead, TORN_TRANSACTION);
+    assert_transaction_anomaly(InjectedFault::LockPresumedDead, 0, TORN_TRANSACTION);
 }
 
 fn short_index_run(seed: u64) -> Options {
@@ -260,12 +263,12 @@ fn short_index_run(seed: u64) -> Options {
     Options { duration: SHORT_DURATION, incidents: options.incidents.min(1), ..options }
 }
 
-#[test]
-fn filtered_queries_match_the_model() {
-    let events = run_seeds(2, |options| short_index_run(options.seed));
+fn filtered_queries_match_the_model(seeds: Range<u64>) {
+    let events = run_seeds(seeds, |options| short_index_run(options.seed));
     println!("{events:#?}");
     assert!(events["index files built"] > 0, "no SSTable was indexed on any seed");
 }
+seeded_tests!(filtered_queries_match_the_model, 1..2);
 
 #[test]
 fn skipped_post_filter_is_detected() {
@@ -274,18 +277,19 @@ fn skipped_post_filter_is_detected() {
     assert!(violations.iter().any(|message| message.contains("wrong result")), "{violations:?}");
 }
 
-#[test]
-fn change_log_is_complete() {
-    let events = run_seeds(2, |options| {
+fn change_log_is_complete(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
+    let events = run_seeds(seeds, |options| {
         let options = Options::changes(options.seed);
         Options { duration: 2 * SHORT_DURATION, incidents: options.incidents.min(1), ..options }
     });
     println!("{events:#?}");
     assert!(events["changes acknowledged"] > 0);
     // A single seed may have one replica, which forms no groups.
-    assert!(seeds(2).count() < 2 || events["changes grouped"] > 0);
+    assert!(seed_count < 2 || events["changes grouped"] > 0);
     assert!(events["changes with several ids"] * 100 < events["changes received"]);
 }
+seeded_tests!(change_log_is_complete, 0..2);
 
 #[test]
 fn skipped_change_event_is_detected() {
@@ -295,13 +299,12 @@ fn skipped_change_event_is_detected() {
     assert!(violations.iter().any(|message| message.contains("log lacks")), "{violations:?}");
 }
 
-#[test]
-fn views_match_their_base_table() {
-    const SEEDS: u64 = 4;
-    let events = run_seeds(SEEDS, |options| Options::views(options.seed));
+fn views_match_their_base_table(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
+    let events = run_seeds(seeds, |options| Options::views(options.seed));
     println!("{events:#?}");
-    // A replay of a single seed need not contain everything.
-    if seeds(SEEDS).count() as u64 >= SEEDS {
+    // A single seed need not contain everything.
+    if seed_count >= 4 {
         for event in [
             "view rows required",
             "conditional writes",
@@ -315,10 +318,11 @@ fn views_match_their_base_table() {
         }
     }
 }
+seeded_tests!(views_match_their_base_table, 0..4);
 
 #[test]
 fn sweep_that_applies_the_filter_of_a_view_is_detected() {
-    let is_detected = |seed| {
+    let detect = |seed| {
         let options = Options {
             nodes: 3,
             duration: Duration::from_secs(6),
@@ -326,9 +330,9 @@ fn sweep_that_applies_the_filter_of_a_view_is_detected() {
             ..Options::new(seed)
         };
         let report = InjectedFault::SweepFilteredRows.scope(|| run_plan(&options, &[]));
-        report.violations.iter().any(|message| message.contains("missing view row"))
+        report.violations.into_iter().find(|message| message.contains("missing view row"))
     };
-    assert!((0..10).any(is_detected));
+    assert!(search_seeds(1, 0..10, detect).is_some());
 }
 
 /// Coordinators are killed in turn. Slow links keep many of their writes between the two steps.
@@ -340,7 +344,7 @@ fn base_row_before_its_pointer_is_detected() {
         kind: FaultKind::Kill(index as usize % 3),
     };
     let plan: Vec<Fault> = (0..9).map(kill).collect();
-    let is_detected = |seed| {
+    let detect = |seed| {
         let options = Options {
             nodes: 3,
             clients: 10,
@@ -350,16 +354,15 @@ fn base_row_before_its_pointer_is_detected() {
             ..Options::new(seed)
         };
         let report = InjectedFault::BaseRowBeforePointer.scope(|| run_plan(&options, &plan));
-        report.violations.iter().any(|message| message.contains("missing view row"))
+        report.violations.into_iter().find(|message| message.contains("missing view row"))
     };
     // About one seed in five shows it, since a refill may supply the pointer first.
-    assert!((0..40).any(is_detected));
+    assert!(search_seeds(0, 0..40, detect).is_some());
 }
 
-#[test]
-fn upgrades_roll_back_until_they_are_finalized() {
-    const SEEDS: u64 = 4;
-    let events = run_seeds(SEEDS, |options| Options {
+fn upgrades_roll_back_until_they_are_finalized(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
+    let events = run_seeds(seeds, |options| Options {
         upgrades: true,
         topology_changes: options.seed.is_multiple_of(2),
         // A finalization needs a moment at which every member responds.
@@ -371,8 +374,8 @@ fn upgrades_roll_back_until_they_are_finalized() {
         ..options
     });
     println!("{events:#?}");
-    // A replay of a single seed need not contain everything.
-    if seeds(SEEDS).count() as u64 >= SEEDS {
+    // A single seed need not contain everything.
+    if seed_count >= 4 {
         for event in
             ["rollbacks", "finalizations during faults", "older binaries refused", "new level used"]
         {
@@ -380,6 +383,7 @@ fn upgrades_roll_back_until_they_are_finalized() {
         }
     }
 }
+seeded_tests!(upgrades_roll_back_until_they_are_finalized, 0..4);
 
 #[test]
 fn use_of_an_unfinalized_level_is_detected() {
@@ -392,27 +396,27 @@ fn use_of_an_unfinalized_level_is_detected() {
     assert!(report.violations.iter().any(is_detected), "{:?}", report.violations);
 }
 
-#[test]
-fn replication_changes_under_load() {
+fn replication_changes_under_load(seeds: Range<u64>) {
     // A single node cannot change its replication factor.
-    run_seeds(2, |options| Options {
+    run_seeds(seeds, |options| Options {
         replication_changes: true,
         nodes: options.nodes.max(2),
         ..options
     });
 }
+seeded_tests!(replication_changes_under_load, 1..2);
 
-#[test]
-fn cross_dc_forwarding_loses_no_writes() {
-    run_seeds(2, |options| Options { multi_dc: true, ..options });
+fn cross_dc_forwarding_loses_no_writes(seeds: Range<u64>) {
+    run_seeds(seeds, |options| Options { multi_dc: true, ..options });
 }
+seeded_tests!(cross_dc_forwarding_loses_no_writes, 1..2);
 
-#[test]
-fn disk_faults_lose_no_writes() {
-    run_seeds(2, |options| Options { disk_faults: true, ..options });
+fn disk_faults_lose_no_writes(seeds: Range<u64>) {
+    run_seeds(seeds, |options| Options { disk_faults: true, ..options });
 }
+seeded_tests!(disk_faults_lose_no_writes, 1..2);
 
-#[test]
-fn disk_faults_during_topology_changes() {
-    run_seeds(2, |options| Options { disk_faults: true, topology_changes: true, ..options });
+fn disk_faults_during_topology_changes(seeds: Range<u64>) {
+    run_seeds(seeds, |options| Options { disk_faults: true, topology_changes: true, ..options });
 }
+seeded_tests!(disk_faults_during_topology_changes, 1..2);

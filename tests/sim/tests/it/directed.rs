@@ -5,16 +5,18 @@
 //! on a particular schedule.
 #![expect(clippy::print_stdout, reason = "reports detection rates")]
 
+use std::ops::Range;
 use std::time::Duration;
 
 use helenus_fault_injection::InjectedFault;
+use helenus_platform::collections::SortedMap;
 use helenus_sim::cluster::{
     Fault, FaultKind, GC_GRACE, Incident, IncidentKind, InjectedBug, Options, Report, Workload,
     run_plan,
 };
 
 use crate::cluster::assert_passes;
-use crate::seeds;
+use crate::{env_number, search_seeds, seeded_tests, selected_seeds};
 
 // Fragments of the expected violation messages.
 const LOST_WRITE: &str = "hold the write acknowledged at QUORUM";
@@ -25,12 +27,13 @@ const SKIPPED_WRITE: &str = "a recorded repair skipped";
 const INCOMPLETE_REPLICA: &str = "was on all replicas, but now";
 
 struct Scenario {
+    seeds: Range<u64>,
     options: Options,
     plan: Vec<Fault>,
 }
 
 impl Scenario {
-    fn new(nodes: usize, replication_factor: usize) -> Self {
+    fn new(seeds: Range<u64>, nodes: usize, replication_factor: usize) -> Self {
         let options = Options {
             nodes,
             replication_factor,
@@ -40,7 +43,7 @@ impl Scenario {
             repair_scheduler: false,
             ..Options::new(0)
         };
-        Scenario { options, plan: Vec::new() }
+        Scenario { seeds, options, plan: Vec::new() }
     }
 
     fn with_fault(mut self, start_millis: u64, duration_millis: u64, kind: FaultKind) -> Self {
@@ -67,17 +70,12 @@ impl Scenario {
         self
     }
 
-    /// Incidents make a run several times longer, so they get fewer seeds.
-    fn seeds(&self) -> std::ops::Range<u64> {
-        seeds(if self.options.incidents > 0 { 1 } else { 2 })
-    }
-
     fn options(&self, seed: u64) -> Options {
         Options { seed, network_topology_strategy: seed.is_multiple_of(2), ..self.options }
     }
 
-    fn assert_passes(&self) {
-        assert_passes(self.seeds().map(|seed| (self.options(seed), self.plan.clone())));
+    fn assert_passes(&self) -> SortedMap<String, u64> {
+        assert_passes(self.seeds.clone().map(|seed| (self.options(seed), self.plan.clone())))
     }
 
     fn assert_detects(&self, fault: InjectedFault, violation: &str) {
@@ -86,35 +84,36 @@ impl Scenario {
         });
     }
 
-    /// Requires detection on 90% of the seeds, rounded down, and on at least one.
+    /// Requires detection on one of two seeds. With `SIM_SEEDS`, requires it on 90% of those, rounded
+    /// down, and on at least one.
     fn assert_detection_rate(&self, fault: &str, violation: &str, run: impl Fn(Options) -> Report) {
-        let required = (self.seeds().count() * 9 / 10).max(1);
-        let mut detected = 0;
-        let mut missed = Vec::new();
-        for seed in self.seeds() {
-            let violations = run(self.options(seed)).violations;
-            if violations.iter().any(|message| message.contains(violation)) {
-                detected += 1;
-            } else {
-                missed.push((seed, violations));
-            }
-            // The remaining seeds only matter for the rate, which a run of chosen seeds reports.
-            if detected >= required && crate::env_number("SIM_SEEDS").is_none() {
-                break;
-            }
+        if self.seeds != selected_seeds() {
+            // CI's further seeds only check that the scenario passes.
+            return;
         }
-        println!("{fault}: detected on {detected} of {} seeds", detected + missed.len());
-        assert!(detected >= required, "{fault} not detected: {missed:#?}");
+        let detect = |seed| {
+            let violations = run(self.options(seed)).violations;
+            println!("{fault} on seed {seed}: {violations:#?}");
+            violations.into_iter().find(|message| message.contains(violation))
+        };
+        let first = self.seeds.start;
+        let Some(count) = env_number("SIM_SEEDS") else {
+            // Incidents make a run several times longer, so they get no second seed.
+            let second = (self.options.incidents == 0).then_some(first + 1);
+            return assert!(search_seeds(first, second, detect).is_some(), "{fault} not detected");
+        };
+        let detected = self.seeds.clone().filter_map(detect).count() as u64;
+        println!("{fault}: detected on {detected} of {count} seeds");
+        assert!(detected >= (count * 9 / 10).max(1), "{fault} not detected often enough");
     }
 }
 
 /// Two of three disks stall, so no write can become durable on a quorum. All nodes then lose
 /// power, which discards the unsynced writes and the hints that could restore them.
-#[test]
-fn acknowledged_writes_survive_power_loss() {
+fn acknowledged_writes_survive_power_loss(seeds: Range<u64>) {
     let stall = |node| FaultKind::SlowDisk(node, Duration::from_secs(3_600));
     let mut scenario =
-        Scenario::new(3, 3).with_fault(500, 500, stall(1)).with_fault(500, 500, stall(2));
+        Scenario::new(seeds, 3, 3).with_fault(500, 500, stall(1)).with_fault(500, 500, stall(2));
     for node in 0..3 {
         let power_loss = FaultKind::PowerLoss { node, syncs: 1, torn: false, reorder: false };
         scenario = scenario.with_fault(1_000, 0, power_loss);
@@ -123,26 +122,27 @@ fn acknowledged_writes_survive_power_loss() {
     scenario.assert_detects(InjectedFault::RemoteAckBeforeCommitLog, LOST_WRITE);
     scenario.assert_detects(InjectedFault::LocalAckBeforeCommitLog, LOST_WRITE);
 }
+seeded_tests!(acknowledged_writes_survive_power_loss, 1..2);
 
 /// Throttled streaming keeps replicas pending for seconds. With a replication factor of 1, no
 /// second response can supply the rows that they lack.
-fn check_pending_replicas(change: FaultKind, stream_bytes_per_second: u64) {
-    let mut scenario = Scenario::new(2, 1).with_fault(200, 0, change);
+fn check_pending_replicas(seeds: Range<u64>, change: FaultKind, stream_bytes_per_second: u64) {
+    let mut scenario = Scenario::new(seeds, 2, 1).with_fault(200, 0, change);
     scenario.options.stream_bytes_per_second = stream_bytes_per_second;
     scenario.assert_passes();
     scenario.assert_detects(InjectedFault::PartitionReadFromPendingReplica, STALE_READ);
     scenario.assert_detects(InjectedFault::RangeReadFromPendingReplica, STALE_READ);
 }
 
-#[test]
-fn pending_replica_serves_no_reads_during_bootstrap() {
-    check_pending_replicas(FaultKind::Join(2), 1_000);
+fn pending_replica_serves_no_reads_during_bootstrap(seeds: Range<u64>) {
+    check_pending_replicas(seeds, FaultKind::Join(2), 1_000);
 }
+seeded_tests!(pending_replica_serves_no_reads_during_bootstrap, 1..2);
 
-#[test]
-fn pending_replica_serves_no_reads_during_replication_increase() {
-    check_pending_replicas(FaultKind::SetReplicationFactor(2), 2_000);
+fn pending_replica_serves_no_reads_during_replication_increase(seeds: Range<u64>) {
+    check_pending_replicas(seeds, FaultKind::SetReplicationFactor(2), 2_000);
 }
+seeded_tests!(pending_replica_serves_no_reads_during_replication_increase, 1..2);
 
 /// The node fails after it has received part of its ranges, and returns under load.
 #[test]
@@ -151,25 +151,24 @@ fn suspended_receiver_loses_no_writes() {
         (FaultKind::Join(3), 3, 2_000, Workload::UniqueKeys),
         (FaultKind::SetReplicationFactor(3), 2, 1_200, Workload::Transactions),
     ] {
-        let mut scenario = Scenario::new(3, 2);
+        let mut scenario = Scenario::new(selected_seeds(), 3, 2);
         scenario.options.workloads = workload.into();
         scenario.options.clients = 2;
         scenario.options.duration = Duration::from_secs(10);
         scenario.options.stream_bytes_per_second = 2_000;
         let scenario = scenario.with_fault(1_000, 0, change);
         let scenario = scenario.with_fault(kill_millis, 4_000, FaultKind::Kill(receiver));
-        let runs = seeds(1).map(|seed| (scenario.options(seed), scenario.plan.clone()));
-        assert!(assert_passes(runs).contains_key("receivers suspended"));
+        assert!(scenario.assert_passes().contains_key("receivers suspended"));
     }
 }
 
-#[test]
-fn workload_makes_progress() {
-    let scenario = Scenario::new(2, 2);
+fn workload_makes_progress(seeds: Range<u64>) {
+    let scenario = Scenario::new(seeds, 2, 2);
     scenario.assert_passes();
     scenario.assert_detects(InjectedFault::RejectReads, "no progress");
     scenario.assert_detects(InjectedFault::RejectWrites, "no progress");
 }
+seeded_tests!(workload_makes_progress, 1..2);
 
 fn check_hints(scenario: &Scenario) {
     scenario.assert_passes();
@@ -178,31 +177,36 @@ fn check_hints(scenario: &Scenario) {
     });
 }
 
-#[test]
-fn hints_converge_after_disk_failure() {
-    check_hints(&Scenario::new(4, 3).with_fault(200, 800, FaultKind::BrokenDisk(1)));
+fn hints_converge_after_disk_failure(seeds: Range<u64>) {
+    check_hints(&Scenario::new(seeds, 4, 3).with_fault(200, 800, FaultKind::BrokenDisk(1)));
 }
+seeded_tests!(hints_converge_after_disk_failure, 1..2);
 
-#[test]
-fn hints_converge_across_decommission() {
-    check_hints(&Scenario::new(4, 3).with_fault(200, 800, FaultKind::Kill(1)).with_fault(
+fn hints_converge_across_decommission(seeds: Range<u64>) {
+    check_hints(&Scenario::new(seeds, 4, 3).with_fault(200, 800, FaultKind::Kill(1)).with_fault(
         800,
         0,
         FaultKind::Decommission(3),
     ));
 }
+seeded_tests!(hints_converge_across_decommission, 1..2);
 
-#[test]
-fn hints_converge_across_replication_increase() {
-    let scenario = Scenario::new(4, 3).with_fault(200, 800, FaultKind::Kill(1));
+fn hints_converge_across_replication_increase(seeds: Range<u64>) {
+    let scenario = Scenario::new(seeds, 4, 3).with_fault(200, 800, FaultKind::Kill(1));
     check_hints(&scenario.with_fault(800, 0, FaultKind::SetReplicationFactor(4)));
 }
+seeded_tests!(hints_converge_across_replication_increase, 1..2);
 
 /// A node misses deletions for longer than `gc_grace_seconds`, while the others compact.
 #[test]
 fn tombstones_wait_for_repair() {
     let (start, downtime) = (Duration::from_secs(3), GC_GRACE * 2);
-    let mut scenario = Scenario::new(3, 3).with_incident(start, IncidentKind::Outage, 0, downtime);
+    let mut scenario = Scenario::new(selected_seeds(), 3, 3).with_incident(
+        start,
+        IncidentKind::Outage,
+        0,
+        downtime,
+    );
     scenario.options.workloads = Workload::Deletions.into();
     scenario.options.repair_scheduler = true;
     scenario.assert_passes();
@@ -213,8 +217,12 @@ fn tombstones_wait_for_repair() {
 #[test]
 fn incremental_repair_delivers_late_writes() {
     let start = Duration::from_secs(9);
-    let mut scenario =
-        Scenario::new(3, 3).with_incident(start, IncidentKind::Outage, 0, Duration::from_secs(6));
+    let mut scenario = Scenario::new(selected_seeds(), 3, 3).with_incident(
+        start,
+        IncidentKind::Outage,
+        0,
+        Duration::from_secs(6),
+    );
     scenario.options.workloads = Workload::Deletions.into();
     scenario.options.clients = 3;
     scenario.options.repair_scheduler = true;
@@ -225,8 +233,12 @@ fn incremental_repair_delivers_late_writes() {
 #[test]
 fn bootstrap_streams_every_range() {
     let start = Duration::from_secs(8);
-    let scenario =
-        Scenario::new(3, 3).with_incident(start, IncidentKind::Bootstrap, 0, Duration::ZERO);
+    let scenario = Scenario::new(selected_seeds(), 3, 3).with_incident(
+        start,
+        IncidentKind::Bootstrap,
+        0,
+        Duration::ZERO,
+    );
     scenario.assert_passes();
     scenario.assert_detects(InjectedFault::SkipStreamRange, INCOMPLETE_REPLICA);
 }
@@ -236,7 +248,7 @@ fn bootstrap_streams_every_range() {
 #[test]
 fn replacement_merges_all_surviving_replicas() {
     let seconds = Duration::from_secs;
-    let mut scenario = Scenario::new(3, 3)
+    let mut scenario = Scenario::new(selected_seeds(), 3, 3)
         .with_incident(seconds(1), IncidentKind::Outage, 0, seconds(3))
         .with_incident(seconds(8), IncidentKind::Outage, 1, seconds(3))
         .with_incident(seconds(14), IncidentKind::Replace, 2, Duration::ZERO);

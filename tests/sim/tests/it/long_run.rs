@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use helenus_sim::long_run::{Plan, run};
 
-use crate::seeds;
+use crate::selected_seeds;
 
 /// The least number of TTLs, repairs and backups in a run.
 const PERIODS_MIN: usize = 30;
@@ -13,7 +13,7 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 #[test]
 fn nothing_grows_without_bound() {
     let mut failures = Vec::new();
-    for seed in seeds(1) {
+    for seed in selected_seeds() {
         let plan = Plan::new(seed);
         println!("{plan:?}");
         match run(&plan, |_| {}) {

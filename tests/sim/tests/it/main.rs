@@ -13,26 +13,17 @@ mod mixed;
 mod node;
 mod paxos;
 mod reads;
+mod seeds;
+
+use std::ops::Range;
 
 use helenus_node::config::DurabilityMode;
 use helenus_sim::{InjectedBug, Options, run};
 
+use crate::seeds::{env_number, search_seeds, seeded_tests, selected_seeds};
+
 const MODES: [DurabilityMode; 3] =
     [DurabilityMode::Group, DurabilityMode::Periodic, DurabilityMode::Batch];
-
-#[expect(clippy::expect_used, reason = "a mistyped seed must fail the test")]
-fn env_number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().expect(name))
-}
-
-/// Returns `SIM_SEEDS` seeds starting at `SIM_FIRST`, or only `SIM_SEED`.
-fn seeds(default_count: u64) -> std::ops::Range<u64> {
-    if let Some(seed) = env_number("SIM_SEED") {
-        return seed..seed + 1;
-    }
-    let first = env_number("SIM_FIRST").unwrap_or(0);
-    first..first + env_number("SIM_SEEDS").unwrap_or(default_count)
-}
 
 #[test]
 fn same_seed_gives_same_run() {
@@ -41,10 +32,10 @@ fn same_seed_gives_same_run() {
     assert_ne!(first.trace_hash, run(Options::new(2)).trace_hash);
 }
 
-#[test]
-fn invariants_hold_in_every_durability_mode() {
+fn invariants_hold_in_every_durability_mode(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
     let mut checks = 0;
-    for seed in seeds(2) {
+    for seed in seeds {
         for durability in MODES {
             let options = Options { durability, ..Options::new(seed) };
             let report = run(options);
@@ -52,14 +43,15 @@ fn invariants_hold_in_every_durability_mode() {
             checks += report.checks;
         }
     }
-    let minimum = 333 * seeds(2).count() as u64;
+    let minimum = 333 * seed_count;
     assert!(checks > minimum, "too little work to be meaningful: {checks} checks");
 }
+seeded_tests!(invariants_hold_in_every_durability_mode, 1..2);
 
 #[test]
 fn early_acknowledgement_is_detected() {
     let injected_bug = Some(InjectedBug::AckBeforeWatermark);
-    let detected = (0..15)
-        .find(|seed| !run(Options { injected_bug, ..Options::new(*seed) }).violations.is_empty());
+    let detect = |seed| run(Options { injected_bug, ..Options::new(seed) }).violations.pop();
+    let detected = search_seeds(0, 0..15, detect);
     assert!(detected.is_some(), "early acknowledgements were not detected");
 }

@@ -1,6 +1,7 @@
 //! The mixed scenario, and the proof that its random seeds find bugs without being directed.
 #![expect(clippy::print_stdout, reason = "reports which seed finds each bug")]
 
+use std::ops::Range;
 use std::time::Duration;
 
 use helenus_fault_injection::InjectedFault;
@@ -9,30 +10,23 @@ use helenus_sim::cluster::{
 };
 
 use crate::cluster::assert_passes;
-use crate::{env_number, seeds};
+use crate::{env_number, search_seeds, seeded_tests};
 
-#[test]
-fn mixed_features_and_faults_violate_no_invariant() {
-    let runs = seeds(12).map(Options::mixed).map(|options| {
+fn mixed_features_and_faults_violate_no_invariant(seeds: Range<u64>) {
+    let runs = seeds.map(Options::mixed).map(|options| {
         let plan = options.plan();
         (options, plan)
     });
     println!("{:#?}", assert_passes(runs));
 }
+// Seed 0 takes five times as long.
+seeded_tests!(mixed_features_and_faults_violate_no_invariant, first = 4, 0..12);
 
 #[test]
 fn busy_seeds_pace_background_work() {
-    let busy = (0..).map(Options::mixed).filter(|options| options.mix.unwrap().busy);
-    let mut unpaced = vec!["compaction", "repair"];
-    for options in busy.take(20) {
-        let report = run(&options);
-        assert_eq!(report.violations, [""; 0], "seed {}", options.seed);
-        unpaced.retain(|kind| !report.events.contains_key(&format!("nodes that paced {kind}")));
-        if unpaced.is_empty() {
-            return;
-        }
-    }
-    panic!("no seed paced {unpaced:?}");
+    let busy = (0..).filter(|seed| Options::mixed(*seed).mix.unwrap().busy);
+    let events = ["nodes that paced compaction", "nodes that paced repair"];
+    assert_seen_together(&events, 6, busy.take(20));
 }
 
 #[test]
@@ -73,16 +67,17 @@ fn mixed_seeds_replace_nodes_by_name() {
 
 #[test]
 fn mixed_seeds_scan_and_skip_column_blocks() {
-    let mut unseen = vec!["column blocks scanned", "column blocks skipped"];
-    for options in (0..20).map(Options::mixed) {
-        let report = run(&options);
-        assert_eq!(report.violations, [""; 0], "seed {}", options.seed);
-        unseen.retain(|event| report.events.get(*event).is_none_or(|count| *count == 0));
-        if unseen.is_empty() {
-            return;
-        }
-    }
-    panic!("no seed had {unseen:?}");
+    assert_seen_together(&["column blocks scanned", "column blocks skipped"], 6, 0..20);
+}
+
+/// Expects all `events` in the recorded seed, or else in one of the `others`.
+fn assert_seen_together(events: &[&str], recorded_seed: u64, others: impl Iterator<Item = u64>) {
+    let has_events = |seed| {
+        let report = run(&Options::mixed(seed));
+        assert_eq!(report.violations, [""; 0], "seed {seed}");
+        events.iter().all(|event| report.events.get(*event) > Some(&0)).then_some(())
+    };
+    assert!(search_seeds(recorded_seed, others, has_events).is_some(), "no seed had {events:?}");
 }
 
 /// Runs the first short seed with only records that `is_suitable`, and expects all `events` in it.
@@ -192,44 +187,61 @@ fn jobs_that_wait_for_a_dead_node_are_detected() {
     }
 }
 
-#[test]
-fn clients_wait_for_a_data_center_that_stays_down() {
-    let options = without_embedded_features(Options::mixed(1_798_776_289));
-    assert!(options.multi_dc && options.mix.unwrap().faults.dead_node == Some(0));
-    assert_eq!(run(&options).violations, [""; 0]);
-}
+/// Seeds that once failed.
+mod more_seeds {
+    use super::*;
 
-/// Each node starts alone, and so with the rare clock and disk checks of an embedded database.
-#[test]
-fn node_that_gains_peers_does_not_take_its_idle_time_for_a_pause_or_a_stall() {
-    for options in [1_798_860_009, 1_798_860_091].map(Options::mixed) {
-        assert!(options.mix.unwrap().starts_small);
-        assert_eq!(run(&options).violations, [""; 0], "seed {}", options.seed);
+    #[test]
+    #[ignore = "run `cargo xtask ci seeds`"]
+    fn clients_wait_for_a_data_center_that_stays_down() {
+        let options = without_embedded_features(Options::mixed(1_798_776_289));
+        assert!(options.multi_dc && options.mix.unwrap().faults.dead_node == Some(0));
+        assert_eq!(run(&options).violations, [""; 0]);
+    }
+
+    /// Each node starts alone, and so with the rare clock and disk checks of an embedded database.
+    #[test]
+    #[ignore = "run `cargo xtask ci seeds`"]
+    fn node_that_gains_peers_does_not_take_its_idle_time_for_a_pause_or_a_stall() {
+        for options in [1_798_860_009, 1_798_860_091].map(Options::mixed) {
+            assert!(options.mix.unwrap().starts_small);
+            assert_eq!(run(&options).violations, [""; 0], "seed {}", options.seed);
+        }
     }
 }
 
-#[test]
-fn same_mixed_seed_gives_same_run() {
-    let options = Options::mixed(1);
-    assert_eq!(run(&options), run(&options));
+fn same_mixed_seed_gives_same_run(seeds: Range<u64>) {
+    for options in seeds.map(Options::mixed) {
+        assert_eq!(run(&options), run(&options));
+    }
 }
+seeded_tests!(same_mixed_seed_gives_same_run, first = 6, 1..2);
 
-/// Runs the mixed seeds in order, with a fix removed, until one reports `violation`.
+/// Runs the recorded seed with a fix removed, and then the others until one reports `violation`.
 ///
 /// To save time, it skips the seeds that have not drawn what the bug `needs`. The rarest bug shows in
 /// about one seed in 1,000, and any change of the code can move it to others.
-fn assert_found(fault: InjectedFault, violation: &str, needs: impl Fn(&Options, &Mix) -> bool) {
-    let first = env_number("SIM_FIRST").unwrap_or(0);
-    let candidates = (first..first + 5_000).map(Options::mixed).map(with_pinned_schedule);
-    let candidates = candidates.filter(|options| needs(options, &options.mix.unwrap()));
-    for (index, options) in candidates.enumerate() {
-        let report = fault.scope(|| run(&options));
-        if let Some(found) = report.violations.iter().find(|other| other.contains(violation)) {
-            let (seeds, runs) = (options.seed - first + 1, index + 1);
-            return println!("{fault:?}: found in {seeds} seeds, of which {runs} ran: {found}");
+fn assert_found(
+    fault: InjectedFault,
+    recorded_seed: u64,
+    violation: &str,
+    needs: impl Fn(&Options, &Mix) -> bool,
+) {
+    let detect = |seed| {
+        let options = with_pinned_schedule(Options::mixed(seed));
+        if !needs(&options, &options.mix.unwrap()) {
+            return None;
         }
-    }
-    panic!("no seed found {fault:?}");
+        let violations = fault.scope(|| run(&options)).violations;
+        let found = violations.into_iter().find(|other| other.contains(violation))?;
+        Some(format!("{fault:?} on seed {seed}: {found}"))
+    };
+    let found = match env_number("SIM_FIRST") {
+        Some(first) => (first..first + 5_000).find_map(detect),
+        None => search_seeds(recorded_seed, 0..5_000, detect),
+    };
+    let Some(found) = found else { panic!("no seed found {fault:?}") };
+    println!("{found}");
 }
 
 fn has_records_view(options: &Options, mix: &Mix) -> bool {
@@ -251,13 +263,13 @@ fn delay_with_purge(options: &Options, mix: &Mix) -> Option<FaultKind> {
 #[test]
 fn mixed_seeds_find_a_second_cluster() {
     let fault = InjectedFault::InitializeWithSilentSeed;
-    assert_found(fault, "second cluster", |_, mix| mix.faults.empty_seeds);
+    assert_found(fault, 5, "second cluster", |_, mix| mix.faults.empty_seeds);
 }
 
 #[test]
 #[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_delayed_write() {
-    assert_found(InjectedFault::AcceptDelayedWrite, "resurrected row", |options, mix| {
+    assert_found(InjectedFault::AcceptDelayedWrite, 0, "resurrected row", |options, mix| {
         let delay = delay_with_purge(options, mix);
         matches!(delay, Some(FaultKind::Partition(..) | FaultKind::OneWayPartition(..)))
     });
@@ -266,44 +278,49 @@ fn mixed_seeds_find_a_delayed_write() {
 #[test]
 #[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_recovery_after_the_purge() {
-    assert_found(InjectedFault::SoleReplicaIgnoresPaxosBound, "resurrected row", |options, mix| {
-        let factors = [options.replication_factor, options.second_replication_factor];
-        let modes = mix.record_tables.map(|table| table.transactional_mode);
-        let is_exposed =
-            |table: usize| factors[table] == 1 && modes[table] != TransactionalMode::Off;
-        let delay = delay_with_purge(options, mix);
-        matches!(delay, Some(FaultKind::KillDuringWrite(_))) && (0..2).any(is_exposed)
-    });
+    assert_found(
+        InjectedFault::SoleReplicaIgnoresPaxosBound,
+        0,
+        "resurrected row",
+        |options, mix| {
+            let factors = [options.replication_factor, options.second_replication_factor];
+            let modes = mix.record_tables.map(|table| table.transactional_mode);
+            let is_exposed =
+                |table: usize| factors[table] == 1 && modes[table] != TransactionalMode::Off;
+            let delay = delay_with_purge(options, mix);
+            matches!(delay, Some(FaultKind::KillDuringWrite(_))) && (0..2).any(is_exposed)
+        },
+    );
 }
 
 #[test]
 #[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_merge_over_purged_tombstones() {
     let fault = InjectedFault::MergeOverPurgedTombstones;
-    assert_found(fault, "resurrected row", |_, mix| mix.faults.merging_restore);
+    assert_found(fault, 0, "resurrected row", |_, mix| mix.faults.merging_restore);
 }
 
 #[test]
 #[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_sweep_by_a_wrong_clock() {
-    assert_found(InjectedFault::SweepByUnguardedClock, "missing row", |options, mix| {
+    assert_found(InjectedFault::SweepByUnguardedClock, 0, "missing row", |options, mix| {
         mix.faults.clock_jump && has_records_view(options, mix)
     });
 }
 
 #[test]
 fn mixed_seeds_find_a_range_without_the_empty_key() {
-    assert_found(InjectedFault::RangeOmitsEmptyKey, "missing row", has_records_view);
+    assert_found(InjectedFault::RangeOmitsEmptyKey, 7, "missing row", has_records_view);
 }
 
 #[test]
 fn mixed_seeds_find_a_full_cluster_that_cannot_drop() {
     let fault = InjectedFault::FullDiskRejectsPaxosRecovery;
-    assert_found(fault, "while all disks are full", |_, mix| mix.faults.full_cluster);
+    assert_found(fault, 59, "while all disks are full", |_, mix| mix.faults.full_cluster);
 }
 
 #[test]
 fn mixed_seeds_find_a_permanent_shortage_of_descriptors() {
     let fault = InjectedFault::DescriptorShortageIsPermanent;
-    assert_found(fault, "did not recover", |_, mix| mix.faults.no_descriptors);
+    assert_found(fault, 3, "did not recover", |_, mix| mix.faults.no_descriptors);
 }

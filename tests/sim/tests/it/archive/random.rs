@@ -1,5 +1,6 @@
 //! A random workload with crashes, a lost node and topology changes, restored to random moments.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::{
     ARCHIVE_INTERVAL, await_window, chunks, enable_archive, integer, last_moment_of, now,
     restore_copy, select, start, windows,
 };
-use crate::seeds;
+use crate::seeded_tests;
 
 const TICK: Duration = Duration::from_millis(100);
 const BATCH_PARTITIONS: i64 = 3;
@@ -419,9 +420,9 @@ fn run(seed: u64, workload: Workload, tamper: impl FnOnce(&FaultyDisk)) -> Vec<S
     violations
 }
 
-fn check_seeds(workload: Workload) {
+fn check_seeds(seeds: Range<u64>, workload: Workload) {
     let mut failures = Vec::new();
-    for seed in seeds(2) {
+    for seed in seeds {
         match std::panic::catch_unwind(|| run(seed, workload, |_| {})) {
             Ok(violations) if violations.is_empty() => {}
             Ok(violations) => failures.push(format!("seed {seed}: {violations:#?}")),
@@ -431,15 +432,15 @@ fn check_seeds(workload: Workload) {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-#[test]
-fn restore_to_a_random_moment_has_exactly_the_earlier_writes() {
-    check_seeds(Scenario::run);
+fn restore_to_a_random_moment_has_exactly_the_earlier_writes(seeds: Range<u64>) {
+    check_seeds(seeds, Scenario::run);
 }
+seeded_tests!(restore_to_a_random_moment_has_exactly_the_earlier_writes, 1..2);
 
-#[test]
-fn restore_beside_a_lost_keyspace_has_exactly_the_earlier_writes() {
-    check_seeds(Scenario::run_and_lose_a_keyspace);
+fn restore_beside_a_lost_keyspace_has_exactly_the_earlier_writes(seeds: Range<u64>) {
+    check_seeds(seeds, Scenario::run_and_lose_a_keyspace);
 }
+seeded_tests!(restore_beside_a_lost_keyspace_has_exactly_the_earlier_writes, 1..2);
 
 #[test]
 fn checker_detects_a_gap_that_the_archive_hides() {

@@ -4,6 +4,7 @@
 //! agree. No hint or Paxos repair finishes a transaction once a test has started to drop messages.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -26,7 +27,7 @@ use super::{
     ARCHIVE_INTERVAL, URL, at, await_window, chunks, enable_archive, list, now, restore_copy,
     select, start, windows,
 };
-use crate::seeds;
+use crate::seeded_tests;
 
 const ACCOUNTS: u64 = 24;
 const INITIAL_BALANCE: i64 = 1_000_000;
@@ -536,12 +537,14 @@ fn run_random(seed: u64) -> bool {
     survivor.needs_proposals(last)
 }
 
-#[test]
-fn bank_is_consistent_at_every_moment_of_a_lost_cluster() {
+fn bank_is_consistent_at_every_moment_of_a_lost_cluster(seeds: Range<u64>) {
     let mut was_corrected = false;
-    for seed in seeds(4) {
+    for seed in seeds.clone() {
         was_corrected |= run_random(seed);
     }
     // One node writes a transaction as one commit log record.
-    assert_eq!(was_corrected, seeds(4).any(|seed| node_count(seed) > 1));
+    let has_cluster = seeds.clone().any(|seed| node_count(seed) > 1);
+    assert!(has_cluster || !was_corrected);
+    assert!(was_corrected || seeds.count() < 4, "no seed left an unfinished transaction");
 }
+seeded_tests!(bank_is_consistent_at_every_moment_of_a_lost_cluster, 0..4);

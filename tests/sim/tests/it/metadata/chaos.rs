@@ -4,6 +4,7 @@
 //! Checks that there is a single history, that no acknowledged change is lost, and that all members
 //! converge.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use helenus_sim::SimCluster;
 use parking_lot::Mutex;
 
 use super::{create_keyspace, propose_keyspace, start_cluster, state};
-use crate::seeds;
+use crate::{search_seeds, seeded_tests};
 
 const MACHINES: usize = 8;
 const STEP: Duration = Duration::from_millis(20);
@@ -249,10 +250,9 @@ fn run(seed: u64, fault: Option<InjectedFault>, rounds: u64) -> Outcome {
     }
 }
 
-#[test]
-fn invariants_hold_under_faults() {
+fn invariants_hold_under_faults(seeds: Range<u64>) {
     let mut acknowledged = 0;
-    for seed in seeds(5) {
+    for seed in seeds {
         // Different round counts leave different states to recover from.
         let outcome = run(seed, None, [25, 25, 5, 15, 60][(seed % 5) as usize]);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:#?}", outcome.violations);
@@ -260,6 +260,7 @@ fn invariants_hold_under_faults() {
     }
     assert!(acknowledged > 0, "no change succeeded");
 }
+seeded_tests!(invariants_hold_under_faults, 1..5);
 
 #[test]
 fn runs_are_deterministic() {
@@ -270,8 +271,11 @@ fn runs_are_deterministic() {
 
 #[test]
 fn injected_faults_are_detected() {
-    for fault in [InjectedFault::MetadataAckBeforeSync, InjectedFault::CommitWithoutQuorum] {
-        let violation = (0..20).find_map(|seed| run(seed, Some(fault), 40).violations.pop());
+    for (fault, recorded_seed) in
+        [(InjectedFault::MetadataAckBeforeSync, 0), (InjectedFault::CommitWithoutQuorum, 0)]
+    {
+        let violation =
+            search_seeds(recorded_seed, 0..20, |seed| run(seed, Some(fault), 40).violations.pop());
         println!("{fault:?}: {violation:?}");
         assert!(violation.is_some(), "{fault:?} was not detected");
     }

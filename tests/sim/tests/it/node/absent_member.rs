@@ -22,10 +22,11 @@ const SELECT: &str = "SELECT * FROM k.t";
 
 /// Starts four nodes, and backs up a table with the given replication factors.
 fn start(factors: &str) -> SimCluster {
-    let mut cluster = SimCluster::new(crate::seeds(1).start, 4).configure(|node, config| {
-        config.snapshot.auto_snapshot = true;
-        config.data_center = if node == FAR { "far" } else { "near" }.to_owned();
-    });
+    let mut cluster =
+        SimCluster::new(crate::selected_seeds().start, 4).configure(|node, config| {
+            config.snapshot.auto_snapshot = true;
+            config.data_center = if node == FAR { "far" } else { "near" }.to_owned();
+        });
     let shared: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     for machine in &mut cluster.machines {
         machine.shared_disk = Some(shared.clone());

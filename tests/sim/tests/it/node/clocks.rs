@@ -21,7 +21,7 @@ const HOUR_MICROS: i64 = 3600 * SECOND_MICROS;
 const YEAR_MICROS: i64 = 365 * 24 * HOUR_MICROS;
 
 fn start(nodes: usize) -> SimCluster {
-    let cluster = SimCluster::new(crate::seeds(1).start, nodes);
+    let cluster = SimCluster::new(crate::selected_seeds().start, nodes);
     let cluster = cluster.configure(|_, config| config.repair.enabled = false).start_all();
     cluster.await_all_up();
     create_schema(&cluster);

@@ -291,9 +291,8 @@ fn rewrite_archives_the_unencrypted_segments_so_that_they_are_deleted() {
     assert_eq!(status(&cluster, 0).unencrypted_files, [].into());
 }
 
-#[test]
-fn replacement_that_first_lacks_the_key_stores_no_plaintext() {
-    for seed in 20..24 {
+fn replacement_that_first_lacks_the_key_stores_no_plaintext(seeds: Range<u64>) {
+    for seed in seeds.map(|seed| 20 + seed) {
         let mut cluster = start(seed, 4, 3, &shared_disk(), &[]);
         create_table(&cluster, 3);
         insert(&cluster, 0, 0..20);
@@ -336,6 +335,7 @@ fn replacement_that_first_lacks_the_key_stores_no_plaintext() {
         assert_eq!(files_containing(cluster.disk(3), "/data", MARKER.as_bytes()), [""; 0]);
     }
 }
+crate::seeded_tests!(replacement_that_first_lacks_the_key_stores_no_plaintext, 1..4);
 
 #[test]
 fn rotation_retires_the_old_master_key_everywhere() {

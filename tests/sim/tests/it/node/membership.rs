@@ -1,6 +1,7 @@
 //! Cluster formation, joins, restarts and removal of nodes.
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, Event, StatusChangeKind, TopologyChangeKind};
@@ -47,9 +48,8 @@ fn any_start_order_forms_one_cluster() {
 
 /// If they did not, clients would get spurious UNAVAILABLE errors, and schema changes would not
 /// wait for live nodes.
-#[test]
-fn serving_nodes_see_each_other_up() {
-    for seed in 20..40 {
+fn serving_nodes_see_each_other_up(seeds: Range<u64>) {
+    for seed in seeds.map(|seed| 20 + seed) {
         let cluster = SimCluster::new(seed, 3);
         (0..3).for_each(|index| cluster.start(index));
         cluster.await_serving(0..3);
@@ -68,11 +68,11 @@ fn serving_nodes_see_each_other_up() {
         assert_eq!(cluster.pairs_seen_down(), [], "seed {seed}, node {crashed} restarted");
     }
 }
+crate::seeded_tests!(serving_nodes_see_each_other_up, 1..20);
 
 /// Writes wait for pending replicas, so one that is seen as down would fail them.
-#[test]
-fn node_is_seen_up_before_it_becomes_pending() {
-    for seed in 50..60 {
+fn node_is_seen_up_before_it_becomes_pending(seeds: Range<u64>) {
+    for seed in seeds.map(|seed| 50 + seed) {
         let mut cluster = initialized_cluster(seed, 3);
         let seed_node = cluster.node(0);
         (1..3).for_each(|index| cluster.start_with_seeds(index, &[0]));
@@ -89,6 +89,7 @@ fn node_is_seen_up_before_it_becomes_pending() {
         assert!(has_joined);
     }
 }
+crate::seeded_tests!(node_is_seen_up_before_it_becomes_pending, 1..10);
 
 /// Replica placement depends on the data center.
 #[test]

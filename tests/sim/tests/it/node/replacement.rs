@@ -1,6 +1,7 @@
 //! Replacement of dead members, fencing, and changed or reused addresses.
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -104,9 +105,8 @@ fn files(disk: &dyn Disk, dir: &Path) -> Vec<(PathBuf, u64)> {
 
 /// Node 0 is the founder, the first seed and the first leader. No wipe waits for the failure
 /// detector, nor for anything but the previous replacement to serve clients.
-#[test]
-fn each_node_is_replaced_in_turn() {
-    for seed in 100..103 {
+fn each_node_is_replaced_in_turn(seeds: Range<u64>) {
+    for seed in seeds.map(|seed| 100 + seed) {
         let cluster = populated_cluster(seed, 3, 3);
         for node in [0, 1, 2, 0] {
             let old = cluster.node(node).identity();
@@ -123,6 +123,7 @@ fn each_node_is_replaced_in_turn() {
         cluster.ddl("CREATE TABLE k.u (a int PRIMARY KEY)");
     }
 }
+crate::seeded_tests!(each_node_is_replaced_in_turn, 1..3);
 
 #[test]
 fn replacement_waits_for_same_rack() {

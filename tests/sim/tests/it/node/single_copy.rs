@@ -1,5 +1,7 @@
 //! A single copy with a replication factor of 3 grows into a cluster under quorum requests.
+#![expect(clippy::print_stdout, reason = "a failure shows its seed")]
 
+use std::ops::Range;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
@@ -9,7 +11,7 @@ use helenus_platform::random::Random;
 use helenus_sim::SimCluster;
 
 use super::flush;
-use crate::seeds;
+use crate::seeded_tests;
 
 /// Enough that a join streams for several seconds.
 const INITIAL_ROWS: u32 = 100;
@@ -250,11 +252,11 @@ fn check_growth(seed: u64, scenario: Scenario) {
     workload.assert_rows_outlive_first_node(&peers);
 }
 
-#[test]
-fn single_copy_keeps_its_quorums_while_it_grows() {
-    for seed in seeds(SCENARIOS.len() as u64) {
+fn single_copy_keeps_its_quorums_while_it_grows(seeds: Range<u64>) {
+    for seed in seeds {
         let scenario = SCENARIOS[seed as usize % SCENARIOS.len()];
         println!("seed {seed}: {scenario:?}");
         check_growth(seed, scenario);
     }
 }
+seeded_tests!(single_copy_keeps_its_quorums_while_it_grows, 1..SCENARIOS.len() as u64);

@@ -25,7 +25,7 @@ const READ: &str = "BEGIN TRANSACTION SELECT v FROM k.t WHERE a = 0; COMMIT TRAN
 const ROWS: usize = 12;
 
 fn start(nodes: usize, replication_factor: usize, configure: impl Fn(&mut Config)) -> SimCluster {
-    let cluster = SimCluster::new(crate::seeds(1).start, nodes).configure(|_, config| {
+    let cluster = SimCluster::new(crate::selected_seeds().start, nodes).configure(|_, config| {
         config.repair.enabled = false;
         configure(config);
     });
@@ -339,7 +339,7 @@ fn members_that_do_not_drain_are_fenced_before_the_mode_is_off() {
 /// data center.
 #[test]
 fn local_serial_client_loses_no_update_when_the_mode_is_turned_off() {
-    let cluster = super::two_dc_cluster(crate::seeds(1).start, 2, [1, 2]);
+    let cluster = super::two_dc_cluster(crate::selected_seeds().start, 2, [1, 2]);
     set_mode(&cluster, "t", "full");
     cluster.run_until("transactions are enabled", || is_enabled(&cluster));
     let insert_all = || -> Vec<Option<bool>> {

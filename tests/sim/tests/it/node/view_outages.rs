@@ -23,7 +23,7 @@ const CREATE_VIEW: &str = "CREATE MATERIALIZED VIEW k.v AS SELECT * FROM k.t \
 /// Starts a cluster with an empty `k.t`. It has no hints and no repair, which would hide a missing
 /// refill.
 fn start(nodes: usize, factor: usize) -> SimCluster {
-    let cluster = SimCluster::new(crate::seeds(1).start, nodes)
+    let cluster = SimCluster::new(crate::selected_seeds().start, nodes)
         .configure(|_, config| config.repair.enabled = false)
         .start_all();
     await_members(&cluster, &Vec::from_iter(cluster.nodes()));
@@ -339,7 +339,7 @@ fn build_without_a_quorum_finishes_other_ranges_and_names_the_node() {
 
 #[test]
 fn build_needs_a_quorum_in_each_data_center() {
-    let cluster = SimCluster::new(crate::seeds(1).start, 6).configure(|node, config| {
+    let cluster = SimCluster::new(crate::selected_seeds().start, 6).configure(|node, config| {
         config.repair.enabled = false;
         if node >= 3 {
             config.data_center = "far".to_owned();

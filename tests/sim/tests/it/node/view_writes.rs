@@ -36,7 +36,7 @@ struct Script {
 
 impl Script {
     fn new(replication_factor: usize) -> Script {
-        let cluster = SimCluster::new(crate::seeds(1).start, 4)
+        let cluster = SimCluster::new(crate::selected_seeds().start, 4)
             .configure(|_, config| config.repair.enabled = false)
             .start_all();
         cluster.await_all_up();

@@ -104,15 +104,16 @@ impl Script {
         replication_factor: usize,
         configure: impl Fn(usize, &mut Config),
     ) -> Script {
-        let cluster = SimCluster::new(crate::seeds(1).start, nodes).configure(|node, config| {
-            config.timeouts.write = REQUEST_TIMEOUT;
-            config.timeouts.read = REQUEST_TIMEOUT;
-            config.repair.enabled = false;
-            // Scripts choose ballots by stepping clocks, and Paxos must be safe with any.
-            config.clock.max_offset = Duration::ZERO;
-            config.cluster.replace_delay = Duration::from_secs(2);
-            configure(node, config);
-        });
+        let cluster =
+            SimCluster::new(crate::selected_seeds().start, nodes).configure(|node, config| {
+                config.timeouts.write = REQUEST_TIMEOUT;
+                config.timeouts.read = REQUEST_TIMEOUT;
+                config.repair.enabled = false;
+                // Scripts choose ballots by stepping clocks, and Paxos must be safe with any.
+                config.clock.max_offset = Duration::ZERO;
+                config.cluster.replace_delay = Duration::from_secs(2);
+                configure(node, config);
+            });
         Script::start_cluster(cluster, replication_factor)
     }
 

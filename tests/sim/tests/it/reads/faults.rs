@@ -1,5 +1,7 @@
 //! Replicas that hang, fail or drop writes during a read.
+#![expect(clippy::print_stdout, reason = "a failure shows its seed")]
 
+use std::ops::Range;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, NodeLocal, One, Quorum};
@@ -9,7 +11,7 @@ use helenus_replica::read_message::ReadKind;
 
 use super::Behavior::{DropWrites, FailReads, Flaky, Hang, HangReads, Healthy, RejectWrites};
 use super::{READ_TIMEOUT, REPLICA_SCORE_TTL, ReadCluster};
-use crate::seeds;
+use crate::seeded_tests;
 
 /// Writes a row that no random write can overwrite or delete.
 fn write_sentinel_row(cluster: &ReadCluster, nodes: &[usize], row: u32) {
@@ -18,11 +20,11 @@ fn write_sentinel_row(cluster: &ReadCluster, nodes: &[usize], row: u32) {
 }
 
 /// With five data nodes, a query is split into subreads with different replicas.
-#[test]
-fn quorum_read_tolerates_one_faulty_replica() {
+fn quorum_read_tolerates_one_faulty_replica(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
     let (mut hung, mut failed) = (0, 0);
     let (mut speculative_retries, mut retries) = (0, 0);
-    for seed in seeds(12) {
+    for seed in seeds {
         println!("seed {seed}");
         let cluster = ReadCluster::new(seed, if seed % 2 == 0 { 3 } else { 5 }, 3);
         (0..40).for_each(|_| cluster.write_to_majority());
@@ -49,13 +51,14 @@ fn quorum_read_tolerates_one_faulty_replica() {
         }
     }
     // Each hung read required a speculative retry, and each failed one a retry.
-    let minimum = 4 * seeds(12).count() as u64;
+    let minimum = 4 * seed_count;
     assert!(hung > minimum && failed > minimum, "only {hung} reads hung and {failed} failed");
     assert!(
         speculative_retries > minimum && retries > minimum,
         "only {speculative_retries} speculative retries and {retries} retries"
     );
 }
+seeded_tests!(quorum_read_tolerates_one_faulty_replica, 1..12);
 
 #[test]
 fn hung_replica_costs_one_speculation_delay() {
@@ -145,9 +148,8 @@ fn errors_report_response_counts() {
 
 /// A rejected read repair is retried on the uncontacted replica, which keeps later quorum reads
 /// monotonic.
-#[test]
-fn read_repair_uses_spare_when_replica_disk_is_full() {
-    for seed in seeds(4) {
+fn read_repair_uses_spare_when_replica_disk_is_full(seeds: Range<u64>) {
+    for seed in seeds {
         let cluster = ReadCluster::new(seed, 3, 3);
         for _ in 0..60 {
             // Node 2 has no write that the others lack.
@@ -172,11 +174,11 @@ fn read_repair_uses_spare_when_replica_disk_is_full() {
         assert!(matches!(error.kind, ErrorKind::ReadTimeout { .. }), "seed {seed}: {error:?}");
     }
 }
+seeded_tests!(read_repair_uses_spare_when_replica_disk_is_full, 1..4);
 
 /// Each rejecting replica needs its own spare, or the result would be on too few replicas.
-#[test]
-fn read_repair_uses_distinct_spares_for_two_full_disks() {
-    for seed in seeds(2) {
+fn read_repair_uses_distinct_spares_for_two_full_disks(seeds: Range<u64>) {
+    for seed in seeds {
         let cluster = ReadCluster::new(seed, 5, 5);
         (0..20).for_each(|_| cluster.write(&[0]));
         write_sentinel_row(&cluster, &[0], 0);
@@ -190,6 +192,7 @@ fn read_repair_uses_distinct_spares_for_two_full_disks() {
         }
     }
 }
+seeded_tests!(read_repair_uses_distinct_spares_for_two_full_disks, 1..2);
 
 #[test]
 fn read_repair_of_a_scan_avoids_a_replica_that_cannot_write() {

@@ -1,4 +1,7 @@
 //! Filtered reads on divergent replicas: replica filtering protection.
+#![expect(clippy::print_stdout, reason = "a failure shows its seed")]
+
+use std::ops::Range;
 
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use helenus_storage::metrics::{Counter, Metrics};
 
 use super::{Behavior, ReadCluster};
 use crate::node::flush;
-use crate::seeds;
+use crate::seeded_tests;
 
 const ROUNDS: usize = 60;
 
@@ -63,10 +66,10 @@ impl ReadCluster {
 }
 
 /// Every write reaches either of two replicas, or both, and every query reads at least those two.
-#[test]
-fn filtered_queries_reconcile_divergent_replicas() {
+fn filtered_queries_reconcile_divergent_replicas(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
     let (mut searches, mut unindexed_sstables) = (0, 0);
-    for seed in seeds(6) {
+    for seed in seeds {
         println!("seed {seed}");
         let cluster = ReadCluster::new(seed, 3, 3);
         let (mut table, random) = (IndexedTable::new("k", seed), &cluster.random);
@@ -106,14 +109,14 @@ fn filtered_queries_reconcile_divergent_replicas() {
         unindexed_sstables += cluster.metric(|metrics| &metrics.index_sstables_scanned);
     }
     // A replay of a single seed may have no indexes.
-    assert!(seeds(6).count() == 1 || searches.min(unindexed_sstables) > 0);
+    assert!(seed_count == 1 || searches.min(unindexed_sstables) > 0);
 }
+seeded_tests!(filtered_queries_reconcile_divergent_replicas, 0..6);
 
 /// Adds filters to the suite's general workload, which has out-of-order and equal timestamps, large
 /// values and multiple slices. The reference table has no indexes.
-#[test]
-fn filtered_queries_match_a_single_replica() {
-    for seed in seeds(4) {
+fn filtered_queries_match_a_single_replica(seeds: Range<u64>) {
+    for seed in seeds {
         println!("seed {seed}");
         let cluster = ReadCluster::new(seed, 3, 3);
         cluster.ddl("CREATE INDEX ON k.t (keys(m)) USING 'sai'");
@@ -140,6 +143,7 @@ fn filtered_queries_match_a_single_replica() {
         }
     }
 }
+seeded_tests!(filtered_queries_match_a_single_replica, 1..4);
 
 /// A scripted history of the table `(p, c, s static, a, b)`, and a query on it.
 struct Case<'a> {

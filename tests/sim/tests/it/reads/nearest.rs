@@ -9,7 +9,7 @@ use helenus_sim::SimCluster;
 use helenus_sim::cluster::indexed_table::result_rows;
 
 use crate::node::{compact, flush};
-use crate::seeds;
+use crate::selected_seeds;
 
 const KEYS: u64 = 200;
 const TAGS: u64 = 3;
@@ -57,7 +57,9 @@ fn check_search(cluster: &SimCluster, node: usize, model: &Model) {
 
 #[test]
 fn deleted_overwritten_and_expired_vectors_never_appear() {
-    for (seed, (nodes, factor)) in seeds(1).flat_map(|seed| [(seed, (3, 3)), (seed, (5, 2))]) {
+    for (seed, (nodes, factor)) in
+        selected_seeds().flat_map(|seed| [(seed, (3, 3)), (seed, (5, 2))])
+    {
         println!("seed {seed}, {nodes} nodes");
         let cluster = SimCluster::new(seed, nodes).start_all();
         cluster.create_keyspace("k", factor);

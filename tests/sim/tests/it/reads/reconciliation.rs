@@ -1,5 +1,7 @@
 //! A read returns the reconciled data of its replicas and writes it back to each of them.
+#![expect(clippy::print_stdout, reason = "a failure shows its seed")]
 
+use std::ops::Range;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, Quorum};
@@ -7,7 +9,7 @@ use helenus_platform::random::Random;
 
 use super::workload::Query;
 use super::{Behavior, ReadCluster};
-use crate::seeds;
+use crate::seeded_tests;
 
 const ROUNDS: usize = 40;
 
@@ -58,14 +60,15 @@ fn run_round(cluster: &ReadCluster) -> u64 {
     repairs
 }
 
-#[test]
-fn read_reconciles_and_repairs_its_replicas() {
+fn read_reconciles_and_repairs_its_replicas(seeds: Range<u64>) {
+    let seed_count = seeds.end - seeds.start;
     let mut repairs = 0;
-    for seed in seeds(4) {
+    for seed in seeds {
         println!("seed {seed}");
         let cluster = ReadCluster::new(seed, 3, 3);
         repairs += (0..ROUNDS).map(|_| run_round(&cluster)).sum::<u64>();
     }
-    let minimum = 5 * seeds(4).count() as u64;
+    let minimum = 5 * seed_count;
     assert!(repairs > minimum, "too few read repairs to be meaningful: {repairs}");
 }
+seeded_tests!(read_reconciles_and_repairs_its_replicas, 1..4);

@@ -1,5 +1,6 @@
 //! A replicated read resumes correctly after any yield, a cancelled wait and a ring change.
 
+use std::ops::Range;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use helenus_storage::model::{Entry, PartitionBound, PartitionKey, RowRef};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use super::ReadCluster;
-use crate::seeds;
+use crate::seeded_tests;
 
 /// Describes each partition and row that a read emits.
 #[derive(Default)]
@@ -98,9 +99,8 @@ fn advance(
     })
 }
 
-#[test]
-fn small_budgets_and_cancelled_waits_do_not_change_the_result() {
-    for seed in seeds(3) {
+fn small_budgets_and_cancelled_waits_do_not_change_the_result(seeds: Range<u64>) {
+    for seed in seeds {
         let cluster = ReadCluster::new(seed, 3, 3);
         cluster.write_statement(&[1], "INSERT INTO TABLE (p, a, b) VALUES (100, 0, 0)");
         for units in [1, 2, 5, 30] {
@@ -115,6 +115,7 @@ fn small_budgets_and_cancelled_waits_do_not_change_the_result() {
         }
     }
 }
+seeded_tests!(small_budgets_and_cancelled_waits_do_not_change_the_result, 1..3);
 
 /// Replicas reject first the read repairs of the old plan, and after cleanup also its reads.
 #[test]

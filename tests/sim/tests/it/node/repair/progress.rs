@@ -43,9 +43,8 @@ fn table_id(cluster: &SimCluster) -> TableId {
 }
 
 fn bytes_read(cluster: &SimCluster) -> u64 {
-    let text = cluster.node(OBSERVER).metrics_registry().render();
-    let lines = text.lines().filter(|line| line.starts_with("helenus_repair_scanned_bytes_total"));
-    lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    let node = cluster.node(OBSERVER);
+    node.metrics_registry().counter_total("helenus_repair_scanned_bytes_total").unwrap()
 }
 
 fn await_reads(cluster: &SimCluster, bytes: u64) {
