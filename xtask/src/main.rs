@@ -5,9 +5,11 @@
 mod dist;
 mod failed_tests;
 mod runner;
+mod slowest;
 mod steps;
 mod test_timeout;
 
+use std::ffi::OsStr;
 use std::io;
 use std::process::{Command, ExitCode};
 
@@ -25,8 +27,8 @@ cargo xtask dist [--binary PATH] [STEP]...
 A step first runs the steps that it needs. Its output goes to target/xtask/STEP.log.
 JOBS=N sets the number of CI steps that run at once.";
 
-/// The Rust tests and two other suites, which often wait. More would overload two cores.
-const CI_JOBS: usize = 3;
+/// Most suites wait more than they compute, and the steps that only compute have a low priority.
+const CI_JOBS: usize = 6;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -65,8 +67,11 @@ fn run(arguments: &[&str]) -> io::Result<bool> {
 fn run_ci(names: &[&str]) -> io::Result<bool> {
     // Cargo keeps the artifacts of each wrapper apart, so none of these has escaped the lints.
     // Every step needs the variable to find them.
-    let wrapper = std::path::absolute("xtask/rustc-clippy")?;
-    let variables = [("RUSTC_WORKSPACE_WRAPPER", wrapper.as_os_str())];
+    let wrapper = std::path::absolute("xtask/rustc-lint")?;
+    let variables = [
+        ("RUSTC_WORKSPACE_WRAPPER", wrapper.as_os_str()),
+        ("PYTEST_ADDOPTS", OsStr::new("--durations=0")),
+    ];
     runner::run(&steps::select(CI, names)?, ci_jobs()?, &variables)
 }
 

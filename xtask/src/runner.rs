@@ -1,14 +1,15 @@
 //! Runs steps concurrently in the order of their dependencies, and reports their times.
 
+use std::cmp::Reverse;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::failed_tests;
 use crate::steps::Step;
 use crate::test_timeout::{SlowTests, TEST_TIMEOUT};
+use crate::{failed_tests, slowest};
 
 const LOG_DIR: &str = "target/xtask";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -34,7 +35,10 @@ struct FinishedStep<'a> {
 /// Runs at most `jobs` steps at once, earliest first, and returns whether all passed. A step is
 /// skipped if one that it needs has failed. Each step gets the environment `variables`.
 pub(crate) fn run(steps: &[&Step], jobs: usize, variables: &[(&str, &OsStr)]) -> io::Result<bool> {
-    std::fs::create_dir_all(LOG_DIR)?;
+    if std::fs::exists(slowest::BUILD_REPORTS)? {
+        std::fs::remove_dir_all(slowest::BUILD_REPORTS)?;
+    }
+    std::fs::create_dir_all(slowest::BUILD_REPORTS)?;
     let started_at = Instant::now();
     let mut waiting = steps.to_vec();
     let mut running: Vec<RunningStep<'_>> = Vec::new();
@@ -67,7 +71,8 @@ pub(crate) fn run(steps: &[&Step], jobs: usize, variables: &[(&str, &OsStr)]) ->
     for result in finished.iter().filter(|result| result.failure.is_some()) {
         print_failed_tests(result.step)?;
     }
-    print_summary(&finished, &waiting, started_at.elapsed());
+    print_slowest(&finished)?;
+    print_summary(&finished, &waiting, started_at.elapsed())?;
     Ok(waiting.is_empty() && finished.iter().all(|step| step.failure.is_none()))
 }
 
@@ -169,9 +174,12 @@ fn log_path(step: &Step) -> String {
     format!("{LOG_DIR}/{}.log", step.name)
 }
 
+fn read_log(step: &Step) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(log_path(step))?).into_owned())
+}
+
 fn print_log_end(step: &Step) -> io::Result<()> {
-    let log = std::fs::read(log_path(step))?;
-    let log = String::from_utf8_lossy(&log);
+    let log = read_log(step)?;
     let skipped_lines = log.lines().count().saturating_sub(FAILURE_LINES);
     for line in log.lines().skip(skipped_lines) {
         println!("    {line}");
@@ -180,20 +188,49 @@ fn print_log_end(step: &Step) -> io::Result<()> {
 }
 
 fn print_failed_tests(step: &Step) -> io::Result<()> {
-    let log = std::fs::read(log_path(step))?;
-    for line in failed_tests::excerpts(&String::from_utf8_lossy(&log)) {
+    for line in failed_tests::excerpts(&read_log(step)?) {
         println!("    {line}");
     }
     Ok(())
 }
 
-fn print_summary(finished: &[FinishedStep<'_>], skipped: &[&Step], total: Duration) {
-    println!("\n{:<18}{:>7}  Result", "Step", "Seconds");
+fn print_slowest(finished: &[FinishedStep<'_>]) -> io::Result<()> {
+    let mut units = Vec::new();
+    for report in std::fs::read_dir(slowest::BUILD_REPORTS)? {
+        units.extend(slowest::units(&std::fs::read_to_string(report?.path())?));
+    }
+    slowest::print("Slowest crates", units);
+    let mut tests = Vec::new();
+    for FinishedStep { step, .. } in finished {
+        for (seconds, name) in slowest::tests(&read_log(step)?) {
+            tests.push((seconds, format!("{}: {name}", step.name)));
+        }
+    }
+    slowest::print("Slowest tests", tests);
+    Ok(())
+}
+
+fn print_summary(
+    finished: &[FinishedStep<'_>],
+    skipped: &[&Step],
+    total: Duration,
+) -> io::Result<()> {
+    let mut finished: Vec<_> = finished.iter().collect();
+    finished.sort_by_key(|result| Reverse(result.duration));
+    println!("\n{:<18}{:>7}{:>7}  Result", "Step", "Seconds", "CPU");
     for result in finished {
-        println!("{:<18}{:>7}  {}", result.step.name, result.duration.as_secs(), result.verdict());
+        let log = read_log(result.step)?;
+        let cpu = slowest::cpu_seconds(&log).map_or(String::new(), |cpu| format!("{cpu:.0}"));
+        let seconds = result.duration.as_secs();
+        // A step that this machine cannot run says why, and succeeds.
+        let excuse = log.lines().find(|line| line.starts_with("skipped: "));
+        let excuse = excuse.filter(|_| result.failure.is_none());
+        let verdict = excuse.map_or_else(|| result.verdict(), str::to_owned);
+        println!("{:<18}{seconds:>7}{cpu:>7}  {verdict}", result.step.name);
     }
     for step in skipped {
-        println!("{:<18}{:>7}  skipped", step.name, "");
+        println!("{:<32}  skipped", step.name);
     }
     println!("{:<18}{:>7}", "elapsed", total.as_secs());
+    Ok(())
 }

@@ -13,7 +13,11 @@ pub(crate) struct Step {
     pub(crate) commands: &'static [&'static str],
 }
 
-/// After the build, the longest steps come first.
+/// Makes `cargo test` print the time of each test.
+const TIME_TESTS: &str = "host=$(rustc --print host-tuple | tr a-z- A-Z_); export CARGO_TARGET_${host}_RUNNER=$PWD/xtask/timed-test";
+
+/// After the build, the longest steps come first. Those that cannot time out run with `nice`, in the
+/// time that the others spend waiting.
 pub(crate) const CI: &[Step] = &[
     Step {
         name: "format",
@@ -24,10 +28,13 @@ pub(crate) const CI: &[Step] = &[
     },
     Step {
         name: "dependencies",
-        summary: "Licences, bans and sources of the dependencies",
+        summary: "Licences, bans, sources and features of the dependencies",
         needs: &[],
         after: &["format"],
-        commands: &["tests/tools/cargo-deny --locked check licenses bans sources"],
+        commands: &[
+            "tests/tools/cargo-deny --locked check licenses bans sources",
+            "tests/features/check",
+        ],
     },
     Step {
         name: "packages",
@@ -41,14 +48,26 @@ pub(crate) const CI: &[Step] = &[
         ],
     },
     Step {
-        name: "build",
-        summary: "Compiles and lints all targets, for all later steps",
+        name: "binaries",
+        summary: "Compiles and lints the libraries and programs",
         needs: &[],
         after: &["format"],
         commands: &[
             // The container image needs a static binary.
             "export RUSTC_WRAPPER=$PWD/tests/containers/rustc-static",
-            "cargo build --workspace --all-targets --locked --keep-going",
+            // Selecting a test gives the dependencies the same features as in `cargo test`.
+            "cargo build --workspace --bins --test tidy --locked --keep-going --timings",
+            "cp target/cargo-timings/cargo-timing.html target/xtask/timings/binaries.html",
+        ],
+    },
+    Step {
+        name: "build",
+        summary: "Compiles and lints the tests, examples and benchmarks",
+        needs: &["binaries"],
+        after: &[],
+        commands: &[
+            "nice cargo build --workspace --all-targets --locked --keep-going --timings",
+            "cp target/cargo-timings/cargo-timing.html target/xtask/timings/build.html",
         ],
     },
     Step {
@@ -56,26 +75,36 @@ pub(crate) const CI: &[Step] = &[
         summary: "The README's test command",
         needs: &["build"],
         after: &[],
-        commands: &["cargo test --workspace --locked --no-fail-fast"],
+        commands: &[TIME_TESTS, "cargo test --workspace --locked --no-fail-fast"],
+    },
+    Step {
+        name: "seeds",
+        summary: "The further seeds of each simulation",
+        needs: &["build"],
+        after: &[],
+        commands: &[
+            TIME_TESTS,
+            "nice cargo test --workspace --locked --test it -- --ignored more_seeds",
+        ],
     },
     Step {
         name: "clients",
         summary: "Python, Java, Go and Node.js drivers, and cqlsh",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &["tests/clients/run target/debug/helenus"],
     },
     Step {
         name: "conformance",
         summary: "Comparison with a running Cassandra",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &["BINARIES=target/debug tests/conformance/run ci"],
     },
     Step {
         name: "containers",
         summary: "The image, Compose and Testcontainers",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &[
             "compose='node3-node1-node2 or by_name or no_row_is_lost or wiped or secure'",
@@ -86,49 +115,49 @@ pub(crate) const CI: &[Step] = &[
     Step {
         name: "migration",
         summary: "Migration and import from Cassandra",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &["tests/migration/run target/debug/helenus"],
     },
     Step {
         name: "cdc",
         summary: "Change data capture with Kafka",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &["tests/cdc/run target/debug/helenus"],
     },
     Step {
         name: "console",
         summary: "The web console in Chromium",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &["tests/console/run target/debug/helenus"],
     },
     Step {
         name: "site",
         summary: "The documentation's links and examples",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &["tests/site/run target/debug/helenus"],
     },
     Step {
         name: "monitoring",
         summary: "Alerts and dashboards with Prometheus",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &["tests/monitoring/run target/debug/helenus"],
     },
     Step {
         name: "linearizability",
         summary: "Lightweight transactions under faults",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &["tests/linearizability/run target/debug/helenus --duration 30s --seed 1"],
     },
     Step {
         name: "gray",
         summary: "Three gray failures on real processes",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &[
             "tests/gray/run target/debug/helenus -k 'failed_disk or cut_link or rolled_back'",
@@ -144,7 +173,7 @@ pub(crate) const CI: &[Step] = &[
     Step {
         name: "python",
         summary: "The wheel and its pytest fixtures",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &[],
         commands: &["tests/python/run target/debug/helenus"],
     },
@@ -163,7 +192,8 @@ pub(crate) const CI: &[Step] = &[
         needs: &["packages", "build"],
         after: &[],
         commands: &[
-            "cargo test --workspace --locked --test it -- --ignored --skip backup::s3_ --skip mixed::",
+            "others='--skip backup::s3_ --skip mixed:: --skip more_seeds'",
+            "cargo test --workspace --locked --test it -- --ignored $others",
             // Root ignores permissions, so the step `tests` may not have seen the rejection.
             "runner=\"target.'cfg(unix)'.runner='setpriv --bounding-set -dac_override'\"",
             "cargo test --workspace --locked --config \"$runner\" --test suite read_only_directory",
@@ -173,35 +203,31 @@ pub(crate) const CI: &[Step] = &[
     Step {
         name: "kubernetes",
         summary: "Installs the Helm chart, and loses a volume",
-        needs: &["packages", "build"],
+        needs: &["packages", "binaries"],
         after: &["tests"],
         commands: &[
             "if [ ! -d /sys/fs/cgroup/memory ]; then echo 'skipped: needs cgroup v1'; exit; fi",
             "tests/kubernetes/run target/debug/helenus",
         ],
     },
-    // These hold the lock of the target directory, for which `cargo test` would wait.
     Step {
-        name: "docs",
-        summary: "Links and warnings of the API documentation",
-        needs: &[],
-        after: &["s3", "privileged"],
-        commands: &[
-            // The step `build` has linted the same code.
-            "unset RUSTC_WORKSPACE_WRAPPER",
-            "export RUSTDOCFLAGS='-D warnings'",
-            "cargo doc --workspace --no-deps --document-private-items --locked",
-        ],
+        name: "size",
+        summary: "The size of the compiled code, against the recorded one",
+        needs: &["build"],
+        after: &[],
+        commands: &["tests/tools/code-size"],
     },
     Step {
         name: "embedded",
         summary: "The embedded driver alone",
         needs: &[],
-        after: &["s3", "privileged"],
+        after: &["binaries"],
         commands: &[
             // The extended suite `features` lints it.
             "unset RUSTC_WORKSPACE_WRAPPER",
-            "cargo check --package helenus-driver --no-default-features --features embedded --locked",
+            // In the shared directory, `cargo test` would wait for its lock.
+            "export CARGO_TARGET_DIR=target/embedded",
+            "nice cargo check --package helenus-driver --no-default-features --features embedded --locked",
         ],
     },
 ];
@@ -296,7 +322,7 @@ pub(crate) const EXTENDED: &[Step] = &[
         needs: &[],
         after: &[],
         commands: &[
-            "cargo test --profile sim --package helenus-sim --test it mixed:: -- --ignored --nocapture",
+            "cargo test --profile sim --package helenus-sim --test it mixed_seeds_ -- --ignored --nocapture",
             // That has built the binary. `cargo run` would select other features, and build again.
             "target/sim/helenus-sim ${SIM_FIRST:-$(date +%s)} --seeds ${MIXED_SEEDS:-200} --mixed",
         ],
@@ -526,6 +552,6 @@ mod tests {
     fn selection_adds_only_the_needed_steps() {
         let steps = select(CI, &["console"]).unwrap();
         let names: Vec<&str> = steps.iter().map(|step| step.name).collect();
-        assert_eq!(names, ["packages", "build", "console"]);
+        assert_eq!(names, ["packages", "binaries", "console"]);
     }
 }
