@@ -30,5 +30,9 @@ def test_readme_quotes_the_measurements():
     assert f"| CPU per write¹ |{row('Write, µs CPU', 'µs')}" in readme
     assert f"| Peak memory¹ |{row('Peak RSS, MiB', 'MiB')}" in readme
 
-    build = chart.read_cell(PAGE, "Build time", "`cargo build --release`", "CPU seconds")
-    assert f"about {chart.number(build, 'median') / 60:.0f} minutes of CPU time" in readme
+    def minutes(command):
+        cell = chart.read_cell(PAGE, "Build time", f"`{command}`", "Elapsed seconds")
+        return f"about {chart.number(cell, 'median') / 60:.0f} minutes"
+
+    assert f"the first build takes [{minutes('cargo build --release')}]" in readme
+    assert f"the first test run {minutes('cargo test --workspace')}" in readme
