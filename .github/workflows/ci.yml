@@ -59,6 +59,8 @@ jobs:
       # A test reads the dependency tree of every feature, offline.
       - run: cargo fetch --locked
       - run: cargo test --locked --no-fail-fast ${{ matrix.packages }}
+      - if: matrix.packages == '--workspace'
+        run: cargo test --locked --workspace --test it -- --ignored more_seeds
 
   instructions:
     runs-on: ubuntu-24.04
