@@ -195,11 +195,13 @@ fn print_failed_tests(step: &Step) -> io::Result<()> {
 }
 
 fn print_slowest(finished: &[FinishedStep<'_>]) -> io::Result<()> {
-    let mut units = Vec::new();
-    for report in std::fs::read_dir(slowest::BUILD_REPORTS)? {
-        units.extend(slowest::units(&std::fs::read_to_string(report?.path())?));
+    for FinishedStep { step, .. } in finished {
+        let report = format!("{}/{}.html", slowest::BUILD_REPORTS, step.name);
+        if std::fs::exists(&report)? {
+            let title = format!("Slowest crates of `{}`, including waits for a CPU", step.name);
+            slowest::print(&title, slowest::units(&std::fs::read_to_string(report)?));
+        }
     }
-    slowest::print("Slowest crates", units);
     let mut tests = Vec::new();
     for FinishedStep { step, .. } in finished {
         for (seconds, name) in slowest::tests(&read_log(step)?) {

@@ -1,7 +1,7 @@
 //! Lists the crates and tests that took the longest.
 
 const ROWS_MAX: usize = 15;
-/// Written by `cargo build --timings`.
+/// Holds the report of `cargo build --timings` for each step that compiles, as `STEP.html`.
 pub(crate) const BUILD_REPORTS: &str = "target/xtask/timings";
 
 /// The seconds that something took, and its name.
