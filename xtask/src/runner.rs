@@ -225,9 +225,10 @@ fn print_summary(
         let cpu = slowest::cpu_seconds(&log).map_or(String::new(), |cpu| format!("{cpu:.0}"));
         let seconds = result.duration.as_secs();
         // A step that this machine cannot run says why, and succeeds.
-        let excuse = log.lines().find(|line| line.starts_with("skipped: "));
-        let excuse = excuse.filter(|_| result.failure.is_none());
-        let verdict = excuse.map_or_else(|| result.verdict(), str::to_owned);
+        let verdict = match log.lines().find(|line| line.starts_with("skipped: ")) {
+            Some(reason) if result.failure.is_none() => reason.to_owned(),
+            _ => result.verdict(),
+        };
         println!("{:<18}{seconds:>7}{cpu:>7}  {verdict}", result.step.name);
     }
     for step in skipped {
