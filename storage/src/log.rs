@@ -1,14 +1,15 @@
 //! The commit log, which makes acknowledged writes durable.
 //!
-//! [`CommitLog::append`] only copies the record into a buffer under a short lock. A single worker
-//! calls [`CommitLog::sync_step`] to write and sync. In periodic mode, callers of
+//! [`CommitLog::append`] only copies the record into a buffer. A single worker calls
+//! [`CommitLog::sync_step`] to write and sync. In periodic mode, callers of
 //! [`CommitLog::append_deferred`] write the buffer themselves. The `written` and `durable`
 //! watermarks track progress, and a write is acknowledged once the watermark for the durability
 //! mode reaches the end of its record. Records are opaque: serialized mutations plus the ids of the
 //! tables they touch.
 //!
-//! Suggested reading order: `format` (on-disk layout), `tail` (appending), `worker` (writing and
-//! syncing), `inline_write` (writing without the worker), `segment` (files), `recovery` (finding
+//! Suggested reading order: `format` (on-disk layout), `tail` (appending), `append_lock` and
+//! `append_window` (appending from many threads), `worker` (writing and syncing),
+//! `inline_write` (writing without the worker), `segment` (files), `recovery` (finding
 //! the end of the log), `replay` (reading records), `retention` (segment retention), `reader`
 //! (reading for the archive), `inspect` (text dump).
 
@@ -27,6 +28,8 @@ use parking_lot::Mutex;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{LogPosition, TableId};
 
+mod append_lock;
+mod append_window;
 mod chain;
 mod format;
 mod inline_write;
@@ -51,6 +54,8 @@ pub use replay::{LogRecord, Records, Replay, ReplaySegment};
 pub(crate) use segment::parse_segment_name;
 pub use worker::SyncStep;
 
+use append_lock::AppendLock;
+use append_window::Refusal;
 use format::RecordPrefix;
 use retention::{SealedSegment, SealedSegments};
 use segment::SegmentStore;
@@ -92,7 +97,7 @@ pub struct CommitLog {
     worker: Mutex<Worker>,
     /// Its lock serializes syncs.
     has_sync_failed: Mutex<bool>,
-    tail: Mutex<Tail>,
+    tail: AppendLock,
 }
 
 /// The outcome of [`CommitLog::append`].
@@ -157,7 +162,7 @@ impl CommitLog {
             sync_requested: AtomicU64::new(0),
             archived: AtomicU64::new(0),
             archive_bytes_max: AtomicU64::new(0),
-            watermark_signal: Signal::new(),
+            watermark_signal: Signal::for_requests(),
             work_signal: Signal::new(),
             failure: OnceLock::new(),
             sync_count: AtomicU64::new(0),
@@ -165,20 +170,20 @@ impl CommitLog {
             recycle_lock: Mutex::new(()),
             worker: Mutex::new(Worker::new(position)),
             has_sync_failed: Mutex::new(false),
-            tail: Mutex::new(tail),
+            tail: AppendLock::new(tail),
         };
         Ok((log, replay))
     }
 
     /// Atomically appends one record of `mutations`, which touch `tables`.
     ///
-    /// `on_append` receives the record's end position and runs under the append lock, so its
-    /// effects are ordered consistently with the log.
+    /// `on_append` receives the record's end position once. A [`CommitLog::with_lock`] whose
+    /// position follows the record sees its effects. Calls for different records may overlap.
     pub fn append<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
-        on_append: impl FnOnce(LogPosition) -> T,
+        on_append: impl FnMut(LogPosition) -> T,
     ) -> Result<AppendOutcome<T>> {
         self.append_if(mutations, tables, || true, on_append, true)
     }
@@ -189,19 +194,19 @@ impl CommitLog {
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
-        on_append: impl FnOnce(LogPosition) -> T,
+        on_append: impl FnMut(LogPosition) -> T,
     ) -> Result<AppendOutcome<T>> {
         self.append_if(mutations, tables, || true, on_append, false)
     }
 
-    /// Appends only if `precondition`, evaluated under the append lock, holds. The append is
-    /// deferred unless `wake_worker` is set.
+    /// Appends only if `precondition` holds, with no [`CommitLog::with_lock`] in between. The append
+    /// is deferred unless `wake_worker` is set.
     pub(crate) fn append_if<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
-        precondition: impl FnOnce() -> bool,
-        on_append: impl FnOnce(LogPosition) -> T,
+        mut precondition: impl FnMut() -> bool,
+        mut on_append: impl FnMut(LogPosition) -> T,
         wake_worker: bool,
     ) -> Result<AppendOutcome<T>> {
         let bytes = mutations.iter().map(|mutation| mutation.len()).sum::<usize>();
@@ -212,29 +217,35 @@ impl CommitLog {
         if prefix.size() > self.record_bytes_max + RECORD_FRAMING_MAX {
             return Err(self.too_large_error(prefix.size()));
         }
-        let mut tail = self.tail.lock();
-        if !precondition() {
-            return Ok(AppendOutcome::PreconditionFailed);
-        }
-        let Range { start, end } =
-            match tail.append(&prefix, mutations, tables, &self.sealed_segments) {
-                Ok(extent) => extent,
-                Err(AppendRejection::SegmentTooSmall) => {
-                    drop(tail);
-                    self.work_signal.notify_all();
-                    return Ok(AppendOutcome::Full);
+        let mut finish = |Range { start, end }| {
+            debug_assert!(start >= self.written().0, "no record is acknowledged before its append");
+            let end = LogPosition(end);
+            AppendedRecord { start: LogPosition(start), end, value: on_append(end) }
+        };
+        let record = (&prefix, mutations, tables);
+        let appended = match self.tail.try_append(record, &mut precondition, &mut finish) {
+            Ok(appended) => appended,
+            Err(Refusal::PreconditionFailed) => return Ok(AppendOutcome::PreconditionFailed),
+            Err(Refusal::Closed | Refusal::Full) => {
+                let mut tail = self.tail.lock();
+                if !precondition() {
+                    return Ok(AppendOutcome::PreconditionFailed);
                 }
-                Err(rejection) => return map_rejection(rejection),
-            };
-        let end = LogPosition(end);
-        debug_assert!(start >= self.written().0, "no record is acknowledged before it is appended");
-        let value = on_append(end);
-        let should_wake = wake_worker && tail.should_wake_worker();
-        drop(tail);
-        if should_wake {
-            self.work_signal.notify_all();
+                match tail.append(&prefix, mutations, tables, &self.sealed_segments) {
+                    Ok(extent) => finish(extent),
+                    Err(AppendRejection::SegmentTooSmall) => {
+                        drop(tail);
+                        self.work_signal.notify_all();
+                        return Ok(AppendOutcome::Full);
+                    }
+                    Err(rejection) => return map_rejection(rejection),
+                }
+            }
+        };
+        if wake_worker {
+            self.wake_worker();
         }
-        Ok(AppendOutcome::Done(AppendedRecord { start: LogPosition(start), end, value }))
+        Ok(AppendOutcome::Done(appended))
     }
 
     fn too_large_error(&self, bytes: usize) -> Error {
@@ -248,7 +259,7 @@ impl CommitLog {
     /// Runs `action` under the append lock, passing the tail position. Earlier records end at or
     /// before it, and later ones start at or after it.
     pub fn with_lock<T>(&self, action: impl FnOnce(LogPosition) -> T) -> T {
-        let tail = self.tail.lock();
+        let tail = self.tail.lock_against_preconditions();
         action(LogPosition(tail.position()))
     }
 
@@ -316,7 +327,7 @@ impl CommitLog {
     /// Returns the error if the last segment allocation ran out of disk space or file descriptors.
     /// Records that fit in the active segment are still accepted.
     pub fn next_segment_error(&self) -> Option<Arc<Error>> {
-        self.tail.lock().next_segment_error()
+        self.tail.next_segment_error()
     }
 
     /// Asks for a small segment with space for `bytes` of mutations, if a whole one could not be

@@ -18,6 +18,8 @@ use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
+use helenus_platform::counter::Counter;
+
 use crate::error::Result;
 use crate::index::MemtableIndexes;
 use crate::model::row::TimestampRange;
@@ -50,6 +52,9 @@ const SAMPLED_PARTITIONS: usize = 16;
 
 const SHARDS_MAX: usize = 1024;
 
+/// The growth that a thread collects before other threads see it.
+const BYTES_BATCH: u64 = 4 << 10;
+
 /// Heap overhead of a map entry: its share of a standard library B-tree node (11 entries, two
 /// thirds full after random inserts) and of the node's ancestors.
 const ENTRY_BYTES: usize = 50;
@@ -63,8 +68,8 @@ pub struct Memtable {
     /// Number of high token bits that select the shard.
     shard_bits: u32,
     // Internally synchronized.
-    /// Heap bytes of all shards and indexes. A single counter, since every write reads it.
-    bytes: AtomicUsize,
+    /// Heap bytes of all shards and indexes.
+    bytes: Counter,
     shards: Box<[Shard]>,
     indexes: MemtableIndexes,
 }
@@ -134,7 +139,7 @@ impl Memtable {
             // Wrapping arithmetic handles a partition that shrank.
             let growth = change.bytes_after.wrapping_sub(change.bytes_before);
             let index_bytes = self.indexes.add(key, update)?;
-            self.bytes.fetch_add(growth.wrapping_add(index_bytes), Ordering::Relaxed);
+            self.bytes.add_batched(growth.wrapping_add(index_bytes) as isize as i64, BYTES_BATCH);
         }
         Ok(())
     }
@@ -145,7 +150,7 @@ impl Memtable {
 
     /// Accounts for memory that an index allocated outside a write.
     pub(crate) fn add_index_bytes(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.bytes.add_batched(bytes as i64, BYTES_BATCH);
     }
 
     /// Estimates the number of rows, from the size of those in the first partitions of each shard.
@@ -245,7 +250,14 @@ impl Memtable {
 
     /// Returns the memtable's heap usage.
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed)
+        self.bytes.level()
+    }
+
+    /// Like [`Memtable::bytes`], but cheap enough for every write. It may be off by [`BYTES_BATCH`]
+    /// for each stripe of threads that has written concurrently.
+    #[inline]
+    pub(crate) fn estimated_bytes(&self) -> usize {
+        self.bytes.estimate()
     }
 
     /// Returns the number of partitions.

@@ -156,7 +156,7 @@ impl Rewriter {
                 }
                 let key = partition.key();
                 let mut source =
-                    MergeSource::from_memtable_partition(drain.memtable.clone(), partition);
+                    MergeSource::from_memtable_partition(drain.memtable.clone().into(), partition);
                 source.seek(&key, None, &mut access)?;
                 self.scanner.begin_single_source_lookup(source);
                 self.start_partition(purger, budget)?;

@@ -154,7 +154,8 @@ impl<'a> ShadowedData<'a> {
         let mut candidates = Vec::new();
         for memtable in view.memtables() {
             if let Some(partition) = memtable.partition(key) {
-                let source = MergeSource::from_memtable_partition(memtable.clone(), partition);
+                let source =
+                    MergeSource::from_memtable_partition(memtable.clone().into(), partition);
                 candidates.push((source, memtable.min_timestamp()));
             }
         }

@@ -253,7 +253,7 @@ fn start_rewrite(inner: &EngineInner, table: &Table, target: &FlushTarget) -> Re
         }
         StrategyOptions::Unified(_) => None,
     };
-    Rewriter::flush(memtable.clone(), output, windows).with_cleanup_ranges(vec![cleanup_ranges])
+    Rewriter::flush(Arc::clone(memtable), output, windows).with_cleanup_ranges(vec![cleanup_ranges])
 }
 
 /// Replaces the memtable with its SSTables. Returns `false` if a cleanup started in the meantime,

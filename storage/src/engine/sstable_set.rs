@@ -9,6 +9,7 @@ use std::slice::Iter;
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::collections::{IndirectSort, SortedSet};
+use helenus_platform::stripe::{LocalArc, StripedArc};
 
 use crate::compaction::{DataBounds, overlap_count};
 use crate::model::{SsTableId, Token};
@@ -42,6 +43,8 @@ pub(crate) struct SsTableSet {
 #[derive(Default)]
 struct IndexedFiles {
     files: Vec<Arc<SsTable>>,
+    /// The same files by their [handles](SsTable::handle), once a point read has needed one.
+    striped: OnceLock<Vec<(u64, StripedArc<SsTable>)>>,
     bytes: u64,
     /// The first token of each bucket but the first, ascending.
     bucket_starts: Vec<Token>,
@@ -118,6 +121,24 @@ impl SsTableSet {
         (files, Some(order.get_or_init(|| ReadOrder::new(files, reversed))))
     }
 
+    /// Returns the calling thread's reference to one of the files.
+    #[inline]
+    pub(crate) fn local(&self, file: &Arc<SsTable>) -> LocalArc<SsTable> {
+        let files = self.indexed.striped.get_or_init(|| {
+            let mut files = self.indexed.files.clone();
+            files.sort_indirect_by_key(|file| file.handle());
+            files.into_iter().map(|file| (file.handle(), file.into())).collect()
+        });
+        match files.binary_search_by_key(&file.handle(), |(handle, _)| *handle) {
+            Ok(index) => {
+                debug_assert!(Arc::ptr_eq(&files[index].1, file), "an engine has one block cache");
+                files[index].1.local().clone()
+            }
+            // A recent file is small, so few reads find their key in it.
+            Err(_) => file.clone().into(),
+        }
+    }
+
     pub(crate) fn contains(&self, id: SsTableId) -> bool {
         contains(&self.indexed.files, id) || contains(&self.recent, id)
     }
@@ -164,7 +185,7 @@ impl IndexedFiles {
             }
         }
         let read_orders = buckets.iter().map(|_| Default::default()).collect();
-        IndexedFiles { files, bytes, bucket_starts, buckets, read_orders }
+        IndexedFiles { files, bytes, bucket_starts, buckets, read_orders, striped: OnceLock::new() }
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
+use helenus_platform::stripe::StripedArc;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::JobStep;
@@ -60,6 +61,11 @@ pub(crate) struct TableView {
 impl TableView {
     /// All memtables.
     pub(crate) fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
+        self.striped_memtables().map(|memtable| &**memtable)
+    }
+
+    /// All memtables, for a request that keeps them.
+    pub(crate) fn striped_memtables(&self) -> impl Iterator<Item = &StripedArc<Memtable>> {
         let flushing = self.flushing.iter();
         std::iter::once(&self.active).chain(flushing).map(|handle| &handle.memtable)
     }

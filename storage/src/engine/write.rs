@@ -1,11 +1,14 @@
 //! The write path: validate, check memory, append to the log, apply to memtables.
 
+use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
-use super::memory::WriterGuard;
+use super::memory::{MemtableHandle, WriterGuard};
 use super::registry::Tables;
+use super::table::TableView;
 use super::{EngineInner, RequestTime, Table};
 use crate::error::{Error, ErrorKind, Result, table_not_found};
 use crate::log::AppendOutcome;
@@ -38,6 +41,18 @@ struct PreparedUpdate<'a> {
     table_index: usize,
     /// Whether no earlier update of the write has the same table.
     is_first: bool,
+}
+
+/// Keeps the active memtable of a view without touching a reference count.
+struct ActiveMemtable(arc_swap::Guard<Arc<TableView>>);
+
+impl Deref for ActiveMemtable {
+    type Target = MemtableHandle;
+
+    #[inline]
+    fn deref(&self) -> &MemtableHandle {
+        &self.0.active
+    }
 }
 
 impl Table {
@@ -82,9 +97,10 @@ impl EngineInner {
         let mut guards = PerTable::new();
         // Lock order: only atomics are touched under the log's append lock.
         let register_writers = |end| {
-            tables
-                .iter()
-                .for_each(|table| guards.push(table.view.load().active.register_writer(end)));
+            for table in &tables {
+                guards
+                    .push(MemtableHandle::register_writer(ActiveMemtable(table.view.load()), end));
+            }
         };
         let is_not_truncated = |table: &&Table| table.truncated_at.load(Ordering::SeqCst) <= as_of;
         let is_rejected = |update: &PreparedUpdate<'_>| {
@@ -226,9 +242,9 @@ impl EngineInner {
     }
 
     /// Updates memory accounting after a write, and wakes the flush worker if needed.
-    fn finish_write(&self, table: &Table, guard: WriterGuard) {
+    fn finish_write(&self, table: &Table, guard: WriterGuard<ActiveMemtable>) {
         table.writes.increment();
-        let bytes = guard.handle().update_accounting();
+        let bytes = guard.handle().estimate_accounting();
         let is_blocking_flush = guard.is_blocking_flush();
         drop(guard);
         let exceeds_limit = bytes >= self.options.memtable_bytes_max && !is_blocking_flush;

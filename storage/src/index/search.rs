@@ -59,7 +59,7 @@ impl IndexAccess<'_, '_> {
         read(self.sources.blocks).map_err(|stop| match stop {
             ReadStop::Error(error) => Suspend::Failed(error),
             ReadStop::Missing(block) => {
-                self.sources.missing.push(sstable, block);
+                self.sources.missing.push(Arc::clone(sstable).into(), block);
                 Suspend::NeedsBlocks
             }
         })

@@ -338,6 +338,13 @@ impl RecordPrefix {
     }
 }
 
+/// Adds the segment's salt to a record that was [written](RecordPrefix::write) with a salt of zero.
+pub(crate) fn salt_record(record: &mut [u8], salt: u32) {
+    for (byte, salt) in record.iter_mut().zip(salt.to_le_bytes()) {
+        *byte ^= salt;
+    }
+}
+
 /// A fully validated record borrowed from a buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RecordRef<'a> {

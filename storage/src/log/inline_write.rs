@@ -98,8 +98,8 @@ impl CommitLog {
     }
 
     /// Wakes the worker if it has not been notified of the waiting records.
-    fn wake_worker(&self) {
-        let should_wake = self.tail.lock().should_wake_worker();
+    pub(super) fn wake_worker(&self) {
+        let should_wake = !self.tail.is_quiet() && self.tail.lock().should_wake_worker();
         if should_wake {
             self.work_signal.notify_all();
         }

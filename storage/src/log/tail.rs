@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::format::{
-    GROUP_HEADER_BYTES, GroupHeader, RecordPrefix, encrypt_group, group_prefix_bytes,
+    GROUP_HEADER_BYTES, GroupHeader, RecordPrefix, encrypt_group, group_prefix_bytes, salt_record,
 };
 use super::retention::{DirtyIntervals, SealedSegment, SealedSegments, mark_dirty};
 use super::segment::Segment;
@@ -12,6 +12,8 @@ use crate::error::Error;
 use crate::model::TableId;
 
 const GROUP_HEADER_LEN: u64 = GROUP_HEADER_BYTES as u64;
+/// What each stripe keeps of its buffer after a burst.
+const RETAINED_STAGED_BYTES_MAX: usize = 64 << 10;
 
 /// Records that will be written together. The headers are filled in by `finish`.
 pub(crate) struct RecordGroup {
@@ -82,6 +84,38 @@ impl RecordGroup {
         let encoded = header.encode(self.segment.salt);
         if let Some(header_bytes) = self.bytes.get_mut(offset..offset + GROUP_HEADER_BYTES) {
             header_bytes.copy_from_slice(&encoded);
+        }
+    }
+}
+
+/// The records that one stripe of threads has appended without the append lock.
+#[derive(Default)]
+pub(super) struct StagedRecords {
+    /// The records, without the segment's salt.
+    bytes: Vec<u8>,
+    extents: Vec<Range<u64>>,
+    /// An entry for each run of records in one table.
+    dirty: Vec<(TableId, Range<u64>)>,
+}
+
+impl StagedRecords {
+    /// Adds a record at position `start`, which follows those that it has.
+    #[inline]
+    pub(super) fn push(
+        &mut self,
+        prefix: &RecordPrefix,
+        mutations: &[&[u8]],
+        tables: &[TableId],
+        start: u64,
+    ) {
+        let end = start + prefix.size() as u64;
+        prefix.write(mutations, 0, start, &mut self.bytes);
+        self.extents.push(start..end);
+        for table in tables {
+            match self.dirty.last_mut() {
+                Some((last, extent)) if last == table => extent.end = end,
+                _ => self.dirty.push((*table, start..end)),
+            }
         }
     }
 }
@@ -206,9 +240,7 @@ impl Tail {
             return Err(AppendRejection::Full);
         }
         // Leave space for the seal after the record.
-        let header_bytes =
-            if self.open_group.bytes.is_empty() { self.group_prefix_bytes() } else { 0 };
-        let required_bytes = (header_bytes + size) as u64 + GROUP_HEADER_LEN;
+        let required_bytes = (self.missing_prefix_bytes() + size) as u64 + GROUP_HEADER_LEN;
         if self.position + required_bytes > self.active.limit() {
             self.switch_segment(sealed_segments)?;
             let required_bytes = (self.group_prefix_bytes() + size) as u64 + GROUP_HEADER_LEN;
@@ -233,6 +265,55 @@ impl Tail {
             "every record leaves space for the seal"
         );
         Ok(start..self.position)
+    }
+
+    /// Returns the positions, up to `bytes_max` of them, that records may take without
+    /// [`Tail::append`]. They must be passed to [`Tail::add_staged`] before anything else changes.
+    pub(super) fn free_positions(&self, bytes_max: u64) -> Range<u64> {
+        let prefix_bytes = self.missing_prefix_bytes();
+        let start = self.position + prefix_bytes as u64;
+        if !matches!(self.state, LogState::Open) {
+            return start..start;
+        }
+        let in_segment = self.active.limit().saturating_sub(start + GROUP_HEADER_LEN);
+        let in_buffer =
+            self.unwritten_bytes_max.saturating_sub(self.unwritten_bytes + prefix_bytes);
+        start..start + in_segment.min(in_buffer as u64).min(bytes_max)
+    }
+
+    /// Moves `records` to the open group. With those of the other stripes, they fill the
+    /// [free positions](Tail::free_positions) up to `end`.
+    pub(super) fn add_staged(&mut self, end: u64, records: &mut StagedRecords) {
+        debug_assert!(end + GROUP_HEADER_LEN <= self.active.limit(), "the seal still fits");
+        self.advance((end - self.position) as usize);
+        let group = &mut self.open_group;
+        group.bytes.resize((end - group.start) as usize, 0);
+        let mut rest = records.bytes.as_slice();
+        for extent in &records.extents {
+            let offsets =
+                (extent.start - group.start) as usize..(extent.end - group.start) as usize;
+            let record;
+            (record, rest) = rest.split_at(offsets.len());
+            let target = &mut group.bytes[offsets];
+            target.copy_from_slice(record);
+            salt_record(target, self.active.salt);
+        }
+        group.records += records.extents.len() as u32;
+        self.waiting_records += records.extents.len();
+        for (table, extent) in records.dirty.drain(..) {
+            mark_dirty(&mut self.dirty, &[table], extent.start, extent.end);
+        }
+        records.extents.clear();
+        records.bytes.clear();
+        if records.bytes.capacity() > RETAINED_STAGED_BYTES_MAX {
+            *records = StagedRecords::default();
+        }
+    }
+
+    /// Returns how many more records it takes for [`Tail::should_wake_worker`] to return `true`.
+    pub(super) fn wake_at_records(&self) -> usize {
+        let target = if self.is_worker_notified { self.batch_target } else { 1 };
+        target.saturating_sub(self.waiting_records)
     }
 
     /// Returns whether to wake the worker: once after each `take_groups`, and once when the
@@ -267,6 +348,11 @@ impl Tail {
 
     fn group_prefix_bytes(&self) -> usize {
         group_prefix_bytes(self.active.cipher.as_ref())
+    }
+
+    /// Returns the bytes that must precede the next record.
+    fn missing_prefix_bytes(&self) -> usize {
+        if self.open_group.bytes.is_empty() { self.group_prefix_bytes() } else { 0 }
     }
 
     fn advance(&mut self, bytes: usize) {

@@ -8,15 +8,18 @@ use crate::model::ColumnId;
 
 const LINEAR_SEARCH_MAX: usize = 8;
 
+/// Each request copies the list, because its threads would all write to a shared reference count.
+type ColumnIds = smallvec::SmallVec<[ColumnId; 6]>;
+
 /// The columns selected by a read.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Debug, PartialEq, Eq, Default)]
 pub enum ColumnSet {
     /// Every column.
     #[default]
     All,
     /// The listed columns, sorted and deduplicated as by [`ColumnSet::new`], and which of their
     /// elements are needed.
-    Some(Arc<[ColumnId]>, ElementSet),
+    Some(ColumnIds, ElementSet),
 }
 
 /// An inclusive range of cell paths in a multi-cell column.
@@ -74,6 +77,19 @@ impl PathBoundaries {
     fn start_at(&mut self, start: Vec<u8>) {
         if self.paths.pop_if(|stop| start <= *stop).is_none() {
             self.paths.push(start);
+        }
+    }
+}
+
+impl Clone for ColumnSet {
+    #[inline]
+    fn clone(&self) -> ColumnSet {
+        match self {
+            ColumnSet::All => ColumnSet::All,
+            // Unlike `clone`, this copies all ids at once.
+            ColumnSet::Some(ids, elements) => {
+                ColumnSet::Some(ColumnIds::from_slice(ids), elements.clone())
+            }
         }
     }
 }

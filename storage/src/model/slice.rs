@@ -11,12 +11,22 @@ use std::sync::Arc;
 ///
 /// Comparison and hashing use the bytes in the range. Blocks are far below 4 GiB, since they are
 /// bounded by `MAX_MUTATION_BYTES` or an SSTable block size.
-#[derive(Default)]
 pub struct Slice {
     block: Arc<[u8]>,
     /// Invariant: `start <= end <= block.len()`.
     start: u32,
     end: u32,
+}
+
+impl Default for Slice {
+    #[inline]
+    fn default() -> Slice {
+        thread_local! {
+            /// All threads would write to the one reference count of `Arc::default`.
+            static EMPTY: Arc<[u8]> = Arc::new([]);
+        }
+        Slice { block: EMPTY.try_with(Arc::clone).unwrap_or_default(), start: 0, end: 0 }
+    }
 }
 
 impl Slice {

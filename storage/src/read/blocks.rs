@@ -11,6 +11,7 @@ use crate::sstable::{
     Admission, Block, BlockAccess, BlockCache, BlockRef, CacheAccess, ReadReservation, ReadStop,
     SsTable,
 };
+use helenus_platform::stripe::LocalArc;
 
 /// Twice the size that a block of small rows can reach by default.
 const LARGE_BLOCK_BYTES: u64 = 64 << 10;
@@ -19,7 +20,7 @@ const LARGE_BLOCK_BYTES: u64 = 64 << 10;
 #[derive(Default)]
 pub struct BlockList {
     /// Each block with its file, and with the index file if it is one.
-    blocks: Vec<(Arc<SsTable>, BlockRef, Option<Arc<IndexFile>>)>,
+    blocks: Vec<(LocalArc<SsTable>, BlockRef, Option<Arc<IndexFile>>)>,
     admission: Admission,
     is_for_scan: bool,
 }
@@ -58,12 +59,12 @@ impl BlockList {
         self.blocks.is_empty()
     }
 
-    pub(crate) fn push(&mut self, table: &Arc<SsTable>, block: BlockRef) {
-        self.blocks.push((table.clone(), block, None));
+    pub(crate) fn push(&mut self, table: LocalArc<SsTable>, block: BlockRef) {
+        self.blocks.push((table, block, None));
     }
 
     pub(crate) fn push_index_block(&mut self, file: &Arc<IndexFile>, block: BlockRef) {
-        self.blocks.push((file.sstable.clone(), block, Some(file.clone())));
+        self.blocks.push((file.sstable.clone().into(), block, Some(file.clone())));
     }
 }
 

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use helenus_platform::codec::CodecError;
+use helenus_platform::stripe::LocalArc;
 
 use super::batch::{BatchLimit, BatchSource, ColumnScan, ColumnValues, RowBatch};
 use super::scan_block::ScanBlock;
@@ -85,7 +86,7 @@ impl ColumnCursor {
         ColumnCursor { key: Some(key.clone()), slice, ..ColumnCursor::new(table, scan) }
     }
 
-    pub(super) fn table(&self) -> &Arc<SsTable> {
+    pub(super) fn table(&self) -> &LocalArc<SsTable> {
         self.reader.table()
     }
 
@@ -110,7 +111,8 @@ impl ColumnCursor {
         self.block = None;
         self.entries = 0..0;
         let (columns, block_ref) = self.reader.open()?;
-        let block = ScanBlock::new(columns, self.table().clone(), block_ref, self.scan.clone())?;
+        let block =
+            ScanBlock::new(columns, Arc::clone(self.table()), block_ref, self.scan.clone())?;
         Ok(self.block.insert(block))
     }
 

@@ -140,7 +140,7 @@ impl<'a> LazyMerge<'a> {
                     self.selector.probe(table, Need::RowsFrom(start), access.blocks, &mut skipped)
             {
                 self.pending.opening.push(sources.len());
-                sources.push(MergeSource::from_probed_sstable(table, metadata, probe));
+                sources.push(self.selector.open(table, metadata, probe));
             }
             self.pending.next += 1;
             self.update_bound();

@@ -140,9 +140,9 @@ impl<'a> PartitionSelector<'a> {
     ) -> Result<Option<usize>> {
         let PartitionSelector { view, key, command, metrics, .. } = *self;
         view.check_token(key.token)?;
-        for memtable in view.memtables() {
+        for memtable in view.striped_memtables() {
             if let Some(partition) = memtable.partition(key) {
-                add(MergeSource::from_memtable_partition(memtable.clone(), partition));
+                add(MergeSource::from_memtable_partition(memtable.local().clone(), partition));
             }
         }
         let recent = view.sstables.recent();
@@ -154,7 +154,7 @@ impl<'a> PartitionSelector<'a> {
             let has_headers = table.stats().has_partition_headers();
             let need = if has_headers { Need::Header } else { Need::RowsFrom(start) };
             if let Some((metadata, probe)) = self.probe(table, need, blocks, &mut skipped) {
-                add(MergeSource::from_probed_sstable(table, metadata, probe));
+                add(self.open(table, metadata, probe));
             }
         }
         let pending = order
@@ -182,7 +182,7 @@ impl<'a> PartitionSelector<'a> {
             }
             selected.push(table.handle());
             if let Some((metadata, probe)) = self.probe(table, Need::Header, blocks, skipped) {
-                add(MergeSource::from_probed_sstable(table, metadata, probe));
+                add(self.open(table, metadata, probe));
             }
         }
         selected.sort_unstable();
@@ -203,9 +203,20 @@ impl<'a> PartitionSelector<'a> {
                 return Some(index);
             }
             first_entry = first_entry.or_else(|| table.entry_position(reversed));
-            add(MergeSource::from_probed_sstable(table, metadata, probe));
+            add(self.open(table, metadata, probe));
         }
         None
+    }
+
+    /// Returns the source for a file that has passed its [probe](Self::probe).
+    #[inline]
+    pub(super) fn open(
+        &self,
+        table: &Arc<SsTable>,
+        metadata: PinnedMetadata,
+        probe: Probe,
+    ) -> MergeSource {
+        MergeSource::from_probed_sstable(self.view.sstables.local(table), metadata, probe)
     }
 
     /// A filter that is missing or corrupt is reported to the cursor that then seeks the key.

@@ -18,6 +18,7 @@ use crate::model::{
     PositionRange, Slice, Unfiltered, UnfilteredRef,
 };
 use crate::sstable::{BlockAccess, PinnedMetadata, Probe, ReadStop, SsTable, SsTableCursor};
+use helenus_platform::stripe::LocalArc;
 
 /// Block access for a source, with the list that collects missing blocks.
 pub(crate) struct SourceAccess<'a> {
@@ -67,7 +68,7 @@ pub(super) enum SourceCursor {
 }
 
 pub(super) struct MemtableSource {
-    memtable: Arc<Memtable>,
+    memtable: LocalArc<Memtable>,
     partition: Option<MemPartition>,
     pub(super) rows: Option<MemIter>,
     /// The last item taken from `rows`, unless it was borrowed.
@@ -87,7 +88,7 @@ const COLUMN_SCAN_ROW_BYTES_MAX: u64 = 8 << 20;
 const BATCH_SIZE_MAX: usize = 64;
 
 impl MemtableSource {
-    fn new(memtable: Arc<Memtable>) -> MemtableSource {
+    fn new(memtable: LocalArc<Memtable>) -> MemtableSource {
         MemtableSource {
             memtable,
             partition: None,
@@ -163,12 +164,12 @@ impl SourceAccess<'_> {
 
 impl MergeSource {
     pub(crate) fn from_memtable(memtable: Arc<Memtable>) -> MergeSource {
-        MergeSource::new(SourceCursor::Memtable(MemtableSource::new(memtable)))
+        MergeSource::new(SourceCursor::Memtable(MemtableSource::new(memtable.into())))
     }
 
     /// Creates a memtable source for a [`MergeSource::seek`] to `partition`.
     pub(crate) fn from_memtable_partition(
-        memtable: Arc<Memtable>,
+        memtable: LocalArc<Memtable>,
         partition: MemPartition,
     ) -> MergeSource {
         let source = MemtableSource { partition: Some(partition), ..MemtableSource::new(memtable) };
@@ -237,11 +238,11 @@ impl MergeSource {
     /// Creates an SSTable source for a [`MergeSource::seek`] to the key that was probed.
     #[inline]
     pub(super) fn from_probed_sstable(
-        sstable: &Arc<SsTable>,
+        sstable: LocalArc<SsTable>,
         metadata: PinnedMetadata,
         probe: Probe,
     ) -> MergeSource {
-        let cursor = SsTableCursor::probed(sstable.clone(), metadata, probe);
+        let cursor = SsTableCursor::probed(sstable, metadata, probe);
         MergeSource::new(SourceCursor::SsTable(Box::new(cursor)))
     }
 
@@ -550,14 +551,14 @@ impl SourceAccess<'_> {
     #[inline(always)]
     fn unwrap_or_record_miss<T>(
         &mut self,
-        table: &Arc<SsTable>,
+        table: &LocalArc<SsTable>,
         result: std::result::Result<T, ReadStop>,
     ) -> Result<Option<T>> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(ReadStop::Error(error)) => Err(error),
             Err(ReadStop::Missing(block)) => {
-                self.missing.push(table, block);
+                self.missing.push(table.clone(), block);
                 Ok(None)
             }
         }

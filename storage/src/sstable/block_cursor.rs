@@ -8,11 +8,12 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use helenus_platform::codec::CodecError;
+use helenus_platform::stripe::LocalArc;
 
 use super::access::{BlockAccess, ReadStop};
 use super::block::{Block, BlockRef, BlockRole};
 use super::excerpt::{Approach, Excerpt};
-use super::format::index_block::IndexEntry;
+use super::format::index_block::{IndexBlock, IndexEntry};
 use super::format::top_index::TopIndex;
 use super::metadata::PinnedMetadata;
 use super::resident::ResidentSlot;
@@ -24,7 +25,22 @@ use crate::model::Token;
 struct PinnedIndexBlock {
     leaf_index: usize,
     block_ref: BlockRef,
-    block: Arc<Block>,
+    /// `None` if it is resident, and so pinned by its file.
+    block: Option<Arc<Block>>,
+}
+
+impl PinnedIndexBlock {
+    #[inline]
+    fn index<'a>(&'a self, table: &'a SsTable) -> Result<&'a IndexBlock, CodecError> {
+        let resident = || resident_slot(table, self.leaf_index)?.get();
+        let missing = CodecError { offset: 0, expected: "a resident index block" };
+        self.block.as_ref().or_else(resident).ok_or(missing)?.index()
+    }
+}
+
+#[inline]
+fn resident_slot(table: &SsTable, leaf_index: usize) -> Option<&ResidentSlot> {
+    table.metadata.resident.get()?.index_blocks.get(leaf_index)
 }
 
 /// A pinned data block and its position in the index.
@@ -56,7 +72,7 @@ const FIRST_EXCERPT_ID: u64 = u64::MAX;
 
 /// A position in an SSTable's sequence of data blocks.
 pub(super) struct BlockCursor {
-    pub table: Arc<SsTable>,
+    pub table: LocalArc<SsTable>,
     pub metadata: PinnedMetadata,
     /// The most recently used index block, if it differs from that of `current`.
     leaf: Option<PinnedIndexBlock>,
@@ -73,7 +89,7 @@ pub(super) struct BlockCursor {
 }
 
 impl BlockCursor {
-    pub(super) fn new(table: Arc<SsTable>, metadata: PinnedMetadata) -> BlockCursor {
+    pub(super) fn new(table: LocalArc<SsTable>, metadata: PinnedMetadata) -> BlockCursor {
         BlockCursor {
             table,
             metadata,
@@ -104,7 +120,7 @@ impl BlockCursor {
         &mut self,
         access: &dyn BlockAccess,
         leaf_index: usize,
-    ) -> Result<&PinnedIndexBlock, ReadStop> {
+    ) -> Result<(BlockRef, Result<&IndexBlock, CodecError>), ReadStop> {
         let is_target = |leaf: &PinnedIndexBlock| leaf.leaf_index == leaf_index;
         let is_current = self.current.as_ref().is_some_and(|position| is_target(&position.leaf));
         if !is_current && !self.leaf.as_ref().is_some_and(is_target) {
@@ -113,10 +129,9 @@ impl BlockCursor {
                 entry.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
             let block_ref = self.table.block_ref(entry.offset, entry.stored_len);
             let metadata = &self.table.metadata;
-            let resident = metadata.resident.get();
-            let slot = resident.and_then(|resident| resident.index_blocks.get(leaf_index));
+            let slot = resident_slot(&self.table, leaf_index);
             let block = match slot.and_then(ResidentSlot::get) {
-                Some(block) => block.clone(),
+                Some(_) => None,
                 None => {
                     let block = access.block(&self.table, block_ref)?;
                     if let Some(slot) = slot
@@ -124,7 +139,7 @@ impl BlockCursor {
                     {
                         slot.fill(&block);
                     }
-                    block
+                    Some(block)
                 }
             };
             self.leaf = Some(PinnedIndexBlock { leaf_index, block_ref, block });
@@ -134,7 +149,8 @@ impl BlockCursor {
         } else {
             self.leaf.as_ref()
         };
-        pinned.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry").into())
+        let leaf = pinned.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
+        Ok((leaf.block_ref, leaf.index(&self.table)))
     }
 
     /// Seeks to the data block that contains the first entry at or after `target`, or to the block
@@ -149,9 +165,8 @@ impl BlockCursor {
             return Ok(false);
         }
         let leaf_index = top_index.search(target);
-        let leaf = self.load_leaf(access, leaf_index)?;
-        let block_ref = leaf.block_ref;
-        let location = leaf.block.index().and_then(|index| index.search(target));
+        let (block_ref, index) = self.load_leaf(access, leaf_index)?;
+        let location = index.and_then(|index| index.search(target));
         let (entry, location) = location.map_err(|e| self.corruption_error(block_ref, e))?;
         self.enter_block(access, leaf_index, entry, location, Approach::Seek(target))?;
         Ok(true)
@@ -161,7 +176,7 @@ impl BlockCursor {
     #[inline]
     pub(super) fn next_token_floor(&self) -> Option<Token> {
         let current = self.current.as_ref().filter(|current| !current.is_excerpt())?;
-        current.leaf.block.index().ok()?.token_floor(current.entry + 1)
+        current.leaf.index(&self.table).ok()?.token_floor(current.entry + 1)
     }
 
     /// Moves to a data block of a pinned index block.
@@ -323,8 +338,7 @@ impl BlockCursor {
         let leaf_index = position.leaf.leaf_index;
         let index = position
             .leaf
-            .block
-            .index()
+            .index(&self.table)
             .map_err(|e| self.corruption_error(position.leaf.block_ref, e))?;
         Ok(match forward {
             true if position.entry + 1 < index.count() => {
@@ -352,9 +366,8 @@ impl BlockCursor {
         let Some((leaf_index, entry)) = self.neighbor(forward)? else {
             return Ok(false);
         };
-        let leaf = self.load_leaf(access, leaf_index)?;
-        let block_ref = leaf.block_ref;
-        let location = leaf.block.index().and_then(|index| {
+        let (block_ref, index) = self.load_leaf(access, leaf_index)?;
+        let location = index.and_then(|index| {
             let entry = entry.unwrap_or(index.count().saturating_sub(1));
             Ok((entry, index.location(entry)?))
         });
@@ -426,7 +439,8 @@ impl BlockCursor {
             return Ok(Ordering::Less);
         };
         debug_assert_eq!(leaf.leaf_index, leaf_index);
-        let result = leaf.block.index().and_then(|index| index.entry(entry, &mut self.separator));
+        let result =
+            leaf.index(&self.table).and_then(|index| index.entry(entry, &mut self.separator));
         result.map_err(|e| self.corruption_error(leaf.block_ref, e))?;
         Ok(self.separator.as_slice().cmp(target))
     }

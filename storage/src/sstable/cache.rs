@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use helenus_platform::collections::{SortedMap, SortedSet};
+use helenus_platform::counter::Counter;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use quick_cache::{Lifecycle, OptionsBuilder, Weighter};
@@ -99,6 +100,8 @@ struct RemovedTables {
 /// machine, so simulations are reproducible.
 pub struct BlockCache {
     blocks: Cache<Key, Arc<Block>, BlockWeighter, BuildHasherDefault<KeyHasher>, EvictionPolicy>,
+    hits: Counter,
+    misses: Counter,
     /// By SSTable handle. This lock is never held while a shard is accessed.
     metadata_usage: Mutex<SortedMap<u64, CacheUsage>>,
     /// The sum of `metadata_usage`.
@@ -164,6 +167,8 @@ impl BlockCache {
             LargeRowMemory::new(usize::try_from(large_read_bytes).unwrap_or(usize::MAX));
         Arc::new_cyclic(|this| BlockCache {
             blocks,
+            hits: Counter::default(),
+            misses: Counter::default(),
             metadata_usage: Mutex::default(),
             metadata_bytes,
             protected_bytes,
@@ -210,7 +215,9 @@ impl BlockCache {
     /// Returns a cached block and records the access.
     #[inline]
     pub fn get(&self, block: BlockRef) -> Option<Arc<Block>> {
-        self.blocks.get(&block.cache_key())
+        let cached = self.blocks.get(&block.cache_key());
+        if cached.is_some() { &self.hits } else { &self.misses }.increment();
+        cached
     }
 
     /// Returns a cached block without affecting eviction order.
@@ -427,7 +434,7 @@ impl BlockCache {
 
     /// Returns the hit and miss counts.
     pub fn hits_and_misses(&self) -> (u64, u64) {
-        (self.blocks.hits(), self.blocks.misses())
+        (self.hits.get(), self.misses.get())
     }
 }
 

@@ -11,6 +11,7 @@ use super::metadata::PinnedMetadata;
 use super::table::SsTable;
 use crate::error::{Error, Result};
 use crate::model::{PartitionBound, PartitionKey};
+use helenus_platform::stripe::LocalArc;
 
 /// A position among the data blocks. A move that lacks a block has no effect.
 pub(crate) struct ColumnBlockReader {
@@ -23,12 +24,12 @@ impl ColumnBlockReader {
     pub(crate) fn new(table: Arc<SsTable>) -> ColumnBlockReader {
         // Row blocks are then cached once, for scans and lookups alike.
         let role = if table.has_column_blocks() { BlockRole::Columns } else { BlockRole::Framed };
-        let mut blocks = BlockCursor::new(table, PinnedMetadata::default());
+        let mut blocks = BlockCursor::new(table.into(), PinnedMetadata::default());
         blocks.role = role;
         ColumnBlockReader { blocks, dictionary: None, target: Vec::new() }
     }
 
-    pub(crate) fn table(&self) -> &Arc<SsTable> {
+    pub(crate) fn table(&self) -> &LocalArc<SsTable> {
         &self.blocks.table
     }
 

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use helenus_platform::codec::CodecError;
+use helenus_platform::stripe::LocalArc;
 
 use super::access::{BlockAccess, ReadStop};
 use super::block::BlockRole;
@@ -107,7 +108,8 @@ impl CursorPartition {
 
 impl SsTableCursor {
     pub(super) fn new(table: Arc<SsTable>) -> SsTableCursor {
-        let mut cursor = SsTableCursor::probed(table, PinnedMetadata::default(), Probe::Maybe);
+        let mut cursor =
+            SsTableCursor::probed(table.into(), PinnedMetadata::default(), Probe::Maybe);
         cursor.block_cursor.role = BlockRole::Framed;
         cursor
     }
@@ -116,7 +118,7 @@ impl SsTableCursor {
     /// cannot move from one partition to the next.
     #[inline]
     pub(crate) fn probed(
-        table: Arc<SsTable>,
+        table: LocalArc<SsTable>,
         metadata: PinnedMetadata,
         probe: Probe,
     ) -> SsTableCursor {
@@ -136,7 +138,7 @@ impl SsTableCursor {
     }
 
     /// Returns the SSTable being read.
-    pub fn table(&self) -> &Arc<SsTable> {
+    pub fn table(&self) -> &LocalArc<SsTable> {
         &self.block_cursor.table
     }
 
@@ -478,6 +480,6 @@ impl SsTable {
     /// Returns a cursor that only [seeks partitions](SsTableCursor::seek_partition) and reads their
     /// slices. It assembles few other rows of a column block that is not cached.
     pub fn lookup_cursor(self: &Arc<SsTable>) -> SsTableCursor {
-        SsTableCursor::probed(self.clone(), PinnedMetadata::default(), Probe::Maybe)
+        SsTableCursor::probed(self.clone().into(), PinnedMetadata::default(), Probe::Maybe)
     }
 }

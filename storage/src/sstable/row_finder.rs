@@ -46,7 +46,7 @@ pub(crate) struct RowFinder {
 
 impl RowFinder {
     pub(crate) fn new(table: &Arc<SsTable>) -> RowFinder {
-        let mut cursor = BlockCursor::new(table.clone(), PinnedMetadata::default());
+        let mut cursor = BlockCursor::new(table.clone().into(), PinnedMetadata::default());
         cursor.role = BlockRole::Lookup;
         RowFinder {
             cursor,

@@ -71,21 +71,29 @@ fn run_polling_worker(log: &CommitLog, stop: &AtomicBool) {
 }
 
 fn write(log: &CommitLog, writer: u64, newest_position: &AtomicU64) {
+    let mut previous_end = LogPosition::START;
     for number in 0..RECORDS {
         let mut mutation = format!("{writer} {number} ").into_bytes();
         mutation.resize(mutation.len() + (number % 90) as usize, b'.');
-        // Positions observed under the lock increase across all threads.
-        let check_order_under_lock = |end: LogPosition| {
-            let previous = newest_position.swap(end.0, Ordering::Relaxed);
-            assert!(previous < end.0);
-        };
+        let note_position = |end: LogPosition| newest_position.fetch_max(end.0, Ordering::Relaxed);
         let end = loop {
             let tables = [TableId(writer as u32)];
-            match log.append(&[&mutation], &tables, check_order_under_lock).unwrap() {
+            match log.append(&[&mutation], &tables, note_position).unwrap() {
                 AppendOutcome::Done(appended) => break appended.end,
                 AppendOutcome::Full | AppendOutcome::PreconditionFailed => thread::yield_now(),
             }
         };
+        assert!(end > previous_end);
+        previous_end = end;
+        if number % 50 == 0 {
+            // Under the lock, no append is in progress, and the tail follows every earlier one.
+            log.with_lock(|tail| {
+                let newest = newest_position.load(Ordering::Relaxed);
+                assert!(end.0 <= newest && newest <= tail.0);
+                thread::yield_now();
+                assert_eq!(newest_position.load(Ordering::Relaxed), newest);
+            });
+        }
         if number % 500 == 0 {
             while log.acknowledged_position() < end {
                 thread::yield_now();
@@ -129,9 +137,10 @@ fn concurrent_writers_lose_nothing_in_any_mode() {
                     })
                 })
                 .collect();
-            writers.into_iter().for_each(|writer| writer.join().unwrap());
+            let results: Vec<_> = writers.into_iter().map(|writer| writer.join()).collect();
             stop.store(true, Ordering::SeqCst);
             worker.join().unwrap();
+            assert!(results.iter().all(Result::is_ok), "a writer has failed");
         });
         log.close().unwrap();
         assert!(log.segment_count() > 5);

@@ -57,6 +57,8 @@ def test_overview_shows_nodes_ring_and_load(page, nodes, session):
     expect(section(page, "Backups")).to_contain_text("No backups are scheduled")
     limits = section(page, "Memory").locator("td[data-title='Limit']")
     expect(limits).to_have_text([re.compile(r"[1-9].* [MGT]i?B")] * 3)
+    traffic = section(page, "Traffic by rack").get_by_role("row").filter(has_text="Same rack")
+    expect(traffic.locator("[data-title='Writes']")).to_have_text(re.compile(r"[1-9].*B"))
     screenshot(page, "overview")
     page.get_by_role("button", name="Switch between light and dark").click()
     expect(page.locator("html")).to_have_css("color-scheme", "dark")

@@ -173,7 +173,12 @@ fn node_believes_no_seed_that_lacks_the_secret() {
             feature_level: 1,
         };
         let version = helenus_internode::SUPPORTED_VERSIONS.highest;
-        let welcome = Handshake::Welcome(Welcome { version, identity, instance: 1, lz4: false });
+        let welcome = Handshake::Welcome(Welcome {
+            version,
+            identity,
+            instance: 1,
+            codecs: Default::default(),
+        });
         let fence = Rejection { reason: Some(RejectReason::Left), text: "left".into(), epoch: 0 };
         let respond = move |mut wire: Wire| {
             wire.receive()?;

@@ -8,6 +8,9 @@
 //! uses more, it is *throttled*: its connections and pools wait in line before they start more work.
 //! While the cores are saturated, requests that wait for replicas or the disk are demand too.
 //! `docs/decisions/0015-bounded-requests.md` gives the reasons.
+//!
+//! Threads report to their own stripes, which a tick collects. Only a throttled level takes the
+//! shared lock for each request.
 
 #[cfg(test)]
 mod tests;
@@ -15,7 +18,7 @@ mod tests;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -23,6 +26,7 @@ use parking_lot::Mutex;
 
 use crate::clock::{Clock, CpuTimes};
 use crate::runtime::{BoxFuture, Runtime};
+use crate::stripe::{CachePadded, LocalArc, Striped};
 
 /// The number of service levels, including the default one.
 pub const LEVELS_MAX: usize = 32;
@@ -79,6 +83,10 @@ impl LevelId {
     pub(crate) fn index(self) -> usize {
         usize::from(self.0) % LEVELS_MAX
     }
+
+    fn bit(self) -> u32 {
+        1 << self.index()
+    }
 }
 
 /// The totals of one level on this node.
@@ -90,26 +98,57 @@ pub struct LevelStats {
     pub throttled_time: Duration,
 }
 
+/// A quantity of a level's work, with its integral over the time since the last tick.
+#[derive(Clone, Copy, Default)]
+struct Integral {
+    value: f64,
+    /// The sum of each change to `value` multiplied by its time since the last tick, in seconds.
+    moment: f64,
+}
+
+impl Integral {
+    fn add(&mut self, other: Integral) {
+        self.value += other.value;
+        self.moment += other.moment;
+    }
+
+    /// Ends an interval of `seconds`. Returns the mean value in it, up to `max`.
+    fn take_mean(&mut self, seconds: f64, max: f64) -> f64 {
+        (self.value - std::mem::take(&mut self.moment) / seconds).clamp(0.0, max)
+    }
+}
+
+/// The work of a level, or the changes to it that one stripe of threads has made.
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    /// The cores that its runnable work could use.
+    runnable: Integral,
+    /// The number of unfinished [`Charge`]s.
+    running: Integral,
+    /// The requests that have started, and wait for replicas, workers or the commit log.
+    in_flight: Integral,
+}
+
+/// What one stripe of threads has reported since it was last collected.
+#[derive(Default)]
+struct Reports {
+    ticked_at: Duration,
+    /// A bit for each level that has a report.
+    reported_levels: u32,
+    /// The usage and the CPU time of each level.
+    levels: [(Usage, Duration); LEVELS_MAX],
+}
+
 #[derive(Default)]
 struct Level {
     virtual_time: Duration,
-    /// The cores that its runnable work could use now.
-    runnable: f64,
-    /// The integral of `runnable` from the last tick to `integrated_at`.
-    runnable_seconds: f64,
-    integrated_at: Duration,
-    /// The moving average of `runnable`.
+    usage: Usage,
+    /// The moving average of [`Usage::runnable`].
     demand: f64,
     /// The same over [`SUSTAINED_WINDOW`].
     sustained_demand: f64,
-    /// The requests that have started, and wait for replicas, workers or the commit log.
-    in_flight: usize,
-    /// Like `runnable_seconds`, for `in_flight`.
-    in_flight_seconds: f64,
-    /// The moving average of `in_flight`.
+    /// The moving average of [`Usage::in_flight`].
     in_flight_demand: f64,
-    /// The number of unfinished [`Charge`]s.
-    running: u32,
     /// The time for which it has occupied cores since the last tick. Like demand, this is elapsed
     /// time, so the two remain comparable when other processes take part of the cores.
     occupied_seconds: f64,
@@ -124,16 +163,20 @@ impl Level {
         self.allowance < 0.0
     }
 
-    fn integrate(&mut self, now: Duration, cores: u32) {
+    /// Adds the usage of the `seconds` since the last tick to the averages.
+    fn update_demand(&mut self, seconds: f64, cores: f64) {
         // A long queue must not make a brief burst look like sustained demand.
-        let runnable = self.runnable.min(f64::from(cores) * DEMAND_HEADROOM);
+        let runnable = self.usage.runnable.take_mean(seconds, cores * DEMAND_HEADROOM);
+        let in_flight = self.usage.in_flight.take_mean(seconds, cores);
         // Running work that is not runnable is waiting for the disk.
-        let occupied = runnable.min(f64::from(self.running.min(cores)));
-        let seconds = now.saturating_sub(self.integrated_at).as_secs_f64();
-        self.runnable_seconds += runnable * seconds;
-        self.in_flight_seconds += self.in_flight.min(cores as usize) as f64 * seconds;
-        self.occupied_seconds += occupied * seconds;
-        self.integrated_at = self.integrated_at.max(now);
+        self.occupied_seconds +=
+            runnable.min(self.usage.running.take_mean(seconds, cores)) * seconds;
+        let average = |previous: f64, mean: f64, window: f64| {
+            (previous * window + mean * seconds) / (window + seconds)
+        };
+        self.demand = average(self.demand, runnable, DEMAND_WINDOW);
+        self.sustained_demand = average(self.sustained_demand, runnable, SUSTAINED_WINDOW);
+        self.in_flight_demand = average(self.in_flight_demand, in_flight, DEMAND_WINDOW);
     }
 
     /// Admits one waiter at a time, because the cost of its work is not known in advance.
@@ -186,7 +229,15 @@ pub struct CpuShares {
     /// Zero while there are no service levels.
     version: AtomicU64,
     shares: [AtomicU16; LEVELS_MAX],
-    state: Mutex<State>,
+    /// A bit for each level that is throttled. It is written under the lock of `state`.
+    throttled_levels: AtomicU32,
+    /// Likewise, and set for every level whose line is not empty.
+    waiting_levels: AtomicU32,
+    /// The monotonic time, in nanoseconds, from which a finished charge runs the tick.
+    tick_due_at: AtomicU64,
+    /// Locked after `state`.
+    reports: Striped<Mutex<Reports>>,
+    state: CachePadded<Mutex<State>>,
 }
 
 impl std::fmt::Debug for CpuShares {
@@ -204,14 +255,19 @@ impl CpuShares {
             cores: cores.max(1) as u32,
             version: AtomicU64::new(0),
             shares: std::array::from_fn(|_| AtomicU16::new(SHARES_MAX)),
-            state: Mutex::default(),
+            throttled_levels: AtomicU32::new(0),
+            waiting_levels: AtomicU32::new(0),
+            tick_due_at: AtomicU64::new(0),
+            reports: Striped::default(),
+            state: CachePadded::default(),
         })
     }
 
     /// Replaces the levels and their shares. `version` must be positive, and change whenever the
     /// level of any client may have.
     pub fn configure(&self, version: u64, levels: &[(LevelId, u16)]) {
-        let mut state = self.state.lock();
+        let mut state = self.state.0.lock();
+        self.collect_reports(&mut state, None);
         for index in 1..LEVELS_MAX {
             let configured = levels.iter().find(|(id, _)| id.index() == index);
             let shares = configured.map_or(SHARES_MAX, |(_, shares)| *shares).max(1);
@@ -242,38 +298,25 @@ impl CpuShares {
 
     /// Returns the totals of `level`.
     pub fn stats(&self, level: LevelId) -> LevelStats {
-        self.state.lock().levels[level.index()].stats
+        let mut state = self.state.0.lock();
+        self.collect_reports(&mut state, None);
+        state.levels[level.index()].stats
     }
 
     /// Returns whether `level` must wait before it starts more work.
     pub fn is_throttled(&self, level: LevelId) -> bool {
-        self.state.lock().levels[level.index()].is_throttled()
-    }
-
-    /// Records that `level` has work for one of `threads` threads, until the result is dropped.
-    ///
-    /// Work that could occupy all of those threads demands the whole node, however few they are.
-    pub fn demand(self: &Arc<Self>, level: LevelId, threads: usize) -> Demand {
-        let cores = (f64::from(self.cores) / threads.max(1) as f64).max(1.0);
-        self.add_runnable(level, cores);
-        Demand { shares: self.clone(), level, cores }
+        self.throttled_levels.load(Ordering::Relaxed) & level.bit() != 0
     }
 
     /// Records that a connection of `level` has gone from `before` requests in flight to `after`.
     pub fn update_in_flight(&self, level: LevelId, before: usize, after: usize) {
-        let now = self.clock.monotonic();
-        let level = &mut self.state.lock().levels[level.index()];
-        level.integrate(now, self.cores);
-        level.in_flight = level.in_flight + after - before;
+        let change = after as f64 - before as f64;
+        self.report(level, change, Duration::ZERO, |usage| &mut usage.in_flight);
     }
 
     /// Charges the calling thread's CPU time to `level`, until it drops the result.
     pub fn charge(&self, level: LevelId) -> Charge<'_> {
-        let now = self.clock.monotonic();
-        let mut state = self.state.lock();
-        state.levels[level.index()].integrate(now, self.cores);
-        state.levels[level.index()].running += 1;
-        drop(state);
+        self.report(level, 1.0, Duration::ZERO, |usage| &mut usage.running);
         Charge { shares: self, level, started_at: self.clock.thread_time() }
     }
 
@@ -287,7 +330,7 @@ impl CpuShares {
         }
         let _charge = self.charge(level);
         let _end = EndDemand;
-        JOB_DEMAND.set(Some(self.demand(level, self.cores as usize)));
+        JOB_DEMAND.set(Some(Demand::new(self.clone().into(), level, self.cores as usize)));
         job()
     }
 
@@ -299,10 +342,13 @@ impl CpuShares {
         ticket: &mut Option<Ticket>,
         waker: &Waker,
     ) -> bool {
-        let mut state = self.state.lock();
+        if ticket.is_none() && !self.is_throttled(level) {
+            return true;
+        }
+        let mut state = self.state.0.lock();
         if let Some(Ticket { level, number, .. }) = ticket {
             if let Some(waiter) = state.levels[level.index()].line.get_mut(&*number) {
-                // Dropping a waker may drop a `Demand`, which takes the lock.
+                // Dropping a waker may drop a task, and with it a `Ticket`.
                 let replaced = std::mem::replace(waiter, waker.clone());
                 drop(state);
                 drop(replaced);
@@ -319,6 +365,7 @@ impl CpuShares {
         state.last_ticket += 1;
         let number = state.last_ticket;
         state.levels[level.index()].line.insert(number, waker.clone());
+        self.waiting_levels.fetch_or(level.bit(), Ordering::Relaxed);
         let has_timer = std::mem::replace(&mut state.has_timer, true);
         drop(state);
         *ticket = Some(Ticket { shares: self.clone(), level, number });
@@ -336,7 +383,9 @@ impl CpuShares {
         level: LevelId,
         wait_max: Duration,
     ) -> Option<BoxFuture<'static, ()>> {
-        if self.state.lock().levels[level.index()].line.len() >= PEER_LINE_MAX {
+        if !self.is_throttled(level)
+            || self.state.0.lock().levels[level.index()].line.len() >= PEER_LINE_MAX
+        {
             return None;
         }
         let mut ticket = None;
@@ -363,10 +412,45 @@ impl CpuShares {
     }
 
     fn add_runnable(&self, level: LevelId, cores: f64) {
+        self.report(level, cores, Duration::ZERO, |usage| &mut usage.runnable);
+    }
+
+    /// Records `cpu_time`, and a `change` to one quantity of `level`. Returns the current time.
+    #[inline]
+    fn report(
+        &self,
+        level: LevelId,
+        change: f64,
+        cpu_time: Duration,
+        quantity: impl FnOnce(&mut Usage) -> &mut Integral,
+    ) -> Duration {
         let now = self.clock.monotonic();
-        let level = &mut self.state.lock().levels[level.index()];
-        level.integrate(now, self.cores);
-        level.runnable = (level.runnable + cores).max(0.0);
+        let mut reports = self.reports.local().lock();
+        let moment = change * now.saturating_sub(reports.ticked_at).as_secs_f64();
+        reports.reported_levels |= level.bit();
+        let (usage, total_cpu_time) = &mut reports.levels[level.index()];
+        quantity(usage).add(Integral { value: change, moment });
+        *total_cpu_time += cpu_time;
+        now
+    }
+
+    /// Moves the reports of all threads to their levels. A tick passes its time.
+    fn collect_reports(&self, state: &mut State, ticked_at: Option<Duration>) {
+        for reports in self.reports.iter() {
+            let mut reports = reports.lock();
+            reports.ticked_at = ticked_at.unwrap_or(reports.ticked_at);
+            while reports.reported_levels != 0 {
+                let id = LevelId(reports.reported_levels.trailing_zeros() as u8);
+                reports.reported_levels &= !id.bit();
+                let (usage, cpu_time) = std::mem::take(&mut reports.levels[id.index()]);
+                let level = &mut state.levels[id.index()];
+                level.usage.runnable.add(usage.runnable);
+                level.usage.running.add(usage.running);
+                level.usage.in_flight.add(usage.in_flight);
+                level.virtual_time += self.virtual_time(id, cpu_time);
+                level.stats.cpu_time += cpu_time;
+            }
+        }
     }
 
     async fn tick_while_waiting(self: Arc<Self>) {
@@ -374,7 +458,7 @@ impl CpuShares {
         while has_waiters {
             self.runtime.sleep(TICK).await;
             let admitted = {
-                let mut state = self.state.lock();
+                let mut state = self.state.0.lock();
                 let admitted = self.tick(&mut state, self.clock.monotonic());
                 has_waiters = state.levels.iter().any(|level| !level.line.is_empty());
                 state.has_timer = has_waiters;
@@ -395,29 +479,29 @@ impl CpuShares {
         }
         state.ticked_at = now;
         let seconds = elapsed.as_secs_f64();
-        let average = |previous: f64, integral: f64, window: f64| {
-            (previous * window + integral) / (window + seconds)
-        };
+        self.collect_reports(state, Some(now));
         for level in &mut state.levels {
-            level.integrate(now, self.cores);
-            level.demand = average(level.demand, level.runnable_seconds, DEMAND_WINDOW);
-            level.sustained_demand =
-                average(level.sustained_demand, level.runnable_seconds, SUSTAINED_WINDOW);
-            level.in_flight_demand =
-                average(level.in_flight_demand, level.in_flight_seconds, DEMAND_WINDOW);
-            level.runnable_seconds = 0.0;
-            level.in_flight_seconds = 0.0;
+            level.update_demand(seconds, f64::from(self.cores));
             if !level.line.is_empty() {
                 level.stats.throttled_time += elapsed;
             }
         }
+        let mut throttled_levels = 0;
+        let mut waiting_levels = 0;
         for index in 0..LEVELS_MAX {
             let level = &state.levels[index];
-            if level.occupied_seconds > 0.0 || level.running > 0 || level.is_throttled() {
+            let is_running = level.occupied_seconds > 0.0 || level.usage.running.value > 0.0;
+            if is_running || level.is_throttled() {
                 self.refill(state, index, seconds);
             }
-            admitted.extend(state.levels[index].admit_next());
+            let level = &mut state.levels[index];
+            admitted.extend(level.admit_next());
+            throttled_levels |= u32::from(level.is_throttled()) << index;
+            waiting_levels |= u32::from(!level.line.is_empty()) << index;
         }
+        self.throttled_levels.store(throttled_levels, Ordering::Relaxed);
+        self.waiting_levels.store(waiting_levels, Ordering::Relaxed);
+        self.tick_due_at.store((now + TICK).as_nanos() as u64, Ordering::Relaxed);
         admitted
     }
 
@@ -458,17 +542,22 @@ impl CpuShares {
     }
 
     fn finish_charge(&self, id: LevelId, cpu_time: Duration) {
-        let now = self.clock.monotonic();
-        let virtual_time = self.virtual_time(id, cpu_time);
-        let mut state = self.state.lock();
+        let now = self.report(id, -1.0, cpu_time, |usage| &mut usage.running);
+        // A line whose new waiter this misses moves on with the next tick.
+        let has_line = self.waiting_levels.load(Ordering::Relaxed) & id.bit() != 0;
+        let is_tick_due = now.as_nanos() as u64 >= self.tick_due_at.load(Ordering::Relaxed);
+        let state = if has_line && !self.is_throttled(id) {
+            Some(self.state.0.lock())
+        } else if is_tick_due {
+            self.state.0.try_lock()
+        } else {
+            None
+        };
+        let Some(mut state) = state else { return };
         let admitted = self.tick(&mut state, now);
-        let level = &mut state.levels[id.index()];
-        level.integrate(now, self.cores);
-        level.running -= 1;
-        level.virtual_time += virtual_time;
-        level.stats.cpu_time += cpu_time;
-        let next = level.admit_next();
-        let is_sample_due = level.in_flight > 0 && now >= state.saturation.next_sample_at;
+        let next = state.levels[id.index()].admit_next();
+        let is_sample_due = now >= state.saturation.next_sample_at
+            && state.levels.iter().any(|level| level.usage.in_flight.value > 0.0);
         if is_sample_due {
             state.saturation.next_sample_at = now + SAMPLE_INTERVAL;
         }
@@ -477,7 +566,7 @@ impl CpuShares {
             waker.wake();
         }
         if is_sample_due && let Some(times) = self.clock.cpu_times() {
-            self.state.lock().saturation.record(now, times, self.cores);
+            self.state.0.lock().saturation.record(now, times, self.cores);
         }
     }
 }
@@ -493,13 +582,26 @@ pub(crate) fn wait_for_disk<T>(read: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Runnable work; see [`CpuShares::demand`].
+/// Runnable work.
 #[derive(Debug)]
 #[must_use]
 pub struct Demand {
-    shares: Arc<CpuShares>,
+    shares: LocalArc<CpuShares>,
     level: LevelId,
     cores: f64,
+}
+
+impl Demand {
+    /// Records that `level` has work for one of `threads` threads, until the result is dropped.
+    ///
+    /// Work that could occupy all of those threads demands the whole node, however few they are.
+    pub fn new(shares: LocalArc<CpuShares>, level: LevelId, threads: usize) -> Demand {
+        // A multiple of 1/256 is added and subtracted without a rounding error.
+        let cores = (f64::from(shares.cores) / threads.max(1) as f64 * 256.0).round() / 256.0;
+        let cores = cores.max(1.0);
+        shares.add_runnable(level, cores);
+        Demand { shares, level, cores }
+    }
 }
 
 impl Drop for Demand {
@@ -535,6 +637,7 @@ pub struct Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         // The waker is dropped after the lock.
-        let _waker = self.shares.state.lock().levels[self.level.index()].line.remove(&self.number);
+        let _waker =
+            self.shares.state.0.lock().levels[self.level.index()].line.remove(&self.number);
     }
 }

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::counter::{STRIPES, stripe};
+use crate::stripe::{STRIPES, stripe};
 
 /// Values below this get one bucket each. Above it, there are four buckets per power of two.
 const LINEAR_BUCKETS: u64 = 8;

@@ -1,7 +1,7 @@
 //! Platform abstractions: traits for clock, randomness, tasks, disk and network, each with a real
 //! and a simulated implementation. Also the primitives that all layers share: channels, signals,
-//! memory permits, work budgets, the budget for background I/O, bounds-checked byte codecs,
-//! ordered collections, histograms, the derived encoding of metadata and encryption at rest.
+//! striped state, memory permits, work budgets, the budget for background I/O, bounds-checked byte
+//! codecs, ordered collections, histograms, the derived encoding of metadata and encryption at rest.
 //!
 //! The simulated runtime and network, the faulty disk and fault injection require the `simulation`
 //! feature. The in-memory disk and network are always available.
@@ -43,6 +43,7 @@ pub mod shell;
 pub mod signal;
 pub mod stop;
 pub mod stretch;
+pub mod stripe;
 pub mod sync;
 
 use std::sync::Arc;

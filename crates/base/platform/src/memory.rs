@@ -4,12 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::signal::Signal;
+use crate::stripe::CachePadded;
 use crate::sync::{AtomicBool, AtomicUsize};
-
-/// Aligns a value to its own cache line.
-#[derive(Debug, Default)]
-#[repr(align(64))]
-pub(crate) struct CachePadded<T>(pub(crate) T);
 
 /// A byte limit shared by [`MemoryPermit`]s.
 ///

@@ -10,6 +10,8 @@
 //! Service levels share the time in the same way, in proportion to their shares, and each divides
 //! its part among its own clients. A job that computes for long [leaves](crate::stretch) the pool,
 //! which then starts a worker beyond its limit.
+//!
+//! While no job waits, there is nothing to order, so a job goes straight to an idle worker.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -22,10 +24,12 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::Clock;
+use crate::counter::Counter;
 use crate::cpu_shares::{CpuShares, LEVELS_MAX, LevelId, Ticket};
 use crate::runtime::Runtime;
 use crate::signal::Signal;
 use crate::stretch::{LeavePool, Stretch};
+use crate::stripe::CachePadded;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -135,9 +139,18 @@ struct Queue {
 
 #[derive(Default)]
 struct IdleState {
-    /// Whether the worker is in [`Queue::idle_workers`]. A job clears it under the queue's lock.
+    /// Cleared by whoever has removed the worker from [`Queue::idle_workers`].
     is_idle: AtomicBool,
+    /// A job that has bypassed the queue.
+    job: Mutex<Option<(ClientId, Job)>>,
     woken: Signal,
+}
+
+impl IdleState {
+    fn wake(&self) {
+        self.is_idle.store(false, Ordering::SeqCst);
+        self.woken.notify_all();
+    }
 }
 
 impl LevelQueue {
@@ -190,7 +203,7 @@ struct PoolWaker(Weak<Shared>);
 impl Wake for PoolWaker {
     fn wake(self: Arc<Self>) {
         if let Some(shared) = self.0.upgrade() {
-            shared.wake_worker(shared.queue.lock());
+            shared.wake_worker(shared.queue.0.lock());
         }
     }
 }
@@ -207,21 +220,25 @@ struct Shared {
     left: AtomicUsize,
     /// After the system has refused a thread, the monotonic second at which to ask again.
     grows_from_second: AtomicU64,
-    active: AtomicU64,
-    completed: AtomicU64,
+    started: Counter,
+    completed: Counter,
     rejected: AtomicU64,
     capacity: usize,
     /// The length of `queue`, readable without its lock.
     pending: AtomicUsize,
     /// The same for each level.
     pending_by_level: [AtomicUsize; LEVELS_MAX],
-    queue: Mutex<Queue>,
+    queue: CachePadded<Mutex<Queue>>,
 }
 
 impl Shared {
     /// Returns the shares if there are service levels.
     fn enabled_shares(&self) -> Option<&(Arc<CpuShares>, JobKind)> {
         self.cpu_shares.as_ref().filter(|(shares, _)| shares.is_enabled())
+    }
+
+    fn may_throttle(&self) -> bool {
+        matches!(self.enabled_shares(), Some((_, JobKind::Compute)))
     }
 
     fn push(&self, queue: &mut Queue, client: ClientId, job: Job) {
@@ -274,7 +291,7 @@ impl Shared {
     }
 
     fn charge(&self, queue: &mut Queue, client: ClientId, time: Duration) {
-        let level = &mut queue.levels[client.level().index()];
+        let Some(level) = queue.levels.get_mut(client.level().index()) else { return };
         level.charge(client, time);
         if let Some((shares, _)) = self.enabled_shares() {
             level.due_at += shares.virtual_time(client.level(), time);
@@ -295,9 +312,8 @@ impl Shared {
     /// Wakes an idle worker, or else starts another.
     fn wake_worker(self: &Arc<Self>, mut queue: MutexGuard<'_, Queue>) {
         if let Some(worker) = queue.idle_workers.pop() {
-            worker.is_idle.store(false, Ordering::SeqCst);
             drop(queue);
-            worker.woken.notify_all();
+            worker.wake();
         } else if !queue.closed {
             drop(queue);
             self.add_worker(Some(WORKER_IDLE_TIME));
@@ -310,7 +326,7 @@ impl Shared {
 
     fn leave(self: &Arc<Self>) {
         self.left.fetch_add(1, Ordering::SeqCst);
-        let queue = self.queue.lock();
+        let queue = self.queue.0.lock();
         if queue.len > 0 {
             self.wake_worker(queue);
         }
@@ -347,9 +363,11 @@ impl Worker {
         let leave: LeavePool = Arc::new(move || pool.leave());
         let mut last_job = None;
         loop {
-            let job = {
-                let mut queue = shared.queue.lock();
-                if let Some((client, run_time)) = last_job.take() {
+            let mut job = {
+                let mut queue = shared.queue.0.lock();
+                if let Some((client, run_time)) = last_job.take()
+                    && queue.len > 0
+                {
                     shared.charge(&mut queue, client, run_time);
                 }
                 let is_surplus = shared.workers.load(Ordering::SeqCst) > shared.workers_allowed();
@@ -357,32 +375,33 @@ impl Worker {
                     // It may have been woken for a job, which an idle worker must then take.
                     return shared.wake_worker(queue);
                 }
-                let job = shared.pop(&mut queue);
+                let job = if queue.len > 0 { shared.pop(&mut queue) } else { None };
                 if job.is_none() {
                     if queue.closed {
                         return;
                     }
                     self.state.is_idle.store(true, Ordering::SeqCst);
                     queue.idle_workers.push(self.state.clone());
-                } else if queue.len > 0
-                    && matches!(shared.enabled_shares(), Some((_, JobKind::Compute)))
-                {
+                } else if queue.len > 0 && shared.may_throttle() {
                     // The workers for these jobs may have become idle while they were throttled.
                     shared.wake_worker(queue);
                 }
                 job
             };
+            if job.is_none() {
+                if !self.wait_for_job().await {
+                    return;
+                }
+                job = self.state.job.lock().take();
+            }
             if let Some((client, job)) = job {
-                shared.active.fetch_add(1, Ordering::Relaxed);
+                shared.started.increment();
                 let started_at = shared.clock.monotonic();
                 if Stretch::run_job(&leave, || shared.run(client, job)) {
                     shared.left.fetch_sub(1, Ordering::SeqCst);
                 }
                 last_job = Some((client, shared.clock.monotonic().saturating_sub(started_at)));
-                shared.active.fetch_sub(1, Ordering::Relaxed);
-                shared.completed.fetch_add(1, Ordering::Relaxed);
-            } else if !self.wait_for_job().await {
-                return;
+                shared.completed.increment();
             }
         }
     }
@@ -390,17 +409,19 @@ impl Worker {
     /// Returns `false` if the worker has been idle for too long, and can no longer be woken.
     async fn wait_for_job(&self) -> bool {
         let is_woken = || !self.state.is_idle.load(Ordering::SeqCst);
-        let woken = self.state.woken.wait_until(is_woken);
-        let Some(idle_time) = self.idle_time else {
-            woken.await;
-            return true;
-        };
-        if self.shared.runtime.timeout(idle_time, woken).await.is_some() {
-            return true;
+        let woken = || self.state.woken.wait_until(is_woken);
+        if let Some(idle_time) = self.idle_time
+            && self.shared.runtime.timeout(idle_time, woken()).await.is_none()
+        {
+            let idle_workers = &mut self.shared.queue.0.lock().idle_workers;
+            let count = idle_workers.len();
+            idle_workers.retain(|other| !Arc::ptr_eq(other, &self.state));
+            if idle_workers.len() < count {
+                return false;
+            }
         }
-        let mut queue = self.shared.queue.lock();
-        queue.idle_workers.retain(|other| !Arc::ptr_eq(other, &self.state));
-        is_woken()
+        woken().await;
+        true
     }
 }
 
@@ -472,13 +493,13 @@ impl BlockingPool {
             workers: AtomicUsize::new(0),
             left: AtomicUsize::new(0),
             grows_from_second: AtomicU64::new(0),
-            active: AtomicU64::new(0),
-            completed: AtomicU64::new(0),
+            started: Counter::default(),
+            completed: Counter::default(),
             rejected: AtomicU64::new(0),
             capacity,
             pending: AtomicUsize::new(0),
             pending_by_level: Default::default(),
-            queue: Mutex::default(),
+            queue: CachePadded::default(),
         });
         // Jobs still run if the system refuses every further thread.
         shared.add_worker(None);
@@ -498,13 +519,13 @@ impl BlockingPool {
 
     /// Returns the pool's statistics.
     pub fn stats(&self) -> PoolStats {
-        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let completed = self.shared.completed.get();
         PoolStats {
             workers: self.shared.workers_max,
             pending: self.pending(),
-            active: count(&self.shared.active),
-            completed: count(&self.shared.completed),
-            rejected: count(&self.shared.rejected),
+            active: self.shared.started.get().saturating_sub(completed),
+            completed,
+            rejected: self.shared.rejected.load(Ordering::Relaxed),
         }
     }
 
@@ -551,13 +572,22 @@ impl BlockingPool {
     ) -> Result<(), PoolError> {
         // The job owns everything it touches, so a panic cannot leave shared state inconsistent.
         let boxed: Job = Box::new(move || drop(catch_unwind(AssertUnwindSafe(job))));
-        let mut queue = self.shared.queue.lock();
+        let mut queue = self.shared.queue.0.lock();
         if queue.closed {
             return Err(PoolError::Closed);
         }
         if queue.len >= self.shared.capacity {
             self.shared.rejected.fetch_add(1, Ordering::Relaxed);
             return Err(PoolError::Full);
+        }
+        if queue.len == 0
+            && !self.shared.may_throttle()
+            && let Some(worker) = queue.idle_workers.pop()
+        {
+            drop(queue);
+            *worker.job.lock() = Some((client, boxed));
+            worker.wake();
+            return Ok(());
         }
         self.shared.push(&mut queue, client, boxed);
         self.shared.wake_worker(queue);
@@ -566,13 +596,12 @@ impl BlockingPool {
 
     /// Stops accepting jobs. Queued jobs still run.
     pub fn close(&self) {
-        let mut queue = self.shared.queue.lock();
+        let mut queue = self.shared.queue.0.lock();
         queue.closed = true;
         let idle_workers = std::mem::take(&mut queue.idle_workers);
         drop(queue);
         for worker in idle_workers {
-            worker.is_idle.store(false, Ordering::SeqCst);
-            worker.woken.notify_all();
+            worker.wake();
         }
     }
 }
@@ -626,7 +655,7 @@ mod tests {
             let shares = CpuShares::new(runtime.clone(), clock.clone(), 1);
             shares.configure(1, &[(LevelId(1), 1000), (LevelId(2), 100)]);
             // Work elsewhere in the node throttles the second level once the first has no jobs.
-            let _demand = shares.demand(LevelId(1), 1);
+            let _demand = crate::cpu_shares::Demand::new(shares.clone().into(), LevelId(1), 1);
             let sharing = Some((shares.clone(), kind));
             let pool =
                 BlockingPool::with_shares(runtime.clone(), clock.clone(), "test", 1, 200, sharing);

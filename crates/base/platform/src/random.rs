@@ -4,8 +4,7 @@ use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::counter::{STRIPES, stripe};
-use crate::memory::CachePadded;
+use crate::stripe::Striped;
 
 /// A source of random numbers.
 pub trait Random: Send + Sync {
@@ -49,25 +48,25 @@ pub trait Random: Send + Sync {
 ///
 /// Threads draw from separate stripes, so that they rarely share a lock.
 #[derive(Debug)]
-pub struct RealRandom(Box<[CachePadded<Mutex<StdRng>>; STRIPES]>);
+pub struct RealRandom(Striped<Mutex<StdRng>>);
 
 impl RealRandom {
     /// Seeds from the operating system.
     pub fn new() -> std::io::Result<Self> {
         let mut seeds = StdRng::try_from_rng(&mut SysRng)
             .map_err(|error| std::io::Error::other(error.to_string()))?;
-        let generator = |_| CachePadded(Mutex::new(StdRng::from_rng(&mut seeds)));
-        Ok(RealRandom(Box::new(std::array::from_fn(generator))))
+        let generator = || Mutex::new(StdRng::from_rng(&mut seeds));
+        Ok(RealRandom(Striped::from_fn(generator)))
     }
 }
 
 impl Random for RealRandom {
     fn next_u64(&self) -> u64 {
-        self.0[stripe()].0.lock().next_u64()
+        self.0.local().lock().next_u64()
     }
 
     fn fill(&self, out: &mut [u8]) {
-        self.0[stripe()].0.lock().fill_bytes(out);
+        self.0.local().lock().fill_bytes(out);
     }
 }
 
@@ -100,6 +99,7 @@ impl Random for SeededRandom {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stripe::STRIPES;
 
     #[test]
     fn seeded_output_matches_reference() {
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn stripes_have_different_seeds() {
         let random = RealRandom::new().unwrap();
-        let numbers = random.0.iter().map(|stripe| stripe.0.lock().next_u64());
+        let numbers = random.0.iter().map(|stripe| stripe.lock().next_u64());
         assert_eq!(numbers.collect::<std::collections::BTreeSet<_>>().len(), STRIPES);
     }
 

@@ -13,6 +13,7 @@ mod shutdown;
 #[cfg(feature = "simulation")]
 pub mod simulated;
 mod supervisor;
+mod timers;
 mod wakers;
 
 use std::future::Future;
@@ -26,6 +27,7 @@ use crate::fork_join::ForkJoin;
 
 #[cfg(unix)]
 pub use interrupts::Interrupts;
+pub(crate) use real::RequestExecutor;
 pub use real::{TokioRuntime, block_in_place, block_on};
 #[cfg(unix)]
 pub use reload::reload_signal;

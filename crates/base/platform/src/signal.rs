@@ -15,24 +15,40 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
-use crate::sync::{AtomicU64, Mutex};
+use crate::runtime::RequestExecutor;
+use crate::stripe::{STRIPES, Striped, stripe};
+use crate::sync::{AtomicU64, Mutex, OnceLock};
 
-/// Changes only under the lock of the waiters. While it is clear, a notifier skips that lock.
-const HAS_WAITERS: u64 = 1;
-const VERSION_STEP: u64 = 2;
+/// The index of [`Signal::waiters`]. Lower ones are stripes.
+const MAIN_LIST: usize = STRIPES;
+/// Below it, each list has a bit that is set while it has waiters, and changes only under its lock.
+const VERSION_STEP: u64 = 1 << (MAIN_LIST + 1);
 
 /// Counts events and wakes the tasks waiting for the next one.
 #[derive(Debug, Default)]
 pub struct Signal {
-    /// The number of notifications so far, in units of [`VERSION_STEP`], and [`HAS_WAITERS`].
+    /// The number of notifications so far, in units of [`VERSION_STEP`], and a bit for each list.
     state: AtomicU64,
+    waiters: WaiterList,
+    /// See [`Signal::for_requests`].
+    requests: Option<Box<RequestWaiters>>,
+}
+
+#[derive(Debug, Default)]
+struct RequestWaiters {
+    lists: OnceLock<(Striped<WaiterList>, RequestExecutor)>,
+}
+
+#[derive(Debug, Default)]
+struct WaiterList {
+    /// Incremented under the lock whenever the list is drained, which invalidates older
+    /// [`WaiterSlot`]s.
+    generation: AtomicU64,
     waiters: Mutex<Waiters>,
 }
 
 #[derive(Debug, Default)]
 struct Waiters {
-    /// Incremented whenever the list is drained, which invalidates older [`WaiterSlot`]s.
-    generation: u64,
     slots: Vec<Option<Waker>>,
     free_indexes: Vec<usize>,
 }
@@ -40,12 +56,31 @@ struct Waiters {
 /// A waiter's position in a signal's list, which makes re-registration O(1). Use each slot with
 /// only one signal.
 #[derive(Debug, Default)]
-pub struct WaiterSlot(Option<(u64, usize)>);
+pub struct WaiterSlot(Option<Registration>);
+
+#[derive(Debug)]
+struct Registration {
+    list: u32,
+    index: u32,
+    generation: u64,
+    /// Identifies the waker for as long as the list holds its clone.
+    waker_id: (usize, usize),
+}
+
+fn waker_id(waker: &Waker) -> (usize, usize) {
+    (waker.data().addr(), std::ptr::from_ref(waker.vtable()).addr())
+}
 
 impl Signal {
     /// Creates a signal at version 0.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Creates a signal for which many requests wait at once. Those on a server's request threads
+    /// share no lock, and are woken together.
+    pub fn for_requests() -> Self {
+        Signal { requests: Some(Box::default()), ..Signal::default() }
     }
 
     /// Returns the number of notifications so far. Read it before checking the guarded state.
@@ -55,61 +90,113 @@ impl Signal {
 
     /// Increments the version and wakes all registered waiters, which must then register again.
     pub fn notify_all(&self) {
-        if self.state.fetch_add(VERSION_STEP, Ordering::SeqCst) & HAS_WAITERS == 0 {
-            return;
-        }
-        let wakers = {
-            let mut waiters = self.waiters.lock();
-            waiters.generation += 1;
-            waiters.free_indexes.clear();
-            self.state.fetch_and(!HAS_WAITERS, Ordering::SeqCst);
-            std::mem::take(&mut waiters.slots)
-        };
-        // Wake outside the lock: a waker may call back into this signal.
-        for waker in wakers.into_iter().flatten() {
-            waker.wake();
+        let occupied_lists = self.state.fetch_add(VERSION_STEP, Ordering::SeqCst) % VERSION_STEP;
+        if occupied_lists != 0 {
+            self.wake_lists(occupied_lists);
         }
     }
 
-    /// Registers `waker` in `slot` for the next notification. Recheck the guarded state after this
-    /// call.
-    pub fn register(&self, slot: &mut WaiterSlot, waker: &Waker) {
-        let mut waiters = self.waiters.lock();
-        if let Some((generation, index)) = slot.0
-            && generation == waiters.generation
-            && let Some(Some(registered)) = waiters.slots.get_mut(index)
+    /// Wakes outside the locks: a waker may call back into this signal.
+    fn wake_lists(&self, lists: u64) {
+        if lists != 1 << MAIN_LIST
+            && let Some((_, executor)) = self.request_lists()
         {
-            if !registered.will_wake(waker) {
-                registered.clone_from(waker);
+            let mut wakers = Vec::new();
+            for list in (0..STRIPES).filter(|list| lists & 1 << list != 0) {
+                wakers.extend(self.drain(list));
             }
-            return;
+            executor.wake_all(wakers);
         }
-        let index = match waiters.free_indexes.pop() {
-            Some(index) => index,
-            None => {
-                waiters.slots.push(None);
-                waiters.slots.len() - 1
+        if lists & 1 << MAIN_LIST != 0 {
+            for waker in self.drain(MAIN_LIST) {
+                waker.wake();
             }
+        }
+    }
+
+    fn drain(&self, index: usize) -> impl Iterator<Item = Waker> {
+        let list = self.list(index);
+        let mut waiters = list.waiters.lock();
+        list.generation.fetch_add(1, Ordering::SeqCst);
+        waiters.free_indexes.clear();
+        self.state.fetch_and(!(1 << index), Ordering::SeqCst);
+        // A single waiter is common, and leaves its allocation for the next one.
+        let last = waiters.slots.pop().flatten();
+        let others =
+            if waiters.slots.is_empty() { Vec::new() } else { std::mem::take(&mut waiters.slots) };
+        others.into_iter().flatten().chain(last)
+    }
+
+    fn request_lists(&self) -> Option<&(Striped<WaiterList>, RequestExecutor)> {
+        self.requests.as_ref()?.lists.get()
+    }
+
+    #[inline]
+    fn list(&self, index: usize) -> &WaiterList {
+        match self.request_lists() {
+            Some((lists, _)) if index != MAIN_LIST => &lists[index],
+            _ => &self.waiters,
+        }
+    }
+
+    /// Returns the index of the list in which the calling thread registers.
+    fn local_list(&self) -> usize {
+        let Some(requests) = self.requests.as_ref().filter(|_| RequestExecutor::is_current())
+        else {
+            return MAIN_LIST;
         };
-        if let Some(entry) = waiters.slots.get_mut(index) {
-            *entry = Some(waker.clone());
+        requests.lists.get_or_init(|| (Striped::default(), RequestExecutor::current()));
+        stripe()
+    }
+
+    /// Registers `waker` in `slot` for the next notification. Recheck the guarded state after this
+    /// call. It takes no lock if `waker` is still registered.
+    pub fn register(&self, slot: &mut WaiterSlot, waker: &Waker) {
+        if let Some(old) = &slot.0
+            && old.generation == self.list(old.list as usize).generation.load(Ordering::SeqCst)
+        {
+            if old.waker_id == waker_id(waker) {
+                return;
+            }
+            self.unregister(slot);
         }
-        slot.0 = Some((waiters.generation, index));
-        self.state.fetch_or(HAS_WAITERS, Ordering::SeqCst);
+        let list_index = self.local_list();
+        let list = self.list(list_index);
+        let waker = waker.clone();
+        let waker_id = waker_id(&waker);
+        let mut waiters = list.waiters.lock();
+        // A later waiter synchronizes with earlier notifiers through the first one and this lock.
+        let is_first = waiters.free_indexes.len() == waiters.slots.len();
+        let index = waiters.free_indexes.pop().unwrap_or(waiters.slots.len());
+        match waiters.slots.get_mut(index) {
+            Some(entry) => *entry = Some(waker),
+            None => waiters.slots.push(Some(waker)),
+        }
+        let generation = list.generation.load(Ordering::Relaxed);
+        slot.0 = Some(Registration {
+            list: list_index as u32,
+            index: index as u32,
+            generation,
+            waker_id,
+        });
+        if is_first {
+            self.state.fetch_or(1 << list_index, Ordering::SeqCst);
+        }
     }
 
     /// Removes the registration in `slot`, if it is still active.
     pub fn unregister(&self, slot: &mut WaiterSlot) {
-        let Some((generation, index)) = slot.0.take() else {
+        let Some(Registration { list: list_index, index, generation, .. }) = slot.0.take() else {
             return;
         };
-        let mut waiters = self.waiters.lock();
-        if generation == waiters.generation
-            && waiters.slots.get_mut(index).and_then(Option::take).is_some()
+        let list = self.list(list_index as usize);
+        let mut waiters = list.waiters.lock();
+        if generation == list.generation.load(Ordering::Relaxed)
+            && waiters.slots.get_mut(index as usize).and_then(Option::take).is_some()
         {
-            waiters.free_indexes.push(index);
+            waiters.free_indexes.push(index as usize);
             if waiters.free_indexes.len() == waiters.slots.len() {
-                self.state.fetch_and(!HAS_WAITERS, Ordering::SeqCst);
+                self.state.fetch_and(!(1 << list_index), Ordering::SeqCst);
             }
         }
     }
@@ -221,6 +308,33 @@ mod tests {
     }
 
     #[test]
+    fn other_thread_wakes_many_requests() {
+        use crate::runtime::{Runtime, TokioRuntime};
+        let runtime = TokioRuntime::new(4).unwrap();
+        let signal = Arc::new(Signal::for_requests());
+        let (sender, mut receiver) = crate::channel::bounded(64);
+        for _ in 0..64 {
+            let signal = signal.clone();
+            let sender = sender.clone();
+            let request = async move {
+                let mut changed = signal.changed_since(0);
+                assert!(futures_util::FutureExt::now_or_never(&mut changed).is_none());
+                sender.send(()).await.unwrap();
+                changed.await;
+                sender.send(()).await.unwrap();
+            };
+            runtime.spawn("request", Box::pin(request));
+        }
+        for _ in 0..2 {
+            for _ in 0..64 {
+                runtime.block_on(receiver.recv()).unwrap();
+            }
+            assert_eq!(signal.state.load(Ordering::SeqCst) & 1 << MAIN_LIST, 0);
+            signal.notify_all();
+        }
+    }
+
+    #[test]
     fn dropped_wait_releases_its_slot() {
         let signal = Signal::new();
         let (count, waker) = counter();
@@ -229,8 +343,8 @@ mod tests {
             let mut wait = Box::pin(signal.changed_since(signal.version()));
             assert!(wait.as_mut().poll(&mut context).is_pending());
         }
-        assert_eq!(signal.state.load(Ordering::SeqCst) & HAS_WAITERS, 0);
-        assert_eq!(signal.waiters.lock().slots.len(), 1);
+        assert_eq!(signal.state.load(Ordering::SeqCst) % VERSION_STEP, 0);
+        assert_eq!(signal.waiters.waiters.lock().slots.len(), 1);
         signal.notify_all();
         assert_eq!(count.0.load(Ordering::SeqCst), 0);
     }

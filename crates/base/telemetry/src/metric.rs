@@ -1,6 +1,5 @@
 //! Counters, gauges and histograms. Recording is lock-free.
 
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 pub use helenus_platform::counter::Counter;
@@ -8,25 +7,24 @@ use helenus_platform::histogram::{BucketCounts, Histogram};
 
 /// A value that can increase and decrease.
 #[derive(Debug, Default)]
-#[repr(align(64))]
-pub struct Gauge(AtomicI64);
+pub struct Gauge(Counter);
 
 impl Gauge {
     /// Adds `delta`, which may be negative.
     #[inline]
     pub fn add(&self, delta: i64) {
-        self.0.fetch_add(delta, Ordering::Relaxed);
+        self.0.add(delta.cast_unsigned());
     }
 
-    /// Sets the value.
+    /// Sets the value of a gauge that is never added to.
     #[inline]
     pub fn set(&self, value: i64) {
-        self.0.store(value, Ordering::Relaxed);
+        self.0.set(value.cast_unsigned());
     }
 
-    /// Returns the current value.
+    /// Returns the current value. It may omit concurrent additions.
     pub fn get(&self) -> i64 {
-        self.0.load(Ordering::Relaxed)
+        self.0.get().cast_signed()
     }
 }
 

@@ -18,6 +18,7 @@ use helenus_platform::collections::SortedMap;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::signal::any_notified;
+use helenus_platform::stripe::LocalArc;
 use helenus_replica::WriteSpace;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence, Watermark};
 use helenus_request::context::RequestContext;
@@ -81,7 +82,7 @@ struct Batch {
 struct BatchReader {
     service: Arc<CdcService>,
     schema: Arc<LogSchema>,
-    placement: Arc<Placement>,
+    placement: LocalArc<Placement>,
     stream: Stream,
     /// The newest generation whose truncation this node has published.
     generation: u64,

@@ -66,7 +66,11 @@ mod tests {
 
     fn placement(state: &ClusterState) -> Arc<Placement> {
         let keyspace = state.schema.keyspace("ks").unwrap().id;
-        PlacementProvider::new(HostId([1; 16])).get(&Arc::new(state.clone()), keyspace).unwrap()
+        Arc::clone(
+            &PlacementProvider::new(HostId([1; 16]))
+                .get(&Arc::new(state.clone()), keyspace)
+                .unwrap(),
+        )
     }
 
     /// Returns the cluster state before and after a fifth member joins.

@@ -280,8 +280,12 @@ impl RangeReceiver {
                             "a range is streamed from one of its required sources"
                         );
                         let candidates = sources.stream_candidates.into_iter();
-                        let stream_from =
-                            candidates.min_by_key(|h| assigned_widths.get(h).copied());
+                        let is_near = |host: &HostId| {
+                            placement.nodes.iter().any(|node| node.host_id == *host && node.is_near)
+                        };
+                        let stream_from = candidates.min_by_key(|host| {
+                            (!is_near(host), assigned_widths.get(host).copied())
+                        });
                         let mut repair_from = sources.required;
                         if let Some(source) = stream_from {
                             *assigned_widths.entry(source).or_default() +=

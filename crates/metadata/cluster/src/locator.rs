@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cql_lite::wire::Consistency;
 use helenus_gossip::HostId;
 use helenus_platform::signal::Signal;
+use helenus_platform::stripe::LocalArc;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::KeyspaceId;
 
@@ -38,7 +39,7 @@ impl ReplicaLocator {
         &self,
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
-    ) -> Result<Arc<Placement>> {
+    ) -> Result<LocalArc<Placement>> {
         let dropped = || Error::invalid("the keyspace no longer exists");
         self.placements.get(state, keyspace).ok_or_else(dropped)
     }

@@ -15,6 +15,7 @@ use arc_swap::ArcSwap;
 use helenus_gossip::HostId;
 use helenus_internode::Target;
 use helenus_platform::collections::{IndirectSort, PersistentMap, SortedMap, SortedSet};
+use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_schema::{Keyspace, KeyspaceKind};
 use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
 use parking_lot::Mutex;
@@ -161,6 +162,7 @@ pub struct Placement {
     replicas: Vec<Arc<Replicas>>,
     /// Whether this node is the only replica of every range.
     is_local_only: bool,
+    is_local_everywhere: bool,
     is_local_receiver: bool,
     /// See [`crate::single_copy`].
     pub(super) is_single_copy: bool,
@@ -219,6 +221,7 @@ impl Placement {
                 .map_or_else(String::new, |node| node.data_center.clone()),
             end_tokens: Vec::new(),
             replicas: Vec::new(),
+            is_local_everywhere: false,
             is_local_only: strategy == Strategy::Local && next_strategy == Strategy::Local,
             is_local_receiver: false,
             is_single_copy: state.is_single_copy,
@@ -237,6 +240,9 @@ impl Placement {
         let is_sole_local = |replicas: &Arc<Replicas>| {
             replicas.pending.is_empty() && replicas.natural.iter().copied().eq(local_number)
         };
+        placement.is_local_everywhere = placement.local_index().is_some_and(|local| {
+            placement.replicas.iter().all(|replicas| replicas.natural.contains(&local))
+        });
         placement.is_local_only =
             local_number.is_some() && placement.replicas.iter().all(is_sole_local);
         let is_received = |replicas: &Arc<Replicas>| {
@@ -449,8 +455,7 @@ impl Placement {
 
     /// Returns whether this node is a natural replica of every range.
     pub fn is_local_everywhere(&self) -> bool {
-        let Some(local) = self.local_index() else { return false };
-        self.replicas.iter().all(|replicas| replicas.natural.contains(&local))
+        self.is_local_everywhere
     }
 
     /// Returns whether this node is among the [`Replicas::streaming_targets`] of any range.
@@ -499,6 +504,25 @@ impl Placement {
         self.end_tokens.iter().copied()
     }
 
+    /// Iterates in token order over the parts into which the ring divides the partitions from `start`
+    /// to `end`. It does not visit the rest of the ring.
+    pub fn ranges_between<'a>(
+        &'a self,
+        start: &PartitionBound,
+        end: &'a PartitionBound,
+    ) -> impl Iterator<Item = (PartitionBound, PartitionBound, &'a Replicas)> + use<'a> {
+        let bound = |token: &i64| PartitionBound::After(Token(*token));
+        let mut index = self.end_tokens.partition_point(|token| bound(token) <= *start);
+        let mut low = start.clone();
+        std::iter::from_fn(move || {
+            let replicas = self.replicas.get(index).or(self.replicas.first())?;
+            let high =
+                self.end_tokens.get(index).map_or(PartitionBound::Max, bound).min(end.clone());
+            index += 1;
+            (low < high).then(|| (std::mem::replace(&mut low, high.clone()), high, &**replicas))
+        })
+    }
+
     /// Returns all ranges in token order, merging adjacent ones with the same replicas. The
     /// wraparound range is split in two.
     pub fn ranges(&self) -> Vec<PlacedRange> {
@@ -540,12 +564,20 @@ impl PlacedRange {
 
 /// Returns all members that have not left, as seen from `local_host`.
 pub fn nodes(state: &ClusterState, local_host: &HostId) -> Arc<[ReplicaNode]> {
-    let local_dc = state.members.get(local_host).map(|member| member.data_center.clone());
+    let local = state.members.get(local_host);
+    let is_local_dc =
+        |member: &Member| local.is_some_and(|local| local.data_center == member.data_center);
+    let is_local_rack = |member: &Member| {
+        is_local_dc(member) && local.is_some_and(|local| local.rack == member.rack)
+    };
+    let has_racks =
+        state.members.active().any(|member| is_local_dc(member) && !is_local_rack(member));
     let node = |member: &Arc<Member>| ReplicaNode {
         host_id: member.host_id,
         target: Target { address: member.internode_address, host_id: Some(member.host_id) },
         data_center: member.data_center.clone(),
-        is_local_dc: local_dc.as_ref() == Some(&member.data_center),
+        is_local_dc: is_local_dc(member),
+        is_near: has_racks && is_local_rack(member),
         is_self: member.host_id == *local_host,
     };
     state.members.active().map(node).collect()
@@ -602,7 +634,7 @@ pub struct PlacementProvider {
 #[derive(Debug, Default)]
 struct PlacementCache {
     epoch: u64,
-    by_keyspace: PersistentMap<KeyspaceId, Arc<Placement>>,
+    by_keyspace: PersistentMap<KeyspaceId, Arc<StripedArc<Placement>>>,
     /// The state that the placements were computed from.
     source_state: Option<Arc<ClusterState>>,
 }
@@ -615,13 +647,18 @@ impl PlacementProvider {
 
     /// Returns the keyspace's placement in `state`, or `None` if the keyspace does not exist.
     #[inline]
-    pub fn get(&self, state: &Arc<ClusterState>, keyspace: KeyspaceId) -> Option<Arc<Placement>> {
+    pub fn get(
+        &self,
+        state: &Arc<ClusterState>,
+        keyspace: KeyspaceId,
+    ) -> Option<LocalArc<Placement>> {
+        let find = |cache: &PlacementCache| Some(cache.by_keyspace.get(&keyspace)?.local().clone());
         let cache = self.cache.load();
         if cache.epoch == state.epoch {
-            return cache.by_keyspace.get(&keyspace).cloned();
+            return find(&cache);
         }
         drop(cache);
-        self.rebuild(state).by_keyspace.get(&keyspace).cloned()
+        find(&self.rebuild(state))
     }
 
     fn rebuild(&self, state: &Arc<ClusterState>) -> Arc<PlacementCache> {
@@ -647,7 +684,7 @@ impl PlacementProvider {
                 by_keyspace.remove(&old.id);
             }
             if let Some(new) = entry.new {
-                by_keyspace.insert(new.id, placements.get(new));
+                by_keyspace.insert(new.id, Arc::new(placements.get(new).into()));
             }
         }
         let source_state = Some(state.clone());
@@ -667,6 +704,32 @@ mod tests {
     use crate::change::ProposalId;
     use crate::fixtures::{member, network_topology_strategy, placement, simple_strategy, state};
     use crate::members::MemberState;
+
+    #[test]
+    fn ranges_between_any_bounds_cover_them_with_their_replicas() {
+        let placement = placement(&simple_strategy(1), &["a", "a", "a"]);
+        let mut bounds = vec![PartitionBound::Min, PartitionBound::Max];
+        for token in placement.end_tokens.iter().flat_map(|token| [*token, token.wrapping_add(1)]) {
+            bounds.extend([
+                PartitionBound::Before(Token(token)),
+                PartitionBound::After(Token(token)),
+            ]);
+        }
+        for (start, end) in
+            bounds.iter().flat_map(|start| bounds.iter().map(move |end| (start, end)))
+        {
+            let mut position = start.clone();
+            for (low, high, replicas) in placement.ranges_between(start, end) {
+                assert!(low == position && low < high);
+                let contains =
+                    |range: &&PlacedRange| range.bounds().0 <= low && high <= range.bounds().1;
+                let ranges = placement.ranges();
+                assert_eq!(*ranges.iter().find(contains).unwrap().replicas, *replicas);
+                position = high;
+            }
+            assert_eq!(position, *start.max(end));
+        }
+    }
 
     fn placement_for(state: &ClusterState, local_host: u8) -> Placement {
         Placement::new(state, state.schema.keyspace("ks").unwrap(), &HostId([local_host; 16]))

@@ -17,6 +17,8 @@ pub struct ReplicaNode {
     pub data_center: String,
     /// Whether the member is in this node's data center.
     pub is_local_dc: bool,
+    /// Whether the member is in this node's rack, and their data center has other racks.
+    pub is_near: bool,
     /// Whether the member is this node.
     pub is_self: bool,
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!  0  u32_be  stored body length, at least 1
 //!  4  u32_be  uncompressed body length; equal to the stored length if not compressed
-//!  8  u8      flags: 01 the body is an LZ4 block; others are zero
+//!  8  u8      flags: 01 the body is an LZ4 block, 02 the next part of a Zstandard stream
 //!  9  u32_be  CRC-32 of the stored body
 //! 13  u32_be  CRC-32 of the preceding 13 bytes
 //! 17  body: concatenated messages (`message.rs`)
@@ -18,17 +18,17 @@ use bytes::{Buf, Bytes, BytesMut};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
+use super::compression::{Codec, Codecs, Compressor, Decompressor, stream_bytes_max};
+use super::traffic::{PerKind, TrafficKind};
+
 /// Body size at which a frame is closed.
 pub const FRAME_BYTES_TARGET: usize = 128 << 10;
 /// Size of the frame header.
 pub const FRAME_HEADER_BYTES: usize = 17;
 /// Upper bound on a message's size excluding its payload (see `message.rs`).
 pub(super) const MESSAGE_OVERHEAD_MAX: usize = 64 + super::message::FORWARD_LIST_BYTES_MAX;
-/// Shorter bodies are not worth compressing.
-const COMPRESS_BYTES_MIN: usize = 512;
 /// Maximum LZ4 compression ratio.
 const LZ4_RATIO_MAX: usize = 255;
-const FLAG_LZ4: u8 = 1;
 /// A buffer that grew beyond this size is freed once it is empty.
 const RETAINED_BUFFER_BYTES: usize = 256 << 10;
 
@@ -69,19 +69,25 @@ pub enum FrameError {
 ///
 /// Append each message to the buffer from [`FrameWriter::begin`], then call [`FrameWriter::end`].
 /// Call [`FrameWriter::finish`] before reading the bytes.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct FrameWriter {
     bytes: BytesMut,
     /// Start offset of the open frame.
     open_frame: Option<usize>,
-    compress: bool,
+    compressor: Compressor,
+    /// The kind under which [`FrameWriter::end`] counts a message.
+    pub(super) kind: TrafficKind,
+    /// The bytes of the open frame's complete messages, and their sum.
+    message_bytes: (PerKind<usize>, usize),
+    /// The bytes of the closed frames that have not been counted yet.
+    sent_bytes: Option<PerKind<usize>>,
     /// Peak length since the buffer was allocated.
     peak: usize,
 }
 
 impl FrameWriter {
-    pub(super) fn new(compress: bool) -> Self {
-        FrameWriter { compress, ..FrameWriter::default() }
+    pub(super) fn new(codecs: Codecs) -> Self {
+        FrameWriter { compressor: Compressor::new(codecs), ..FrameWriter::default() }
     }
 
     /// Returns the buffer to append one message to.
@@ -100,7 +106,12 @@ impl FrameWriter {
 
     /// Completes the message, closing the frame if it is full.
     pub(super) fn end(&mut self) {
-        if self.open_body_len() >= FRAME_BYTES_TARGET {
+        let len = self.open_body_len();
+        let (by_kind, sum) = &mut self.message_bytes;
+        if let Some(bytes) = by_kind.get_mut(self.kind as usize) {
+            *bytes += len - std::mem::replace(sum, len);
+        }
+        if len >= FRAME_BYTES_TARGET {
             self.finish();
         }
     }
@@ -115,26 +126,43 @@ impl FrameWriter {
             return self.bytes.truncate(start);
         }
         let mut flags = 0;
-        if self.compress && uncompressed_len >= COMPRESS_BYTES_MIN {
-            let compressed = lz4_flex::block::compress(body);
-            // Compression must save an eighth to be worth the decompression cost.
-            if compressed.len() < uncompressed_len - uncompressed_len / 8 {
-                self.bytes.truncate(body_start);
-                self.bytes.put_bytes(&compressed);
-                flags = FLAG_LZ4;
-            }
+        if let Some((codec, stored)) = self.compressor.compress(body) {
+            self.peak = self.peak.max(self.bytes.len());
+            self.bytes.truncate(body_start);
+            self.bytes.put_bytes(&stored);
+            flags = codec as u8;
         }
+        self.count_frame(self.bytes.len() - start);
         let body = self.bytes.get(body_start..).unwrap_or_default();
-        let mut header = Vec::with_capacity(FRAME_HEADER_BYTES);
-        header.put_u32_be(body.len() as u32);
-        header.put_u32_be(uncompressed_len as u32);
-        header.put_u8(flags);
-        header.put_u32_be(crc32(body));
-        header.put_u32_be(crc32(&header));
+        let mut header = [0; FRAME_HEADER_BYTES];
+        header[..4].copy_from_slice(&(body.len() as u32).to_be_bytes());
+        header[4..8].copy_from_slice(&(uncompressed_len as u32).to_be_bytes());
+        header[8] = flags;
+        header[9..13].copy_from_slice(&crc32(body).to_be_bytes());
+        let checksum = crc32(&header[..13]);
+        header[13..].copy_from_slice(&checksum.to_be_bytes());
         if let Some(header_bytes) = self.bytes.get_mut(start..body_start) {
             header_bytes.copy_from_slice(&header);
         }
         self.peak = self.peak.max(self.bytes.len());
+    }
+
+    /// Divides a frame of `bytes` among the kinds of its messages, in proportion to their sizes.
+    fn count_frame(&mut self, mut bytes: usize) {
+        let (by_kind, mut sum) = std::mem::take(&mut self.message_bytes);
+        for (sent, part) in self.sent_bytes.get_or_insert_default().iter_mut().zip(by_kind) {
+            if part > 0 {
+                let share = (bytes as u64 * part as u64 / sum as u64) as usize;
+                *sent += share;
+                bytes -= share;
+                sum -= part;
+            }
+        }
+    }
+
+    /// Returns the bytes of the frames that have been closed since the last call, if any.
+    pub(super) fn take_sent_bytes(&mut self) -> Option<PerKind<usize>> {
+        self.sent_bytes.take()
     }
 
     /// Returns the bytes to write. Call [`FrameWriter::finish`] first.
@@ -166,15 +194,21 @@ pub(super) enum Decoded {
     Body(Bytes),
     /// More input is needed to complete the header, or the body of a verified header.
     Incomplete {
-        /// Bytes needed before decoding can proceed.
+        /// Bytes needed before decoding can proceed. If 0, only memory is lacking.
         missing_bytes: usize,
         /// Memory required by the whole frame; 0 until the header is known.
         frame_bytes: usize,
     },
 }
 
-/// Consumes the next frame from `input`, rejecting bodies longer than `max`.
-pub(super) fn next_frame(input: &mut BytesMut, max: usize) -> Result<Decoded, FrameError> {
+/// Consumes the next frame from `input`, rejecting bodies longer than `max`. A compressed frame
+/// stays incomplete while it needs more memory than `available_bytes`.
+pub(super) fn next_frame(
+    input: &mut BytesMut,
+    max: usize,
+    available_bytes: usize,
+    decompressor: &mut Decompressor,
+) -> Result<Decoded, FrameError> {
     let Some(header_bytes) = input.get(..FRAME_HEADER_BYTES) else {
         return Ok(Decoded::Incomplete {
             missing_bytes: FRAME_HEADER_BYTES - input.len(),
@@ -182,26 +216,21 @@ pub(super) fn next_frame(input: &mut BytesMut, max: usize) -> Result<Decoded, Fr
         });
     };
     let header = Header::parse(header_bytes).map_err(|_| FrameError::Header)?;
-    header.validate(max)?;
+    let codec = header.validate(max)?;
     let end = FRAME_HEADER_BYTES + header.stored_len;
-    let Some(body) = input.get(FRAME_HEADER_BYTES..end) else {
-        let decompressed_len = if header.is_compressed() { header.uncompressed_len } else { 0 };
-        return Ok(Decoded::Incomplete {
-            missing_bytes: end - input.len(),
-            frame_bytes: end + decompressed_len,
-        });
+    let frame_bytes = end + codec.map_or(0, |_| header.uncompressed_len);
+    let has_memory = codec.is_none() || frame_bytes <= available_bytes;
+    let Some(body) = input.get(FRAME_HEADER_BYTES..end).filter(|_| has_memory) else {
+        let missing_bytes = end.saturating_sub(input.len());
+        return Ok(Decoded::Incomplete { missing_bytes, frame_bytes });
     };
     if crc32(body) != header.body_crc {
         return Err(FrameError::Body);
     }
-    if header.is_compressed() {
-        let mut decompressed = vec![0; header.uncompressed_len];
-        let written = lz4_flex::block::decompress_into(body, &mut decompressed);
-        if written.ok() != Some(header.uncompressed_len) {
-            return Err(FrameError::Compression);
-        }
+    if let Some(codec) = codec {
+        let body = decompressor.decompress(codec, body, header.uncompressed_len);
         input.advance(end);
-        return Ok(Decoded::Body(decompressed.into()));
+        return Ok(Decoded::Body(body.ok_or(FrameError::Compression)?.into()));
     }
     let mut frame = input.split_to(end);
     frame.advance(FRAME_HEADER_BYTES);
@@ -228,39 +257,46 @@ impl Header {
         Ok(Header { stored_len, uncompressed_len, flags, body_crc, is_checksum_valid })
     }
 
-    fn is_compressed(&self) -> bool {
-        self.flags & FLAG_LZ4 != 0
-    }
-
-    fn validate(&self, max: usize) -> Result<(), FrameError> {
+    /// Returns the codec of the body, if it is compressed.
+    fn validate(&self, max: usize) -> Result<Option<Codec>, FrameError> {
+        let Header { stored_len, uncompressed_len, flags, .. } = *self;
         if !self.is_checksum_valid {
             return Err(FrameError::Header);
         }
-        let bytes = self.stored_len.max(self.uncompressed_len);
+        let codec = [Codec::Lz4, Codec::Zstd].into_iter().find(|codec| *codec as u8 == flags);
+        let bytes = match codec {
+            Some(Codec::Zstd) => uncompressed_len,
+            _ => stored_len.max(uncompressed_len),
+        };
         if bytes > max {
             return Err(FrameError::TooLong { bytes, max });
         }
-        if self.flags & !FLAG_LZ4 != 0 || self.stored_len == 0 {
+        if flags != 0 && codec.is_none() || stored_len == 0 {
             return Err(FrameError::Unsupported);
         }
-        let is_consistent = if self.is_compressed() {
-            self.uncompressed_len > 0
-                && self.uncompressed_len <= self.stored_len.saturating_mul(LZ4_RATIO_MAX)
-        } else {
-            self.uncompressed_len == self.stored_len
+        let is_consistent = match codec {
+            None => uncompressed_len == stored_len,
+            Some(Codec::Lz4) => uncompressed_len <= stored_len.saturating_mul(LZ4_RATIO_MAX),
+            Some(Codec::Zstd) => stored_len <= stream_bytes_max(uncompressed_len),
         };
-        if is_consistent { Ok(()) } else { Err(FrameError::Compression) }
+        if is_consistent && uncompressed_len > 0 { Ok(codec) } else { Err(FrameError::Compression) }
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
+
+    /// Decodes the first frame of a connection that has memory for any.
+    pub(crate) fn next_frame(input: &mut BytesMut, max: usize) -> Result<Decoded, FrameError> {
+        let mut decompressor = crate::compression::tests::stream_decompressor();
+        super::next_frame(input, max, usize::MAX, &mut decompressor)
+    }
 
     const MAX: usize = 1 << 20;
 
     fn frames(messages: &[&[u8]], compress: bool) -> BytesMut {
-        let mut writer = FrameWriter::new(compress);
+        let mut writer = FrameWriter::new(Codecs { lz4: compress, zstd: false });
         for message in messages {
             writer.begin().put_bytes(message);
             writer.end();
@@ -320,6 +356,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn small_frame_waits_for_the_memory_that_it_expands_to() {
+        for zstd in [false, true] {
+            let mut writer = FrameWriter::new(Codecs { lz4: true, zstd });
+            writer.begin().put_bytes(&vec![0; MAX]);
+            writer.end();
+            let mut input = BytesMut::from(writer.bytes());
+            assert_eq!(writer.take_sent_bytes().unwrap().iter().sum::<usize>(), input.len());
+            let frame_bytes = input.len() + MAX;
+            let next = super::next_frame(&mut input, MAX, MAX, &mut Decompressor::default());
+            assert_eq!(next, Ok(Decoded::Incomplete { missing_bytes: 0, frame_bytes }));
+            assert_eq!(body(&mut input).len(), MAX);
+        }
+    }
+
     /// Builds a frame with valid checksums and arbitrary header fields.
     fn forge_frame(stored_len: u32, uncompressed_len: u32, flags: u8, body: &[u8]) -> BytesMut {
         let mut frame = BytesMut::new();
@@ -350,7 +401,9 @@ mod tests {
         assert_eq!(decode_error(100, 20_000, 1), FrameError::Compression);
         assert_eq!(decode_error(100, 0, 1), FrameError::Compression);
         assert_eq!(decode_error(100, 99, 0), FrameError::Compression);
-        assert_eq!(decode_error(100, 100, 2), FrameError::Unsupported);
+        assert_eq!(decode_error(100, 100, 3), FrameError::Unsupported);
+        assert_eq!(decode_error(100, 100, 2), FrameError::Compression);
+        assert_eq!(decode_error(u32::MAX, 100, 2), FrameError::Compression);
         assert_eq!(decode_error(0, 0, 0), FrameError::Unsupported);
     }
 }

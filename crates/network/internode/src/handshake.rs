@@ -4,11 +4,11 @@
 //! "HMNN" | u8 kind | u16_be length | content | u32_be CRC-32 of preceding bytes
 //! kind     1 HELLO, 2 WELCOME, 3 REJECTED, 4 CHALLENGE, 5 PROOF
 //!
-//! HELLO    u8 lowest, u8 highest version | identity | u8 flags: 01 LZ4, 02 nonce
+//! HELLO    u8 lowest, u8 highest version | identity | u8 flags: 01 LZ4, 02 nonce, 04 Zstd
 //!          | u8 channel | 16 bytes expected host id, zero for any
 //!          | u32_be CRC-32 of the cluster name, omitted if zero and last
 //!          | 32 bytes nonce, with flag 02 only
-//! WELCOME  u8 negotiated version | identity | u8 flags: 01 LZ4 is used
+//! WELCOME  u8 negotiated version | identity | u8 flags: 01 LZ4, 04 Zstd may be used
 //! REJECTED u8 reason | u64_be epoch, for reason 11 only | text: the rest, UTF-8, at most 1024 bytes
 //! CHALLENGE 32 bytes nonce
 //! PROOF    u8 count | 32 bytes HMAC-SHA256 each | the rest: the acceptor's WELCOME or REJECTED
@@ -30,6 +30,7 @@ use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
+use super::compression::Codecs;
 use super::error::{RejectReason, Rejection};
 use super::verb::Channel;
 
@@ -41,6 +42,7 @@ const CHALLENGE: u8 = 4;
 const PROOF: u8 = 5;
 const FLAG_LZ4: u8 = 1;
 const FLAG_NONCE: u8 = 2;
+const FLAG_ZSTD: u8 = 4;
 /// Magic, kind and length.
 const PREFIX_BYTES: usize = 7;
 const CRC_BYTES: usize = 4;
@@ -94,8 +96,8 @@ pub struct Hello {
     pub expected_host_id: Option<HostId>,
     /// The [`Channel`] code.
     pub channel: u8,
-    /// Whether the initiator offers LZ4 compression.
-    pub lz4: bool,
+    /// The codecs that the initiator offers.
+    pub codecs: Codecs,
     /// The CRC-32 of the initiator's cluster name.
     pub cluster_name_crc: u32,
     /// A random challenge, if the initiator has a cluster secret and the connection has no TLS.
@@ -111,8 +113,8 @@ pub struct Welcome {
     pub identity: NodeIdentity,
     /// Random id chosen at startup.
     pub instance: u64,
-    /// Whether frames may be compressed.
-    pub lz4: bool,
+    /// The codecs with which frames may be compressed.
+    pub codecs: Codecs,
 }
 
 /// A handshake message.
@@ -144,9 +146,8 @@ impl Handshake {
                 content.put_u8(hello.versions.lowest);
                 content.put_u8(hello.versions.highest);
                 put_identity(&mut content, &hello.identity, hello.instance);
-                let lz4_flag = if hello.lz4 { FLAG_LZ4 } else { 0 };
                 let nonce_flag = if hello.nonce.is_some() { FLAG_NONCE } else { 0 };
-                content.put_u8(lz4_flag | nonce_flag);
+                content.put_u8(codec_flags(hello.codecs) | nonce_flag);
                 content.put_u8(hello.channel);
                 content.put_bytes(&hello.expected_host_id.unwrap_or(HostId::NIL).0);
                 if hello.cluster_name_crc != 0 || hello.nonce.is_some() {
@@ -160,7 +161,7 @@ impl Handshake {
             Handshake::Welcome(welcome) => {
                 content.put_u8(welcome.version);
                 put_identity(&mut content, &welcome.identity, welcome.instance);
-                content.put_u8(if welcome.lz4 { FLAG_LZ4 } else { 0 });
+                content.put_u8(codec_flags(welcome.codecs));
                 WELCOME
             }
             Handshake::Rejected(rejection) => {
@@ -220,6 +221,14 @@ impl Handshake {
         input.advance(end + CRC_BYTES);
         handshake.map(Some)
     }
+}
+
+fn codec_flags(codecs: Codecs) -> u8 {
+    (u8::from(codecs.lz4) * FLAG_LZ4) | (u8::from(codecs.zstd) * FLAG_ZSTD)
+}
+
+fn parse_codecs(flags: u8) -> Codecs {
+    Codecs { lz4: flags & FLAG_LZ4 != 0, zstd: flags & FLAG_ZSTD != 0 }
 }
 
 fn put_identity(out: &mut Vec<u8>, identity: &NodeIdentity, instance: u64) {
@@ -287,7 +296,7 @@ fn parse(kind: u8, content: &[u8]) -> Result<Handshake, CodecError> {
                 instance,
                 expected_host_id: expected,
                 channel,
-                lz4: flags & FLAG_LZ4 != 0,
+                codecs: parse_codecs(flags),
                 cluster_name_crc,
                 nonce,
             }))
@@ -295,8 +304,8 @@ fn parse(kind: u8, content: &[u8]) -> Result<Handshake, CodecError> {
         WELCOME => {
             let version = reader.u8()?;
             let (identity, instance) = read_identity(&mut reader)?;
-            let lz4 = reader.u8()? & FLAG_LZ4 != 0;
-            Ok(Handshake::Welcome(Welcome { version, identity, instance, lz4 }))
+            let codecs = parse_codecs(reader.u8()?);
+            Ok(Handshake::Welcome(Welcome { version, identity, instance, codecs }))
         }
         REJECTED => {
             let reason = RejectReason::from_code(reader.u8()?);
@@ -326,7 +335,7 @@ fn parse(kind: u8, content: &[u8]) -> Result<Handshake, CodecError> {
 pub(super) fn validate_hello(
     identity: &NodeIdentity,
     instance: u64,
-    lz4: bool,
+    codecs: Codecs,
     hello: &Hello,
 ) -> Result<Welcome, Rejection> {
     let peer_versions = hello.versions;
@@ -386,7 +395,7 @@ pub(super) fn validate_hello(
             format!("unknown channel {}", hello.channel),
         ));
     }
-    Ok(Welcome { version, identity: *identity, instance, lz4: lz4 && hello.lz4 })
+    Ok(Welcome { version, identity: *identity, instance, codecs: codecs.common(hello.codecs) })
 }
 
 /// Validates the acceptor's `welcome`, repeating its checks instead of trusting them.
@@ -398,11 +407,11 @@ pub(super) fn validate_welcome(hello: &Hello, welcome: &Welcome) -> Result<(), R
         instance: welcome.instance,
         expected_host_id: None,
         channel: hello.channel,
-        lz4: welcome.lz4,
+        codecs: welcome.codecs,
         cluster_name_crc: 0,
         nonce: None,
     };
-    validate_hello(&hello.identity, hello.instance, hello.lz4, &as_hello)?;
+    validate_hello(&hello.identity, hello.instance, hello.codecs, &as_hello)?;
     match hello.expected_host_id {
         Some(expected) if expected != welcome.identity.host_id => Err(Rejection::new(
             RejectReason::HostIdMismatch,
@@ -426,6 +435,7 @@ pub(super) fn duplicate_host_id(host_id: HostId) -> Rejection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::compression::tests::ALL_CODECS;
 
     fn identity_at(address: &str) -> NodeIdentity {
         NodeIdentity {
@@ -446,7 +456,7 @@ mod tests {
             channel: 200,
             cluster_name_crc: 7,
             nonce: None,
-            lz4: true,
+            codecs: ALL_CODECS,
         };
         let unjoined = NodeIdentity { cluster_id: None, ..identity_at("[2001:db8::1]:7001") };
         vec![
@@ -454,10 +464,15 @@ mod tests {
             Handshake::Hello(Hello {
                 identity: unjoined,
                 expected_host_id: None,
-                lz4: false,
+                codecs: Codecs::default(),
                 ..hello
             }),
-            Handshake::Welcome(Welcome { version: 1, identity: unjoined, instance: 5, lz4: true }),
+            Handshake::Welcome(Welcome {
+                version: 1,
+                identity: unjoined,
+                instance: 5,
+                codecs: ALL_CODECS,
+            }),
             Handshake::Rejected(Rejection::new(RejectReason::ClusterMismatch, "wrong cluster")),
             Handshake::Hello(Hello { cluster_name_crc: 0, nonce: Some([3; 32]), ..hello }),
             Handshake::Challenge([4; 32]),
@@ -542,7 +557,7 @@ mod tests {
             instance: 5,
             expected_host_id: None,
             channel: 1,
-            lz4: true,
+            codecs: ALL_CODECS,
             cluster_name_crc: 0,
             nonce: None,
         }
@@ -551,9 +566,10 @@ mod tests {
     #[test]
     fn hello_validation_checks_cluster_and_host_id() {
         let local = identity(1, Some(9));
-        let reason =
-            |hello: &Hello| validate_hello(&local, 7, true, hello).map_err(|r| r.reason.unwrap());
-        assert_eq!(reason(&hello(2, Some(9))).map(|w| w.lz4), Ok(true));
+        let reason = |hello: &Hello| {
+            validate_hello(&local, 7, ALL_CODECS, hello).map_err(|r| r.reason.unwrap())
+        };
+        assert_eq!(reason(&hello(2, Some(9))).map(|w| w.codecs), Ok(ALL_CODECS));
         assert!(reason(&hello(2, None)).is_ok());
         assert_eq!(reason(&hello(2, Some(8))).unwrap_err(), RejectReason::ClusterMismatch);
         assert_eq!(reason(&hello(1, Some(9))).unwrap_err(), RejectReason::DuplicateHostId);
@@ -578,13 +594,13 @@ mod tests {
         assert_eq!(versions(4, 4).highest_common(versions(2, 5)), Some(4));
         assert_eq!(versions(1, 3).highest_common(versions(4, 5)), None);
         let newer = Hello { versions: versions(98, 99), ..hello(2, None) };
-        let rejection = validate_hello(&identity(1, None), 7, true, &newer).unwrap_err();
+        let rejection = validate_hello(&identity(1, None), 7, ALL_CODECS, &newer).unwrap_err();
         assert_eq!(rejection.reason, Some(RejectReason::VersionMismatch));
         assert!(
             rejection.text.contains("98 to 99") && rejection.text.contains("upgrade the accepting")
         );
         let older = Hello { versions: versions(1, 1), ..hello(2, None) };
-        let rejection = validate_hello(&identity(1, None), 7, true, &older).unwrap_err();
+        let rejection = validate_hello(&identity(1, None), 7, ALL_CODECS, &older).unwrap_err();
         assert_eq!(rejection.reason, Some(RejectReason::VersionMismatch));
         assert!(
             rejection.text.contains("1 to 1") && rejection.text.contains("upgrade the connecting")
@@ -598,7 +614,7 @@ mod tests {
             version: SUPPORTED_VERSIONS.highest,
             identity: identity(id, cluster),
             instance: 6,
-            lz4: true,
+            codecs: ALL_CODECS,
         };
         let reason = |welcome: &Welcome| {
             validate_welcome(&sent_hello, welcome).map_err(|r| r.reason.unwrap())

@@ -28,6 +28,7 @@ use helenus_telemetry::Counter;
 use helenus_telemetry::Span;
 
 use super::Target;
+use super::compression::{Compression, Decompressor};
 use super::error::{Failure, RequestError};
 use super::fragment;
 use super::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
@@ -38,6 +39,8 @@ use super::registry::{InboundState, Registration};
 use super::request::Request;
 use super::rpc::{Payload, Pong};
 use super::shared::Shared;
+use super::traffic::{TrafficKind, WireBytes};
+use super::traffic_meter::TrafficMeter;
 use super::verb::Verb;
 
 /// Read and dispatch rounds per poll before yielding.
@@ -87,6 +90,7 @@ enum TurnOutcome {
 /// A completed deferred request.
 struct CompletedRequest {
     id: Option<u64>,
+    kind: TrafficKind,
     deadline: Duration,
     payload_bytes: usize,
     response: Response,
@@ -102,9 +106,11 @@ pub(super) struct InboundConnection {
     /// The frame being processed and its arrival time.
     frame: Option<(MessageReader, Duration)>,
     out: FrameWriter,
+    decompressor: Decompressor,
+    traffic: TrafficMeter,
     progress: ProgressExchange,
     /// Responses waiting for the commit log watermark, tagged with their request ids.
-    held_responses: HeldResponses<(u64, Option<Span>)>,
+    held_responses: HeldResponses<(u64, TrafficKind, Option<Span>)>,
     latency: LatencySampler,
     completion_rx: Receiver<CompletedRequest>,
     /// Cloned for each deferred request.
@@ -137,17 +143,19 @@ impl InboundConnection {
         registration: Registration,
         stream: Box<dyn Stream>,
         input: BytesMut,
-        lz4: bool,
+        compression: Compression,
     ) -> Self {
         let (completion_tx, completion_rx) = bounded(COMPLETION_QUEUE_CAPACITY);
         InboundConnection {
             progress: ProgressExchange::new(registration.state.peer.host_id),
+            traffic: TrafficMeter::new(registration.state.peer.host_id, compression.is_enabled()),
             handler,
             registration,
             stream,
             input,
             frame: None,
-            out: FrameWriter::new(lz4),
+            out: FrameWriter::new(compression.codecs),
+            decompressor: Decompressor::new(compression),
             held_responses: HeldResponses::default(),
             latency: LatencySampler::default(),
             completion_rx,
@@ -179,6 +187,11 @@ impl InboundConnection {
         self.increment_channel_total(totals, amount);
     }
 
+    fn count_bytes(&self, counter: &AtomicU64, totals: &[WireBytes; 4], bytes: usize) {
+        counter.fetch_add(bytes as u64, Ordering::Relaxed);
+        totals[self.state().peer.channel.index()].add(bytes as u64, self.traffic.is_compressed);
+    }
+
     fn increment_channel_total(&self, totals: &[Arc<Counter>; 4], count: u64) {
         if let Some(total) = totals.get(self.state().peer.channel.index()) {
             total.add(count);
@@ -205,7 +218,9 @@ impl InboundConnection {
                 return Ok(TurnOutcome::Blocked);
             }
             let Some((messages, received_at)) = &mut self.frame else {
-                match next_frame(&mut self.input, max).map_err(invalid_data)? {
+                let memory = self.frame_permit.bytes().max(UNRESERVED_BYTES);
+                let next = next_frame(&mut self.input, max, memory, &mut self.decompressor);
+                match next.map_err(invalid_data)? {
                     Decoded::Body(body) => {
                         self.frame_timer = None;
                         self.frame = Some((MessageReader::new(body), now));
@@ -285,6 +300,7 @@ impl InboundConnection {
             }
             return self.increment_channel_total(&self.shared.metrics.expired_before_handling, 1);
         }
+        self.out.kind = Verb::from_code(header.verb).map(TrafficKind::from).unwrap_or_default();
         let verb = match self.validate(header) {
             Ok(Verb::Ping) => {
                 let pong = Pong { wall_micros: self.shared.clock.wall_micros() }.into_payload();
@@ -397,10 +413,12 @@ impl InboundConnection {
             shared: self.shared.clone(),
         };
         let completion_tx = self.completion_tx.clone();
+        let kind = self.out.kind;
         let task = async move {
             if let Some(response) = deferred.await {
                 // Sending fails only if the connection has closed, so the response is not needed.
-                let completed = CompletedRequest { id, deadline, payload_bytes, response, span };
+                let completed =
+                    CompletedRequest { id, kind, deadline, payload_bytes, response, span };
                 let _ = completion_tx.send(completed).await;
             }
         };
@@ -417,6 +435,7 @@ impl InboundConnection {
     ) {
         self.increment_counters(&self.state().sent, &self.shared.metrics.sent, 1);
         let id = id.unwrap_or_default();
+        let kind = self.out.kind;
         let out = self.out.begin();
         let held_until = hold_until.filter(|until| *until > self.handler.watermark());
         if held_until.is_none() {
@@ -434,7 +453,7 @@ impl InboundConnection {
                 for message in fragment::split(out, start, id) {
                     match held_until {
                         Some(until) => {
-                            self.held_responses.push(&message, until, (id, span.clone()))
+                            self.held_responses.push(&message, until, (id, kind, span.clone()))
                         }
                         None => {
                             self.out.begin().extend_from_slice(&message);
@@ -444,7 +463,11 @@ impl InboundConnection {
                 }
             }
             Some(until) => {
-                self.held_responses.push(out.get(start..).unwrap_or_default(), until, (id, span));
+                self.held_responses.push(
+                    out.get(start..).unwrap_or_default(),
+                    until,
+                    (id, kind, span),
+                );
                 out.truncate(start);
             }
             None => self.out.end(),
@@ -489,6 +512,7 @@ impl InboundConnection {
                 self.latency.finish(completed.id, &self.shared);
                 continue;
             }
+            self.out.kind = completed.kind;
             let Response { result, hold_until } = completed.response;
             self.write_response(completed.id, result.as_deref(), hold_until, completed.span);
         }
@@ -504,8 +528,7 @@ impl InboundConnection {
         self.handler.write_out(self.held_responses.max_position());
         self.release_up_to_watermark();
         if !self.held_responses.is_empty() {
-            let handler = self.handler.clone();
-            handler.watermark_signal().register(&mut self.watermark_slot, waker);
+            self.handler.watermark_signal().register(&mut self.watermark_slot, waker);
             self.release_up_to_watermark();
         }
     }
@@ -513,14 +536,15 @@ impl InboundConnection {
     fn release_up_to_watermark(&mut self) {
         // Read the failure first: positions reached before the log failed are still valid.
         let failure = self.handler.failure();
-        self.held_responses.release(self.handler.watermark(), |message, (id, span)| {
+        self.held_responses.release(self.handler.watermark(), |message, (id, kind, span)| {
+            self.out.kind = *kind;
             self.latency.finish(Some(*id), &self.shared);
             span.iter().for_each(Span::end);
             self.out.begin().extend_from_slice(message);
             self.out.end();
         });
         if let Some(failure) = failure {
-            for (id, span) in self.held_responses.discard_all() {
+            for (id, _, span) in self.held_responses.discard_all() {
                 for span in span.iter() {
                     span.fail(failure.text.to_string());
                 }
@@ -533,14 +557,17 @@ impl InboundConnection {
     /// Writes as much as possible and returns whether the output is empty.
     fn write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         self.progress.append(&self.shared, &mut self.out);
-        self.out.finish();
+        self.traffic.finish_frames(&self.shared, &mut self.out);
         while self.out.len() > 0 {
             match self.stream.poll_write(context, self.out.bytes()) {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(sent)) => {
                     self.out.advance(sent);
-                    let counter = &self.state().sent_bytes;
-                    self.increment_counters(counter, &self.shared.metrics.sent_bytes, sent as u64);
+                    self.count_bytes(
+                        &self.state().sent_bytes,
+                        &self.shared.metrics.sent_bytes,
+                        sent,
+                    );
                 }
                 Poll::Ready(Err(error)) => return Err(error),
                 Poll::Pending => return Ok(false),
@@ -632,6 +659,9 @@ impl InboundConnection {
             return Poll::Pending;
         }
         self.state().is_paused.store(false, Ordering::Relaxed);
+        if missing_bytes == 0 {
+            return Poll::Ready(Ok(true));
+        }
         let is_large = self.frame_permit.bytes() > 0;
         if is_large && self.frame_timer.is_none() {
             let mut timer = self.shared.runtime.sleep(self.shared.limits.frame_timeout);
@@ -646,7 +676,7 @@ impl InboundConnection {
         let bytes_read = ready!(self.stream.poll_read(context, &mut self.input, max))?;
         self.state().record_activity(self.shared.now());
         let counter = &self.state().received_bytes;
-        self.increment_counters(counter, &self.shared.metrics.received_bytes, bytes_read as u64);
+        self.count_bytes(counter, &self.shared.metrics.received_bytes, bytes_read);
         Poll::Ready(Ok(bytes_read > 0))
     }
 

@@ -14,6 +14,8 @@
 //! - **Types.** A request is a type that implements [`Rpc`]. Connections see only verbs and bytes.
 //! - **Batching.** Queued messages are sent as one frame in one write, as are the responses of one
 //!   turn. `frame.rs` and `message.rs` define the layout; docs/format/internode.md adds an example.
+//! - **Compression.** Connections to other racks are compressed (`compression.rs`), except those
+//!   that carry gossip and the metadata log. `traffic.rs` counts the bytes by rack.
 //! - **Deadlines.** Every message has a deadline, encoded as the remaining time. Expired messages
 //!   are dropped before sending and before handling. One sweep task times out all requests.
 //! - **Backpressure.** Queues have per-connection and node-wide byte limits, beyond which messages
@@ -36,6 +38,7 @@
 
 mod admission;
 mod authentication;
+mod compression;
 mod error;
 #[cfg(feature = "fault-injection")]
 pub mod fault_injection;
@@ -60,6 +63,8 @@ mod shared;
 mod status;
 #[cfg(test)]
 mod tests;
+mod traffic;
+mod traffic_meter;
 mod verb;
 mod verb_registry;
 
@@ -74,6 +79,7 @@ use helenus_platform::runtime::Runtime;
 
 pub use admission::{AddressClaim, Admission};
 pub use authentication::PeerAuthentication;
+pub use compression::{Codecs, CompressionScope};
 pub use error::{Failure, RejectReason, Rejection, RequestError};
 pub use frame::{FRAME_BYTES_TARGET, FRAME_HEADER_BYTES, FrameError};
 pub use handler::{
@@ -89,6 +95,7 @@ pub use responder::{Caller, Responder, Served};
 pub use rpc::{Ack, BASE_LEVEL, Encoded, OneWay, Payload, Ping, Pong, Rpc};
 pub use service::Internode;
 pub use status::{ConnectionInfo, ConnectionState, Direction};
+pub use traffic::{Location, RackTraffic};
 pub use verb::{Channel, Verb};
 pub use verb_registry::{CommitLog, VerbRegistry};
 

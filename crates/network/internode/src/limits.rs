@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::authentication::PeerAuthentication;
+use super::compression::CompressionScope;
 use super::verb::Channel;
 
 /// Limits for a node's internode connections. All are finite.
@@ -10,8 +11,10 @@ use super::verb::Channel;
 pub struct Limits {
     /// The authentication policy for inbound and outbound connections.
     pub authentication: PeerAuthentication,
-    /// Whether to offer LZ4 compression. It is used if both sides offer it.
-    pub compression: bool,
+    /// The peers to which compression is offered. It is used if both sides offer it.
+    pub compression: CompressionScope,
+    /// Node-wide memory for compression. The connections that find none left compress less well.
+    pub compression_bytes: usize,
     /// Maximum payload size. Must match on all nodes: a receiver closes the connection on an
     /// oversized message.
     pub message_bytes_max: usize,
@@ -67,7 +70,12 @@ pub struct Limits {
 impl Limits {
     /// Returns the number of connections to each peer on `channel`.
     pub(super) fn connection_count(&self, channel: Channel) -> usize {
-        if channel == Channel::Normal { self.connections_per_peer } else { 1 }
+        match channel {
+            Channel::Normal => self.connections_per_peer,
+            // Urgent verbs have one of their own, which is not compressed.
+            Channel::Large => 2,
+            Channel::Urgent | Channel::Bulk => 1,
+        }
     }
 }
 
@@ -75,7 +83,8 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             authentication: PeerAuthentication::default(),
-            compression: false,
+            compression: CompressionScope::default(),
+            compression_bytes: 64 << 20,
             // A 16 MiB mutation plus its envelope.
             message_bytes_max: (16 << 20) + (64 << 10),
             // A page with one 1 GiB row, plus a page of normal size.

@@ -9,6 +9,7 @@ use bytes::BytesMut;
 use helenus_platform::net::{ConnectionSlot, Listener, Stream, accept_until};
 
 use super::authentication::Initiator;
+use super::compression::Compression;
 use super::error::{RejectReason, Rejection};
 use super::handler::{MessageHandler, Peer};
 use super::handshake::{Handshake, Hello, Welcome, validate_hello};
@@ -66,8 +67,8 @@ async fn serve(
         }
     };
     let (response, accepted) = match admitted {
-        Ok((welcome, registration)) => {
-            (Handshake::Welcome(welcome), Some((registration, welcome.lz4)))
+        Ok((welcome, registration, compression)) => {
+            (Handshake::Welcome(welcome), Some((registration, compression)))
         }
         Err(rejection) => {
             shared.metrics.rejected.increment();
@@ -77,7 +78,7 @@ async fn serve(
     };
     // The response fits into the socket buffer, so this does not block.
     let sent = authentication.respond(&mut *stream, transcript.as_ref(), response).await;
-    let (Some((registration, lz4)), Ok(())) = (accepted, sent) else {
+    let (Some((registration, compression)), Ok(())) = (accepted, sent) else {
         // An error means that the peer has already disconnected.
         let _ = poll_fn(|context| stream.poll_shutdown(context)).await;
         return;
@@ -93,8 +94,14 @@ async fn serve(
     let owner = shared.clone();
     let task = async move {
         // Its timers belong to the executor on which it is created.
-        let connection =
-            InboundConnection::new(owner.clone(), handler, registration, stream, input, lz4);
+        let connection = InboundConnection::new(
+            owner.clone(),
+            handler,
+            registration,
+            stream,
+            input,
+            compression,
+        );
         if let Err(error) = connection.await {
             log_disconnect(&owner, &peer, &error);
         }
@@ -106,14 +113,15 @@ fn admit(
     shared: &Arc<Shared>,
     remote: SocketAddr,
     hello: &Hello,
-) -> Result<(Welcome, Registration), Rejection> {
+) -> Result<(Welcome, Registration, Compression), Rejection> {
     if shared.tasks.is_stopping() {
         return Err(Rejection::new(RejectReason::Stopping, "node is shutting down"));
     }
     let identity = shared.identity();
     shared.admission.observe_hello(&identity, hello);
     shared.admission.check(hello.identity.host_id)?;
-    let welcome = validate_hello(&identity, shared.instance, shared.limits.compression, hello)?;
+    let compression = shared.compression_for(Some(hello.identity.host_id), Some(hello.codecs));
+    let welcome = validate_hello(&identity, shared.instance, compression.codecs, hello)?;
     let channel = Channel::from_code(hello.channel)
         .ok_or_else(|| Rejection::new(RejectReason::UnknownChannel, "unknown channel"))?;
     let peer = Peer {
@@ -128,7 +136,7 @@ fn admit(
         register(&shared.registry, &shared.limits, shared.now(), peer, hello.instance)?;
     // Fencing closes only registered connections, so it may have missed this one.
     shared.admission.check(hello.identity.host_id)?;
-    Ok((welcome, registration))
+    Ok((welcome, registration, compression))
 }
 
 fn log_rejection(shared: &Shared, remote: SocketAddr, hello: &Hello, rejection: &Rejection) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use helenus_platform::histogram::BucketCounts;
 use helenus_telemetry::{Counter, LatencyHistogram, Registry};
 
+use super::traffic::{RackTraffic, TrafficTotals, WireBytes};
 use super::verb::{Channel, Verb};
 
 /// One counter for each channel.
@@ -18,8 +19,11 @@ pub struct InternodeMetrics {
     pub(super) sent: PerChannel,
     /// Messages read, including responses.
     pub(super) received: PerChannel,
-    pub(super) sent_bytes: PerChannel,
-    pub(super) received_bytes: PerChannel,
+    pub(super) sent_bytes: Arc<[WireBytes; 4]>,
+    pub(super) received_bytes: Arc<[WireBytes; 4]>,
+    pub(super) traffic: Arc<TrafficTotals>,
+    /// Connections that were meant to have compressed streams, but found no memory for them.
+    pub(super) compression_denied: Arc<Counter>,
     pub(super) expired_before_sending: PerChannel,
     pub(super) expired_before_handling: PerChannel,
     /// Responses that completed after their request's deadline.
@@ -64,6 +68,35 @@ pub struct VerbStats {
 const DROPPED: &str = "helenus_internode_dropped_total";
 const DROPPED_HELP: &str = "Internode messages dropped.";
 
+fn register_wire_bytes(
+    registry: &Registry,
+    name: &'static str,
+    help: &'static str,
+) -> Arc<[WireBytes; 4]> {
+    let totals = Arc::<[WireBytes; 4]>::default();
+    let source = totals.clone();
+    registry.callback(name, help, move || {
+        let series = |channel: Channel| {
+            (vec![("channel", channel.name().to_owned())], source[channel.index()].get() as f64)
+        };
+        Channel::ALL.map(series).into()
+    });
+    totals
+}
+
+fn register_traffic(registry: &Registry) -> Arc<TrafficTotals> {
+    let totals = Arc::<TrafficTotals>::default();
+    let source = totals.clone();
+    let help = "Wire bytes sent, by rack and kind. Compressed ones count in whole MiB.";
+    registry.callback("helenus_internode_rack_sent_bytes_total", help, move || {
+        let series = |RackTraffic { data_center, rack, kind, bytes }| {
+            (vec![("to_data_center", data_center), ("to_rack", rack), ("kind", kind)], bytes as f64)
+        };
+        source.report().into_iter().map(series).collect()
+    });
+    totals
+}
+
 impl InternodeMetrics {
     /// Registers the metrics.
     pub fn new(registry: &Registry) -> Arc<Self> {
@@ -79,14 +112,20 @@ impl InternodeMetrics {
                 registry.counter(DROPPED, DROPPED_HELP, labels)
             })
         };
+        let bytes = |name, help| register_wire_bytes(registry, name, help);
         let unlabeled = |name, help| registry.counter(name, help, Vec::new());
         Arc::new(InternodeMetrics {
             sent: counter("helenus_internode_sent_total", "Internode messages sent."),
             received: counter("helenus_internode_received_total", "Internode messages received."),
-            sent_bytes: counter("helenus_internode_sent_bytes_total", "Wire bytes sent to peers."),
-            received_bytes: counter(
+            sent_bytes: bytes("helenus_internode_sent_bytes_total", "Wire bytes sent to peers."),
+            received_bytes: bytes(
                 "helenus_internode_received_bytes_total",
                 "Wire bytes received from peers.",
+            ),
+            traffic: register_traffic(registry),
+            compression_denied: unlabeled(
+                "helenus_internode_compression_denied_total",
+                "Internode connections that compress less well, for lack of memory.",
             ),
             expired_before_sending: dropped("expired_before_sending"),
             expired_before_handling: dropped("expired_before_handling"),
@@ -156,6 +195,11 @@ impl InternodeMetrics {
         if let Some(counter) = index.and_then(|index| self.dropped_verbs.get(index)) {
             counter.increment();
         }
+    }
+
+    /// Returns the bytes sent since startup, by rack and kind.
+    pub fn traffic(&self) -> Vec<RackTraffic> {
+        self.traffic.report()
     }
 
     /// Returns per-verb statistics since startup.

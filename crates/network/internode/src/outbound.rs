@@ -7,13 +7,15 @@ mod socket;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
+use helenus_platform::stripe::stripe;
+use helenus_telemetry::Counter;
 use parking_lot::Mutex;
 
 use super::Target;
@@ -30,6 +32,8 @@ use socket::CloseReason;
 
 /// Bytes charged per queued message in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 64;
+/// Each stripe of threads may hide this part of a queue's limit from the others.
+const QUEUE_BATCH_DIVISOR: usize = 1024;
 
 /// A message queued for sending.
 pub(super) struct OutgoingMessage {
@@ -82,6 +86,8 @@ struct OutboundState {
     waker: Option<Waker>,
     /// The task is blocked on the socket, so new messages need not wake it.
     is_blocked: bool,
+    /// A bit for each stripe of threads that has undertaken to [flush](OutboundConnection::flush).
+    flushing_stripes: u32,
     /// Set to make the task close the socket.
     abort_reason: Option<Arc<str>>,
     /// Reset by a stable connection.
@@ -113,11 +119,16 @@ pub(super) struct OutboundConnection {
     pub(super) channel: Channel,
     pub(super) shared: Arc<Shared>,
     /// The queued bytes of all connections to the peer on this channel, which share one limit.
-    pub(super) channel_bytes: Arc<AtomicUsize>,
-    /// Messages were queued without waking the connection task.
-    needs_flush: AtomicBool,
+    pub(super) channel_bytes: Arc<Counter>,
+    may_compress: bool,
     state: Mutex<OutboundState>,
     pub(super) counters: ConnectionCounters,
+}
+
+/// Whether a sender must arrange for [`OutboundConnection::flush`].
+pub(super) enum Flush {
+    Needless,
+    Due,
 }
 
 /// The reason a message was not enqueued.
@@ -131,8 +142,9 @@ impl OutboundConnection {
     pub(super) fn new(
         target: Target,
         channel: Channel,
+        may_compress: bool,
         shared: Arc<Shared>,
-        channel_bytes: Arc<AtomicUsize>,
+        channel_bytes: Arc<Counter>,
     ) -> Arc<Self> {
         let state = OutboundState {
             link: LinkState::Idle,
@@ -142,6 +154,7 @@ impl OutboundConnection {
             pending: PendingRequests::default(),
             waker: None,
             is_blocked: false,
+            flushing_stripes: 0,
             abort_reason: None,
             backoff: Backoff::new(shared.limits.backoff_min, shared.limits.backoff_max),
             retry_at: Duration::ZERO,
@@ -152,14 +165,13 @@ impl OutboundConnection {
             last_used_at: shared.now(),
         };
         let counters = ConnectionCounters::default();
-        let needs_flush = AtomicBool::new(false);
         let state = Mutex::new(state);
         Arc::new(OutboundConnection {
             target,
             channel,
             shared,
             channel_bytes,
-            needs_flush,
+            may_compress,
             state,
             counters,
         })
@@ -172,7 +184,7 @@ impl OutboundConnection {
         mut message: OutgoingMessage,
         reply_to: Option<ReplyTo>,
         defer_flush: bool,
-    ) -> Result<(), EnqueueError> {
+    ) -> Result<Flush, EnqueueError> {
         let now = self.shared.now();
         let mut state = self.state.lock();
         if matches!(state.link, LinkState::Removed) {
@@ -201,11 +213,15 @@ impl OutboundConnection {
             state.link = LinkState::Connecting;
             state.abort_reason = None;
         }
+        let mut flush = Flush::Needless;
         let waker = match (state.is_blocked, defer_flush) {
             (true, _) => None,
             (false, true) => {
-                self.needs_flush.store(true, Ordering::SeqCst);
-                self.shared.needs_flush.store(true, Ordering::SeqCst);
+                let bit = 1 << stripe();
+                if state.flushing_stripes & bit == 0 {
+                    state.flushing_stripes |= bit;
+                    flush = Flush::Due;
+                }
                 None
             }
             (false, false) => state.waker.take(),
@@ -214,7 +230,7 @@ impl OutboundConnection {
         if let Some(waker) = waker {
             waker.wake();
         }
-        if !had_deadlines {
+        if !had_deadlines && self.shared.is_sweep_idle.load(Ordering::SeqCst) {
             self.shared.sweep_signal.notify_all();
         }
         if should_connect {
@@ -225,30 +241,37 @@ impl OutboundConnection {
                 self.shared.tasks.spawn("internode", task);
             }
         }
-        Ok(())
+        Ok(flush)
     }
 
-    /// Wakes the connection task if deferred messages are queued.
+    /// Wakes the connection task if messages are still queued.
     pub(super) fn flush(&self) {
-        if self.needs_flush.swap(false, Ordering::SeqCst) {
-            let waker = self.state.lock().waker.take();
-            if let Some(waker) = waker {
-                waker.wake();
-            }
+        let mut state = self.state.lock();
+        state.flushing_stripes = 0;
+        let waker = if state.queue.is_empty() { None } else { state.waker.take() };
+        drop(state);
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 
     fn add_queued_bytes(&self, state: &mut OutboundState, bytes: usize) {
         state.queued_bytes += bytes;
-        self.channel_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.count_queued_bytes(bytes as i64);
     }
 
     fn subtract_queued_bytes(&self, state: &mut OutboundState, bytes: usize) {
         let bytes = bytes.min(state.queued_bytes);
-        state.queued_bytes -= bytes;
-        self.channel_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        if bytes > 0 {
+            state.queued_bytes -= bytes;
+            self.count_queued_bytes(-(bytes as i64));
+        }
+    }
+
+    fn count_queued_bytes(&self, delta: i64) {
+        let batch = (self.shared.limits.queue_bytes / QUEUE_BATCH_DIVISOR) as u64;
+        self.channel_bytes.add_batched(delta, batch);
+        self.shared.queued_bytes.add_batched(delta, batch);
     }
 
     fn check_admission(
@@ -274,9 +297,9 @@ impl OutboundConnection {
             });
         }
         let accounted_bytes = message.accounted_bytes();
-        let node_bytes = self.shared.queued_bytes.load(Ordering::Relaxed) + accounted_bytes;
+        let node_bytes = self.shared.queued_bytes.estimate() + accounted_bytes;
         let is_queue_empty = state.queued_bytes == 0;
-        let channel_bytes = self.channel_bytes.load(Ordering::Relaxed) + accounted_bytes;
+        let channel_bytes = self.channel_bytes.estimate() + accounted_bytes;
         if (channel_bytes > limits.queue_bytes && !is_queue_empty)
             || node_bytes > limits.node_queue_bytes
             || state.pending.len() >= limits.requests_max
@@ -289,12 +312,7 @@ impl OutboundConnection {
     }
 
     /// Adds `count` to the per-connection counter and the node-wide total.
-    fn increment_counters(
-        &self,
-        counter: &AtomicU64,
-        totals: &[Arc<helenus_telemetry::Counter>; 4],
-        count: u64,
-    ) {
+    fn increment_counters(&self, counter: &AtomicU64, totals: &[Arc<Counter>; 4], count: u64) {
         if count > 0 {
             counter.fetch_add(count, Ordering::Relaxed);
             if let Some(total) = totals.get(self.channel.index()) {

@@ -28,8 +28,14 @@ struct PeerRun {
 
 impl PeerRun {
     fn advance(&self, progress: DurableProgress) {
-        self.position.fetch_max(progress.position, Ordering::Relaxed);
-        self.epoch.fetch_max(progress.epoch, Ordering::Relaxed);
+        for (known, reported) in
+            [(&self.position, progress.position), (&self.epoch, progress.epoch)]
+        {
+            // All connections of a peer report the same values, and only the first need write them.
+            if known.load(Ordering::Relaxed) < reported {
+                known.fetch_max(reported, Ordering::Relaxed);
+            }
+        }
     }
 
     fn progress(&self) -> DurableProgress {

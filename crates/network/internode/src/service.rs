@@ -25,6 +25,7 @@ use super::request::{Call, Callback, Request, ResponseFuture};
 use super::rpc::{BASE_LEVEL, Payload, Ping, Rpc};
 use super::shared::Shared;
 use super::status::{self, ConnectionInfo};
+use super::traffic::Location;
 use super::verb::Verb;
 use super::{Platform, Target};
 
@@ -175,16 +176,23 @@ impl Internode {
         assert!(self.cluster_level.set(Box::new(level)).is_ok(), "the source is already set");
     }
 
-    /// Starts sending deferred requests. Very cheap if there are none.
+    /// Sets the function that returns the location of a member. Until then, only
+    /// [`CompressionScope::All`](crate::CompressionScope::All) makes this node offer compression.
+    ///
+    /// # Panics
+    ///
+    /// Panics if it is already set.
+    pub fn set_location_source(
+        &self,
+        locate: impl Fn(&HostId) -> Option<Location> + Send + Sync + 'static,
+    ) {
+        assert!(self.shared.locate.set(Box::new(locate)).is_ok(), "the source is already set");
+    }
+
+    /// Starts sending the requests that this thread has deferred. Very cheap if there are none.
+    #[inline]
     pub fn flush(&self) {
-        if self.shared.needs_flush.load(Ordering::Relaxed)
-            && self.shared.needs_flush.swap(false, Ordering::SeqCst)
-        {
-            let connections = self.shared.connections.read();
-            for connection in connections.values() {
-                connection.flush();
-            }
-        }
+        self.shared.flush();
     }
 
     /// Returns the deadline `timeout` from now.
@@ -276,7 +284,7 @@ impl Internode {
 
     /// Returns the bytes queued on all outbound connections.
     pub fn queued_bytes(&self) -> usize {
-        self.shared.queued_bytes.load(Ordering::Relaxed)
+        self.shared.queued_bytes.level()
     }
 
     /// Returns the configured limits.
@@ -309,8 +317,8 @@ impl Drop for Internode {
     fn drop(&mut self) {
         self.stop();
         // Break the reference cycle between the connections and the shared state.
-        let connections = &self.shared.connections;
-        std::mem::take(&mut *connections.write());
+        self.shared.connections.store(Arc::default());
+        self.shared.flush_all();
     }
 }
 
@@ -325,15 +333,18 @@ async fn sweep(shared: &Arc<Shared>) {
         let was_paused = now.saturating_sub(swept_at) > shared.limits.probe_interval;
         swept_at = now;
         let mut has_deadlines = false;
-        for connection in shared.outbound_connections() {
-            // The task that deferred a message may have died before flushing.
-            connection.flush();
+        // A sender whose connection has been swept already sees this.
+        shared.is_sweep_idle.store(true, Ordering::SeqCst);
+        // The task that deferred a message may have died before flushing.
+        shared.flush_all();
+        for connection in shared.connections.load_full().values() {
             has_deadlines |= connection.sweep(now, was_paused, &mut expired);
             for request in expired.drain(..) {
                 connection.respond(request, Err(RequestError::Timeout));
             }
         }
         if has_deadlines {
+            shared.is_sweep_idle.store(false, Ordering::SeqCst);
             shared.runtime.sleep(interval).await;
         } else {
             shared.sweep_signal.changed_since(version).await;

@@ -1,9 +1,10 @@
 //! State shared by all internode connections of a node.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
 use helenus_platform::collections::SortedMap;
@@ -12,18 +13,23 @@ use helenus_platform::net::Network;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime, Supervisor};
 use helenus_platform::signal::Signal;
-use helenus_telemetry::{LogRateLimiter, Span, SpanContext, SpanKind};
-use parking_lot::{Mutex, RwLock};
+use helenus_platform::stripe::Striped;
+use helenus_telemetry::{Counter, LogRateLimiter, Span, SpanContext, SpanKind};
+use parking_lot::Mutex;
 
 use super::admission::Admission;
+use super::compression::{
+    Codecs, Compression, CompressionScope, STREAM_MEMORY_BYTES, stream_bytes_max,
+};
 use super::error::RequestError;
 use super::handshake::{Hello, NodeIdentity, SUPPORTED_VERSIONS};
 use super::limits::Limits;
 use super::metrics::InternodeMetrics;
-use super::outbound::{EnqueueError, OutboundConnection, OutgoingMessage, ReplyTo};
+use super::outbound::{EnqueueError, Flush, OutboundConnection, OutgoingMessage, ReplyTo};
 use super::progress::ProgressTracker;
 use super::registry::InboundRegistry;
 use super::request::{Request, ResponseFuture, ResponseSlot, TracedCallback};
+use super::traffic::Location;
 use super::verb::{Channel, Verb};
 use super::{Platform, Target};
 
@@ -32,6 +38,33 @@ const EVICTION_THRESHOLD: usize = 64;
 
 /// A channel, an index among its connections, and the peer, which is the slowest to compare.
 type ConnectionKey = (Channel, usize, Target);
+
+/// The index of the large channel's connection for urgent verbs.
+const URGENT_LARGE_INDEX: usize = 1;
+
+type Locate = Box<dyn Fn(&HostId) -> Option<Location> + Send + Sync>;
+
+/// The connections on which one stripe of threads has queued messages without waking their tasks.
+#[derive(Default)]
+struct Unflushed {
+    /// Written under the lock.
+    is_nonempty: AtomicBool,
+    connections: Mutex<Vec<Arc<OutboundConnection>>>,
+}
+
+impl Unflushed {
+    #[inline]
+    fn flush(&self) {
+        if !self.is_nonempty.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut connections = self.connections.lock();
+        self.is_nonempty.store(false, Ordering::Relaxed);
+        for connection in connections.drain(..) {
+            connection.flush();
+        }
+    }
+}
 
 pub(super) struct Shared {
     pub(super) network: Arc<dyn Network>,
@@ -47,13 +80,18 @@ pub(super) struct Shared {
     pub(super) progress: ProgressTracker,
     pub(super) limits: Limits,
     pub(super) metrics: Arc<InternodeMetrics>,
-    pub(super) connections: RwLock<SortedMap<ConnectionKey, Arc<OutboundConnection>>>,
+    pub(super) connections: ArcSwap<SortedMap<ConnectionKey, Arc<OutboundConnection>>>,
+    /// Held while `connections` is replaced.
+    connections_lock: Mutex<()>,
     /// Bytes in all queues.
-    pub(super) queued_bytes: AtomicUsize,
-    /// Set when a connection has queued messages without waking its task.
-    pub(super) needs_flush: AtomicBool,
-    /// Wakes the sweep task when a connection gets its first deadline.
+    pub(super) queued_bytes: Counter,
+    unflushed: Striped<Unflushed>,
+    /// Whether the sweep task may be about to wait for `sweep_signal`.
+    pub(super) is_sweep_idle: AtomicBool,
+    /// Wakes the idle sweep task when a connection gets its first deadline.
     pub(super) sweep_signal: Signal,
+    pub(super) locate: OnceLock<Locate>,
+    compression_memory: Arc<MemoryPool>,
     pub(super) registry: Arc<InboundRegistry>,
     pub(super) receive_memory: Arc<MemoryPool>,
     pub(super) tasks: Supervisor,
@@ -69,7 +107,8 @@ impl Shared {
     ) -> Self {
         let Platform { network, runtime, clock, random } = platform;
         // The pool must fit the largest frame, which would otherwise wait forever.
-        let frame_bytes_max = 2 * super::frame::body_bytes_max(limits.message_bytes_max) + 64;
+        let body_bytes_max = super::frame::body_bytes_max(limits.message_bytes_max);
+        let frame_bytes_max = stream_bytes_max(body_bytes_max) + body_bytes_max + 64;
         Shared {
             instance: random.next_u64(),
             network,
@@ -82,11 +121,15 @@ impl Shared {
             receive_memory: MemoryPool::new(limits.receive_bytes.max(frame_bytes_max)),
             admission: Admission::default(),
             progress: ProgressTracker::default(),
+            compression_memory: MemoryPool::new(limits.compression_bytes),
             limits,
             metrics,
-            connections: RwLock::default(),
-            queued_bytes: AtomicUsize::new(0),
-            needs_flush: AtomicBool::new(false),
+            connections: ArcSwap::default(),
+            connections_lock: Mutex::new(()),
+            queued_bytes: Counter::default(),
+            unflushed: Striped::default(),
+            is_sweep_idle: AtomicBool::new(true),
+            locate: OnceLock::new(),
             sweep_signal: Signal::new(),
             registry: Arc::default(),
             log_limiter: LogRateLimiter::default(),
@@ -126,20 +169,56 @@ impl Shared {
         self.is_member.load(Ordering::Relaxed)
     }
 
-    pub(super) fn hello(&self, expected_host_id: Option<HostId>, channel: Channel) -> Hello {
+    /// Returns the location of a member.
+    pub(super) fn locate(&self, host: &HostId) -> Option<Location> {
+        self.locate.get()?(host)
+    }
+
+    /// Returns what this node offers to `peer` or, if that has `offered` something, accepts.
+    pub(super) fn compression_for(
+        &self,
+        peer: Option<HostId>,
+        offered: Option<Codecs>,
+    ) -> Compression {
+        let scope = self.limits.compression;
+        let locate = |host: Option<HostId>| self.locate(&host?);
+        let is_included = match (locate(Some(self.identity().host_id)), locate(peer)) {
+            (Some(local), Some(peer)) => scope.includes(&local, &peer),
+            // An initiator may have later metadata.
+            _ if offered.is_some() => scope != CompressionScope::None,
+            _ => scope == CompressionScope::All,
+        };
+        let mut compression = Compression::default();
+        if is_included {
+            compression.codecs = offered.unwrap_or(Codecs { lz4: true, zstd: true });
+        }
+        if compression.codecs.zstd {
+            compression.memory = self.compression_memory.try_acquire(STREAM_MEMORY_BYTES);
+            compression.codecs.zstd = compression.memory.is_some();
+            self.metrics.compression_denied.add(u64::from(!compression.codecs.zstd));
+        }
+        compression
+    }
+
+    pub(super) fn hello(
+        &self,
+        expected_host_id: Option<HostId>,
+        channel: Channel,
+        codecs: Codecs,
+    ) -> Hello {
         Hello {
             versions: SUPPORTED_VERSIONS,
             identity: self.identity(),
             instance: self.instance,
             expected_host_id,
             channel: channel as u8,
-            lz4: self.limits.compression,
+            codecs,
             cluster_name_crc: self.admission.cluster_name_crc(),
             nonce: None,
         }
     }
 
-    /// Enqueues a message on its connection. If `defer_flush` is set, the caller must flush.
+    /// Enqueues a message on its connection. If `defer_flush` is set, the calling thread must flush.
     pub(super) fn enqueue(
         self: &Arc<Self>,
         target: &Target,
@@ -162,11 +241,32 @@ impl Shared {
         let queued_at = Duration::ZERO;
         let mut message =
             OutgoingMessage { verb, payload, deadline, trace, id, forward_to, queued_at };
+        let index = match channel {
+            Channel::Normal => token as usize % self.limits.connections_per_peer,
+            Channel::Large if verb.channel() == Channel::Urgent => URGENT_LARGE_INDEX,
+            _ => 0,
+        };
+        let key = (channel, index, *target);
         loop {
-            match self.connection(*target, channel, token).send(message, reply_to, defer_flush) {
-                Ok(()) => return Ok(()),
+            let connections = self.connections.load();
+            let Some(connection) = connections.get(&key) else {
+                self.add_connection(key);
+                continue;
+            };
+            match connection.send(message, reply_to, defer_flush) {
+                Ok(Flush::Needless) => return Ok(()),
+                Ok(Flush::Due) => {
+                    let unflushed = self.unflushed.local();
+                    let mut list = unflushed.connections.lock();
+                    unflushed.is_nonempty.store(true, Ordering::Relaxed);
+                    list.push(connection.clone());
+                    return Ok(());
+                }
                 Err(EnqueueError::Error(error)) => return Err(error),
-                Err(EnqueueError::Removed(returned)) => (message, reply_to) = *returned,
+                Err(EnqueueError::Removed(returned)) => {
+                    (message, reply_to) = *returned;
+                    self.add_connection(key);
+                }
             }
         }
     }
@@ -188,35 +288,47 @@ impl Shared {
         }
     }
 
-    fn connection(
-        self: &Arc<Self>,
-        target: Target,
-        channel: Channel,
-        token: i64,
-    ) -> Arc<OutboundConnection> {
-        let count = self.limits.connection_count(channel);
-        let key = (channel, token as usize % count, target);
-        let connections = &self.connections;
-        if let Some(connection) = connections.read().get(&key) {
-            return connection.clone();
+    /// Creates the connection with this key, unless it exists.
+    #[cold]
+    fn add_connection(self: &Arc<Self>, key: ConnectionKey) {
+        let _guard = self.connections_lock.lock();
+        let current = self.connections.load_full();
+        if current.contains_key(&key) {
+            return;
         }
-        let mut connections = connections.write();
+        let mut connections = SortedMap::clone(&current);
         if connections.len() >= EVICTION_THRESHOLD {
             let cutoff = self.now().saturating_sub(self.limits.idle_timeout);
             connections.retain(|_, connection| !connection.try_remove(cutoff));
         }
-        if let Some(connection) = connections.get(&key) {
-            return connection.clone();
-        }
-        let sibling = (0..count).find_map(|index| connections.get(&(channel, index, target)));
+        let (channel, index, target) = key;
+        let mut siblings = 0..self.limits.connection_count(channel);
+        let sibling = siblings.find_map(|index| connections.get(&(channel, index, target)));
         let channel_bytes = sibling.map_or_else(Arc::default, |other| other.channel_bytes.clone());
-        let connection = OutboundConnection::new(target, channel, self.clone(), channel_bytes);
-        connections.insert(key, connection.clone());
-        connection
+        // The metadata log has password hashes beside names that any client may choose.
+        let is_urgent =
+            channel == Channel::Urgent || (channel, index) == (Channel::Large, URGENT_LARGE_INDEX);
+        let connection =
+            OutboundConnection::new(target, channel, !is_urgent, self.clone(), channel_bytes);
+        connections.insert(key, connection);
+        self.connections.store(Arc::new(connections));
+    }
+
+    /// Wakes the connections on which the calling thread has deferred messages.
+    #[inline]
+    pub(super) fn flush(&self) {
+        self.unflushed.local().flush();
+    }
+
+    /// Does so for all threads.
+    pub(super) fn flush_all(&self) {
+        for unflushed in self.unflushed.iter() {
+            unflushed.flush();
+        }
     }
 
     pub(super) fn outbound_connections(&self) -> Vec<Arc<OutboundConnection>> {
-        self.connections.read().values().cloned().collect()
+        self.connections.load().values().cloned().collect()
     }
 
     /// Rate-limits log messages that peers can trigger. Returns the number suppressed since the

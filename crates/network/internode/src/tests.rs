@@ -5,6 +5,7 @@ mod bad_input;
 mod deadlines;
 mod held_responses;
 mod messaging;
+mod racks;
 mod reconnect;
 mod tcp;
 mod typed;

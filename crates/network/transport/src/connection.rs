@@ -398,8 +398,9 @@ impl Connection {
 
     /// Accepts the response of a deferred request.
     pub(super) fn complete(&mut self, request: CompletedRequest) {
-        let CompletedRequest { response, timing, restart } = request;
+        let CompletedRequest { response, timing, restart, has_panicked } = request;
         self.in_flight.remove(1, &self.services.metrics);
+        self.services.metrics.panics.add(has_panicked.into());
         self.now = self.services.clock.monotonic();
         if let Some(saved) = restart {
             return self.queue_expensive(*saved);

@@ -11,7 +11,8 @@
 //! progress, and a busy one touches it rarely. While the pool is exhausted, a connection that needs
 //! more memory waits or receives OVERLOADED, unless it needs little: a quarter of the base allowances
 //! doubles as a reserve, so that heavy clients cannot fail the pages of light ones. The total can exceed
-//! the limit by that quarter, but only if nearly all allowed connections are open.
+//! the limit by that quarter, but only if nearly all allowed connections are open. A connection's small
+//! deferred responses have a base allowance and increments of their own.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,6 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use cql_lite::wire::{ErrorBody, ErrorKind};
 use helenus_platform::memory::{MemoryPermit, MemoryPool};
 use helenus_platform::meter::ClientAccount;
+use parking_lot::Mutex;
 
 use super::limits::Limits;
 use crate::config::CONNECTION_BYTES;
@@ -104,6 +106,8 @@ pub struct ResponseMemory {
     client: Arc<ClientAccount>,
     bytes: AtomicUsize,
     bytes_max: usize,
+    /// The bytes of the reservations that have no permit, and what covers them.
+    small: Mutex<(usize, ConnectionReservation)>,
     /// Whether the last large response was rejected.
     was_last_rejected: AtomicBool,
     /// Whether a response was rejected since the connection last checked.
@@ -114,6 +118,7 @@ impl ResponseMemory {
     pub(super) fn new(memory: Arc<MemoryPool>, bytes_max: usize) -> Arc<Self> {
         Arc::new(ResponseMemory {
             client: ClientAccount::new(memory.clone()),
+            small: Mutex::new((0, ConnectionReservation::new(&memory))),
             memory,
             bytes: AtomicUsize::new(0),
             bytes_max,
@@ -154,7 +159,17 @@ impl ResponseMemory {
 
     /// Returns an empty reservation for a new response.
     pub fn reserve(self: &Arc<Self>) -> ResponseReservation {
-        ResponseReservation { account: self.clone(), permit: self.memory.empty_permit(), bytes: 0 }
+        ResponseReservation { account: self.clone(), permit: None, total: 0, bytes: 0 }
+    }
+
+    /// Replaces a small reservation of `before` bytes with one of `after`, even beyond the limit.
+    fn resize_small(&self, before: usize, after: usize) {
+        if before != after {
+            let (bytes, reservation) = &mut *self.small.lock();
+            *bytes = *bytes + after - before;
+            reservation.force_grow(*bytes);
+            reservation.shrink(*bytes);
+        }
     }
 }
 
@@ -162,8 +177,10 @@ impl ResponseMemory {
 #[derive(Debug)]
 pub struct ResponseReservation {
     account: Arc<ResponseMemory>,
-    /// Covers `bytes` and the working memory; see [`Self::try_resize_working`].
-    permit: MemoryPermit,
+    /// Covers `total`, once the response or its working memory has been large.
+    permit: Option<MemoryPermit>,
+    /// The sum of `bytes` and the working memory; see [`Self::try_resize_working`].
+    total: usize,
     /// The size of the response.
     bytes: usize,
 }
@@ -178,21 +195,20 @@ impl ResponseReservation {
         if additional == 0 {
             return true;
         }
-        let account = &*self.account;
-        let total = self.permit.bytes() + additional;
-        let connection_bytes = account.bytes.load(Ordering::Relaxed) + additional;
+        let total = self.total + additional;
+        let connection_bytes = self.account.bytes.load(Ordering::Relaxed) + additional;
         let is_only_response = connection_bytes == bytes;
-        if bytes <= SMALL_RESPONSE_BYTES {
-            self.permit.force_grow(total);
-        } else if (connection_bytes <= account.bytes_max || is_only_response)
-            && try_grow_permit(&mut self.permit, total, connection_bytes)
-        {
-            account.set_last_rejected(false);
-        } else {
-            account.record_rejection();
-            return false;
+        if bytes > SMALL_RESPONSE_BYTES {
+            if connection_bytes > self.account.bytes_max && !is_only_response
+                || !try_grow_permit(self.permit(), total, connection_bytes)
+            {
+                self.account.record_rejection();
+                return false;
+            }
+            self.account.set_last_rejected(false);
         }
-        account.bytes.fetch_add(additional, Ordering::Relaxed);
+        self.set_total(total);
+        self.account.bytes.fetch_add(additional, Ordering::Relaxed);
         self.bytes += additional;
         true
     }
@@ -202,14 +218,33 @@ impl ResponseReservation {
     #[must_use]
     pub fn try_resize_working(&mut self, bytes: usize) -> bool {
         let total = self.bytes + bytes;
-        if bytes <= SMALL_RESPONSE_BYTES {
-            self.permit.force_grow(total);
-        } else if !self.permit.try_grow(total) {
+        if bytes > SMALL_RESPONSE_BYTES && !self.permit().try_grow(total) {
             self.account.record_rejection();
             return false;
         }
-        self.permit.shrink(total);
+        self.set_total(total);
         true
+    }
+
+    fn permit(&mut self) -> &mut MemoryPermit {
+        self.permit.get_or_insert_with(|| {
+            self.account.resize_small(self.total, 0);
+            let mut permit = self.account.memory.empty_permit();
+            permit.force_grow(self.total);
+            permit
+        })
+    }
+
+    /// Resizes the reservation, even beyond the limit.
+    fn set_total(&mut self, total: usize) {
+        match &mut self.permit {
+            Some(permit) => {
+                permit.force_grow(total);
+                permit.shrink(total);
+            }
+            None => self.account.resize_small(self.total, total),
+        }
+        self.total = total;
     }
 
     /// Returns whether the response is large while memory is low, and its client too heavy for the
@@ -238,7 +273,7 @@ impl ResponseReservation {
         let excess = self.bytes.saturating_sub(bytes);
         if excess > 0 {
             self.account.bytes.fetch_sub(excess, Ordering::Relaxed);
-            self.permit.shrink(self.permit.bytes() - excess);
+            self.set_total(self.total - excess);
             self.bytes -= excess;
         }
     }
@@ -246,7 +281,8 @@ impl ResponseReservation {
 
 impl Drop for ResponseReservation {
     fn drop(&mut self) {
-        self.shrink(0);
+        self.account.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.set_total(0);
     }
 }
 
@@ -280,6 +316,22 @@ mod tests {
         assert!(!page.cannot_be_satisfied());
         assert!(ConnectionReservation::new(&memory).try_grow(1 << 20));
         assert!(!page.try_grow(3 << 20));
+    }
+
+    #[test]
+    fn many_small_responses_count_toward_the_pool() {
+        let memory = memory();
+        let account = ResponseMemory::new(memory.clone(), usize::MAX);
+        let mut responses = Vec::new();
+        for bytes in (0..2 * BASE_BYTES).step_by(SMALL_RESPONSE_BYTES) {
+            assert_eq!(memory.reserved() > 0, bytes > BASE_BYTES);
+            let mut response = account.reserve();
+            assert!(response.try_grow(SMALL_RESPONSE_BYTES));
+            responses.push(response);
+        }
+        assert!(responses[0].try_resize_working(2 * SMALL_RESPONSE_BYTES));
+        drop(responses);
+        assert_eq!(memory.reserved(), 0);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::{Wake, Waker};
 
 use helenus_platform::cpu_shares::{CpuShares, Demand, LevelId, Ticket};
+use helenus_platform::stripe::LocalArc;
 use parking_lot::Mutex;
 
 /// The share of one connection. It exists only while the cluster has service levels.
@@ -17,7 +18,7 @@ pub(super) struct ConnectionShare {
 
 /// A waker that counts its task as demand from each wake-up, since the executor hides its queue.
 pub(super) struct TaskDemand {
-    pub(super) shares: Arc<CpuShares>,
+    pub(super) shares: LocalArc<CpuShares>,
     pub(super) level: LevelId,
     threads: usize,
     state: Mutex<TaskState>,
@@ -35,7 +36,7 @@ struct TaskState {
 
 impl ConnectionShare {
     pub(super) fn new(
-        shares: Arc<CpuShares>,
+        shares: LocalArc<CpuShares>,
         version: u64,
         level: LevelId,
         threads: usize,
@@ -67,7 +68,7 @@ impl Drop for ConnectionShare {
 impl TaskDemand {
     /// Returns the demand of one task of the connection.
     pub(super) fn demand(&self) -> Demand {
-        self.shares.demand(self.level, self.threads)
+        Demand::new(self.shares.clone(), self.level, self.threads)
     }
 
     /// Returns the waker to use in place of the executor's.

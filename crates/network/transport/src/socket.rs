@@ -6,8 +6,7 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -18,6 +17,7 @@ use helenus_platform::net::Stream;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::WaiterSlot;
 use helenus_platform::stretch;
+use helenus_platform::stripe::LocalArc;
 
 use super::connection::{
     CompletedRequest, Connection, DeferredRequest, ExpensiveRequest, OffloadedBatch, ReadCapacity,
@@ -47,8 +47,6 @@ pub(super) struct ConnectionTask {
     disconnect_timer: Option<BoxFuture<'static, ()>>,
     server_tasks: Supervisor,
     stop_slot: WaiterSlot,
-    /// The waker registered with the server's stop flag.
-    stop_waker: Option<Waker>,
     /// Set until STARTUP and login complete.
     startup_timer: Option<BoxFuture<'static, ()>>,
     /// Set while the connection holds buffers.
@@ -57,7 +55,7 @@ pub(super) struct ConnectionTask {
     backoff_timer: Option<(BoxFuture<'static, ()>, Duration)>,
     /// Whether a limit has paused request processing.
     is_paused: bool,
-    cpu_shares: Option<Arc<CpuShares>>,
+    cpu_shares: Option<LocalArc<CpuShares>>,
     share: Option<ConnectionShare>,
 }
 
@@ -85,7 +83,7 @@ impl ConnectionTask {
         let startup_timer =
             Some(server_tasks.runtime().sleep(connection.limits().config.startup_timeout));
         ConnectionTask {
-            cpu_shares: connection.cpu_shares(),
+            cpu_shares: connection.cpu_shares().map(LocalArc::from),
             share: None,
             stream,
             connection,
@@ -96,7 +94,6 @@ impl ConnectionTask {
             disconnect_timer: None,
             server_tasks,
             stop_slot: WaiterSlot::default(),
-            stop_waker: None,
             startup_timer,
             idle_check: None,
             backoff_timer: None,
@@ -117,14 +114,7 @@ impl ConnectionTask {
                 ));
             }
         }
-        // The flag is triggered only once, so a registered waker stays registered until then.
-        let is_registered = self.stop_waker.as_ref().is_some_and(|w| w.will_wake(context.waker()));
-        if !is_registered {
-            self.stop_waker = Some(context.waker().clone());
-        }
-        if is_registered && !self.server_tasks.is_stopping() {
-            // Fast path: avoids taking the lock.
-        } else if self.server_tasks.stop_flag().poll(&mut self.stop_slot, context.waker()) {
+        if self.server_tasks.stop_flag().poll(&mut self.stop_slot, context.waker()) {
             self.connection.drain();
         }
         self.poll_deferred(context);
@@ -315,7 +305,7 @@ impl ConnectionTask {
     #[inline(never)]
     fn poll_in_level(
         &mut self,
-        shares: Arc<CpuShares>,
+        shares: LocalArc<CpuShares>,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         let version = shares.version();

@@ -313,7 +313,7 @@ impl Paxos {
             "a timestamp is assigned under the locks that exclude votes"
         );
         let store = &self.store;
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let mut floor = Ballot::NONE;
         for partition in partitions {
             let bounds = store.bounds_at(&state, partition.keyspace, partition.key.token);

@@ -22,6 +22,7 @@ use helenus_coordinator::Partition;
 use helenus_internode::{Call, Encoded, Failure, RequestError};
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
+use helenus_platform::stripe::LocalArc;
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::{ReplicaError, WriteSpace};
@@ -90,7 +91,7 @@ pub(super) enum RoundError {
 /// The acceptors of one partition under one cluster state.
 pub(super) struct Electorate {
     pub(super) state: Arc<ClusterState>,
-    pub(super) placement: Arc<Placement>,
+    pub(super) placement: LocalArc<Placement>,
     /// The replicas that count toward `block_for`.
     pub(super) replicas: Arc<Replicas>,
     /// SERIAL or LOCAL_SERIAL.
@@ -145,7 +146,7 @@ impl Paxos {
         requested: Consistency,
     ) -> Consistency {
         if requested == Consistency::LocalSerial
-            && self.metadata.state().transaction_state(partition.table).is_some()
+            && self.metadata.borrow_state().transaction_state(partition.table).is_some()
         {
             return Consistency::Serial;
         }
@@ -177,7 +178,7 @@ impl Electorate {
         let token = partition.key.token.0;
         let previous = previous_groups(&placement, token, consistency, ends_transition);
         if ends_transition {
-            placement = placement.after_transition().clone();
+            placement = placement.after_transition().clone().into();
         }
         let replicas = placement.replicas(token).clone();
         let (mut voters, block_for) =

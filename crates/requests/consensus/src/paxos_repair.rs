@@ -39,6 +39,7 @@ use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::wait_for;
+use helenus_platform::stripe::LocalArc;
 use helenus_replica::{ClusterContext, ReplicaError, failure, paxos_table};
 use helenus_request::error::ErrorKind;
 use helenus_storage::JobKind;
@@ -321,7 +322,7 @@ fn is_stable(placement: &Placement, token: Token, absent: &SortedSet<HostId>) ->
 /// A keyspace that a [`Session`] repairs.
 struct Target {
     bound: Ballot,
-    placement: Arc<Placement>,
+    placement: LocalArc<Placement>,
     /// The tokens whose bound is still lower.
     unrepaired: TokenRanges,
     /// Those of them whose quorums the participants intersect. It only shrinks, so that it stays

@@ -90,7 +90,7 @@ impl Paxos {
         let partitions = command.partitions.keys().iter();
         let mut partitions: Vec<Partition> =
             partitions.map(|key| Partition { keyspace, table, key: key.clone() }).collect();
-        let is_transactional = self.metadata.state().are_transactions_enabled(table);
+        let is_transactional = self.metadata.borrow_state().are_transactions_enabled(table);
         let wants_snapshot =
             is_transactional && partitions.len() > 1 && params.resume_point.is_none();
         // A transaction that skips Paxos holds these locks until all its writes are readable.

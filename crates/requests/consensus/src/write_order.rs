@@ -30,7 +30,7 @@ impl Paxos {
     pub(crate) fn earliest_timestamp(&self, client_timestamp: Option<i64>) -> i64 {
         let now = self.clock.wall_micros();
         let recent = now.saturating_sub(CLIENT_TIMESTAMP_AGE_MAX_MICROS)..now;
-        let is_single_node = || self.metadata.state().members.active().count() == 1;
+        let is_single_node = || self.metadata.borrow_state().members.active().count() == 1;
         match client_timestamp {
             Some(timestamp) if recent.contains(&timestamp) && is_single_node() => timestamp,
             _ => now,

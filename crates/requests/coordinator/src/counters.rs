@@ -51,7 +51,7 @@ impl Coordinator {
     ///
     /// Fails if the keyspace has been dropped.
     pub fn is_counter_leader(&self, mutation: &MutationRef<'_>) -> Result<bool> {
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let placement = self.locator.placement(&state, mutation.keyspace())?;
         let natural = &placement.replicas(mutation.key().token.0).natural;
         let is_replica =

@@ -118,6 +118,8 @@ pub struct ReadReplica {
     pub target: Target,
     /// Whether the replica is this node.
     pub is_self: bool,
+    /// See [`ReplicaNode::is_near`].
+    pub is_near: bool,
     /// Only replicas of the same group can replace each other. At EACH_QUORUM each data center is a
     /// group, and otherwise there is only group 0.
     pub group: usize,
@@ -125,7 +127,8 @@ pub struct ReadReplica {
 
 impl From<&ReplicaNode> for ReadReplica {
     fn from(node: &ReplicaNode) -> ReadReplica {
-        ReadReplica { host_id: node.host_id, target: node.target, is_self: node.is_self, group: 0 }
+        let ReplicaNode { host_id, target, is_self, is_near, .. } = *node;
+        ReadReplica { host_id, target, is_self, is_near, group: 0 }
     }
 }
 

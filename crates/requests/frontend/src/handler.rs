@@ -35,6 +35,7 @@ use helenus_platform::pool::ClientId;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::Signal;
 use helenus_platform::stretch;
+use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_query::{
     Authorizer, Deferred, Execution, Prepared, Request, Services, prepare as prepare_statement,
 };
@@ -81,11 +82,13 @@ const LOOKUP_COST: usize = 200;
 /// Executes the CQL requests of a node's clients. Clones share the same state.
 #[derive(Clone)]
 pub struct RequestHandler {
-    shared: Arc<Shared>,
+    shared: LocalArc<Shared>,
+    /// Provides each deferred request with a handler, in which this is `None`.
+    striped: Option<Arc<StripedArc<Shared>>>,
 }
 
 struct Shared {
-    services: Arc<Services>,
+    services: StripedArc<Services>,
     workers: Arc<Workers>,
     status: ServingStatus,
     state: RequestState,
@@ -140,7 +143,7 @@ impl Handler for RequestHandler {
             Ok(prepared) => {
                 let params =
                     StatementParams { options: &query.options, keyspace, metadata_id: None };
-                self.start_statement(context, &Arc::new(prepared), params, &meter, out)
+                self.start_statement(context, &LocalArc::new(prepared), params, &meter, out)
             }
             Err(error) => self.reject_or_restart(context, out, error),
         }
@@ -217,9 +220,9 @@ impl Handler for RequestHandler {
                 StatementSource::Prepared(id) => {
                     self.lookup_statement(context.client, id, false, &meter)
                 }
-                StatementSource::Text(text) => {
-                    self.plan(context.client, &schema, keyspace, text, None, &meter).map(Arc::new)
-                }
+                StatementSource::Text(text) => self
+                    .plan(context.client, &schema, keyspace, text, None, &meter)
+                    .map(LocalArc::new),
             };
             match prepared {
                 Ok(prepared) => statements.push((prepared, statement.values)),
@@ -378,7 +381,7 @@ impl RequestHandler {
     ) -> RequestHandler {
         let shared = Shared {
             workers: services.workers.clone(),
-            services,
+            services: services.into(),
             status,
             state,
             admin: OnceLock::new(),
@@ -388,7 +391,14 @@ impl RequestHandler {
             slow_query_log_limiter: LogRateLimiter::default(),
             failure_log_limiter: LogRateLimiter::default(),
         };
-        RequestHandler { shared: Arc::new(shared) }
+        let striped = StripedArc::new(shared);
+        RequestHandler { shared: striped.local().clone(), striped: Some(Arc::new(striped)) }
+    }
+
+    /// Like `clone`, but touches no reference count that all threads share.
+    fn clone_locally(&self) -> RequestHandler {
+        let shared = self.striped.as_ref().map_or(&self.shared, |striped| striped.local());
+        RequestHandler { shared: shared.clone(), striped: None }
     }
 
     /// Makes `admin` serve the admin requests of clients. Call it once.
@@ -400,7 +410,7 @@ impl RequestHandler {
     fn start_statement(
         &self,
         context: &mut ConnectionContext<'_>,
-        prepared: &Arc<Prepared>,
+        prepared: &LocalArc<Prepared>,
         params: StatementParams<'_>,
         meter: &Meter,
         out: &mut ResponseWriter<'_>,
@@ -411,7 +421,8 @@ impl RequestHandler {
         context.operation_type = prepared.operation_type();
         context.tables = prepared.tables();
         let StatementParams { options, keyspace, metadata_id } = params;
-        context.observation.statement = self.statement_stats(prepared).cloned();
+        context.observation.statement =
+            self.statement_stats(prepared).map(|stats| stats.local().clone());
         self.trace_statement(context, prepared, options);
         let is_long = options.paging_state.is_some() && options.page_size >= Some(LONG_PAGE_ROWS);
         let summary =
@@ -575,11 +586,12 @@ impl RequestHandler {
             let origin = (connection.client.address, connection.stream);
             self.shared.state.running.register(origin, prepared.clone(), rest_of_batch.len(), now)
         });
-        let handler = self.clone();
+        let handler = self.clone_locally();
         let is_large = memory.as_ref().is_some_and(|memory| memory.bytes() >= LARGE_PLAN_BYTES);
         let mut future: BoxFuture<'static, _> = Box::pin(async move {
             // `pending` is borrowed, because passing it by value would store it twice in this future.
-            let result = deferred.complete(handler.services(), &context, &mut pending).await;
+            let services = handler.shared.services.local();
+            let result = deferred.complete(services, &context, &mut pending).await;
             drop(memory);
             let response = handler.finish_deferred(result, pending, audit);
             if let Some(timer) = &timer {
@@ -608,7 +620,7 @@ impl RequestHandler {
         id: &[u8],
         skip_metadata: bool,
         meter: &Meter,
-    ) -> Result<Arc<Prepared>> {
+    ) -> Result<LocalArc<Prepared>> {
         let (key, digest) = id.split_first_chunk().ok_or_else(|| unprepared(id))?;
         let cached = self.shared.state.statements.get(key, &client.identity);
         let mut cached = cached.ok_or_else(|| unprepared(id))?;
@@ -746,9 +758,9 @@ struct StatementParams<'a> {
 /// Identifies a request for diagnostics.
 #[derive(Clone, Copy)]
 struct RequestSummary<'a> {
-    prepared: &'a Arc<Prepared>,
+    prepared: &'a LocalArc<Prepared>,
     /// The further statements in the same batch.
-    rest_of_batch: &'a [(Arc<Prepared>, Values<'a>)],
+    rest_of_batch: &'a [(LocalArc<Prepared>, Values<'a>)],
     values: &'a Values<'a>,
     /// Whether this continues a paged read with a large page size.
     is_long: bool,

@@ -1,12 +1,12 @@
 //! Statements that leave the fast path, and the `async` code that completes them.
 
-use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ResponseCounts, ResponseWriter};
 use helenus_consensus::PendingCas;
 use helenus_coordinator::{CounterUpdate, PendingUpdate, ReplicatedWrite, WriteStart};
+use helenus_platform::stripe::LocalArc;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_storage::ReadStatus;
@@ -121,7 +121,7 @@ impl Deferred {
     /// Returns the statement's error. The caller must replace the response body with it.
     pub async fn complete(
         self,
-        services: &Arc<Services>,
+        services: &LocalArc<Services>,
         context: &RequestContext,
         output: &mut impl DeferredOutput,
     ) -> Result<Option<LogPosition>> {
@@ -203,7 +203,7 @@ impl TimedRequest {
         &self,
         select: Box<SelectExecution>,
         status: Poll<ReadStatus>,
-        services: &Arc<Services>,
+        services: &LocalArc<Services>,
         output: &mut impl DeferredOutput,
     ) -> Result<Option<LogPosition>> {
         let remaining = self.context.deadline.saturating_sub(services.clock.monotonic());

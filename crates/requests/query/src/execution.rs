@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{BatchKind, Consistency, QueryOptions, ResponseWriter, Values};
+use helenus_platform::stripe::LocalArc;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 use helenus_storage::Budget;
@@ -125,7 +126,7 @@ pub(crate) fn execute_plan(
 pub fn execute_batch(
     request: &Request<'_>,
     kind: BatchKind,
-    statements: &[(Arc<Prepared>, Values<'_>)],
+    statements: &[(LocalArc<Prepared>, Values<'_>)],
     budget: &mut Budget,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Execution> {

@@ -15,6 +15,7 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseWriter};
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{Placement, Replicas};
 use helenus_consensus::PaxosQuorum;
+use helenus_platform::stripe::LocalArc;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, Table};
 use helenus_storage::model::{PartitionKey, PositionRange};
@@ -187,7 +188,7 @@ pub(crate) fn count(number: usize, noun: &str) -> String {
 }
 
 /// Returns the replica placement of the keyspace of `table`.
-pub(crate) fn placement(request: &Request<'_>, table: &Table) -> Result<Arc<Placement>> {
+pub(crate) fn placement(request: &Request<'_>, table: &Table) -> Result<LocalArc<Placement>> {
     let services = request.services;
     services.locator.placement(&services.metadata.state(), request.keyspace_id(table)?)
 }

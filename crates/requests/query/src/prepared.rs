@@ -12,6 +12,7 @@ use cql_lite::wire::{
 };
 use cql_lite::{parse, redact_passwords};
 use helenus_platform::meter::Meter;
+use helenus_platform::stripe::StripedArc;
 use helenus_storage::model::TableId;
 use md5::{Digest, Md5};
 
@@ -45,7 +46,7 @@ const SHORT_STATEMENT_BYTES: usize = 2 << 10;
 /// The execution plan of a statement.
 #[derive(Debug)]
 pub(crate) enum Plan {
-    Select(Arc<SelectPlan>),
+    Select(StripedArc<SelectPlan>),
     Modify(Arc<ModifyPlan>),
     Batch(BatchPlan),
     Transaction(Arc<TransactionPlan>),
@@ -130,7 +131,7 @@ pub struct Prepared {
     /// The schema version that the statement was planned against.
     schema_version: u64,
     encoded_columns_by_version: [OnceLock<EncodedColumns>; 3],
-    stats: OnceLock<Option<Arc<StatementStats>>>,
+    stats: OnceLock<Option<StripedArc<StatementStats>>>,
 }
 
 impl Prepared {
@@ -217,7 +218,7 @@ impl Prepared {
     pub fn stats_or_init(
         &self,
         init: impl FnOnce(RequestTables) -> Arc<StatementStats>,
-    ) -> Option<&Arc<StatementStats>> {
+    ) -> Option<&StripedArc<StatementStats>> {
         let init = || {
             let stats = init(Some(self.tables()).filter(|tables| !tables.as_slice().is_empty())?);
             if let Plan::Select(plan) = &self.plan {
@@ -225,7 +226,7 @@ impl Prepared {
             } else if let Plan::Transaction(plan) = &self.plan {
                 plan.stats.get_or_init(|| stats.clone());
             }
-            Some(stats)
+            Some(stats.into())
         };
         self.stats.get_or_init(init).as_ref()
     }
@@ -445,7 +446,7 @@ impl Planner<'_> {
         self.signature.has_changeable_columns = select.selection == Selection::All
             || plan.columns.iter().any(|column| has_udt(&column.ty));
         self.signature.columns = Some(plan.columns.clone());
-        Ok(Plan::Select(Arc::new(plan)))
+        Ok(Plan::Select(StripedArc::new(plan)))
     }
 
     /// Plans `EXPLAIN statement`. A `SELECT` that is valid only with `ALLOW FILTERING` is planned with

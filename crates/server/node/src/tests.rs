@@ -153,7 +153,7 @@ fn execute_as(
     let (hold, mut pending) = match execution {
         Execution::Complete { hold_until: hold } => (Ok(hold), pending),
         Execution::Deferred(deferred) => wait_for(async move {
-            (deferred.complete(&services, &context, &mut pending).await, pending)
+            (deferred.complete(&services.into(), &context, &mut pending).await, pending)
         }),
     };
     // Connections do this at the end of each turn.

@@ -109,7 +109,7 @@ fn hello() -> BytesMut {
         instance,
         expected_host_id: expected,
         channel,
-        lz4: false,
+        codecs: helenus_internode::Codecs { lz4: true, zstd: true },
         cluster_name_crc: 0,
         nonce: None,
     };
@@ -123,7 +123,7 @@ fn welcome() -> BytesMut {
         version: SUPPORTED_VERSIONS.highest,
         identity: identity(1),
         instance: 1,
-        lz4: false,
+        codecs: helenus_internode::Codecs { lz4: true, zstd: true },
     };
     Handshake::Welcome(welcome).encode(&mut out);
     out

@@ -6,6 +6,10 @@ extern crate self as helenus_platform;
 extern crate self as helenus_transport;
 extern crate self as tracing;
 
+#[path = "../../../../storage/src/log/append_window.rs"]
+mod append_window;
+#[path = "../../../../crates/base/platform/src/counter.rs"]
+pub mod counter;
 #[path = "../../../../crates/base/config/src/live.rs"]
 pub mod live;
 #[path = "../../../../crates/base/platform/src/memory.rs"]
@@ -19,6 +23,8 @@ mod pause;
 pub mod signal;
 #[path = "../../../../crates/base/platform/src/stop.rs"]
 pub mod stop;
+#[path = "../../../../crates/base/platform/src/stripe.rs"]
+pub mod stripe;
 #[path = "../../../../crates/base/platform/src/runtime/wakers.rs"]
 mod wakers;
 #[path = "../../../../crates/metadata/cluster/src/write_barrier.rs"]
@@ -28,5 +34,5 @@ pub mod scenarios;
 mod stubs;
 mod sync;
 
-use stubs::{Clients, memtable, model, options, warning as warn};
+use stubs::{Clients, memtable, model, options, runtime, warning as warn};
 use sync::ArcSwap;

@@ -10,7 +10,8 @@ use loom::sync::atomic::{AtomicU64, Ordering};
 use loom::thread::spawn;
 
 use crate::Clients;
-use crate::memtable_handle::MemtablePool;
+use crate::append_window::AppendWindow;
+use crate::memtable_handle::{MemtableHandle, MemtablePool};
 use crate::model::{LogPosition, TableId};
 use crate::options::Options;
 use crate::pause::PauseDetector;
@@ -61,8 +62,9 @@ pub fn worker_without_thread() {
 /// A flush inspects a memtable while two writers, whose records are in the log, update it.
 pub fn flush_during_writes() {
     let handle = MemtablePool::new(&Options::default()).new_memtable(TableId, LogPosition(0));
-    for end in [10, 20] {
-        let guard = handle.register_writer(LogPosition(end));
+    // A later record may register first.
+    for end in [20, 10] {
+        let guard = MemtableHandle::register_writer(handle.clone(), LogPosition(end));
         spawn(move || guard.handle().memtable.add_byte());
     }
     assert!(handle.may_contain_up_to(LogPosition(10)), "the flush would be skipped");
@@ -80,4 +82,64 @@ pub fn request_after_a_pause() {
     let request = spawn(move || pauses.may_have_held_up(seconds(0), seconds(100)));
     spawn(move || ticking.tick(seconds(100), Some(seconds(10))));
     assert!(request.join().unwrap());
+}
+
+/// Two threads append a byte each while the log's thread collects records and moves the window.
+pub fn appends_during_a_write() {
+    let window = Arc::new(AppendWindow::<Vec<u64>>::default());
+    let mut end = 0;
+    let mut collected = Vec::new();
+    let mut collect = || {
+        let start = end;
+        let count = collected.len();
+        window.close(|position, buffer| {
+            end = position;
+            collected.append(buffer);
+        });
+        assert_eq!(end - start, (collected.len() - count) as u64, "a group would have a hole");
+        assert!(collected[count..].iter().all(|position| (start..end).contains(position)));
+        // Like the header of the next group.
+        end += 10;
+        window.open(end..end + 5, 1);
+    };
+    collect();
+    let appenders = [(); 2].map(|()| {
+        let window = window.clone();
+        spawn(move || {
+            let write = |buffer: &mut Vec<u64>, position| {
+                buffer.push(position);
+                position
+            };
+            window.append(1, || true, write).ok()
+        })
+    });
+    collect();
+    let mut appended =
+        Vec::from_iter(appenders.into_iter().filter_map(|each| each.join().unwrap()));
+    let is_quiet = window.is_quiet();
+    collect();
+    assert!(!is_quiet || collected.iter().all(|position| *position < 20), "the worker would sleep");
+    appended.sort();
+    appended.dedup();
+    collected.sort();
+    assert_eq!(appended, collected);
+}
+
+/// A truncation races with a write that must either precede it in the log or see it.
+pub fn append_during_a_truncation() {
+    let window = Arc::new(AppendWindow::<bool>::default());
+    window.close(|_, _| ());
+    window.open(0..5, 1);
+    let truncations = Arc::new(AtomicU64::new(0));
+    let (appending, seen) = (window.clone(), truncations.clone());
+    let write = spawn(move || {
+        let is_current = || seen.load(Ordering::Relaxed) == 0;
+        appending.append(1, is_current, |has_record, _| *has_record = true).is_ok()
+    });
+    let mut is_before_truncation = false;
+    window.close(|_, has_record| is_before_truncation = *has_record);
+    window.wait_for_appenders();
+    truncations.store(1, Ordering::Relaxed);
+    window.open(1..6, 1);
+    assert_eq!(write.join().unwrap(), is_before_truncation);
 }

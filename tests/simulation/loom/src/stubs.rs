@@ -16,10 +16,32 @@ impl Clients {
 }
 
 pub(crate) mod model {
-    #[derive(Clone, Copy)]
+    #[derive(Clone, Copy, PartialEq, PartialOrd)]
     pub(crate) struct LogPosition(pub(crate) u64);
 
     pub(crate) struct TableId;
+}
+
+pub(crate) mod runtime {
+    /// Every thread counts as a request thread.
+    #[derive(Debug)]
+    pub(crate) struct RequestExecutor;
+
+    impl RequestExecutor {
+        pub(crate) fn is_current() -> bool {
+            true
+        }
+
+        pub(crate) fn current() -> RequestExecutor {
+            RequestExecutor
+        }
+
+        pub(crate) fn wake_all(&self, wakers: Vec<std::task::Waker>) {
+            for waker in wakers {
+                waker.wake();
+            }
+        }
+    }
 }
 
 pub(crate) mod options {
@@ -49,6 +71,10 @@ pub(crate) mod memtable {
 
         pub(crate) fn bytes(&self) -> usize {
             self.0.load(Ordering::Relaxed)
+        }
+
+        pub(crate) fn estimated_bytes(&self) -> usize {
+            self.bytes()
         }
 
         pub(crate) fn is_empty(&self) -> bool {

@@ -6,6 +6,15 @@ use std::task::Waker;
 
 pub(crate) use loom::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, fence};
 
+/// Few enough that some threads share one.
+pub const STRIPES: usize = 2;
+
+pub fn stripe() -> usize {
+    // A model's threads are numbered from 0 in each execution.
+    let id = format!("{:?}", loom::thread::current().id());
+    id.trim_matches(|c: char| !c.is_ascii_digit()).parse::<usize>().unwrap() % STRIPES
+}
+
 pub(crate) mod thread {
     pub(crate) use loom::thread::{Thread, current, park};
 
@@ -47,21 +56,37 @@ impl AtomicWaker {
     }
 }
 
-/// A `OnceLock` that has one writer at a time, and fails the model instead of blocking a reader.
+/// A `OnceLock` that fails the model instead of blocking a reader.
+#[derive(Debug)]
 pub(crate) struct OnceLock<T> {
     is_set: AtomicBool,
+    initializing: Mutex<()>,
     value: std::sync::OnceLock<T>,
+}
+
+impl<T> Default for OnceLock<T> {
+    fn default() -> OnceLock<T> {
+        OnceLock::new()
+    }
 }
 
 impl<T> OnceLock<T> {
     pub(crate) fn new() -> OnceLock<T> {
-        OnceLock { is_set: AtomicBool::new(false), value: std::sync::OnceLock::new() }
+        let value = std::sync::OnceLock::new();
+        OnceLock { is_set: AtomicBool::new(false), initializing: Mutex::default(), value }
+    }
+
+    pub(crate) fn get(&self) -> Option<&T> {
+        self.is_set.load(Ordering::Acquire).then(|| self.value.get().unwrap())
     }
 
     pub(crate) fn get_or_init(&self, init: impl FnOnce() -> T) -> &T {
         if !self.is_set.load(Ordering::Acquire) {
-            assert!(self.value.set(init()).is_ok(), "two writers");
-            self.is_set.store(true, Ordering::Release);
+            let _guard = self.initializing.lock();
+            if self.value.get().is_none() {
+                assert!(self.value.set(init()).is_ok(), "two writers");
+                self.is_set.store(true, Ordering::Release);
+            }
         }
         self.wait()
     }

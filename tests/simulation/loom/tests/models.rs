@@ -65,6 +65,33 @@ fn registered_waiter_misses_no_notification() {
 }
 
 #[test]
+fn requests_in_striped_lists_miss_no_notification() {
+    model(|| {
+        let watermark =
+            Arc::new(Watermark { position: AtomicU64::new(0), signal: Signal::for_requests() });
+        let notifying = watermark.clone();
+        spawn(move || {
+            notifying.position.store(1, Ordering::Relaxed);
+            notifying.signal.notify_all();
+        });
+        // It shares the stripe of the main thread.
+        let waiting = watermark.clone();
+        spawn(move || wait_with_slot(&waiting.signal, || waiting.is_at(1)));
+        wait_with_slot(&watermark.signal, || watermark.is_at(1));
+    });
+}
+
+#[test]
+fn log_collects_every_append_once() {
+    model(scenarios::appends_during_a_write);
+}
+
+#[test]
+fn append_precedes_a_truncation_or_sees_it() {
+    model(scenarios::append_during_a_truncation);
+}
+
+#[test]
 fn wait_for_a_condition_misses_no_notification() {
     model(|| {
         let watermark = Watermark::advanced_by(2);

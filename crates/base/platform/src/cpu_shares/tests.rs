@@ -97,10 +97,10 @@ fn run_contended<const N: usize>(loads: [Load; N], contention: u32) -> [f64; N] 
                 client.in_flight = in_flight;
             }
             let is_in_line = client.ticket.as_ref().is_some_and(|ticket| {
-                shares.state.lock().levels[ticket.level.index()].line.contains_key(&ticket.number)
+                shares.state.0.lock().levels[ticket.level.index()].line.contains_key(&ticket.number)
             });
             if client.demand.is_none() && now >= client.next_at && !is_in_line {
-                client.demand = Some(shares.demand(client.level, CORES));
+                client.demand = Some(Demand::new(shares.clone().into(), client.level, CORES));
                 runnable.push_back(index);
             }
         }
@@ -124,7 +124,7 @@ fn run_contended<const N: usize>(loads: [Load; N], contention: u32) -> [f64; N] 
         }
         *contended.busy_time.lock() += STEP * cores.iter().flatten().count() as u32;
         clock.advance(STEP);
-        shares.tick(&mut shares.state.lock(), clock.monotonic());
+        shares.tick(&mut shares.state.0.lock(), clock.monotonic());
     }
     assert!(clients.iter().all(|client| client.requests > 1), "a client has starved");
     let capacity = STEP * STEPS * CORES as u32;
@@ -194,7 +194,7 @@ fn delays_of_peers_are_bounded_in_number_and_time() {
     let wait_max = Duration::from_millis(100);
     let delay = || shares.delay(LevelId(2), wait_max);
     assert!(delay().is_none());
-    let _demand = shares.demand(LevelId(1), 1);
+    let _demand = Demand::new(shares.clone().into(), LevelId(1), 1);
     for _ in 0..2 {
         shares.run(LevelId(2), || clock.advance(Duration::from_secs(1)));
     }

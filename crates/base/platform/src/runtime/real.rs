@@ -18,10 +18,12 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
 use super::on_demand::OnDemandWorker;
+use super::timers::TimerQueue;
 use super::wakers::Parker;
 use super::{BoxFuture, Runtime};
 use crate::fork_join::{ForkJoin, SteppedJob, ThreadExecutor};
 use crate::stretch::{self, Stretch};
+use crate::stripe::Striped;
 
 /// Threads for [`block_in_place`] and name resolution, in addition to one per executor thread. They
 /// are few and short-lived because the allocator keeps several MiB of freed memory for each.
@@ -29,6 +31,8 @@ const EXTRA_BLOCKING_THREADS: usize = 4;
 const BLOCKING_THREAD_IDLE_TIME: Duration = Duration::from_millis(500);
 /// With a second one, a slow admin command or console page does not delay heartbeats.
 const URGENT_THREADS: usize = 2;
+/// Waking this many tasks costs no more than spawning one to do it.
+const DIRECT_WAKEUPS_MAX: usize = 3;
 /// The longest wait for a thread to take over an executor, and the time that it is then given.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(20);
 const HANDOVER_TIME: Duration = Duration::from_micros(100);
@@ -129,6 +133,7 @@ fn start_executor(
     is_urgent: bool,
 ) -> io::Result<tokio::runtime::Runtime> {
     let blocking_threads = threads.max(*stretch::CORES) + EXTRA_BLOCKING_THREADS;
+    let timers = Striped::<Arc<TimerQueue>>::default();
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads.max(1))
         .max_blocking_threads(blocking_threads + stretch::LEFT_MAX)
@@ -137,6 +142,7 @@ fn start_executor(
         .on_thread_start(move || {
             IS_EXECUTOR_THREAD.set(true);
             IS_URGENT_THREAD.set(is_urgent);
+            EXECUTOR_TIMERS.set(Some(timers.local().clone()));
         })
         .enable_all()
         .build()
@@ -171,6 +177,44 @@ fn stall_if_injected() {
 #[inline]
 pub(crate) fn is_urgent_thread() -> bool {
     IS_URGENT_THREAD.get()
+}
+
+/// The executor of a server's request threads.
+#[derive(Debug)]
+pub(crate) struct RequestExecutor(Handle);
+
+impl RequestExecutor {
+    /// Returns whether the calling thread serves requests.
+    #[inline]
+    pub(crate) fn is_current() -> bool {
+        IS_EXECUTOR_THREAD.get() && !is_urgent_thread()
+    }
+
+    /// Requires [`RequestExecutor::is_current`].
+    pub(crate) fn current() -> RequestExecutor {
+        RequestExecutor(Handle::current())
+    }
+
+    /// Wakes tasks of this executor.
+    ///
+    /// A wake-up from another thread takes the lock of the executor's global queue twice, so such a
+    /// thread leaves many tasks to a single one.
+    pub(crate) fn wake_all(&self, wakers: Vec<Waker>) {
+        /// An executor that has stopped drops a task without running it.
+        struct WakeOnDrop(Vec<Waker>);
+        impl Drop for WakeOnDrop {
+            fn drop(&mut self) {
+                for waker in self.0.drain(..) {
+                    waker.wake();
+                }
+            }
+        }
+
+        let wakers = WakeOnDrop(wakers);
+        if wakers.0.len() > DIRECT_WAKEUPS_MAX && !RequestExecutor::is_current() {
+            drop(self.0.spawn(async move { drop(wakers) }));
+        }
+    }
 }
 
 impl Drop for TokioRuntime {
@@ -222,9 +266,12 @@ impl Runtime for TokioRuntime {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        // Requests set timers that rarely fire, and `Sleep` doubles their cost.
-        if IS_EXECUTOR_THREAD.get() && !duration.is_zero() {
-            return Box::pin(tokio::time::sleep(duration));
+        if IS_EXECUTOR_THREAD.get()
+            && !duration.is_zero()
+            && let Some(sleep) =
+                EXECUTOR_TIMERS.with_borrow(|timers| Some(timers.as_ref()?.sleep(duration)))
+        {
+            return Box::pin(sleep);
         }
         Box::pin(Sleep {
             id: NEXT_SLEEP_ID.fetch_add(1, Ordering::Relaxed),
@@ -425,6 +472,7 @@ thread_local! {
     /// Whether this thread belongs to a tokio runtime that [`TokioRuntime::new`] started.
     static IS_EXECUTOR_THREAD: Cell<bool> = const { Cell::new(false) };
     static IS_URGENT_THREAD: Cell<bool> = const { Cell::new(false) };
+    static EXECUTOR_TIMERS: RefCell<Option<Arc<TimerQueue>>> = const { RefCell::new(None) };
     /// The pending sleeps of this thread's [`block_on`]; `None` outside of it.
     static TIMERS: RefCell<Option<Vec<Timer>>> = const { RefCell::new(None) };
     /// Reused across [`block_on`] calls. A late wake-up from an earlier call causes only a spurious

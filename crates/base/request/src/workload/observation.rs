@@ -1,8 +1,8 @@
 //! The statistics entry and span of a client request, until its response is sent.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_platform::stripe::LocalArc;
 use helenus_telemetry::Span;
 
 use crate::workload::StatementStats;
@@ -14,7 +14,7 @@ use crate::workload::StatementStats;
 #[derive(Debug, Clone, Default)]
 pub struct RequestObservation {
     /// The statistics of the statement, if it accesses stored tables.
-    pub statement: Option<Arc<StatementStats>>,
+    pub statement: Option<LocalArc<StatementStats>>,
     /// The root span, if the request is traced.
     pub span: Option<Span>,
 }

@@ -5,6 +5,7 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::WaiterSlot;
 
 use super::{OutboundConnection, OutgoingMessage};
+use crate::compression::{Compression, Decompressor};
 use crate::error::{Failure, Rejection, RequestError};
 use crate::fragment::Reassembler;
 use crate::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
@@ -23,6 +25,7 @@ use crate::message::{self, Message, MessageHeader, MessageReader};
 use crate::pending::PendingRequest;
 use crate::progress::ProgressExchange;
 use crate::shared::Shared;
+use crate::traffic_meter::TrafficMeter;
 
 /// Write and read rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
@@ -68,11 +71,10 @@ pub(super) async fn run(connection: Arc<OutboundConnection>) {
     )
     .await;
     let close_reason = match connect_result {
-        Ok(Ok((stream, input, peer, lz4))) => {
+        Ok(Ok((stream, input, peer, compression))) => {
             connection.on_connected(peer.clone());
             tracing::debug!(peer = %connection.target.address, channel = connection.channel.name(), "connected");
-            let progress = ProgressExchange::new(peer.host_id);
-            SocketTask::new(connection.clone(), stream, input, lz4, progress).await
+            SocketTask::new(connection.clone(), stream, input, compression, &peer).await
         }
         Ok(Err(close_reason)) | Err(close_reason) => close_reason,
     };
@@ -136,7 +138,7 @@ async fn with_timeout<T>(
     result
 }
 
-type EstablishedConnection = (Box<dyn Stream>, BytesMut, Peer, bool);
+type EstablishedConnection = (Box<dyn Stream>, BytesMut, Peer, Compression);
 
 async fn connect(connection: &OutboundConnection) -> Result<EstablishedConnection, CloseReason> {
     let shared = &connection.shared;
@@ -145,7 +147,11 @@ async fn connect(connection: &OutboundConnection) -> Result<EstablishedConnectio
         Ok(stream) => stream,
         Err(error) => return Err(CloseReason::io("cannot connect", &error)),
     };
-    let hello = shared.hello(connection.target.host_id, connection.channel);
+    let mut compression = Compression::default();
+    if connection.may_compress {
+        compression = shared.compression_for(connection.target.host_id, None);
+    }
+    let hello = shared.hello(connection.target.host_id, connection.channel, compression.codecs);
     let mut input = BytesMut::new();
     let authentication = &shared.limits.authentication;
     let response = authentication.initiate(&mut *stream, &mut input, hello, &*shared.random).await;
@@ -173,7 +179,8 @@ async fn connect(connection: &OutboundConnection) -> Result<EstablishedConnectio
         feature_level: welcome.identity.feature_level,
         channel: connection.channel,
     };
-    Ok((stream, input, peer, welcome.lz4))
+    compression.restrict(welcome.codecs);
+    Ok((stream, input, peer, compression))
 }
 
 /// Drives the socket of an established connection.
@@ -182,6 +189,8 @@ struct SocketTask {
     stream: Box<dyn Stream>,
     input: BytesMut,
     writer: FrameWriter,
+    decompressor: Decompressor,
+    traffic: TrafficMeter,
     progress: ProgressExchange,
     batch: Vec<OutgoingMessage>,
     /// Scratch buffers: the ids, results and matching requests of received responses.
@@ -202,8 +211,8 @@ impl SocketTask {
         connection: Arc<OutboundConnection>,
         stream: Box<dyn Stream>,
         input: BytesMut,
-        lz4: bool,
-        progress: ProgressExchange,
+        compression: Compression,
+        peer: &Peer,
     ) -> Self {
         let idle_timeout = connection.shared.limits.idle_timeout;
         // Computed before the timer is created, so the timer cannot fire before it.
@@ -213,8 +222,10 @@ impl SocketTask {
             connection,
             stream,
             input,
-            writer: FrameWriter::new(lz4),
-            progress,
+            writer: FrameWriter::new(compression.codecs),
+            traffic: TrafficMeter::new(peer.host_id, compression.is_enabled()),
+            decompressor: Decompressor::new(compression),
+            progress: ProgressExchange::new(peer.host_id),
             batch: Vec::new(),
             response_ids: Vec::new(),
             results: Vec::new(),
@@ -245,10 +256,11 @@ impl SocketTask {
                 forward_to: message.forward_to,
             };
             message::put_request(self.writer.begin(), &header, &message.payload);
+            self.writer.kind = message.verb.into();
             self.writer.end();
         }
         self.progress.append(&self.connection.shared, &mut self.writer);
-        self.writer.finish();
+        self.traffic.finish_frames(&self.connection.shared, &mut self.writer);
         self.connection.increment_counters(
             &self.connection.counters.sent,
             &self.connection.shared.metrics.sent,
@@ -266,12 +278,9 @@ impl SocketTask {
                 }
                 Poll::Ready(Ok(sent)) => {
                     let connection = &self.connection;
-                    let metrics = &self.connection.shared.metrics;
-                    connection.increment_counters(
-                        &connection.counters.sent_bytes,
-                        &metrics.sent_bytes,
-                        sent as u64,
-                    );
+                    connection.counters.sent_bytes.fetch_add(sent as u64, Ordering::Relaxed);
+                    let total = &connection.shared.metrics.sent_bytes[connection.channel.index()];
+                    total.add(sent as u64, self.traffic.is_compressed);
                     self.writer.advance(sent);
                 }
                 Poll::Ready(Err(error)) => return Err(CloseReason::io("cannot write", &error)),
@@ -285,7 +294,7 @@ impl SocketTask {
     fn dispatch_responses(&mut self) -> Result<(), CloseReason> {
         let max = body_bytes_max(self.connection.shared.limits.message_bytes_max);
         loop {
-            let body = match next_frame(&mut self.input, max) {
+            let body = match next_frame(&mut self.input, max, usize::MAX, &mut self.decompressor) {
                 Ok(Decoded::Body(body)) => body,
                 Ok(Decoded::Incomplete { .. }) => break,
                 Err(error) => return Err(corruption_error(&error)),
@@ -333,15 +342,15 @@ impl SocketTask {
     }
 
     fn poll_io(&mut self, context: &mut Context<'_>) -> Result<Poll<CloseReason>, CloseReason> {
-        let connection = self.connection.clone();
+        let tasks = &self.connection.shared.tasks;
         // Register with the stop signal only when the waker has changed.
         let is_new_waker =
             self.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker()));
         let is_stopped = if is_new_waker {
             self.waker = Some(context.waker().clone());
-            connection.shared.tasks.stop_flag().poll(&mut self.stop_slot, context.waker())
+            tasks.stop_flag().poll(&mut self.stop_slot, context.waker())
         } else {
-            connection.shared.tasks.is_stopping()
+            tasks.is_stopping()
         };
         if is_stopped {
             return Ok(Poll::Ready(CloseReason::Stopped));
@@ -356,12 +365,10 @@ impl SocketTask {
                     return Err(CloseReason::Failed(Arc::from("peer closed the connection")));
                 }
                 Poll::Ready(Ok(bytes_read)) => {
-                    let metrics = &connection.shared.metrics;
-                    connection.increment_counters(
-                        &connection.counters.received_bytes,
-                        &metrics.received_bytes,
-                        bytes_read as u64,
-                    );
+                    let OutboundConnection { counters, shared, channel, .. } = &*self.connection;
+                    counters.received_bytes.fetch_add(bytes_read as u64, Ordering::Relaxed);
+                    let total = &shared.metrics.received_bytes[channel.index()];
+                    total.add(bytes_read as u64, self.traffic.is_compressed);
                     self.dispatch_responses()?;
                 }
                 Poll::Ready(Err(error)) => return Err(CloseReason::io("cannot read", &error)),

@@ -7,11 +7,12 @@ use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::net::write_all;
 
 use super::*;
-use crate::frame::{Decoded, FrameWriter, next_frame};
+use crate::frame::tests::next_frame;
+use crate::frame::{Decoded, FrameWriter};
 use crate::message::{self, Message, MessageHeader, MessageReader};
 
 fn hello(node: u8) -> Hello {
-    let (expected_host_id, lz4) = (Some(HostId([2; 16])), false);
+    let expected_host_id = Some(HostId([2; 16]));
     Hello {
         versions: SUPPORTED_VERSIONS,
         identity: identity(node),
@@ -20,7 +21,7 @@ fn hello(node: u8) -> Hello {
         channel: 2,
         cluster_name_crc: 0,
         nonce: None,
-        lz4,
+        codecs: Codecs::default(),
     }
 }
 
@@ -31,7 +32,7 @@ fn encode(handshake: &Handshake) -> BytesMut {
 }
 
 fn encode_frame(messages: &[(u64, &[u8])]) -> BytesMut {
-    let mut writer = FrameWriter::new(false);
+    let mut writer = FrameWriter::default();
     for (id, payload) in messages {
         let remaining = Duration::from_secs(5);
         let (verb, id, forward_to) = (Verb::Mutation as u8, Some(*id), Vec::new());
@@ -234,10 +235,11 @@ fn corrupt_request_closes_connection() {
 
 #[test]
 fn corrupt_response_closes_connection() {
-    let welcome = Welcome { version: 4, identity: identity(2), instance: 9, lz4: false };
+    let welcome =
+        Welcome { version: 4, identity: identity(2), instance: 9, codecs: Default::default() };
     let mut valid = encode(&Handshake::Welcome(welcome));
     let handshake_len = valid.len();
-    let mut writer = FrameWriter::new(false);
+    let mut writer = FrameWriter::default();
     let start = message::begin_response(writer.begin(), 0);
     writer.begin().put_bytes(b"result");
     message::end_message(writer.begin(), start);
@@ -350,7 +352,7 @@ fn unknown_verb_fails_without_closing_connection() {
     let env = fixture.clone();
     fixture.run(async move {
         let b = env.node(2).await;
-        let mut writer = FrameWriter::new(false);
+        let mut writer = FrameWriter::default();
         let remaining = Duration::from_secs(5);
         for (verb, id) in [(200, Some(1)), (201, None), (Verb::Read as u8, Some(2))] {
             let header = MessageHeader { verb, id, remaining, trace: None, forward_to: Vec::new() };
@@ -404,5 +406,45 @@ fn incomplete_large_frame_times_out() {
         env.sleep(31_000).await;
         assert_eq!(b.internode.reserved_receive_bytes(), 0);
         assert!(b.internode.connections().is_empty());
+    });
+}
+
+#[test]
+fn corrupt_stream_closes_its_connection_after_the_intact_frames() {
+    let fixture = Fixture::new(21);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let node = env.node(2).await;
+        let codecs = Codecs { lz4: true, zstd: true };
+        let mut writer = FrameWriter::new(codecs);
+        let mut frame = |id| {
+            let (verb, remaining) = (Verb::Mutation as u8, Duration::from_secs(5));
+            let header = MessageHeader {
+                verb,
+                id: Some(id),
+                remaining,
+                trace: None,
+                forward_to: Vec::new(),
+            };
+            message::put_request(writer.begin(), &header, &[id as u8; 100]);
+            writer.end();
+            writer.finish();
+            let bytes = writer.bytes().to_vec();
+            writer.advance(bytes.len());
+            bytes
+        };
+        let (first, second) = (frame(1), frame(2));
+        let mut bytes = encode(&Handshake::Hello(Hello { codecs, ..hello(1) }));
+        // Each checksum is right, but a stream cannot start twice.
+        bytes.extend([&first[..], &first, &second].concat());
+        assert!(env.exchange(&bytes).await.1);
+        assert_eq!(node.handler.payloads(), [&[1; 100][..]]);
+        assert_eq!(node.metrics.corrupted.get(), 1);
+
+        let mut unannounced = encode(&Handshake::Hello(hello(1)));
+        unannounced.extend(first);
+        assert!(env.exchange(&unannounced).await.1);
+        assert_eq!(node.handler.payloads().len(), 1);
+        assert_eq!(env.node(3).await.request(2, Verb::Mutation, b"next").await, ok(b"next"));
     });
 }

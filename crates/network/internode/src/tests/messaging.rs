@@ -162,7 +162,8 @@ fn large_messages_use_separate_connection() {
     let env = fixture.clone();
     fixture.run(async move {
         for compression in [false, true] {
-            let limits = Limits { compression, ..Limits::default() };
+            let scope = if compression { CompressionScope::All } else { CompressionScope::None };
+            let limits = Limits { compression: scope, ..Limits::default() };
             let base = if compression { 10 } else { 20 };
             let a = env.node_with(identity(base), limits.clone(), TestHandler::echo()).await;
             let b = env.node_with(identity(base + 1), limits.clone(), TestHandler::echo()).await;

@@ -8,7 +8,8 @@ use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::TokioRuntime;
 
 use super::*;
-use crate::frame::{Decoded, FrameWriter, next_frame};
+use crate::frame::tests::next_frame;
+use crate::frame::{Decoded, FrameWriter};
 use crate::message::{self, Message, MessageHeader, MessageReader};
 
 fn tcp_node(runtime: &Arc<TokioRuntime>, number: u8, limits: Limits) -> Internode {
@@ -25,7 +26,7 @@ fn tcp_node(runtime: &Arc<TokioRuntime>, number: u8, limits: Limits) -> Internod
 #[test]
 fn requests_round_trip_over_tcp() {
     let runtime = Arc::new(TokioRuntime::new(2).unwrap());
-    for compression in [false, true] {
+    for compression in [CompressionScope::None, CompressionScope::All] {
         let limits = Limits { compression, ..Limits::default() };
         let (a, b) = (
             Arc::new(tcp_node(&runtime, 1, limits.clone())),
@@ -117,7 +118,7 @@ fn documented_example_matches_encoding() {
         nonce: None,
         expected_host_id: Some(HostId::from_u128(0x7654_3210_fedc_4ba9_8877_6655_4433_2211)),
         channel: Channel::Normal as u8,
-        lz4: true,
+        codecs: Codecs { lz4: true, zstd: false },
     });
     let header = |verb: Verb, id, trace| MessageHeader {
         verb: verb as u8,
@@ -143,7 +144,7 @@ fn documented_example_matches_encoding() {
     ];
     let mut bytes = BytesMut::new();
     hello.encode(&mut bytes);
-    let mut writer = FrameWriter::new(true);
+    let mut writer = FrameWriter::new(Codecs { lz4: true, zstd: false });
     for message in requests.iter().chain(&responses) {
         match message {
             Message::Request(header, payload) => {

@@ -14,7 +14,7 @@ use helenus_platform::runtime::BoxFuture;
 use super::expensive::SavedRequest;
 use crate::handler::DeferredResponse;
 use crate::memory::{ConnectionReservation, ResponseMemory, overloaded_error};
-use crate::metrics::{RequestTiming, ServerMetrics};
+use crate::metrics::RequestTiming;
 
 /// A request that left the fast path and completes asynchronously.
 pub(crate) struct DeferredRequest {
@@ -22,7 +22,6 @@ pub(crate) struct DeferredRequest {
     pub(super) version: ProtocolVersion,
     pub(super) stream: i16,
     pub(super) timing: RequestTiming,
-    pub(super) metrics: Arc<ServerMetrics>,
     pub(super) memory: Arc<ResponseMemory>,
     /// Memory reserved for the request's own state.
     pub(super) reservation: Option<ConnectionReservation>,
@@ -37,6 +36,7 @@ pub(crate) struct CompletedRequest {
     pub(super) timing: RequestTiming,
     /// If present, the response is discarded and this request is dispatched again.
     pub(super) restart: Option<Box<SavedRequest>>,
+    pub(super) has_panicked: bool,
 }
 
 impl fmt::Debug for DeferredRequest {
@@ -63,18 +63,20 @@ impl Future for DeferredRequest {
                     restart = self.saved.take().map(Box::new);
                 }
                 let response = self.reserve_or_reject(DeferredResponse { stream, ..response });
-                Poll::Ready(CompletedRequest { response, timing: self.timing.clone(), restart })
+                let timing = self.timing.clone();
+                Poll::Ready(CompletedRequest { response, timing, restart, has_panicked: false })
             }
             Ok(Poll::Pending) => Poll::Pending,
             Err(panic) => {
                 let mut detached = DetachedResponse::new(version, stream);
-                let error = panic_error(panic.as_ref(), self.client, &self.metrics);
+                let error = panic_error(panic.as_ref(), self.client);
                 detached.with_writer(|writer| writer.error(&error));
                 let response = DeferredResponse::new(detached, None);
                 Poll::Ready(CompletedRequest {
                     response,
                     timing: self.timing.clone(),
                     restart: None,
+                    has_panicked: true,
                 })
             }
         }
@@ -95,12 +97,7 @@ impl DeferredRequest {
 }
 
 /// Logs a panic and returns the error for the client.
-pub(super) fn panic_error(
-    panic: &(dyn Any + Send),
-    client: SocketAddr,
-    metrics: &ServerMetrics,
-) -> ErrorBody {
-    metrics.panics.increment();
+pub(super) fn panic_error(panic: &(dyn Any + Send), client: SocketAddr) -> ErrorBody {
     let cause = panic
         .downcast_ref::<String>()
         .map(String::as_str)

@@ -167,7 +167,6 @@ impl Dispatcher<'_> {
                     version: client.version,
                     stream,
                     timing,
-                    metrics: services.metrics.clone(),
                     memory: memory.clone(),
                     reservation: self.reserve_request(bytes.len()),
                     saved: may_restart.then(|| self.save(request, bytes, true)),
@@ -175,7 +174,8 @@ impl Dispatcher<'_> {
                 });
             }
             Err(panic) => {
-                out.error(&panic_error(panic.as_ref(), client.address, &services.metrics));
+                services.metrics.panics.increment();
+                out.error(&panic_error(panic.as_ref(), client.address));
                 None
             }
         };

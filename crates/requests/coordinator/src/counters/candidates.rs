@@ -66,6 +66,7 @@ impl<'a> LeaderCandidates<'a> {
                 candidate.tier(),
                 candidate.rank.sickness,
                 candidate.rank.is_stale,
+                !candidate.node.is_near,
                 candidate.tie_breaker,
             )
         });

@@ -186,7 +186,7 @@ impl Update for CounterUpdate {
     /// Ignores the timestamp, because each delta carries its own.
     fn apply(&self, rows: &SelectedRows, _: i64) -> Result<(Vec<Vec<u8>>, ())> {
         // A truncation that this state lacks follows the read, and so discards the update.
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let mut records = Vec::with_capacity(self.records.len());
         for record in &self.records {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;

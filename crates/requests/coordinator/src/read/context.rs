@@ -8,6 +8,7 @@ use helenus_internode::{Callback, Encoded, Payload, Rpc};
 use helenus_request::context::RequestContext;
 use helenus_request::error::Result;
 use helenus_schema::ReadRepair;
+use helenus_storage::Partitions;
 use helenus_storage::ReadTracker;
 use helenus_storage::model::KeyspaceId;
 use helenus_storage::replica::ScanCounts;
@@ -17,6 +18,10 @@ use super::plan::{ReadPlan, parse_speculation};
 use super::response_queue::{ReplicaResponse, ResponseQueue, TaggedResponses};
 use super::{ReadParams, ReadPlanner, ReadReplica, ReadServices, SpeculativeRetryPolicy};
 use crate::requests::Coordinator;
+
+/// A page of a range takes far longer than the point reads that make up a node's percentiles, and a
+/// retry would fetch all of it from another rack.
+const NEAR_PAGE_DELAY_MIN: Duration = Duration::from_millis(50);
 
 /// The work of a replica's page per millisecond of the timeout. A unit takes well under a
 /// microsecond, which leaves a margin for slow disks and busy replicas.
@@ -131,11 +136,19 @@ impl ReadContext {
     pub(super) fn speculation_deadline(
         &self,
         contact: &ReadReplica,
+        partitions: &Partitions,
         now: Duration,
     ) -> Option<Duration> {
         let latencies = &self.services.latencies;
-        let delay =
+        let mut delay =
             latencies.speculation_delay(&contact.host_id, self.speculation, self.timeout)?;
+        if contact.is_near
+            && matches!(partitions, Partitions::Range { .. })
+            && matches!(self.speculation, SpeculativeRetryPolicy::Percentile(_))
+            && !self.services.rank(&contact.host_id, now).is_sick()
+        {
+            delay = delay.max(NEAR_PAGE_DELAY_MIN.min(self.timeout / 2));
+        }
         Some(now + delay)
     }
 

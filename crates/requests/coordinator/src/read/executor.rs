@@ -190,7 +190,11 @@ impl ReadExecutor {
             let replica = &self.contacts.replicas[input];
             let mut speculate_at = None;
             if !replica.is_self {
-                speculate_at = context.speculation_deadline(replica, sent_at);
+                speculate_at = context.speculation_deadline(
+                    replica,
+                    &self.base_command.read.partitions,
+                    sent_at,
+                );
             } else if let Some(read) = suspended_read.take() {
                 let host_id = replica.host_id;
                 self.local_read =
@@ -491,8 +495,11 @@ impl ReadExecutor {
         let tag = context.next_tag();
         let sent_at = context.now();
         // A local read triggers speculation only once it needs disk I/O.
-        let speculate_at =
-            if replica.is_self { None } else { context.speculation_deadline(replica, sent_at) };
+        let speculate_at = if replica.is_self {
+            None
+        } else {
+            context.speculation_deadline(replica, &self.base_command.read.partitions, sent_at)
+        };
         round.requests.push(ReplicaPageRequest {
             tag,
             contact,
@@ -694,7 +701,11 @@ impl ReadExecutor {
             Ok(status @ (ReadStatus::Yield | ReadStatus::NeedsBlocks(_))) => {
                 if !is_from_pool && let Some(contact) = self.contacts.replicas.get(request.contact)
                 {
-                    request.speculate_at = context.speculation_deadline(contact, request.sent_at);
+                    request.speculate_at = context.speculation_deadline(
+                        contact,
+                        &self.base_command.read.partitions,
+                        request.sent_at,
+                    );
                 }
                 let can_shed = !self.spares.is_empty() && context.speculation_enabled();
                 let ReadContext { services, responses, request, .. } = &*context;

@@ -36,6 +36,11 @@ const STALE_PENALTY_DURATION: Duration = Duration::from_secs(10);
 /// Minimum latency recorded for a failure. One failure lifts any node's mean to the latency floor.
 const FAILURE_PENALTY: Duration = Duration::from_micros(LATENCY_FLOOR_MICROS << MEAN_SHIFT);
 
+/// A latency from which a replica in this node's rack is worse than the traffic to another one.
+const SUSPENSION_LATENCY_MICROS: u64 = 4 * LATENCY_FLOOR_MICROS;
+/// The first suspension. It doubles, up to [`SCORE_TTL`], for as long as the node stays slow.
+const SUSPENSION_MIN: Duration = Duration::from_millis(5);
+
 /// Speculative retry delay for a node with too few samples.
 const DELAY_DEFAULT: Duration = Duration::from_millis(20);
 const DELAY_MIN: Duration = Duration::from_millis(2);
@@ -109,6 +114,10 @@ struct HostLatency {
     last_sample_at: AtomicU64,
     /// Monotonic time until which the node ranks as stale, in microseconds.
     stale_until: AtomicU64,
+    /// See [`LatencyTracker::is_suspended`]. Monotonic time, in microseconds.
+    suspended_until: AtomicU64,
+    /// The length of the last suspension in microseconds, or 0 if the node has recovered since.
+    suspension: AtomicU64,
     probes: Arc<ProbeState>,
 }
 
@@ -144,6 +153,16 @@ impl HostLatency {
             self.score.store(mean, Ordering::Relaxed);
         }
         self.last_sample_at.store(micros(now).max(1), Ordering::Relaxed);
+        let suspension = self.suspension.load(Ordering::Relaxed);
+        if latency >= SUSPENSION_LATENCY_MICROS {
+            if micros(now) >= self.suspended_until.load(Ordering::Relaxed) {
+                let suspension = (2 * suspension).clamp(micros(SUSPENSION_MIN), micros(SCORE_TTL));
+                self.suspension.store(suspension, Ordering::Relaxed);
+                self.suspended_until.store(micros(now) + suspension, Ordering::Relaxed);
+            }
+        } else if suspension > 0 && mean < SUSPENSION_LATENCY_MICROS / 2 {
+            self.suspension.store(0, Ordering::Relaxed);
+        }
     }
 
     fn is_expired(&self, now: Duration) -> bool {
@@ -260,6 +279,16 @@ impl LatencyTracker {
         ReplicaRank { sickness: host.probes.sickness(), is_stale, latency }
     }
 
+    /// Returns whether a node's latency counts against it even if it is in this node's rack.
+    ///
+    /// A healthy node causes one speculative retry in a hundred reads. Its [rank](Self::rank) then
+    /// suffers for seconds, which would send most reads to other racks.
+    pub(super) fn is_suspended(&self, host_id: &HostId, now: Duration) -> bool {
+        let hosts = self.hosts.load();
+        let host = hosts.get(host_id);
+        host.is_some_and(|host| micros(now) < host.suspended_until.load(Ordering::Relaxed))
+    }
+
     /// Returns the speculative retry delay for a node, or `None` if speculation is disabled.
     pub fn speculation_delay(
         &self,
@@ -365,6 +394,23 @@ mod tests {
         assert_eq!(delay(SpeculativeRetryPolicy::Min(99.0, millis(90))), p99);
         assert_eq!(delay(SpeculativeRetryPolicy::Max(99.0, millis(10))), p99);
         assert_eq!(delay(SpeculativeRetryPolicy::Max(99.0, millis(90))), millis(90));
+    }
+
+    #[test]
+    fn suspension_is_brief_unless_the_node_stays_slow() {
+        let latencies = LatencyTracker::default();
+        let host = HostId([1; 16]);
+        let mut suspended_millis = [0; 2];
+        for (is_hung, time) in (1..=20_000).map(|time| (time > 10_000, millis(time))) {
+            if latencies.is_suspended(&host, time) {
+                suspended_millis[usize::from(is_hung)] += 1;
+            } else if is_hung || time.subsec_millis() == 500 {
+                latencies.record_failure(&host, millis(2), time);
+            } else {
+                latencies.record(&host, millis(1), time);
+            }
+        }
+        assert!(suspended_millis[0] <= 50 && suspended_millis[1] >= 9_980, "{suspended_millis:?}");
     }
 
     #[test]

@@ -8,10 +8,11 @@ use cql_lite::wire::Consistency;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
-use helenus_cluster::placement::{NodeIndex, NodeIndexes, PlacedRange, Placement, ReplicaNode};
+use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, ReplicaNode, Replicas};
 use helenus_platform::clock::Clock;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
+use helenus_platform::stripe::LocalArc;
 use helenus_replica::LocalReplica;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
@@ -53,7 +54,8 @@ pub struct ScanRange {
     pub start: PartitionBound,
     /// The end bound.
     pub end: PartitionBound,
-    /// Live replicas, preferred first. If there are none, the coordinator must read the range.
+    /// Live replicas, preferred first. If there are none, the coordinator must read the range. One
+    /// that is slower than another does not count as near.
     pub replicas: Arc<[ReadReplica]>,
 }
 
@@ -114,7 +116,7 @@ impl ReadPlanner {
         let Partitions::Range { start, end } = &command.partitions else {
             return Err(Error::server("a scan requires a token range"));
         };
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let placement = self.locator.placement(&state, keyspace)?;
         if placement.is_local_only() || consistency == Consistency::NodeLocal {
             let start = start.clone();
@@ -135,13 +137,18 @@ impl ReadPlanner {
                     let node = placement.node(*index)?;
                     let rank = self.replica_rank(node, now);
                     let tier = (rank.is_failing(), !node.is_local_dc, rank.sickness, rank.is_stale);
-                    let order = (rank.latency, !node.is_self, mix(affinity, *index));
+                    let order = (rank.latency, !node.is_self, !node.is_near, mix(affinity, *index));
                     Some((tier, order, node))
                 })
                 .collect();
             ranked.sort_unstable_by_key(|(tier, order, _)| (*tier, *order));
             let best = ranked.chunk_by(|a, b| a.0 == b.0).next().unwrap_or_default();
-            let replicas = best.iter().map(|(_, _, node)| ReadReplica::from(*node)).collect();
+            let latency_min = best.first().map(|(_, order, _)| order.0);
+            let to_replica = |(_, order, node): &(_, (u32, _, _, _), &ReplicaNode)| ReadReplica {
+                is_near: node.is_near && Some(order.0) == latency_min,
+                ..ReadReplica::from(*node)
+            };
+            let replicas = best.iter().map(to_replica).collect();
             Some(ScanRange { start, end, replicas })
         };
         Ok(groups.into_iter().filter_map(to_range).collect())
@@ -175,7 +182,7 @@ impl ReadPlanner {
         consistency: Consistency,
         command: &ReadCommand,
     ) -> Option<(Vec<ReadReplica>, u64)> {
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let placement = self.locator.placement(&state, keyspace).ok()?;
         if placement.block_for(consistency).total() <= 1
             || self.replica.engine().integrity().is_incomplete(command.table, &command.partitions)
@@ -206,7 +213,7 @@ impl ReadPlanner {
         command: &ReadCommand,
         params: &ReadParams<'_>,
     ) -> Result<Option<ReadPlan>> {
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let placement = self.locator.placement(&state, keyspace)?;
         if placement.is_local_only()
             || self.reads.is_none()
@@ -228,9 +235,8 @@ impl ReadPlanner {
         let placement = &scan.placement;
         let mut groups = ReplicaGroups::new();
         if let Partitions::Range { start, end } = &command.partitions {
-            for range in placement.ranges() {
-                let Some((start, end)) = intersect(&range, start, end) else { continue };
-                let nodes = scan.readers(&range.replicas);
+            for (start, end, replicas) in placement.ranges_between(start, end) {
+                let nodes = scan.readers(replicas);
                 groups.push(ReplicaGroup { partitions: Partitions::Range { start, end }, nodes });
             }
         }
@@ -291,12 +297,14 @@ impl ReadPlanner {
             Partitions::Range { start, end } => {
                 // An aggregate runs on a replica of its range. Other range reads keep their spare
                 // replicas unless this node has all of the data.
-                let is_local_range = |range| {
-                    is_local_range(&placement, &range)
-                        || (params.yield_per_page && intersect(&range, start, end).is_none())
+                let is_local_range = || {
+                    let mut ranges = placement.ranges_between(start, end);
+                    ranges.all(|(_, _, replicas)| is_local_replica(&placement, replicas))
                 };
                 block_for.total() <= 1
-                    && placement.ranges().into_iter().all(is_local_range)
+                    && (placement.is_local_only()
+                        || placement.is_local_everywhere()
+                        || params.yield_per_page && is_local_range())
                     && (prefer_local || !self.is_local_disk_slow(&placement))
             }
         };
@@ -360,6 +368,7 @@ impl ReadPlanner {
                 rank.is_failing(),
                 !node.is_local_dc,
                 rank,
+                !node.is_near,
                 mix(token as u64, *index),
             ))
         });
@@ -378,6 +387,11 @@ impl ReadPlanner {
         let mut rank = reads.rank(&node.host_id, now);
         if node.is_self {
             rank.latency = rank.latency.saturating_sub(LOCAL_RANK_BONUS);
+        } else if node.is_near
+            && rank.latency > 0
+            && !reads.latencies.is_suspended(&node.host_id, now)
+        {
+            rank.latency = 0;
         }
         rank
     }
@@ -455,8 +469,8 @@ impl ReadPlanner {
         Ok(groups)
     }
 
-    /// Merges adjacent ranges while their common replicas include a spare. Without `merge_ranges`,
-    /// only ranges with the same replicas are merged.
+    /// Merges adjacent ranges while their common replicas include a spare, and those that are needed
+    /// from this node's rack. Without `merge_ranges`, only ranges with the same replicas are merged.
     fn group_ranges(
         &self,
         placement: &Placement,
@@ -466,12 +480,11 @@ impl ReadPlanner {
         (start, end): (&PartitionBound, &PartitionBound),
     ) -> Result<ReplicaGroups> {
         let mut groups = ReplicaGroups::new();
-        for range in placement.ranges() {
-            let Some((start, end)) = intersect(&range, start, end) else { continue };
-            let mut nodes = self.locator.alive(placement, &range.replicas.natural);
+        for (start, end, replicas) in placement.ranges_between(start, end) {
+            let mut nodes = self.locator.alive(placement, &replicas.natural);
             #[cfg(feature = "fault-injection")]
             if InjectedFault::RangeReadFromPendingReplica.is_active() {
-                nodes.extend(self.locator.alive(placement, &range.replicas.pending));
+                nodes.extend(self.locator.alive(placement, &replicas.pending));
             }
             placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.retain(|index| placement.count_toward(block_for, &[*index]) > 0);
@@ -486,8 +499,15 @@ impl ReadPlanner {
                     .copied()
                     .filter(|node_index| nodes.contains(node_index))
                     .collect();
+                let near_count = |nodes: &[NodeIndex]| {
+                    let is_near =
+                        |index: &&_| placement.node(**index).is_some_and(|node| node.is_near);
+                    nodes.iter().filter(is_near).count().min(block_for.total())
+                };
                 if *previous_nodes == nodes
-                    || merge_ranges && has_spare(placement, block_for, &common)
+                    || merge_ranges
+                        && near_count(&common) == near_count(previous_nodes).max(near_count(&nodes))
+                        && has_spare(placement, block_for, &common)
                 {
                     (*previous_end, *previous_nodes) = (end, common);
                     continue;
@@ -500,7 +520,7 @@ impl ReadPlanner {
 
     /// Returns the current placement epoch.
     pub(super) fn epoch(&self) -> u64 {
-        self.metadata.state().required_epoch()
+        self.metadata.borrow_state().required_epoch()
     }
 
     /// Returns the live replicas that are streaming the range containing `token`.
@@ -522,7 +542,7 @@ impl ReadPlanner {
         consistency: Consistency,
         commands: Vec<ReadCommand>,
     ) -> Result<ReadPlan> {
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let placement = self.locator.placement(&state, keyspace)?;
         let mut subreads = Vec::new();
         let options = PlanOptions { prefer_local: false, merge_ranges: false };
@@ -579,20 +599,8 @@ fn has_spare(placement: &Placement, block_for: &BlockFor, nodes: &[NodeIndex]) -
     !nodes.is_empty() && nodes.iter().all(is_dispensable)
 }
 
-fn is_local_range(placement: &Placement, range: &PlacedRange) -> bool {
-    placement.local_index().is_some_and(|local| range.replicas.natural.contains(&local))
-}
-
-/// Intersects a token range with the given bounds, or returns `None` if they are disjoint.
-fn intersect(
-    range: &PlacedRange,
-    start: &PartitionBound,
-    end: &PartitionBound,
-) -> Option<(PartitionBound, PartitionBound)> {
-    let (low, high) = range.bounds();
-    let start = low.max(start.clone());
-    let end = high.min(end.clone());
-    (start < end).then_some((start, end))
+fn is_local_replica(placement: &Placement, replicas: &Replicas) -> bool {
+    placement.local_index().is_some_and(|local| replicas.natural.contains(&local))
 }
 
 /// Returns the key that breaks ties between equally ranked replicas. A partition always prefers the
@@ -619,7 +627,8 @@ fn mix(affinity: u64, node_index: NodeIndex) -> u64 {
 }
 
 /// Orders the replicas that count toward the consistency level: failing ones last, otherwise the
-/// local data center first, then by rank, this node before peers, and finally by `affinity`.
+/// local data center first, then by rank, this node before its rack before other peers, and finally
+/// by `affinity`.
 fn sort_candidates(
     placement: &Placement,
     block_for: &BlockFor,
@@ -638,6 +647,7 @@ fn sort_candidates(
             !node.is_local_dc,
             rank,
             !node.is_self,
+            !node.is_near,
             mix(affinity, *node_index),
         ))
     };
@@ -735,7 +745,7 @@ pub(super) fn parse_speculation(text: &str) -> SpeculativeRetryPolicy {
 
 /// The replicas of a `PointRead`.
 pub(super) struct PointPlan {
-    pub(super) placement: Arc<Placement>,
+    pub(super) placement: LocalArc<Placement>,
     /// The candidates in order of preference, starting with this node.
     pub(super) nodes: NodeIndexes,
     /// At least two.
@@ -856,15 +866,5 @@ mod tests {
             request_counts[1..].iter().all(|count| (280..390).contains(count)),
             "{request_counts:?}"
         );
-    }
-
-    #[test]
-    fn range_is_intersected_with_bounds() {
-        let placement = placement(&simple_strategy(1), &["a", "a"]);
-        let range = &placement.ranges()[1];
-        let intersection = intersect(range, &PartitionBound::Min, &PartitionBound::Max).unwrap();
-        assert_eq!(intersection, range.bounds());
-        let before_range = PartitionBound::Before(Token(range.start.unwrap()));
-        assert!(intersect(range, &PartitionBound::Min, &before_range).is_none());
     }
 }

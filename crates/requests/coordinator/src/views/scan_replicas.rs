@@ -14,6 +14,7 @@ use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::ScanKind;
 use helenus_platform::collections::SortedSet;
+use helenus_platform::stripe::LocalArc;
 use helenus_request::error::Result;
 use helenus_storage::model::{KeyspaceId, TokenRanges};
 
@@ -24,7 +25,7 @@ use crate::requests::Coordinator;
 pub struct ScanReplicas {
     /// The keyspace.
     pub keyspace: KeyspaceId,
-    pub(crate) placement: Arc<Placement>,
+    pub(crate) placement: LocalArc<Placement>,
     /// The epoch that a replica must apply before it answers. It includes the fences of all views.
     pub(crate) epoch: u64,
     is_replication_changing: bool,

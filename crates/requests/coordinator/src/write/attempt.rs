@@ -280,7 +280,7 @@ impl WriteAttempt<'_> {
                 None => coordinator.locate(state, record)?,
             };
             if options.skips_previous_replicas {
-                placement = placement.after_transition().clone();
+                placement = placement.after_transition().clone().into();
             }
             let mut plan = coordinator.plan_write((placement, token), consistency);
             if options.is_capped_to_replicas {
@@ -373,8 +373,9 @@ impl WriteAttempt<'_> {
         }
         let error = match self.append(records) {
             Ok(position) => {
-                if self.options.mode.is_deferred() {
-                    self.coordinator.has_deferred_writes.store(true, Ordering::SeqCst);
+                let has_deferred_writes = &self.coordinator.has_deferred_writes;
+                if self.options.mode.is_deferred() && !has_deferred_writes.load(Ordering::SeqCst) {
+                    has_deferred_writes.store(true, Ordering::SeqCst);
                 }
                 return Ok(Some(position));
             }

@@ -6,6 +6,7 @@ use cql_lite::wire::{Consistency, ResponseCounts};
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndexes, Placement, Replicas};
 use helenus_cluster::state::ClusterState;
+use helenus_platform::stripe::LocalArc;
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::{KeyspaceId, MutationRef, Token};
@@ -15,11 +16,11 @@ use crate::read::Verification;
 use crate::requests::Coordinator;
 
 /// A partition's token, with the placement of its keyspace.
-pub(super) type Location = (Arc<Placement>, Token);
+pub(super) type Location = (LocalArc<Placement>, Token);
 
 /// A mutation's replicas and the responses that it requires.
 pub(super) struct WritePlan {
-    pub(super) placement: Arc<Placement>,
+    pub(super) placement: LocalArc<Placement>,
     pub(super) replicas: Arc<Replicas>,
     /// Live natural and pending replicas.
     pub(super) alive: NodeIndexes,

@@ -10,6 +10,7 @@ use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, Replicas};
 use helenus_cluster::write_barrier::Generation;
 use helenus_internode::{Encoded, RequestError, ResponseCallback};
+use helenus_platform::stripe::LocalArc;
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::mutation_message;
 use helenus_replica::mutation_message::Mutation;
@@ -30,7 +31,7 @@ pub(super) type PerMutation<T> = SmallVec<[T; 1]>;
 
 /// Acknowledgement state of one mutation.
 pub(super) struct MutationState {
-    pub(super) placement: Arc<Placement>,
+    pub(super) placement: LocalArc<Placement>,
     pub(super) block_for: BlockFor,
     pub(super) acked: NodeIndexes,
     /// Replicas that were contacted and have not responded.

@@ -1,9 +1,8 @@
 //! Appends a suggested correction to the error of a rejected statement.
 
-use std::sync::Arc;
-
 use cql_lite::wire::ErrorBody;
 use helenus_advice::{diagnose, is_mistake, reports_missing_keyspace_or_table};
+use helenus_platform::stripe::LocalArc;
 use helenus_query::Prepared;
 use helenus_request::error::Error;
 use helenus_request::identity::Identity;
@@ -17,7 +16,7 @@ const TEXT_BYTES_MAX: usize = 8 << 10;
 /// A deferred statement whose names are resolved only when it runs, such as DDL.
 pub(super) struct UnresolvedStatement {
     pub(super) client: Client,
-    pub(super) prepared: Arc<Prepared>,
+    pub(super) prepared: LocalArc<Prepared>,
 }
 
 impl RequestHandler {

@@ -3,15 +3,16 @@
 //! Fast path requests complete within a few hundred microseconds and are not listed.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helenus_platform::collections::IndirectSort;
+use helenus_platform::stripe::{CachePadded, LocalArc};
 use helenus_query::Prepared;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Number of independently locked shards. All requests of a connection use the same shard.
-const SHARDS: usize = 32;
+const SHARDS: usize = 256;
 /// Slots that an idle shard keeps, so that a pipelining client does not regrow it on every turn.
 const IDLE_SLOTS_MAX: usize = 256;
 
@@ -23,7 +24,7 @@ pub struct RunningRequest {
     /// The stream id of the request on its connection.
     pub stream: i16,
     /// The statement, or the first one of a batch.
-    pub statement: Arc<Prepared>,
+    pub statement: LocalArc<Prepared>,
     /// Number of further statements in the same batch.
     pub extra_statements: usize,
     /// The time at which the request left the fast path.
@@ -50,25 +51,26 @@ struct Shard {
     free_slots: Vec<usize>,
 }
 
+type SharedShard = Arc<CachePadded<Mutex<Shard>>>;
+
 /// The deferred requests in flight on all connections.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct RunningRequests {
-    shards: [Mutex<Shard>; SHARDS],
+    shards: Box<[OnceLock<SharedShard>]>,
+}
+
+impl Default for RunningRequests {
+    fn default() -> RunningRequests {
+        RunningRequests { shards: vec![OnceLock::new(); SHARDS].into() }
+    }
 }
 
 impl RunningRequests {
-    fn shard(&self, client: SocketAddr) -> MutexGuard<'_, Shard> {
-        // Client ports are allocated sequentially, so they spread evenly.
-        let shard = usize::from(client.port()) % SHARDS;
-        #[expect(clippy::indexing_slicing, reason = "taken modulo the length")]
-        self.shards[shard].lock()
-    }
-
     /// Lists a request until the returned ticket is dropped.
     pub fn register(
-        self: &Arc<Self>,
+        &self,
         (client, stream): (SocketAddr, i16),
-        statement: Arc<Prepared>,
+        statement: LocalArc<Prepared>,
         extra_statements: usize,
         deferred_at: Duration,
     ) -> RequestTicket {
@@ -81,20 +83,22 @@ impl RunningRequests {
             queue_time: Duration::ZERO,
             queued_since: None,
         };
-        let mut shard = self.shard(client);
+        // Linux gives clients even ports.
+        let home = self.shards[usize::from(client.port() / 2) % SHARDS].get_or_init(Arc::default);
+        let mut shard = home.0.lock();
         let slot = shard.free_slots.pop().unwrap_or(shard.slots.len());
         match shard.slots.get_mut(slot) {
             Some(entry) => *entry = Some(request),
             None => shard.slots.push(Some(request)),
         }
-        RequestTicket { running: self.clone(), client, slot }
+        RequestTicket { shard: home.clone(), slot }
     }
 
     /// Returns a snapshot of the running requests, oldest first.
     pub fn snapshot(&self) -> Vec<RunningRequest> {
         let mut requests = Vec::new();
-        for shard in &self.shards {
-            let shard = shard.lock();
+        for shard in self.shards.iter().filter_map(OnceLock::get) {
+            let shard = shard.0.lock();
             requests.extend(shard.slots.iter().flatten().cloned());
         }
         requests.sort_indirect_by_key(|request| request.deferred_at);
@@ -105,8 +109,7 @@ impl RunningRequests {
 /// Keeps a request in the list until dropped.
 #[derive(Debug)]
 pub struct RequestTicket {
-    running: Arc<RunningRequests>,
-    client: SocketAddr,
+    shard: SharedShard,
     slot: usize,
 }
 
@@ -125,7 +128,7 @@ impl RequestTicket {
     }
 
     fn update(&self, update: impl FnOnce(&mut RunningRequest)) {
-        let mut shard = self.running.shard(self.client);
+        let mut shard = self.shard.0.lock();
         if let Some(Some(request)) = shard.slots.get_mut(self.slot) {
             update(request);
         }
@@ -134,7 +137,7 @@ impl RequestTicket {
 
 impl Drop for RequestTicket {
     fn drop(&mut self) {
-        let mut shard = self.running.shard(self.client);
+        let mut shard = self.shard.0.lock();
         if let Some(slot) = shard.slots.get_mut(self.slot) {
             *slot = None;
             shard.free_slots.push(self.slot);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::{BoundValue, Values};
+use helenus_platform::stripe::LocalArc;
 use helenus_query::Prepared;
 use helenus_request::error::Error;
 use helenus_transport::ConnectionContext;
@@ -23,7 +24,7 @@ type ValueSizes = SmallVec<[i32; 8]>;
 /// The details to log if a request turns out to be slow.
 pub(super) struct SlowQueryTimer {
     started_at: Duration,
-    prepared: Arc<Prepared>,
+    prepared: LocalArc<Prepared>,
     /// Number of further statements in the same batch.
     extra_statements: usize,
     /// Sizes of the first [`LOGGED_VALUES_MAX`] bound values. As in the protocol, -1 is null and -2

@@ -2,11 +2,10 @@
 //!
 //! Only statements on stored tables have an entry, which excludes the polling of drivers and tools.
 
-use std::sync::Arc;
-
 use cql_lite::wire::{BatchKind, Values};
 use helenus_platform::collections::IndirectSort;
 use helenus_platform::murmur3;
+use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_query::Prepared;
 use helenus_request::workload::{RequestTables, StatementStats};
 use helenus_schema::Schema;
@@ -26,7 +25,7 @@ impl RequestHandler {
     pub(super) fn statement_stats<'a>(
         &self,
         prepared: &'a Prepared,
-    ) -> Option<&'a Arc<StatementStats>> {
+    ) -> Option<&'a StripedArc<StatementStats>> {
         prepared.stats_or_init(|tables| {
             let text = statement_text(&prepared.text);
             // The same text refers to different tables under different keyspaces.
@@ -41,10 +40,10 @@ impl RequestHandler {
     pub(super) fn batch_stats(
         &self,
         kind: BatchKind,
-        statements: &[(Arc<Prepared>, Values<'_>)],
+        statements: &[(LocalArc<Prepared>, Values<'_>)],
         tables: &RequestTables,
-    ) -> Option<Arc<StatementStats>> {
-        let mut members: SmallVec<[&Arc<StatementStats>; 16]> =
+    ) -> Option<LocalArc<StatementStats>> {
+        let mut members: SmallVec<[&StripedArc<StatementStats>; 16]> =
             statements.iter().filter_map(|(prepared, _)| self.statement_stats(prepared)).collect();
         members.sort_indirect_by_key(|member| member.id);
         members.dedup_by_key(|member| member.id);
@@ -56,7 +55,7 @@ impl RequestHandler {
         };
         let member_ids = members.iter().flat_map(|member| member.id.to_be_bytes());
         let id = hash(&begin.bytes().chain(member_ids).collect::<SmallVec<[u8; 64]>>());
-        Some(self.shared.state.statement_stats.get_or_insert(id, || {
+        let stats = self.shared.state.statement_stats.get_or_insert(id, || {
             let mut text = begin.to_owned();
             for member in &members {
                 if text.len() >= BATCH_TEXT_BYTES_MAX {
@@ -66,7 +65,8 @@ impl RequestHandler {
                 text.extend([" ", member.text.trim_end_matches(';'), ";"]);
             }
             (text + " APPLY BATCH", tables.clone())
-        }))
+        });
+        Some(stats.into())
     }
 }
 

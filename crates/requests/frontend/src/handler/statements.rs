@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use helenus_platform::collections::SortedMap;
+use helenus_platform::stripe::{LocalArc, Striped};
+use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use quick_cache::{OptionsBuilder, Weighter};
 
@@ -20,7 +23,7 @@ const SMALL_STATEMENT_BYTES: u64 = 64 << 10;
 /// A plan, with the state needed to detect clients that have cached stale metadata for it.
 #[derive(Clone)]
 pub(crate) struct CachedStatement {
-    pub(crate) prepared: Arc<Prepared>,
+    pub(crate) prepared: LocalArc<Prepared>,
     metadata_digest: [u8; 16],
     /// The schema version at which this digest was cached. Reverting a schema change restores the
     /// old digest but not the old version, so the version also detects clients that saw the
@@ -80,6 +83,9 @@ impl Weighter<Key, CachedStatement> for StatementWeighter {
 /// Prepared statements by id.
 pub struct StatementCache {
     statements: Cache<Key, CachedStatement, StatementWeighter>,
+    /// What each stripe of threads has found there since the last change, with its own reference
+    /// counts. Only a change evicts, so `statements` still learns of each use that matters.
+    found: Striped<Mutex<SortedMap<u128, CachedStatement>>>,
 }
 
 impl StatementCache {
@@ -93,12 +99,22 @@ impl StatementCache {
         let options = options.build().expect("the cache options are complete");
         let statements =
             Cache::with_options(options, StatementWeighter, Default::default(), Default::default());
-        Self { statements }
+        Self { statements, found: Striped::default() }
     }
 
     pub(crate) fn get(&self, id: &[u8; 16], identity: &Identity) -> Option<CachedStatement> {
-        let shared = self.statements.get(&(*id, None));
-        shared.or_else(|| self.statements.get(&(*id, Some(identity.clone()))))
+        // The lock is held throughout, so that `put` cannot clear the map between lookup and insertion.
+        let mut found = self.found.local().lock();
+        let key = u128::from_ne_bytes(*id);
+        if let Some(cached) = found.get(&key) {
+            return Some(cached.clone());
+        }
+        let Some(mut cached) = self.statements.get(&(*id, None)) else {
+            return self.statements.get(&(*id, Some(identity.clone())));
+        };
+        cached.prepared = Arc::clone(&cached.prepared).into();
+        found.insert(key, cached.clone());
+        Some(cached)
     }
 
     /// Caches a statement that was planned against `schema_version`.
@@ -127,10 +143,14 @@ impl StatementCache {
             metadata_version: same_metadata_entry
                 .map_or(schema_version, |old| old.metadata_version),
             has_changeable_markers,
-            prepared: Arc::new(prepared),
+            prepared: LocalArc::new(prepared),
         };
         let bytes = StatementWeighter.weight(&key, &cached);
         self.statements.insert(key.clone(), cached.clone());
+        for found in self.found.iter() {
+            // Plans are freed after the lock.
+            let _outdated = std::mem::take(&mut *found.lock());
+        }
         if bytes > SMALL_STATEMENT_BYTES && !self.statements.contains_key(&key) {
             return Err(Error::invalid(format!(
                 "Prepared statement of size {bytes} bytes does not fit in the cache; shorten it, \
@@ -142,7 +162,7 @@ impl StatementCache {
 
     /// Returns the statements that contain no password, in no particular order.
     pub fn all(&self) -> Vec<Arc<Prepared>> {
-        let statements = self.statements.iter().map(|(_, cached)| cached.prepared);
+        let statements = self.statements.iter().map(|(_, cached)| Arc::clone(&cached.prepared));
         statements.filter(|prepared| !prepared.has_password).collect()
     }
 

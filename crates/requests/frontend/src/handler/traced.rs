@@ -1,13 +1,12 @@
 //! Starts and describes the traces of client requests.
 
-use std::sync::Arc;
-
 use cql_lite::redact_passwords;
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::{
     Batch, ColumnSpec, Execute, Prepare, Query, QueryOptions, ResponseWriter, Values,
 };
 use helenus_platform::collections::SortedMap;
+use helenus_platform::stripe::LocalArc;
 use helenus_query::Prepared;
 use helenus_telemetry::{Span, TracedRequest};
 use helenus_transport::ConnectionContext;
@@ -30,7 +29,7 @@ pub(super) enum ClientRequest<'a> {
     Query(&'a Query<'a>),
     Prepare(&'a Prepare<'a>),
     Execute(&'a Execute<'a>, &'a Prepared),
-    Batch(&'a Batch<'a>, &'a [(Arc<Prepared>, Values<'a>)]),
+    Batch(&'a Batch<'a>, &'a [(LocalArc<Prepared>, Values<'a>)]),
 }
 
 impl ClientRequest<'_> {

@@ -11,6 +11,7 @@ use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_fini
 use helenus_platform::codec::Reader;
 use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::Meter;
+use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_request::guardrails::GuardrailConfig;
@@ -204,7 +205,7 @@ impl SelectPlan {
 
 /// An executing `SELECT`.
 pub(crate) struct SelectExecution {
-    plan: Arc<SelectPlan>,
+    plan: LocalArc<SelectPlan>,
     source: RowSource,
     progress: SelectProgress,
     /// Receives the rows of an aggregate query that uses a single read.
@@ -228,7 +229,7 @@ impl SelectExecution {
     pub(crate) fn start(
         request: &Request<'_>,
         prepared: &Prepared,
-        plan: &Arc<SelectPlan>,
+        plan: &StripedArc<SelectPlan>,
         bindings: &Bindings<'_>,
         masks: Option<Arc<ColumnMasks>>,
         budget: &mut Budget,
@@ -279,7 +280,7 @@ impl SelectExecution {
         warn_about_aggregation(plan, writer);
         let may_hand_over = aggregation.is_some() && may_hand_over(plan, &source, consistency);
         let mut select = SelectExecution {
-            plan: Arc::clone(plan),
+            plan: plan.local().clone(),
             source,
             progress,
             aggregator: aggregation.map(|(query, resume)| {
@@ -345,7 +346,7 @@ impl SelectExecution {
     pub(crate) async fn complete(
         mut self: Box<Self>,
         status: Poll<ReadStatus>,
-        services: &Arc<Services>,
+        services: &LocalArc<Services>,
         context: &RequestContext,
         output: &mut impl DeferredOutput,
     ) -> Result<Option<LogPosition>> {
@@ -355,7 +356,7 @@ impl SelectExecution {
             let rows = deferred_rows.await?;
             read.extend(&self.plan.table, rows)?;
         }
-        let mut task = SelectTask { select: self, services: Arc::clone(services) };
+        let mut task = SelectTask { select: self, services: services.clone() };
         if !matches!(task.select.source, RowSource::Scan(_)) {
             task = services.coordinator.complete_read(context, task, status, output).await?;
         }
@@ -670,7 +671,7 @@ impl Drop for SelectExecution {
 /// A deferred `SELECT`, which can move to a worker thread.
 struct SelectTask {
     select: Box<SelectExecution>,
-    services: Arc<Services>,
+    services: LocalArc<Services>,
 }
 
 impl SelectTask {
@@ -680,7 +681,7 @@ impl SelectTask {
         context: &RequestContext,
         output: &mut impl DeferredOutput,
     ) -> Result<Option<LogPosition>> {
-        let services = Arc::clone(&self.services);
+        let services = self.services.clone();
         loop {
             let has_sorted_rows = self.select.progress.sorter.bytes() > 0;
             let scan = match &mut self.select.source {

@@ -355,8 +355,14 @@ impl RangeScan {
                 .filter(|replica| replica.is_self || can_delegate)
                 .map(|replica| (!replica.is_self).then(|| replica.clone()))
                 .collect();
+            // A single group is too small to matter, so all racks share that work.
+            let is_far = |node: &Node| {
+                self.template.query.aggregates.grouping != Grouping::Single
+                    && replicas.iter().any(|replica| replica.is_near)
+                    && node.as_ref().is_some_and(|replica| !replica.is_near)
+            };
             nodes.sort_indirect_by_key(|node| {
-                (stays_local && node.is_some(), has_failed(node), load(node))
+                (stays_local && node.is_some(), has_failed(node), is_far(node), load(node))
             });
             let is_replica = nodes.contains(&None);
             nodes.extend((!is_replica).then_some(None));

@@ -360,7 +360,7 @@ impl AggregateStep {
             RowSelection::All | RowSelection::Listed(_) => None,
         };
         let query = Arc::new(AggregateQuery {
-            plan,
+            plan: Arc::clone(&plan),
             aggregates,
             filter_cost: filter.as_deref().map(FilterCost::new).unwrap_or_default(),
             filter,

@@ -281,7 +281,7 @@ impl TestNode {
         if let Execution::Deferred(deferred) = execution {
             let services = self.services.clone();
             let complete = async move {
-                deferred.complete(&services, &context, &mut output).await.map(|_| output)
+                deferred.complete(&services.into(), &context, &mut output).await.map(|_| output)
             };
             output = self.runtime.block_on(1_000_000, complete).unwrap()?;
         }

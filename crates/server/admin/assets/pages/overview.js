@@ -157,12 +157,40 @@ function memoryTable() {
   ], { placeholder: () => empty('The cluster has no members yet') });
 }
 
+const TRAFFIC_KINDS = [['write', 'Writes'], ['read', 'Reads'], ['paxos', 'Paxos'], ['hint', 'Hints'],
+  ['repair', 'Repair'], ['streaming', 'Streaming'], ['other', 'Other']];
+
+/** Sums what `nodes` have sent, with a row for each pair of racks. */
+function trafficOf(nodes) {
+  const links = new Map();
+  for (const { datacenter, rack, info } of nodes) {
+    for (const sent of info?.traffic?.filter((each) => each.rack) ?? []) {
+      const [from, to] = [`${datacenter} / ${rack}`, `${sent.data_center} / ${sent.rack}`];
+      const key = JSON.stringify([from, to]);
+      const link = links.get(key) ?? { from, to: from === to ? 'Same rack' : to, total: 0 };
+      link[sent.kind] = (link[sent.kind] ?? 0) + sent.bytes;
+      link.total += sent.bytes;
+      links.set(key, link);
+    }
+  }
+  return [...links.values()];
+}
+
+function trafficTable() {
+  return new Table([
+    { title: 'From', value: (link) => link.from },
+    { title: 'To', value: (link) => link.to },
+    ...TRAFFIC_KINDS.map(([kind, title]) => numberColumn(title, (link) => link[kind], format.bytes)),
+    numberColumn('Total', (link) => link.total, format.bytes),
+  ], { placeholder: () => empty('No node has sent anything to another') });
+}
+
 export function overviewPage({ signal }) {
   const history = new History();
   const infos = new NodeInfos();
   let [members, tokens, problems, showsAll] = [[], [], null, false];
   const [tiles, list, ring, nodes] = [h('div.tiles'), h('ul.problems'), h('div.ring-box'), nodeTable()];
-  const memory = memoryTable();
+  const [memory, traffic] = [memoryTable(), trafficTable()];
   const lines = OPERATIONS.map(([, label], index) => ({ label, stroke: color(index) }));
   const throughput = timeChart(signal, [...lines, { label: 'Errors', stroke: ERROR_COLOR }], format.count, 10);
   const latencies = timeChart(signal, lines, format.micros, 100);
@@ -216,6 +244,7 @@ export function overviewPage({ signal }) {
     }));
     nodes.update(rows);
     memory.update(rows);
+    traffic.update(trafficOf(rows));
     render(scope, h('option', { value: '' }, 'All nodes'),
       rows.map((node) => h('option', { value: node.host_id }, node.name)));
     const colors = new Map(rows.map((node) => [endpoint(node), node.color]));
@@ -263,6 +292,7 @@ export function overviewPage({ signal }) {
           card('Latency', ['slowest node', quantile], latencies.element))),
       card('Nodes', '', nodes.element),
       card('Memory', '', memory.element),
+      card('Traffic by rack', 'since each node started; compressed bytes count in whole MiB', traffic.element),
       backupCard(signal)),
   ];
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use helenus_cluster::members::MemberState;
+use helenus_internode::RackTraffic;
 use helenus_node::data_dir::store::LocalStore;
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{ResourceUsage, pending_compactions};
@@ -78,6 +79,9 @@ pub struct NodeInfo {
     /// SSTables known to be corrupt.
     #[serde(default)]
     pub corrupt_sstables: Vec<CorruptSsTable>,
+    /// The bytes sent to peers since the start.
+    #[serde(default)]
+    pub traffic: Vec<RackTraffic>,
 }
 
 /// An SSTable known to be corrupt.
@@ -358,6 +362,7 @@ fn info(node: &ManagedServices) -> NodeInfo {
         failure: engine.failure().map(|error| error.to_string()),
         disk_full: engine.disk_full().map(|error| error.to_string()),
         corrupt_sstables: corrupt_sstables(store),
+        traffic: membership.internode().map_or_else(Vec::new, |peers| peers.metrics().traffic()),
     }
 }
 

@@ -13,6 +13,7 @@ use helenus_config::format::{
 use helenus_config::units::{HOUR, SECOND, TIB};
 use helenus_config::{AutoSize, Nested, Secret, key};
 use helenus_coordinator::config::HintConfig;
+use helenus_internode::CompressionScope;
 use ipnet::IpNet;
 
 use super::memory::SEND_QUEUE_BYTES_MIN;
@@ -75,10 +76,17 @@ config_section! {
         tokens: TokenConfig => Nested,
         /// Streaming.
         stream: StreamConfig => Nested,
-        /// Compress internode traffic with LZ4 if both nodes set this to all. Trades CPU time for
-        /// bandwidth on slow or expensive links.
-        internode_compression: bool = false
-            => key("cluster.internode_compression", Choice(&[("all", true), ("none", false)])),
+        /// The links that are compressed, if the nodes at both ends agree: those between racks or data
+        /// centers (rack), only between data centers (dc), all or none.
+        internode_compression: CompressionScope = CompressionScope::Rack => key(
+            "cluster.internode_compression",
+            Choice(&[
+                ("rack", CompressionScope::Rack),
+                ("dc", CompressionScope::DataCenter),
+                ("all", CompressionScope::All),
+                ("none", CompressionScope::None),
+            ]),
+        ),
         /// Connections to each peer for reads, writes and Paxos. The peer serves each on one thread.
         /// 0 means one for every two request threads, and at most 16.
         connections_per_peer: usize = 0 => key("cluster.connections_per_peer", Number(0, 64)),

@@ -21,6 +21,8 @@ const BYTES_IN_FLIGHT_MAX: u64 = 512 * MIB;
 /// behind smaller ones.
 pub(crate) const SEND_QUEUE_BYTES_MIN: u64 = 136 * MIB;
 const SEND_QUEUE_BYTES_MAX: u64 = 256 * MIB;
+const COMPRESSION_DIVISOR: u64 = 32;
+const COMPRESSION_BYTES_MAX: u64 = GIB;
 /// The smallest memory limit of a server.
 const MEMORY_BYTES_MIN: u64 = 256 * MIB;
 /// The memory that a server needs beside its block cache and memtables.
@@ -120,6 +122,11 @@ impl Config {
             ));
         }
         Ok(())
+    }
+
+    /// Returns the memory for compressing internode connections. It is used only as they open.
+    pub(crate) fn internode_compression_bytes(&self) -> usize {
+        (self.memory_bytes() / COMPRESSION_DIVISOR).min(COMPRESSION_BYTES_MAX) as usize
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -94,6 +94,7 @@ impl Messaging {
             handshakes_max: defaults.handshakes_max * connections_per_peer,
             authentication: authentication::load(config, platform.disk.as_ref())?,
             compression: config.cluster.internode_compression,
+            compression_bytes: config.internode_compression_bytes(),
             // There are four channels per peer, so one stalled peer uses at most half of the
             // memory. Two stalled peers may exhaust it.
             queue_bytes: config.cluster.send_queue.bytes / 8,

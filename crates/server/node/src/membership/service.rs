@@ -13,6 +13,7 @@ use helenus_cluster::metadata::{ChangeOutcome, Metadata};
 use helenus_cluster::transport::{AlwaysUp, Liveness, MetadataTransport, NoTransport};
 use helenus_gossip::state::{Status, encode_address, encode_u64};
 use helenus_gossip::{HostId, StateKey, Value};
+use helenus_internode::Location;
 use helenus_internode::{Admission, BASE_LEVEL, Internode, RejectReason};
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, wait_for};
@@ -167,6 +168,12 @@ impl Membership {
         let metadata = Arc::downgrade(&self.metadata);
         messaging.internode.set_feature_level_source(move || {
             metadata.upgrade().map_or(BASE_LEVEL, |metadata| metadata.state().feature_level)
+        });
+        let metadata = Arc::downgrade(&self.metadata);
+        messaging.internode.set_location_source(move |host| {
+            let state = metadata.upgrade()?.state();
+            let member = state.members.get(host)?;
+            Some(Location { data_center: member.data_center.clone(), rack: member.rack.clone() })
         });
         messaging.internode.set_cluster(identity.cluster_id);
         messaging.await_stale_connections_closed(self.tasks.runtime().as_ref()).await;

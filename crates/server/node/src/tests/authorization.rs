@@ -190,7 +190,7 @@ fn queued_ddl_is_authorized_against_the_state_that_it_commits_on() {
     secured.admin(&["REVOKE DROP ON k.t FROM r"]);
     let mut pending = helenus_frontend::handler::PendingResponse::new(response);
     let result =
-        wait_for(async move { deferred.complete(&services, &context, &mut pending).await });
+        wait_for(async move { deferred.complete(&services.into(), &context, &mut pending).await });
     assert_denied(result, "no DROP permission");
     assert_eq!(row_count(&secured.node, "t"), 10);
 }

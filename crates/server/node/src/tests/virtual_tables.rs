@@ -57,8 +57,8 @@ fn running_requests_track_queue_time() {
     let running: Arc<RunningRequests> = Arc::default();
     let client: SocketAddr = ([10, 0, 0, 1], 40_000).into();
     let ms = Duration::from_millis;
-    let first = running.register((client, 1), statement.clone(), 0, ms(10));
-    let second = running.register((client, 2), statement.clone(), 3, ms(5));
+    let first = running.register((client, 1), statement.clone().into(), 0, ms(10));
+    let second = running.register((client, 2), statement.clone().into(), 3, ms(5));
     first.mark_queued(ms(20));
     let requests = running.snapshot();
     assert_eq!(
@@ -70,7 +70,7 @@ fn running_requests_track_queue_time() {
     first.mark_running(ms(60));
     assert_eq!(running.snapshot()[1].queue_time(ms(500)), ms(40));
     drop(second);
-    let third = running.register((client, 3), statement, 0, ms(70));
+    let third = running.register((client, 3), statement.into(), 0, ms(70));
     drop(first);
     assert_eq!(running.snapshot().iter().map(|request| request.stream).collect::<Vec<_>>(), [3]);
     drop(third);

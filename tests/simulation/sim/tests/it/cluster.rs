@@ -184,7 +184,7 @@ fn multi_partition_transactions_are_strictly_serializable(seeds: Range<u64>) {
         }
     }
 }
-seeded_tests!(multi_partition_transactions_are_strictly_serializable, 0..3);
+seeded_tests!(multi_partition_transactions_are_strictly_serializable, first = 1, 0..3);
 
 /// Returns the violations of a run in which transactions race, because leases are refused, and in
 /// which many are left unfinished, because half of the early commits fail.

@@ -19,6 +19,7 @@ mod membership;
 mod metadata_recovery;
 mod names;
 mod operations;
+mod racks;
 mod range_movement;
 mod read_repair;
 mod repair;
