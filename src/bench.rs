@@ -6,6 +6,7 @@
 
 mod driver;
 mod report;
+mod sweep;
 #[cfg(test)]
 mod tests;
 mod workload;
@@ -49,6 +50,12 @@ pub(super) enum BenchError {
     TaskExited,
     #[error("{count} requests failed; first error: {first}")]
     FailedRequests { count: u64, first: String },
+    #[error("cannot run the temporary node (TMPDIR chooses its directory): {0}")]
+    TemporaryNode(io::Error),
+    #[error("failed to install signal handlers: {0}")]
+    Signals(io::Error),
+    #[error("interrupted")]
+    Interrupted,
     #[error("failed to write output: {0}")]
     Output(io::Error),
 }
@@ -67,7 +74,7 @@ pub(super) enum WorkloadKind {
 }
 
 /// Options for `helenus bench`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(super) struct BenchOptions {
     /// Workload to run
     kind: WorkloadKind,
@@ -122,6 +129,12 @@ pub(super) struct BenchOptions {
     /// Random seed for keys and values
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Run on temporary nodes with these numbers of threads, and --connections for each thread
+    /// [default: 1, 2, 4 and so on, up to two thirds of the cores]
+    #[arg(long, value_name = "N,...", num_args = 0..=1, value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=1024))]
+    #[arg(conflicts_with_all = ["node", "no_populate", "rate", "ConnectionArgs"])]
+    sweep: Option<Vec<u16>>,
     /// Print the summary as JSON
     #[arg(long)]
     json: bool,
@@ -164,28 +177,38 @@ struct Phase {
 ///
 /// Fails if setup fails or any request fails.
 pub(super) fn run(options: &BenchOptions) -> Result<(), BenchError> {
+    if let Some(threads) = &options.sweep {
+        return sweep::run(options, threads);
+    }
     let endpoint = options.connection.endpoint(&options.node)?;
     let runtime = TokioRuntime::new(options.threads.into());
     let runtime = Arc::new(runtime.map_err(BenchError::Threads)?);
     let clock: Arc<dyn Clock> = Arc::new(RealClock::new());
     let task_runtime: Arc<dyn Runtime> = runtime.clone();
-    let summary = runtime.block_on(bench(options, &endpoint, task_runtime, clock))?;
+    let summary = runtime.block_on(bench(options, &endpoint, task_runtime, clock, || ()))?;
     report::print(&summary, options.json).map_err(BenchError::Output)?;
-    match summary.errors {
-        0 => Ok(()),
-        count => Err(BenchError::FailedRequests {
-            count,
-            first: summary.first_error.unwrap_or_default(),
-        }),
+    summary.check()
+}
+
+impl Summary {
+    /// Fails if any request has.
+    fn check(&self) -> Result<(), BenchError> {
+        if self.errors == 0 {
+            return Ok(());
+        }
+        let first = self.first_error.clone().unwrap_or_default();
+        Err(BenchError::FailedRequests { count: self.errors, first })
     }
 }
 
-/// Connects, creates the schema, populates it if the workload needs rows, and runs the load.
+/// Connects, creates the schema, populates it if the workload needs rows, calls `on_start` and runs
+/// the load.
 async fn bench(
     options: &BenchOptions,
     endpoint: &Endpoint,
     runtime: Arc<dyn Runtime>,
     clock: Arc<dyn Clock>,
+    on_start: impl FnOnce(),
 ) -> Result<Summary, BenchError> {
     let workload = Workload::new(options);
     let mut connections = connect(options, endpoint, &workload, runtime.clone()).await?;
@@ -213,6 +236,7 @@ async fn bench(
         eprintln!("populating {} rows", options.rows);
         connections = populate_phase.run(connections, |_| ()).await?;
     }
+    on_start();
     let phase =
         new_phase(workload, options.requests.unwrap_or(u64::MAX), options.duration, options.rate);
     phase.run(connections, |line| eprintln!("{line}")).await?;

@@ -276,7 +276,7 @@ fn helenus() -> Result<Command, DemoError> {
 }
 
 /// Returns a command that runs this program without the environment variables that configure a node.
-fn helenus_in_foreground() -> Result<Command, DemoError> {
+pub(super) fn helenus_in_foreground() -> Result<Command, DemoError> {
     let program = std::env::current_exe();
     let mut command = Command::new(program.map_err(DemoError::LocateProgram)?);
     for (name, _) in std::env::vars_os() {

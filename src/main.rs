@@ -52,7 +52,7 @@ const BENCH_HELP: &str = "With --rate, latency is measured from each request's s
     corrects for coordinated omission. Progress is printed to standard error every \
     second.\n\nExamples:\n  helenus bench write --duration 30s\n  helenus bench mixed --rate \
     20000 --duration 1m --json\n  helenus bench read 10.0.0.5:9042 --rows 1000000 \
-    --no-populate";
+    --no-populate\n  helenus bench read --sweep";
 
 const INSPECT_HELP: &str = "Detects the file type by magic bytes (SSTables, commit log segments, \
     manifests, the metadata log, IDENTITY) or by name (FORMAT, CURRENT, LOCK, and a snapshot's \

@@ -103,7 +103,7 @@ fn run(args: &str, delay: Duration) -> Result<Summary, Box<dyn std::error::Error
         let serving = node.serve(&network, ([127, 0, 0, 1], 0).into()).await.unwrap();
         let (network, address) = (Arc::new(network), serving.address());
         let endpoint = Endpoint { network, address, name: address.to_string(), uses_tls: false };
-        bench(&options, &endpoint, task_runtime, clock).await
+        bench(&options, &endpoint, task_runtime, clock, || ()).await
     };
     Ok(runtime.block_on(100_000_000, test).unwrap()?)
 }

@@ -53,6 +53,7 @@ mod short_pages;
 mod single_copy;
 mod startup;
 mod streaming;
+mod sweep;
 mod tasks;
 mod tls;
 mod topology;

@@ -9,6 +9,23 @@ pub fn cpu_millis() -> Option<u64> {
     parse_cpu_millis(&read_proc("self/stat")?)
 }
 
+/// Like [`cpu_millis`], for any process.
+pub fn cpu_millis_of(process_id: u32) -> Option<u64> {
+    parse_cpu_millis(&read_proc(&format!("{process_id}/stat"))?)
+}
+
+/// Returns the name of the machine's processor.
+pub fn cpu_model() -> Option<String> {
+    let info = read_proc("cpuinfo")?;
+    let line = info.lines().find(|line| line.starts_with("model name"))?;
+    Some(line.split_once(':')?.1.trim().to_owned())
+}
+
+/// Returns the version of the kernel.
+pub fn kernel_release() -> Option<String> {
+    Some(read_proc("sys/kernel/osrelease")?.trim().to_owned())
+}
+
 /// Returns the resident memory.
 pub fn resident_bytes() -> Option<u64> {
     Some(number_after(&read_proc("self/status")?, "VmRSS:")? * 1024)
