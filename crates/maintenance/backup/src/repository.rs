@@ -302,12 +302,14 @@ async fn describe(
     Ok(backup)
 }
 
-/// Prunes the repository at `url` under a lease, unless `task` is cancelled.
-pub(crate) async fn prune_cluster(
+/// Prunes the repository at `url` under a lease, unless `task` is cancelled. While it watches a lease
+/// that is dated in the future, it calls `meanwhile` repeatedly.
+pub(crate) async fn prune_cluster<F: Future<Output = Result<()>>>(
     context: &BackupContext,
     url: &str,
     keep: usize,
     cluster: Option<&str>,
+    meanwhile: impl Fn() -> F,
     task: &Task,
 ) -> Result<PruneSummary> {
     let work = async {
@@ -318,7 +320,11 @@ pub(crate) async fn prune_cluster(
             let reason = "a backup or restore is dated in the future; \
                           checking for up to 10 minutes whether it still runs";
             task.set_waiting(Some(reason.into()));
-            context.sleep(lease::WATCH_INTERVAL, task)
+            let other_work = meanwhile();
+            async move {
+                other_work.await?;
+                context.sleep(lease::WATCH_INTERVAL, task).await
+            }
         };
         lease::delete_postdated(&*store, &*clock, wait).await?;
         task.set_waiting(None);

@@ -16,6 +16,7 @@ use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::collections::SortedSet;
+use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::archive::Archiver;
@@ -100,11 +101,38 @@ impl Schedule {
         }
         let BackupContext { config, task_registry, .. } = &self.runner.context;
         let task = task_registry.start("backup", format!("scheduled, to {}", config.url));
-        let result = back_up_and_prune(&self.runner, &cluster, &task).await;
+        let result = self.back_up_and_prune(&cluster, &task).await;
         task.finish(result.as_ref().cloned().map_err(ToString::to_string));
         result?;
         self.refresh_latest(&cluster).await?;
         Ok(interval)
+    }
+
+    async fn back_up_and_prune(&self, cluster: &str, task: &Task) -> Result<serde_json::Value> {
+        let context = &self.runner.context;
+        let config = &context.config;
+        let summary = backup::run(&self.runner, &config.url, &Purpose::Regular, task).await?;
+        task.set_activity("pruning");
+        // A prune can wait for minutes, which must not keep a window closed.
+        let keep_window_open = || -> BoxFuture<'_, Result<()>> {
+            Box::pin(async move {
+                while is_restoring(context) {
+                    context.sleep(POLL_INTERVAL, task).await?;
+                }
+                self.back_up_if_needed().await.map(drop)
+            })
+        };
+        let cluster = Some(cluster);
+        repository::prune_cluster(
+            context,
+            &config.url,
+            config.keep,
+            cluster,
+            keep_window_open,
+            task,
+        )
+        .await?;
+        Ok(serde_json::to_value(summary)?)
     }
 
     /// Updates `latest` and the metric, and returns the age of the latest backup.
@@ -294,17 +322,4 @@ fn is_scheduler(context: &BackupContext) -> bool {
     let live = normal.map(|member| member.host_id).filter(|host| context.is_up(host));
     let first = live.min_by_key(|host| (context.locator.conditions(host).impairs_writes(), *host));
     first == Some(context.metadata.host_id())
-}
-
-async fn back_up_and_prune(
-    runner: &Arc<StepRunner>,
-    cluster: &str,
-    task: &Task,
-) -> Result<serde_json::Value> {
-    let config = &runner.context.config;
-    let summary = backup::run(runner, &config.url, &Purpose::Regular, task).await?;
-    task.set_activity("pruning");
-    repository::prune_cluster(&runner.context, &config.url, config.keep, Some(cluster), task)
-        .await?;
-    Ok(serde_json::to_value(summary)?)
 }

@@ -275,7 +275,8 @@ impl BackupService {
     ) -> BoxFuture<'a, Result<PruneSummary>> {
         Box::pin(async move {
             self.runner.context.require_directory(url)?;
-            repository::prune_cluster(&self.runner.context, url, keep, None, task).await
+            let idle = || std::future::ready(Ok(()));
+            repository::prune_cluster(&self.runner.context, url, keep, None, idle, task).await
         })
     }
 }

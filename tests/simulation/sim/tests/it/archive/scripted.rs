@@ -366,6 +366,20 @@ fn pruning_keeps_the_window_unbroken() {
 }
 
 #[test]
+fn window_reopens_while_a_prune_watches_a_lease_from_the_future() {
+    let interval = Duration::from_secs(20);
+    let (cluster, repository) = start_archiving(1, |config| config.backup.interval = interval);
+    let expiry = now(&cluster) + 86_400_000_000;
+    let lease = format!(r#"{{"holder": "backup", "expires_at_micros": {expiry}}}"#);
+    let path = format!("{URL}/leases/0000000000000001.json");
+    repository.replace_file(path.as_ref(), lease.as_bytes()).unwrap();
+    cluster.run_for(interval + Duration::from_secs(5));
+    replace(&cluster, moment(&cluster)).unwrap();
+    await_window(&cluster, 0);
+    assert!(repository.exists(path.as_ref()).unwrap(), "the window opened only after the prune");
+}
+
+#[test]
 fn descriptor_shortage_leaves_no_gap() {
     let (cluster, _repository) = start_archiving(1, |_| {});
     cluster.disk(0).set_descriptors_exhausted(true);
