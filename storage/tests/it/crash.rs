@@ -122,6 +122,8 @@ fn power_loss_on_slow_disk_keeps_durable_writes() {
 fn kill_at_any_io_op_keeps_acknowledged_writes() {
     let kill = |script: &Script, _| {
         script.disk().crash_process();
+        // The number of operations varies with the seed, so the last ones may not have been reached.
+        script.disk().crash_at_io_op(u64::MAX);
         // Recovery must tolerate short reads.
         script.disk().set_short_reads(0.3);
     };

@@ -11,6 +11,7 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_admin::protocol::Request;
 use helenus_admin::{Backup, BackupAction, RebuildView, Repair, SweepView, ViewName};
+use helenus_cluster::members::MemberState;
 use helenus_cluster::placement::{PlacedRange, Placement, ReplicationFactors};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
@@ -374,7 +375,17 @@ impl OutageCheck<'_> {
         for (number, node) in self.simulation.serving_nodes() {
             let stored = StoredPartitions::scan(&node, keyspace, TABLE);
             let stored = stored.ok_or_else(|| format!("node {number} cannot read the table"))?;
-            if let Some(key) = keys.iter().find(|key| stored.0.contains(&key[..])) {
+            let host = node.metadata().host_id();
+            let member = node.metadata().state().members.get(&host).map(|member| member.state);
+            // A node that is leaving runs no cleanup, and so keeps what it has handed over earlier.
+            let must_purge = |key: &[u8]| {
+                let placement = &available.placement;
+                let replicas = &placement.replicas(murmur3_token(key).0).natural;
+                member != Some(MemberState::Leaving)
+                    || placement.resolve_nodes(replicas).iter().any(|node| node.host_id == host)
+            };
+            let is_left_over = |key: &[u8]| stored.0.contains(key) && must_purge(key);
+            if let Some(key) = keys.iter().find(|key| is_left_over(&key[..])) {
                 self.request_repairs();
                 return Err(format!("node {number} still stores {key:?}"));
             }
