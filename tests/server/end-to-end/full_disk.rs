@@ -153,6 +153,11 @@ fn node_restarts_and_drops_a_table_on_a_full_disk() {
     client.run("CREATE TABLE k.t (k int PRIMARY KEY, v blob)");
     let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (?, ?)");
     for key in 0..400_u32 {
+        // The reserve follows the memtables only at each check of the disk, so a backlog of flushes
+        // could outrun it. The last rows stay in the commit log.
+        if key == 380 {
+            crate::admin::helenus_ok(disk.path(), &["flush"]);
+        }
         let value = value(key);
         let values = [BoundValue::Bytes(&key.to_be_bytes()), BoundValue::Bytes(&value)];
         assert!(matches!(client.execute(&insert, &values), Response::Result(_)));
@@ -163,6 +168,8 @@ fn node_restarts_and_drops_a_table_on_a_full_disk() {
         node = Node::start(disk.path(), &settings);
         client = RawClient::open(node.address, ProtocolVersion::V5, false);
         assert_eq!(client.rows("SELECT k FROM k.t").len(), 400);
+        // The filler would take whatever the reserve has released for an unfinished flush.
+        crate::admin::helenus_ok(disk.path(), &["flush"]);
     }
     fill_disk(&filler);
     client.run("CREATE TABLE k.u (k int PRIMARY KEY)");
