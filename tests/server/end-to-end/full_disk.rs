@@ -141,10 +141,21 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
 #[test]
 #[ignore = "requires permission to mount file systems"]
 fn node_restarts_and_drops_a_table_on_a_full_disk() {
+    restart_and_drop_on_a_full_disk("memtable.flush_size=512KiB");
+}
+
+/// The rows are written faster than the disk is checked, and none is flushed.
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn reserve_covers_a_burst_of_writes_before_a_crash() {
+    restart_and_drop_on_a_full_disk("memtable.flush_size=64MiB");
+}
+
+fn restart_and_drop_on_a_full_disk(flush_size: &str) {
     let dir = TempDir::new();
     let disk = SmallDisk::mount(&dir, 32);
     let filler = disk.path().join("filler");
-    let settings = ["commit_log.segment_size=1MiB", "memtable.flush_size=512KiB"];
+    let settings = ["commit_log.segment_size=1MiB", flush_size];
     let mut node = Node::start(disk.path(), &settings);
     let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
     client.run(
@@ -153,11 +164,6 @@ fn node_restarts_and_drops_a_table_on_a_full_disk() {
     client.run("CREATE TABLE k.t (k int PRIMARY KEY, v blob)");
     let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (?, ?)");
     for key in 0..400_u32 {
-        // The reserve follows the memtables only at each check of the disk, so a backlog of flushes
-        // could outrun it. The last rows stay in the commit log.
-        if key == 380 {
-            crate::admin::helenus_ok(disk.path(), &["flush"]);
-        }
         let value = value(key);
         let values = [BoundValue::Bytes(&key.to_be_bytes()), BoundValue::Bytes(&value)];
         assert!(matches!(client.execute(&insert, &values), Response::Result(_)));
@@ -168,8 +174,6 @@ fn node_restarts_and_drops_a_table_on_a_full_disk() {
         node = Node::start(disk.path(), &settings);
         client = RawClient::open(node.address, ProtocolVersion::V5, false);
         assert_eq!(client.rows("SELECT k FROM k.t").len(), 400);
-        // The filler would take whatever the reserve has released for an unfinished flush.
-        crate::admin::helenus_ok(disk.path(), &["flush"]);
     }
     fill_disk(&filler);
     client.run("CREATE TABLE k.u (k int PRIMARY KEY)");

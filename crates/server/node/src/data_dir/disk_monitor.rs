@@ -189,7 +189,8 @@ impl DiskMonitor {
         if is_due || self.is_full || needed_bytes > self.reserve_target {
             self.reserve_target = needed_bytes;
         }
-        let reserved_bytes = self.reserve.resize(self.reserve_target)?;
+        let reserved_bytes =
+            self.reserve.resize(self.reserve_target + self.reserve.lead_bytes()?)?;
 
         let surplus_bytes = reserved_bytes.saturating_sub(needed_bytes);
         let free_bytes = self.reserve.free_bytes()?.saturating_add(surplus_bytes);

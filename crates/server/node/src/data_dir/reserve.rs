@@ -4,6 +4,9 @@
 //! finds the disk full, the file shrinks by about as much as the operation needs, and the operation
 //! is repeated. The file grows back as soon as there is free space.
 //!
+//! The reserve also has room to flush the memtables. It stays one commit log segment ahead of them,
+//! and grows with each new segment, so that no burst of writes outruns it.
+//!
 //! | Writes | May use |
 //! | --- | --- |
 //! | Identity, metadata log, manifest, directories, snapshots, a minimal commit log segment | All of it |
@@ -71,6 +74,8 @@ pub struct Reserve {
     /// Limits `configured_bytes` on a node that starts small.
     bytes_max: AtomicU64,
     segment_bytes: u64,
+    /// The size of the newest commit log segment.
+    newest_segment_bytes: AtomicU64,
     /// The size to grow back to. Held while released space is used, so that it is not taken back.
     target_bytes: Mutex<u64>,
     is_below_target: AtomicBool,
@@ -86,6 +91,7 @@ impl Reserve {
             configured_bytes: config.disk.reserved_space,
             bytes_max: AtomicU64::new(if config.starts_small { SMALL_BYTES } else { u64::MAX }),
             segment_bytes: config.commit_log.segment_size,
+            newest_segment_bytes: AtomicU64::new(0),
             target_bytes: Mutex::new(0),
             is_below_target: AtomicBool::new(false),
         });
@@ -107,6 +113,26 @@ impl Reserve {
     pub(crate) fn limit_by_data(&self, data_bytes: u64) {
         let bytes_max = (data_bytes / 8 + 1).next_multiple_of(SMALL_BYTES);
         self.bytes_max.store(bytes_max, Ordering::Relaxed);
+    }
+
+    /// Returns how much can be written before the next commit log segment makes the reserve grow.
+    pub(crate) fn lead_bytes(&self) -> io::Result<u64> {
+        self.scale_to_file_system(self.newest_segment_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Grows by the size of a new commit log segment, until the disk monitor next sets the size.
+    fn grow_for_segment(&self, bytes: u64) {
+        self.newest_segment_bytes.store(bytes, Ordering::Relaxed);
+        let mut target_bytes = self.target_bytes.lock();
+        // The monitor's first check sets the initial size.
+        if *target_bytes > 0
+            && let Ok(lead_bytes) = self.lead_bytes()
+            && let Ok(file) = self.disk.open_write(&self.path)
+        {
+            *target_bytes += lead_bytes;
+            // The disk monitor repeats this, and reports a failure.
+            let _ = self.grow(file.as_ref(), *target_bytes);
+        }
     }
 
     /// Returns the free space outside the reserve.
@@ -356,7 +382,9 @@ impl File for ReservedFile {
     fn allocate(&self, len: u64) -> io::Result<()> {
         // A whole commit log segment is needed only for new writes.
         if len >= self.reserve.segment_bytes {
-            return self.file.allocate(len);
+            self.file.allocate(len)?;
+            self.reserve.grow_for_segment(len);
+            return Ok(());
         }
         let purpose = if len > SEGMENT_BYTES_MIN { Purpose::Flush } else { self.purpose };
         self.reserve.run(purpose, len, || self.file.allocate(len))
