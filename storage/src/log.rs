@@ -55,7 +55,7 @@ pub(crate) use segment::parse_segment_name;
 pub use worker::SyncStep;
 
 use append_lock::AppendLock;
-use append_window::Refusal;
+use append_window::TryAppendError;
 use format::RecordPrefix;
 use retention::{SealedSegment, SealedSegments};
 use segment::SegmentStore;
@@ -225,8 +225,10 @@ impl CommitLog {
         let record = (&prefix, mutations, tables);
         let appended = match self.tail.try_append(record, &mut precondition, &mut finish) {
             Ok(appended) => appended,
-            Err(Refusal::PreconditionFailed) => return Ok(AppendOutcome::PreconditionFailed),
-            Err(Refusal::Closed | Refusal::Full) => {
+            Err(TryAppendError::PreconditionFailed) => {
+                return Ok(AppendOutcome::PreconditionFailed);
+            }
+            Err(TryAppendError::Closed | TryAppendError::Full) => {
                 let mut tail = self.tail.lock();
                 if !precondition() {
                     return Ok(AppendOutcome::PreconditionFailed);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use helenus_platform::stripe::CachePadded;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::append_window::{AppendWindow, Refusal, WINDOW_BYTES_MAX};
+use super::append_window::{AppendWindow, TryAppendError, WINDOW_BYTES_MAX};
 use super::format::RecordPrefix;
 use super::tail::{StagedRecords, Tail};
 use crate::error::Error;
@@ -65,17 +65,17 @@ impl AppendLock {
     /// Appends a record if `precondition` holds, and passes its extent to `on_append`. The next
     /// holder of the lock waits for that call.
     ///
-    /// After [`Refusal::Full`], the caller must take the lock to append.
+    /// After [`TryAppendError::Full`], the caller must take the lock to append.
     #[inline]
     pub(super) fn try_append<T>(
         &self,
         (prefix, mutations, tables): (&RecordPrefix, &[&[u8]], &[TableId]),
         precondition: &mut impl FnMut() -> bool,
         on_append: &mut impl FnMut(Range<u64>) -> T,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, TryAppendError> {
         let size = prefix.size();
         if size > STAGED_RECORD_BYTES_MAX {
-            return Err(Refusal::Full);
+            return Err(TryAppendError::Full);
         }
         loop {
             let write = |records: &mut StagedRecords, start: u64| {
@@ -85,7 +85,7 @@ impl AppendLock {
             };
             match self.window.append(size as u64, &mut *precondition, write) {
                 // Waiting must not close the window again, or appenders would keep each other out.
-                Err(Refusal::Closed) => drop(self.tail.0.lock()),
+                Err(TryAppendError::Closed) => drop(self.tail.0.lock()),
                 result => return result,
             }
         }

@@ -27,7 +27,7 @@ const CLOSED: u64 = FIRST_STRIPE << STRIPES;
 
 /// The reason that a record was not appended.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum TryAppendError {
     /// Somebody holds the append lock.
     Closed,
     /// The record does not fit the window.
@@ -61,19 +61,23 @@ impl<B> AppendWindow<B> {
         size: u64,
         precondition: impl FnOnce() -> bool,
         write: impl FnOnce(&mut B, u64) -> T,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, TryAppendError> {
         let stripe = stripe();
         let mut buffer = self.buffers[stripe].lock();
         let mut word = self.word.0.load(Ordering::SeqCst);
         if word == CLOSED {
-            return Err(Refusal::Closed);
+            return Err(TryAppendError::Closed);
         }
         if !precondition() {
-            return Err(Refusal::PreconditionFailed);
+            return Err(TryAppendError::PreconditionFailed);
         }
         loop {
             if word & WINDOW_BYTES_MAX < size {
-                return Err(if word == CLOSED { Refusal::Closed } else { Refusal::Full });
+                return Err(if word == CLOSED {
+                    TryAppendError::Closed
+                } else {
+                    TryAppendError::Full
+                });
             }
             let quiet_record = if quiet_records(word) > 0 { QUIET_RECORD } else { 0 };
             let next = (word - size - quiet_record) | (FIRST_STRIPE << stripe);
