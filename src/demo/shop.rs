@@ -26,6 +26,9 @@ pub(super) const SUGGESTIONS: &str = "  DESCRIBE TABLE shop.products;
   -- Vector search: the products whose color is closest to that of copper
   SELECT name, color FROM shop.products ORDER BY color ANN OF [184, 115, 51] LIMIT 5;
 
+  -- Text search: the products whose names fit these words best
+  SELECT name FROM shop.products ORDER BY BM25(name, 'brass lamps') LIMIT 3;
+
   -- An aggregate, computed in parallel on the nodes. It reads every partition,
   -- so its warning about the partition key is expected
   SELECT category, count(*) AS products, sum(stock) AS in_stock FROM shop.products
@@ -44,7 +47,7 @@ pub(super) const SUGGESTIONS: &str = "  DESCRIBE TABLE shop.products;
   COMMIT TRANSACTION;
   SELECT * FROM shop.gift_cards WHERE id IN (1, 2);";
 
-const SCHEMA: [&str; 11] = [
+const SCHEMA: [&str; 12] = [
     "CREATE KEYSPACE shop WITH replication = \
      {'class': 'NetworkTopologyStrategy', 'replication_factor': 3}",
     "CREATE TABLE shop.products \
@@ -53,6 +56,8 @@ const SCHEMA: [&str; 11] = [
     "CREATE INDEX ON shop.products (category)",
     "CREATE INDEX ON shop.products (color) USING 'sai' \
      WITH OPTIONS = {'similarity_function': 'euclidean'}",
+    "CREATE CUSTOM INDEX ON shop.products (name) USING 'fulltext_index' \
+     WITH OPTIONS = {'analyzer': 'english'}",
     "CREATE TABLE shop.product_views (product_id int PRIMARY KEY, views counter)",
     "CREATE TABLE shop.customers (id int PRIMARY KEY, name text, email text, city text)",
     "CREATE MATERIALIZED VIEW shop.customers_by_city AS SELECT * FROM shop.customers \

@@ -6,7 +6,8 @@
 //! legacy     the reader of the index files of release 0.9.0
 //! postings   the rows of one memtable or SSTable that match a lookup, in key order
 //! search     the intersection of several lookups across all sources
-//! neighbors  approximate nearest neighbors across all sources, using `vector`
+//! scope      the rows of each source that a ranked search considers
+//! proposals  the best of those rows, using `vector` or `text`
 //! ```
 //!
 //! An index only proposes candidates. Each source indexes its own version of a row, so a candidate
@@ -19,20 +20,28 @@ mod builder;
 mod file;
 mod legacy;
 mod memtable;
-mod neighbors;
 mod options;
 mod postings;
+mod proposals;
+mod row_set;
+mod scope;
 mod search;
+mod spill;
+mod statistics;
+mod text;
 mod vector;
 
 pub use options::{
     IndexId, IndexKind, IndexOptions, IndexedRow, Similarity, TERM_BYTES_MAX, TermExtractor,
 };
+pub use text::{TextRanking, TextStatistics};
 
 pub(crate) use builder::{IndexBuilder, create_directory};
-pub(crate) use file::{DIRECTORY_NAME, IndexFile};
+pub(crate) use file::{DIRECTORY_NAME, IndexFile, IndexVersion};
 pub(crate) use memtable::MemtableIndexes;
-pub(crate) use neighbors::{CandidateRanking, NeighborSearch};
-pub(crate) use postings::RowLocation;
-pub(crate) use search::{IndexAccess, IndexSearch, Suspend};
+pub(crate) use proposals::Proposals;
+pub(crate) use scope::{Estimate, Scope};
+pub(crate) use search::{IndexAccess, IndexSearch, Suspend, reads_small_partitions};
+pub(crate) use spill::SPILL_SUFFIX;
+pub(crate) use statistics::text_statistics;
 pub(crate) use vector::decode_vector;

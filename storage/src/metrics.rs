@@ -61,8 +61,10 @@ metrics! {
     index_sstables_scanned,
     /// Vector searches.
     vector_searches,
-    /// Vector searches that scored every matching row instead of using the graph.
+    /// Vector searches that scored every matching row instead of using the index.
     vector_searches_exhaustive,
+    /// Text searches that rank rows.
+    text_searches,
     /// Index files written.
     index_files_built,
     /// Index files discarded because they could not be read.

@@ -3,7 +3,7 @@
 //! ```text
 //! memtables, SSTables      source      one input, by partition and position
 //!         |                selection   the inputs that a command needs
-//!         |                candidates  the rows that an index proposes; `nearest` ranks them
+//!         |                candidates  the rows that an index proposes; `ranked` keeps the best
 //!         v                partitions  the inputs that contain the next partition
 //!  UnfilteredIterator      merge       their rows and markers as one sequence
 //!         |
@@ -32,11 +32,11 @@ mod lookup;
 mod loose_rows;
 mod merge;
 mod merged_batch;
-mod nearest;
 mod overwrite;
 mod partition_rows;
 mod partitions;
 mod pending;
+mod ranked;
 mod recent_writes;
 mod scan_block;
 mod selection;
@@ -49,7 +49,7 @@ pub use blocks::BlockList;
 pub use command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, ReadStatus, Sink};
 pub use cursor::Cursor;
 pub use filter::{
-    FilterDecoder, IndexLookup, NearestNeighbors, RowFilter, RowKey, RowList, RowSelection,
+    FilterDecoder, IndexLookup, RankBy, Ranking, RowFilter, RowKey, RowList, RowSelection,
 };
 pub use lookup::{LookupKeys, LookupStatus, RowLookup};
 pub use recent_writes::RecentWrites;

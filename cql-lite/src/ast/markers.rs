@@ -106,7 +106,9 @@ impl<'a> MarkerCollector<'a> {
             self.selector(&relation.selector);
             self.predicate(&relation.predicate);
         }
-        self.terms(select.order_by.iter().filter_map(|ordering| ordering.ann_of.as_ref()));
+        for ordering in &select.order_by {
+            self.terms(ordering.ann_of.iter().chain(&ordering.bm25_of));
+        }
         self.terms(select.per_partition_limit.iter());
         self.terms(select.limit.iter());
         self.terms(select.scan_limit.iter().map(|limit| limit.term()));
@@ -218,6 +220,8 @@ impl<'a> MarkerCollector<'a> {
             | Predicate::ContainsKey(value)
             | Predicate::NotContains(value)
             | Predicate::NotContainsKey(value)
+            | Predicate::MatchesAny(value)
+            | Predicate::MatchesAll(value)
             | Predicate::Like(value) => self.term(value),
             Predicate::Between { low, high } => self.terms([low, high]),
             Predicate::In(values) | Predicate::NotIn(values) => match values {

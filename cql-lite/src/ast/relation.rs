@@ -113,6 +113,10 @@ pub enum Predicate {
     NotContainsKey(Term),
     /// `LIKE term`
     Like(Term),
+    /// `BM25(column, term) > 0`: the text has any of the words. Only on a column.
+    MatchesAny(Term),
+    /// `: term`: the text has all of the words. Only on a column.
+    MatchesAll(Term),
     /// `IS NOT NULL`
     IsNotNull,
     /// `IS NULL`, only in a SELECT with `ALLOW FILTERING`.

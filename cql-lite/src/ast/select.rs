@@ -203,8 +203,11 @@ pub struct Ordering {
     /// A column or an alias. With `ALLOW FILTERING`, it may also be an expression that starts with
     /// a function call and has no bind markers.
     pub selector: Selector,
-    /// `ANN OF term`: orders by similarity to a vector.
+    /// `ANN OF term`, or `ANN(column, term)`: orders by similarity to a vector.
     pub ann_of: Option<Term>,
+    /// `BM25(column, term)`: orders by relevance to a text query, by default descending. Excludes
+    /// `ann_of`.
+    pub bm25_of: Option<Term>,
     /// The direction.
     pub direction: Direction,
 }

@@ -64,9 +64,44 @@ impl Parser<'_> {
                 self.expect(Symbol::CloseParen)?;
                 Ok(relation)
             }
+            _ if self.at_search_function("bm25") => self.bm25_relation(),
+            kind if Self::is_column(kind) && self.nth_at(1, Symbol::Colon) => {
+                let target = RelationTarget::Column(self.column()?);
+                self.advance();
+                Ok(Relation::Predicate { target, predicate: Predicate::MatchesAll(self.term()?) })
+            }
             kind if Self::is_column(kind) => self.column_relation(),
             _ => self.no_viable_alternative(),
         }
+    }
+
+    /// Returns whether `name(` is next, where the name is in lower case.
+    pub(super) fn at_search_function(&mut self, name: &str) -> bool {
+        let token = self.peek();
+        self.nth_at(1, Symbol::OpenParen) && token.source(self.input()).eq_ignore_ascii_case(name)
+    }
+
+    /// Parses `name(column, term)`.
+    pub(super) fn search_function(&mut self) -> ParseResult<(Identifier, Term)> {
+        self.advance();
+        self.advance();
+        let column = self.column()?;
+        self.expect(Symbol::Comma)?;
+        let query = self.term()?;
+        self.expect(Symbol::CloseParen)?;
+        Ok((column, query))
+    }
+
+    fn bm25_relation(&mut self) -> ParseResult<Relation> {
+        let (column, query) = self.search_function()?;
+        let position = self.position();
+        let is_zero = |term| matches!(term, Term::Literal(bound) if bound.text.parse() == Ok(0.0));
+        if !(self.eat(Symbol::Greater) && is_zero(self.term()?)) {
+            let message = "A restriction of BM25 must be `> 0`, because scores depend on the data";
+            return self.semantic_error(position, message.to_owned());
+        }
+        let target = RelationTarget::Column(column);
+        Ok(Relation::Predicate { target, predicate: Predicate::MatchesAny(query) })
     }
 
     fn column_relation(&mut self) -> ParseResult<Relation> {

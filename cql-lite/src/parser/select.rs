@@ -175,6 +175,17 @@ impl Parser<'_> {
 
     fn ordering(&mut self, is_extended: bool) -> ParseResult<Ordering> {
         use Symbol::{Dot, Minus, OpenBracket, OpenParen, Percent, Plus, Slash, Star};
+        let is_bm25 = self.at_search_function("bm25");
+        if is_bm25 || self.at_search_function("ann") {
+            let (column, query) = self.search_function()?;
+            let selector = Selector::Column(column);
+            let (ann_of, bm25_of, default) = if is_bm25 {
+                (None, Some(query), Direction::Descending)
+            } else {
+                (Some(query), None, Direction::Ascending)
+            };
+            return Ok(Ordering { selector, ann_of, bm25_of, direction: self.direction(default) });
+        }
         let is_expression = if Self::is_identifier(self.peek().kind) {
             let operators = [OpenParen, OpenBracket, Dot, Plus, Minus, Star, Slash, Percent];
             operators.into_iter().any(|symbol| self.nth_at(1, symbol))
@@ -196,13 +207,18 @@ impl Parser<'_> {
         } else {
             None
         };
-        let direction = if self.eat(Keyword::Desc) {
+        let direction = self.direction(Direction::Ascending);
+        Ok(Ordering { selector, ann_of, bm25_of: None, direction })
+    }
+
+    fn direction(&mut self, default: Direction) -> Direction {
+        if self.eat(Keyword::Desc) {
             Direction::Descending
-        } else {
-            self.eat(Keyword::Asc);
+        } else if self.eat(Keyword::Asc) {
             Direction::Ascending
-        };
-        Ok(Ordering { selector, ann_of, direction })
+        } else {
+            default
+        }
     }
 
     /// Parses a selector expression.

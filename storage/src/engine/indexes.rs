@@ -6,6 +6,7 @@
 //! to the table for as long as the manifest lists its SSTable.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_platform::collections::SortedMap;
@@ -13,10 +14,15 @@ use helenus_platform::disk::Disk;
 
 use super::{Engine, EngineInner, JobStep, Table, TableView};
 use crate::error::{Error, ErrorKind, Result};
-use crate::index::{DIRECTORY_NAME, IndexBuilder, IndexFile, IndexId, IndexOptions};
+use crate::index::{
+    DIRECTORY_NAME, IndexAccess, IndexBuilder, IndexFile, IndexId, IndexOptions, IndexVersion,
+    SPILL_SUFFIX, Suspend, TextStatistics, text_statistics,
+};
 use crate::model::{SsTableId, TableId};
-use crate::read::Budget;
-use crate::sstable::{BlockCache, SsTable, parse_file_name};
+use crate::read::{BlockList, Budget, SourceAccess};
+use crate::sstable::{
+    BlockAccess, BlockCache, BlockingAccess, CacheAccess, SsTable, parse_file_name,
+};
 use crate::worklist::Worklists;
 
 /// Delay before a table's failed build is retried.
@@ -93,6 +99,8 @@ pub(super) fn open_index_files(
         }
         if !entry.is_dir {
             disk.remove(&path).map_err(io_error)?;
+        } else if entry.name.ends_with(SPILL_SUFFIX) {
+            disk.remove_dir_all(&path).map_err(io_error)?;
         }
     }
     Ok(discarded)
@@ -111,7 +119,12 @@ impl EngineInner {
     fn start_index_build(&self, table: &Table, base: Arc<SsTable>) -> Result<IndexBuilder> {
         let disk = &self.manifest.directory().disk;
         let indexes = table.view.load().indexes.clone();
-        IndexBuilder::new(disk, base, indexes, self.options.index_segment_bytes)
+        let version = self.index_version(&indexes);
+        IndexBuilder::new(disk, base, indexes, version, self.options.index_segment_bytes)
+    }
+
+    fn index_version(&self, indexes: &[IndexOptions]) -> IndexVersion {
+        IndexVersion::of(indexes, self.writes_level_4_formats.load(Ordering::Relaxed))
     }
 
     /// Advances a build, and attaches its file once it is complete.
@@ -193,8 +206,13 @@ impl IndexBuildJob {
     pub(super) fn claim_next(inner: &EngineInner) -> Option<IndexBuildJob> {
         for (table, entry) in inner.tables.listed(&inner.worklists.index_build) {
             let view = table.view.load();
+            // Graphs are replaced once the cluster allows it.
+            let wants_lists = inner.index_version(&view.indexes) == IndexVersion::Ranked;
+            let has_graphs = |file: Arc<IndexFile>| file.version != IndexVersion::Ranked;
             let is_due = |base: &&Arc<SsTable>| {
-                !is_up_to_date(base, &view.indexes) && !table.corruption.contains(base.id())
+                let is_outdated = !is_up_to_date(base, &view.indexes)
+                    || wants_lists && base.index_file().is_some_and(has_graphs);
+                is_outdated && !table.corruption.contains(base.id())
             };
             let state = &mut table.compactions().index_build;
             if state.retry_at > Some(inner.clock.monotonic()) {
@@ -307,6 +325,35 @@ impl Engine {
             }
         }
         Ok(status)
+    }
+
+    /// Returns the statistics of a text index for `terms`, or `None` if that takes more than `budget`
+    /// or, unless `may_block`, needs the disk. Repeated calls that may block succeed in the end.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the table or the index does not exist.
+    pub fn text_statistics(
+        &self,
+        table: TableId,
+        index: IndexId,
+        terms: &[Vec<u8>],
+        may_block: bool,
+        budget: &mut Budget,
+    ) -> Result<Option<TextStatistics>> {
+        let view = self.inner.tables.get(table)?.view.load_full();
+        let index =
+            view.index(index).ok_or_else(|| Error::invalid("the index has been dropped"))?;
+        let cached = CacheAccess::new(&self.inner.cache);
+        let blocking = BlockingAccess::new(Some(&self.inner.cache));
+        let blocks: &dyn BlockAccess = if may_block { &blocking } else { &cached };
+        let sources = &mut SourceAccess { blocks, missing: &mut BlockList::default() };
+        let access = &mut IndexAccess { sources, budget, has_advanced: &mut false };
+        match text_statistics(&view, index, terms, !may_block, access) {
+            Ok(statistics) => Ok(Some(statistics)),
+            Err(Suspend::NeedsBlocks | Suspend::Yield) => Ok(None),
+            Err(Suspend::Failed(error)) => Err(error),
+        }
     }
 
     /// Discards the index files of a table, so that background jobs build them again. Blocks on

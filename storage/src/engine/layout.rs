@@ -30,7 +30,14 @@ impl Engine {
     /// Lets the engine write the formats of feature level 4 until it closes. Release 0.10 cannot read
     /// them. See [`WriterOptions::uses_level_4_formats`].
     pub fn enable_level_4_formats(&self) {
-        self.inner.writes_level_4_formats.store(true, Ordering::Relaxed);
+        if self.inner.writes_level_4_formats.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        for table in self.inner.tables.load().values() {
+            if table.view.load().indexes.iter().any(|index| index.kind.is_ranked()) {
+                self.inner.worklists.request_index_build(table.id);
+            }
+        }
     }
 
     /// Returns the file names of a table's readable SSTables that do not have the format that a

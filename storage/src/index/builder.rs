@@ -5,14 +5,19 @@ use std::sync::Arc;
 
 use helenus_platform::codec::Put;
 use helenus_platform::disk::Disk;
+use roaring::RoaringBitmap;
 
 use super::block_starts::{BLOCK_KEYS, BlockStarts, put_key};
 use super::file::{
-    BLOCK_STARTS, CATALOG, DIRECTORY_NAME, GraphId, IndexFile, IndexVersion, ROOT_PAGE,
-    decode_keys, key_block_position, partition_key, put_postings, term_position,
+    BLOCK_STARTS, BUCKET_ROWS, CATALOG, DIRECTORY_NAME, IndexFile, IndexVersion, PagesId,
+    ROOT_PAGE, Summary, UNBUCKETED_TERMS_MAX, decode_keys, key_block_position, partition_key,
+    put_postings, term_position,
 };
 use super::options::{IndexKind, IndexOptions};
-use super::vector::{VectorGraph, decode_vector, write_pages};
+use super::row_set::WORD_ROWS;
+use super::spill::Spill;
+use super::text::TextSet;
+use super::vector::{ListBuilder, VectorGraph, decode_vector, write_pages};
 use crate::error::{Error, Result};
 use crate::model::{
     Cell, ColumnId, Deletion, PartitionBound, PartitionHeader, PartitionKey, PositionRange,
@@ -28,16 +33,26 @@ use crate::worklist::Worklists;
 const BLOCK_BYTES: usize = 4 << 10;
 /// Work units charged for inserting a vector into a graph.
 const GRAPH_INSERT_UNITS: u64 = 256;
+/// While rows are read, the vectors of inverted files take this fraction of a build's memory.
+const HELD_VECTORS_DIVISOR: usize = 4;
 
 /// Builds the index file of one SSTable. Dropping it deletes an unfinished file.
 pub(crate) struct IndexBuilder {
     base: Arc<SsTable>,
     cursor: SsTableCursor,
-    /// The partition whose rows are being read.
+    /// The partition whose rows are being read, and whether it has a row id.
     partition: Option<PartitionKey>,
+    is_partition_listed: bool,
     last_token: Option<Token>,
     indexes: Arc<[IndexOptions]>,
+    version: IndexVersion,
     segment_bytes_max: usize,
+    /// The unwritten inverted files with their ordinals, descending.
+    lists: Vec<(usize, ListBuilder)>,
+    /// The row id in the inverted files at which the segment begins.
+    first_row_id: u32,
+    /// Whether all rows have been read.
+    is_read: bool,
     /// `None` once the file is finished.
     writer: Option<SsTableWriter>,
     segment: SegmentBuilder,
@@ -46,12 +61,16 @@ pub(crate) struct IndexBuilder {
 }
 
 struct SegmentBuilder {
+    version: IndexVersion,
     key_count: u32,
     last_token: i64,
     key_block: KeyEncoder,
     block_starts: KeyEncoder,
     /// The entries of each index, by ordinal.
     entries: Vec<Entries>,
+    /// The rows that have a term in each index, and the first row of each partition.
+    present: Vec<RoaringBitmap>,
+    partition_starts: RoaringBitmap,
 }
 
 #[derive(Default)]
@@ -64,7 +83,10 @@ enum Entries {
     /// All terms concatenated, and the start offset, end offset and row id of each.
     Terms(Vec<u8>, Vec<(u32, u32, u32)>),
     /// The graph, its dimension, and the row id of each node.
-    Vectors(Box<VectorGraph>, usize, Vec<u32>),
+    Graph(Box<VectorGraph>, usize, Vec<u32>),
+    /// The dimension and the current row's vector, which is bound for an inverted file.
+    Vector(usize, Vec<f32>),
+    Texts(Box<TextSet>),
 }
 
 impl KeyEncoder {
@@ -82,7 +104,7 @@ impl Entries {
                 entries.push((bytes.len() as u32, (bytes.len() + term.len()) as u32, row_id));
                 bytes.extend_from_slice(term);
             }
-            Entries::Vectors(graph, dimension, row_ids) => {
+            Entries::Graph(graph, dimension, row_ids) => {
                 let mut vector = Vec::new();
                 if row_ids.last() == Some(&row_id) || !decode_vector(term, *dimension, &mut vector)
                 {
@@ -92,6 +114,11 @@ impl Entries {
                 row_ids.push(row_id);
                 budget.spend(GRAPH_INSERT_UNITS);
             }
+            Entries::Vector(dimension, vector) => return decode_vector(term, *dimension, vector),
+            Entries::Texts(set) => {
+                set.add_term(term);
+                budget.spend(1);
+            }
         }
         true
     }
@@ -99,23 +126,36 @@ impl Entries {
     fn heap_bytes(&self) -> usize {
         match self {
             Entries::Terms(bytes, entries) => bytes.len() + size_of_val(entries.as_slice()),
-            Entries::Vectors(graph, ..) => graph.heap_bytes(),
+            Entries::Graph(graph, ..) => graph.heap_bytes(),
+            Entries::Vector(..) => 0,
+            Entries::Texts(set) => set.heap_bytes(),
         }
     }
 }
 
 impl SegmentBuilder {
-    fn new(indexes: &[IndexOptions]) -> SegmentBuilder {
+    fn new(indexes: &[IndexOptions], version: IndexVersion) -> SegmentBuilder {
         let entries = indexes.iter().map(|index| match index.kind {
             IndexKind::Partitions | IndexKind::Rows => Entries::Terms(Vec::new(), Vec::new()),
+            IndexKind::Text => Entries::Texts(Box::default()),
+            IndexKind::Vectors { dimension, .. } if version == IndexVersion::Ranked => {
+                Entries::Vector(dimension, Vec::new())
+            }
             IndexKind::Vectors { dimension, similarity } => {
                 let graph = Box::new(VectorGraph::new(dimension, similarity));
-                Entries::Vectors(graph, dimension, Vec::new())
+                Entries::Graph(graph, dimension, Vec::new())
             }
         });
-        let (key_block, block_starts) = Default::default();
-        let entries = entries.collect();
-        SegmentBuilder { key_count: 0, last_token: 0, key_block, block_starts, entries }
+        SegmentBuilder {
+            version,
+            key_count: 0,
+            last_token: 0,
+            key_block: KeyEncoder::default(),
+            block_starts: KeyEncoder::default(),
+            entries: entries.collect(),
+            present: vec![RoaringBitmap::new(); indexes.len()],
+            partition_starts: RoaringBitmap::new(),
+        }
     }
 
     fn write_key_block(&mut self, writer: &mut SsTableWriter) -> Result<()> {
@@ -124,27 +164,61 @@ impl SegmentBuilder {
     }
 
     /// Writes what follows the key blocks, and returns the catalog entry.
-    fn finish(self, segment: usize, writer: &mut SsTableWriter) -> Result<Vec<u8>> {
-        let starts = decode_keys(self.block_starts.bytes.into())?;
+    fn finish(mut self, segment: usize, writer: &mut SsTableWriter) -> Result<Vec<u8>> {
+        let dense_rows = (self.version == IndexVersion::Ranked).then_some(self.key_count);
+        if dense_rows.is_some() {
+            write_rows(writer, Summary::PartitionStarts, &self.partition_starts, dense_rows)?;
+        }
+        let starts = decode_keys(std::mem::take(&mut self.block_starts.bytes).into())?;
         write_value(writer, &key_block_position(BLOCK_STARTS), &BlockStarts::encode(&starts).0)?;
-        let mut graphs = Vec::new();
-        for (ordinal, entries) in self.entries.into_iter().enumerate() {
+        for (ordinal, entries) in self.entries.iter_mut().enumerate() {
             match entries {
-                Entries::Terms(bytes, entries) => write_terms(writer, ordinal, &bytes, entries)?,
-                Entries::Vectors(graph, _, row_ids) => {
-                    graphs.push((GraphId { segment, ordinal }, graph, row_ids));
+                Entries::Terms(bytes, entries) => {
+                    write_terms(writer, ordinal, bytes, entries, dense_rows)?;
                 }
+                Entries::Texts(set) => {
+                    for term in set.terms() {
+                        let postings = set.postings(term).unwrap_or_default();
+                        write_value(writer, &term_position(ordinal, term), &postings)?;
+                    }
+                }
+                Entries::Graph(..) | Entries::Vector(..) => {}
             }
         }
+        if dense_rows.is_some() {
+            self.write_summaries(writer)?;
+        }
         writer.end_partition()?;
-        for (id, graph, row_ids) in graphs {
-            let root = write_pages(&graph, &row_ids, |n, page| write_page(writer, id, n, page))?;
+        for (ordinal, entries) in self.entries.iter().enumerate() {
+            let Entries::Graph(graph, _, row_ids) = entries else { continue };
+            let id = PagesId { segment, ordinal };
+            let root = write_pages(graph, row_ids, |n, page| write_page(writer, id, n, page))?;
             write_page(writer, id, ROOT_PAGE, &root)?;
         }
         let mut entry = Vec::new();
+        if let Some(rows) = dense_rows {
+            entry.put_u32_be(rows);
+        }
         entry.put_i64_be(self.last_token);
         put_key(&mut entry, Token(0), &starts[0]);
         Ok(entry)
+    }
+
+    fn write_summaries(&self, writer: &mut SsTableWriter) -> Result<()> {
+        for (ordinal, (entries, present)) in self.entries.iter().zip(&self.present).enumerate() {
+            write_rows(writer, Summary::Present(ordinal), present, Some(self.key_count))?;
+            match entries {
+                Entries::Terms(bytes, entries) => write_buckets(writer, ordinal, bytes, entries)?,
+                Entries::Texts(set) => {
+                    let mut totals = Vec::new();
+                    totals.put_varint(set.texts);
+                    totals.put_varint(set.length);
+                    write_value(writer, &Summary::Totals(ordinal).position(), &totals)?;
+                }
+                Entries::Graph(..) | Entries::Vector(..) => {}
+            }
+        }
+        Ok(())
     }
 
     fn heap_bytes(&self) -> usize {
@@ -153,13 +227,14 @@ impl SegmentBuilder {
 }
 
 impl IndexBuilder {
-    /// Starts the file for `indexes`, which must be sorted by id. A segment ends when it holds
-    /// `segment_bytes_max` bytes of memory.
+    /// Starts the file for `indexes`, which must be sorted by id. The build holds about
+    /// `bytes_max` bytes of memory.
     pub(crate) fn new(
         disk: &Arc<dyn Disk>,
         base: Arc<SsTable>,
         indexes: Arc<[IndexOptions]>,
-        segment_bytes_max: usize,
+        version: IndexVersion,
+        bytes_max: usize,
     ) -> Result<IndexBuilder> {
         let dir = base.path().with_file_name(DIRECTORY_NAME);
         create_directory(disk.as_ref(), &dir)?;
@@ -171,15 +246,33 @@ impl IndexBuilder {
             compress_ratio_min: 1.5,
             ..WriterOptions::new(base.header().table)
         };
+        let mut vectors = Vec::new();
+        for (ordinal, index) in indexes.iter().enumerate().rev() {
+            if let IndexKind::Vectors { dimension, similarity } = index.kind
+                && version == IndexVersion::Ranked
+            {
+                vectors.push((ordinal, dimension, similarity));
+            }
+        }
+        let held_bytes = if vectors.is_empty() { 0 } else { bytes_max / HELD_VECTORS_DIVISOR };
+        let lists = vectors.iter().map(|&(ordinal, dimension, similarity)| {
+            let spill = Spill::new(disk, &base, ordinal, held_bytes / vectors.len());
+            (ordinal, ListBuilder::new(dimension, similarity, spill, bytes_max - held_bytes))
+        });
         Ok(IndexBuilder {
+            lists: lists.collect(),
+            first_row_id: 0,
+            is_read: false,
             writer: Some(SsTableWriter::create(disk, &dir, base.id(), options)?),
             cursor: base.cursor(),
             base,
             partition: None,
+            is_partition_listed: false,
             last_token: None,
-            segment: SegmentBuilder::new(&indexes),
+            segment: SegmentBuilder::new(&indexes, version),
             indexes,
-            segment_bytes_max,
+            version,
+            segment_bytes_max: bytes_max - held_bytes,
             catalog: Vec::new(),
         })
     }
@@ -206,8 +299,25 @@ impl IndexBuilder {
         worklists: &Arc<Worklists>,
         budget: &mut Budget,
     ) -> Result<Option<IndexFile>> {
+        self.read_rows(cache, budget)?;
+        if !self.is_read {
+            return Ok(None);
+        }
+        while let (Some((ordinal, lists)), Some(writer)) = (self.lists.last_mut(), &mut self.writer)
+        {
+            let id = PagesId::of_lists(*ordinal);
+            let write = &mut |number, page: &[u8]| write_page(writer, id, number, page);
+            let Some(root) = lists.step(cache, write, budget)? else { return Ok(None) };
+            write_page(writer, id, ROOT_PAGE, &root)?;
+            self.lists.pop();
+        }
+        let file = self.finish(cache)?;
+        IndexFile::open(file, &self.indexes, worklists.clone()).map(Some)
+    }
+
+    fn read_rows(&mut self, cache: &BlockCache, budget: &mut Budget) -> Result<()> {
         let blocks = BlockingAccess::new(Some(cache));
-        while !budget.is_exhausted() {
+        while !self.is_read && !budget.is_exhausted() {
             if let Some(partition) = self.partition.clone() {
                 match self.cursor.next(&blocks).map_err(|stop| stop.into_error(&self.base))? {
                     Some(Unfiltered::Row { position, row }) => {
@@ -223,15 +333,16 @@ impl IndexBuilder {
                 Some(_) => self.cursor.advance_partition(&blocks).map(|header| header.cloned()),
             };
             let Some(header) = header.map_err(|stop| stop.into_error(&self.base))? else {
-                let file = self.finish(cache)?;
-                return IndexFile::open(file, &self.indexes, worklists.clone()).map(Some);
+                self.is_read = true;
+                return self.finish_segment();
             };
             self.cursor.slice(&PositionRange::full(), false);
             self.last_token = Some(header.key.token);
             self.partition = Some(header.key.clone());
+            self.is_partition_listed = false;
             self.add(RowKey::for_partition(header.key), header.static_row.as_ref(), budget)?;
         }
-        Ok(None)
+        Ok(())
     }
 
     fn add(&mut self, key: RowKey, row: Option<&Slice>, budget: &mut Budget) -> Result<()> {
@@ -240,11 +351,31 @@ impl IndexBuilder {
         let row = key.indexed_row(row.map(|row| RowRef::parse(row)).transpose()?);
         let row_id = segment.key_count;
         let mut has_terms = false;
-        for (index, entries) in self.indexes.iter().zip(&mut segment.entries) {
-            index.for_each_term(row, |term| has_terms |= entries.add(term, row_id, budget));
+        for (ordinal, index) in self.indexes.iter().enumerate() {
+            let entries = &mut segment.entries[ordinal];
+            let mut is_present = false;
+            index.for_each_term(row, |term| is_present |= entries.add(term, row_id, budget));
+            has_terms |= is_present;
+            if !is_present || self.version != IndexVersion::Ranked {
+                continue;
+            }
+            segment.present[ordinal].insert(row_id);
+            let lists = self.lists.iter_mut().find(|(other, _)| *other == ordinal);
+            match (entries, lists) {
+                (Entries::Texts(set), _) => set.end_text(row_id),
+                (Entries::Vector(_, vector), Some((_, lists))) => {
+                    lists.push(self.first_row_id + row_id, vector)?;
+                }
+                _ => {}
+            }
         }
         if !has_terms {
             return Ok(());
+        }
+        if !std::mem::replace(&mut self.is_partition_listed, true)
+            && self.version == IndexVersion::Ranked
+        {
+            segment.partition_starts.insert(row_id);
         }
         if row_id == 0 {
             start_partition(writer, self.catalog.len() as i64)?;
@@ -265,23 +396,24 @@ impl IndexBuilder {
     }
 
     fn finish_segment(&mut self) -> Result<()> {
-        let mut segment = std::mem::replace(&mut self.segment, SegmentBuilder::new(&self.indexes));
+        let next = SegmentBuilder::new(&self.indexes, self.version);
+        let mut segment = std::mem::replace(&mut self.segment, next);
         let Some(writer) = self.writer.as_mut().filter(|_| segment.key_count > 0) else {
             return Ok(());
         };
         if !segment.key_block.bytes.is_empty() {
             segment.write_key_block(writer)?;
         }
+        self.first_row_id += segment.key_count.next_multiple_of(WORD_ROWS);
         let entry = segment.finish(self.catalog.len(), writer)?;
         self.catalog.push(entry);
         Ok(())
     }
 
     fn finish(&mut self, cache: &BlockCache) -> Result<Arc<SsTable>> {
-        self.finish_segment()?;
         let finished = || Error::invalid("index build resumed after it ended");
         let writer = self.writer.as_mut().ok_or_else(finished)?;
-        let mut header = vec![IndexVersion::Paged as u8];
+        let mut header = vec![self.version as u8];
         for index in self.indexes.iter() {
             header.put_u64_be(index.id.0);
         }
@@ -321,12 +453,13 @@ fn start_partition(writer: &mut SsTableWriter, token: i64) -> Result<()> {
     writer.start_partition(&PartitionHeader { key, deletion: Deletion::NONE, static_row: None })
 }
 
-/// Writes each term of [`Entries::Terms`] with its row ids.
+/// Sorts [`Entries::Terms`], and writes each term with its row ids.
 fn write_terms(
     writer: &mut SsTableWriter,
     ordinal: usize,
     bytes: &[u8],
-    mut entries: Vec<(u32, u32, u32)>,
+    entries: &mut Vec<(u32, u32, u32)>,
+    dense_rows: Option<u32>,
 ) -> Result<()> {
     let term = |(start, end, _): &(u32, u32, u32)| &bytes[*start as usize..*end as usize];
     entries.sort_unstable_by(|a, b| (term(a), a.2).cmp(&(term(b), b.2)));
@@ -334,22 +467,61 @@ fn write_terms(
     let mut value = Vec::new();
     for postings in entries.chunk_by(|a, b| term(a) == term(b)) {
         value.clear();
-        put_postings(&mut value, postings.iter().map(|entry| entry.2));
+        put_postings(&mut value, postings.iter().map(|entry| entry.2), dense_rows);
         write_value(writer, &term_position(ordinal, term(&postings[0])), &value)?;
     }
     Ok(())
 }
 
-/// Writes a page of a graph, and returns the offset and stored length of its block.
-fn write_page(
+/// Writes the buckets of sorted [`Entries::Terms`], if they have many terms.
+fn write_buckets(
     writer: &mut SsTableWriter,
-    graph: GraphId,
+    ordinal: usize,
+    bytes: &[u8],
+    entries: &[(u32, u32, u32)],
+) -> Result<()> {
+    let term = |(start, end, _): &(u32, u32, u32)| &bytes[*start as usize..*end as usize];
+    let terms = || entries.chunk_by(|a, b| term(a) == term(b));
+    if terms().nth(UNBUCKETED_TERMS_MAX).is_none() {
+        return Ok(());
+    }
+    let mut bucket = Vec::new();
+    let mut terms = terms().peekable();
+    while let Some(postings) = terms.next() {
+        for (_, _, row_id) in postings {
+            bucket.put_u32_le(*row_id);
+        }
+        // A frequent term has a bucket of its own, which no other range then includes.
+        let is_next_frequent = terms.peek().is_none_or(|next| next.len() >= BUCKET_ROWS);
+        if is_next_frequent || bucket.len() >= BUCKET_ROWS * size_of::<u32>() {
+            write_value(writer, &Summary::Bucket(ordinal, term(&postings[0])).position(), &bucket)?;
+            bucket.clear();
+        }
+    }
+    Ok(())
+}
+
+fn write_rows(
+    writer: &mut SsTableWriter,
+    summary: Summary<'_>,
+    rows: &RoaringBitmap,
+    dense_rows: Option<u32>,
+) -> Result<()> {
+    let mut value = Vec::new();
+    put_postings(&mut value, rows.iter(), dense_rows);
+    write_value(writer, &summary.position(), &value)
+}
+
+/// Writes a page of a vector index, and returns the offset and stored length of its block.
+pub(super) fn write_page(
+    writer: &mut SsTableWriter,
+    id: PagesId,
     page: u32,
     value: &[u8],
 ) -> Result<(u64, u32)> {
     let mut row = RowBuilder::new();
     row.cell(Cell::live(ColumnId(0), 0, value));
-    let key = graph.page_partition(page);
+    let key = id.page_partition(page);
     let static_row = Some(Slice::copy(&row.finish()?));
     writer.write_isolated(&PartitionHeader { key, deletion: Deletion::NONE, static_row })
 }

@@ -15,7 +15,8 @@ use roaring::RoaringBitmap;
 
 use super::block_starts::{BLOCK_KEYS, BlockStarts, read_key};
 use super::legacy::{self, SegmentGraph};
-use super::options::{IndexId, IndexOptions};
+use super::options::{IndexId, IndexKind, IndexOptions, truncate_term};
+use super::row_set::{RowSet, WORD_ROWS};
 use super::search::{IndexAccess, Suspend};
 use crate::error::{Error, Result};
 use crate::model::{Entry, PartitionKey, PositionRange, RowRef, Slice, Token, Unfiltered};
@@ -35,7 +36,58 @@ pub(crate) enum IndexVersion {
     Resident = 1,
     /// Graphs and block starts are read through the block cache.
     Paged = 2,
+    /// For a table with a vector or text index, since feature level 4. Vectors are in one inverted
+    /// file instead of a graph per segment, and each segment has [summaries](Summary).
+    Ranked = 3,
 }
+
+impl IndexVersion {
+    /// Returns the layout in which to write `indexes`.
+    pub(crate) fn of(indexes: &[IndexOptions], uses_level_4_formats: bool) -> IndexVersion {
+        // A text index exists only from level 4 on, which the engine may not have been told yet.
+        let needs_ranked = |index: &IndexOptions| {
+            index.kind == IndexKind::Text || index.kind.is_ranked() && uses_level_4_formats
+        };
+        if indexes.iter().any(needs_ranked) { IndexVersion::Ranked } else { IndexVersion::Paged }
+    }
+}
+
+/// A value that describes a whole segment, or the index with an ordinal in it.
+#[derive(Clone, Copy)]
+pub(super) enum Summary<'a> {
+    /// The postings of the first row id of each partition that begins in the segment.
+    PartitionStarts,
+    /// The postings of the rows that have a term.
+    Present(usize),
+    /// The number of texts, and the sum of their lengths.
+    Totals(usize),
+    /// The row ids of some consecutive terms, of which this is the last.
+    Bucket(usize, &'a [u8]),
+}
+
+impl Summary<'_> {
+    pub(super) fn position(self) -> Vec<u8> {
+        let (ordinal, tag, term) = match self {
+            Summary::PartitionStarts => return key_block_position(BLOCK_STARTS - 1),
+            Summary::Present(ordinal) => (ordinal, 0, &[][..]),
+            Summary::Totals(ordinal) => (ordinal, 1, &[][..]),
+            Summary::Bucket(ordinal, last_term) => (ordinal, 2, last_term),
+        };
+        [&(SUMMARIES + ordinal as u16).to_be_bytes()[..], &[tag], term].concat()
+    }
+}
+
+/// The position prefix of the summaries of the index with ordinal 0.
+const SUMMARIES: u16 = 0x8000;
+/// The tag of postings that are a plain bit string.
+const DENSE_POSTINGS: u8 = u8::MAX;
+/// Postings are a bit string if they have one in this many row ids.
+const DENSE_POSTINGS_DIVISOR: usize = 16;
+/// The least row ids of a [bucket](Summary::Bucket), except for the last one.
+pub(super) const BUCKET_ROWS: usize = 256;
+/// An index with more terms in a segment has buckets there. Those at the ends of a range of more
+/// terms at most double its rows, if the terms are unique.
+pub(super) const UNBUCKETED_TERMS_MAX: usize = 2 * BUCKET_ROWS;
 
 /// Longer posting lists are bitmaps.
 const INLINE_POSTINGS_MAX: usize = 16;
@@ -47,19 +99,24 @@ pub(super) const CATALOG: i64 = i64::MAX;
 const KEYS: u16 = 0;
 
 /// The number of the key block that holds a segment's block starts, and of the page that holds a
-/// graph's root.
+/// vector index's root.
 pub(super) const BLOCK_STARTS: u32 = u32::MAX;
 pub(super) const ROOT_PAGE: u32 = u32::MAX;
 
-/// Identifies a paged graph within its file.
+/// Identifies the pages of a vector index within their file.
 #[derive(Clone, Copy)]
-pub(super) struct GraphId {
+pub(super) struct PagesId {
     pub(super) segment: usize,
     pub(super) ordinal: usize,
 }
 
-impl GraphId {
-    fn page_key(self, page: u32) -> [u8; 7] {
+impl PagesId {
+    /// Returns the id of an inverted file, which follows all segments.
+    pub(super) fn of_lists(ordinal: usize) -> PagesId {
+        PagesId { segment: CATALOG as usize - 1, ordinal }
+    }
+
+    pub(super) fn page_key(self, page: u32) -> [u8; 7] {
         let [ordinal_high, ordinal_low] = (self.ordinal as u16).to_be_bytes();
         let [a, b, c, d] = page.to_be_bytes();
         [1, ordinal_high, ordinal_low, a, b, c, d]
@@ -88,9 +145,24 @@ pub(super) fn term_of(position: &[u8]) -> &[u8] {
     position.get(size_of::<u16>()..).unwrap_or_default()
 }
 
-/// Appends a set of ascending row ids.
-pub(super) fn put_postings(out: &mut Vec<u8>, ids: impl ExactSizeIterator<Item = u32>) {
-    if ids.len() <= INLINE_POSTINGS_MAX {
+/// Appends a set of ascending row ids. `dense_rows` is the size of a segment that may use a bit
+/// string for it.
+pub(super) fn put_postings(
+    out: &mut Vec<u8>,
+    ids: impl ExactSizeIterator<Item = u32>,
+    dense_rows: Option<u32>,
+) {
+    let is_dense = |rows: &u32| ids.len() * DENSE_POSTINGS_DIVISOR >= *rows as usize;
+    if let Some(rows) = dense_rows.filter(is_dense) {
+        out.put_u8(DENSE_POSTINGS);
+        let start = out.len();
+        out.resize(start + rows.next_multiple_of(WORD_ROWS) as usize / 8, 0);
+        for id in ids {
+            if let Some(byte) = out.get_mut(start + id as usize / 8) {
+                *byte |= 1 << (id % 8);
+            }
+        }
+    } else if (1..=INLINE_POSTINGS_MAX).contains(&ids.len()) {
         out.put_u8(ids.len() as u8);
         ids.fold(0, |previous, id| {
             out.put_varint(u64::from(id - previous));
@@ -105,23 +177,64 @@ pub(super) fn put_postings(out: &mut Vec<u8>, ids: impl ExactSizeIterator<Item =
     }
 }
 
+/// A set to which postings can be added.
+pub(super) trait RowIds {
+    fn add(&mut self, id: u32) -> Result<()>;
+    fn add_bitmap(&mut self, ids: RoaringBitmap) -> Result<()>;
+    fn add_bits(&mut self, bits: &[u8]) -> Result<()>;
+}
+
+impl RowIds for RoaringBitmap {
+    fn add(&mut self, id: u32) -> Result<()> {
+        self.insert(id);
+        Ok(())
+    }
+
+    fn add_bitmap(&mut self, ids: RoaringBitmap) -> Result<()> {
+        *self |= ids;
+        Ok(())
+    }
+
+    fn add_bits(&mut self, bits: &[u8]) -> Result<()> {
+        if bits.len() > u32::MAX as usize / 8 {
+            return Err(Error::corrupt("index file has postings beyond the last row id"));
+        }
+        self.add_bitmap(RoaringBitmap::from_lsb0_bytes(0, bits))
+    }
+}
+
+impl RowIds for RowSet {
+    fn add(&mut self, id: u32) -> Result<()> {
+        self.insert(id)
+    }
+
+    fn add_bitmap(&mut self, ids: RoaringBitmap) -> Result<()> {
+        ids.iter().try_for_each(|id| self.insert(id))
+    }
+
+    fn add_bits(&mut self, bits: &[u8]) -> Result<()> {
+        self.insert_bits(bits)
+    }
+}
+
 /// Adds the row ids that [`put_postings`] wrote to `ids`.
-pub(super) fn read_postings(bytes: &[u8], ids: &mut RoaringBitmap) -> Result<()> {
+pub(super) fn read_postings(bytes: &[u8], ids: &mut impl RowIds) -> Result<()> {
     let mut reader = Reader::new(bytes);
     match reader.u8()? {
         0 => {
             let bitmap = RoaringBitmap::deserialize_from(reader.rest());
-            *ids |= bitmap.map_err(|_| reader.error("bitmap"))?;
+            ids.add_bitmap(bitmap.map_err(|_| reader.error("bitmap"))?)
         }
+        DENSE_POSTINGS => ids.add_bits(reader.rest()),
         count => {
             let mut id = 0_u32;
             for _ in 0..count {
                 id = id.wrapping_add(reader.varint()? as u32);
-                ids.insert(id);
+                ids.add(id)?;
             }
+            Ok(())
         }
     }
-    Ok(())
 }
 
 /// An open index file.
@@ -129,7 +242,7 @@ pub(crate) struct IndexFile {
     pub(crate) sstable: Arc<SsTable>,
     /// The indexes in the file, in ascending order. An index's *ordinal* is its offset here.
     pub(crate) ids: Vec<IndexId>,
-    pub(super) version: IndexVersion,
+    pub(crate) version: IndexVersion,
     pub(super) segments: Vec<Segment>,
     /// The first error in reading the file. It is then ignored until it has been rebuilt.
     failure: OnceLock<Error>,
@@ -142,15 +255,18 @@ pub(super) struct Segment {
     pub(super) first_key: RowKey,
     /// No key of the segment has a higher token.
     pub(super) last_token: Token,
+    /// Only known in a [ranked](IndexVersion::Ranked) file.
+    pub(super) row_count: Option<u32>,
     /// This and `graphs` are only present in a [resident](IndexVersion::Resident) file.
     pub(super) block_starts: Option<BlockStarts>,
     pub(super) graphs: Vec<SegmentGraph>,
 }
 
 impl Segment {
-    /// Decodes the catalog entry of a segment of a paged file.
-    fn decode(entry: &[u8]) -> Result<Segment> {
+    /// Decodes the catalog entry of a segment of a file that is not resident.
+    fn decode(entry: &[u8], version: IndexVersion) -> Result<Segment> {
         let mut reader = Reader::new(entry);
+        let row_count = (version == IndexVersion::Ranked).then(|| reader.u32_be()).transpose()?;
         let last_token = Token(reader.i64_be()?);
         // Copy the key, which would otherwise keep a whole block in memory.
         let first_key = KeyBlock::new(Slice::copy(reader.rest())).key(0)?;
@@ -159,7 +275,7 @@ impl Segment {
         if last_token < first_key.partition.token {
             return Err(Error::corrupt("index segment ends before its first key"));
         }
-        Ok(Segment { first_key, last_token, block_starts: None, graphs: Vec::new() })
+        Ok(Segment { first_key, last_token, row_count, block_starts: None, graphs: Vec::new() })
     }
 }
 
@@ -179,6 +295,7 @@ impl IndexFile {
         let version = match reader.u8()? {
             1 => IndexVersion::Resident,
             2 => IndexVersion::Paged,
+            3 => IndexVersion::Ranked,
             _ => return Err(reader.error("index file of a known version").into()),
         };
         let mut ids = Vec::new();
@@ -191,11 +308,17 @@ impl IndexFile {
         let mut segments = Vec::new();
         for (number, entry) in (0..).zip(catalog) {
             segments.push(match version {
-                IndexVersion::Paged => Segment::decode(&entry)?,
+                IndexVersion::Paged | IndexVersion::Ranked => Segment::decode(&entry, version)?,
                 IndexVersion::Resident => {
                     legacy::read_segment(&sstable, number, entry, &ids, indexes)?
                 }
             });
+        }
+        // A search allocates a bit per row, and each has at least a byte in a key block.
+        let rows: u64 =
+            segments.iter().filter_map(|segment| segment.row_count).map(u64::from).sum();
+        if rows > sstable.stats().uncompressed_bytes {
+            return Err(Error::corrupt("index file has fewer keys than its catalog states"));
         }
         Ok(IndexFile { sstable, ids, version, segments, failure: OnceLock::new(), worklists })
     }
@@ -203,6 +326,74 @@ impl IndexFile {
     /// Returns the ordinal of an index, unless the file lacks it or has failed.
     pub(crate) fn ordinal(&self, index: IndexId) -> Option<usize> {
         self.ids.binary_search(&index).ok().filter(|_| self.failure().is_none())
+    }
+
+    /// Returns the ordinal of an index that the file is known to have.
+    pub(super) fn expect_ordinal(&self, index: IndexId) -> Result<usize> {
+        self.ids.binary_search(&index).map_err(|_| Error::invalid("index file lacks the index"))
+    }
+
+    /// Converts a row id of the inverted file to a segment and its row id. The ids of each segment
+    /// begin at a multiple of [`WORD_ROWS`].
+    pub(super) fn split_row_id(&self, mut row_id: u32) -> (usize, u32) {
+        let last = self.segments.len().saturating_sub(1);
+        for (number, segment) in self.segments.iter().enumerate().take(last) {
+            let ids = segment.row_count.unwrap_or(0).div_ceil(WORD_ROWS).saturating_mul(WORD_ROWS);
+            let Some(rest) = row_id.checked_sub(ids) else { return (number, row_id) };
+            row_id = rest;
+        }
+        (last, row_id)
+    }
+
+    fn find(
+        &self,
+        blocks: &dyn BlockAccess,
+        segment: usize,
+        position: Vec<u8>,
+    ) -> Result<Option<Slice>, ReadStop> {
+        let end = [&position, &[0][..]].concat();
+        let mut cursor = self.sstable.cursor();
+        seek(
+            &mut cursor,
+            blocks,
+            segment as i64,
+            &PositionRange::new(position.into(), end.into()),
+        )?;
+        Ok(next_value(&mut cursor, blocks)?.map(|(_, value)| value))
+    }
+
+    /// Returns the postings of a term, if the segment has it.
+    pub(super) fn postings(
+        &self,
+        blocks: &dyn BlockAccess,
+        segment: usize,
+        ordinal: usize,
+        term: &[u8],
+    ) -> Result<Option<Slice>, ReadStop> {
+        self.find(blocks, segment, term_position(ordinal, truncate_term(term)))
+    }
+
+    pub(super) fn summary(
+        &self,
+        blocks: &dyn BlockAccess,
+        segment: usize,
+        summary: Summary<'_>,
+    ) -> Result<Slice, ReadStop> {
+        let value = self.find(blocks, segment, summary.position())?;
+        Ok(value.ok_or_else(|| Error::corrupt("index segment lacks a summary"))?)
+    }
+
+    /// Returns a summary that consists of postings.
+    pub(super) fn summary_rows(
+        &self,
+        blocks: &dyn BlockAccess,
+        segment: usize,
+        summary: Summary<'_>,
+    ) -> Result<RowSet, ReadStop> {
+        let row_count = self.segments.get(segment).and_then(|segment| segment.row_count);
+        let mut rows = RowSet::empty(row_count.unwrap_or(0));
+        read_postings(&self.summary(blocks, segment, summary)?, &mut rows)?;
+        Ok(rows)
     }
 
     pub(crate) fn failure(&self) -> Option<&Error> {
@@ -216,28 +407,24 @@ impl IndexFile {
         }
     }
 
-    /// Returns the root of a paged graph.
-    pub(super) fn graph_root(
-        &self,
-        blocks: &dyn BlockAccess,
-        graph: GraphId,
-    ) -> Result<Slice, ReadStop> {
-        let key = graph.page_partition(ROOT_PAGE);
+    /// Returns the root of a vector index.
+    pub(super) fn root(&self, blocks: &dyn BlockAccess, id: PagesId) -> Result<Slice, ReadStop> {
+        let key = id.page_partition(ROOT_PAGE);
         let header = self.sstable.cursor().seek_without_filter(blocks, &key)?;
         let row = header.and_then(|header| header.static_row);
-        Ok(value_of(&row.ok_or_else(|| Error::corrupt("index file lacks a vector graph"))?)?)
+        Ok(value_of(&row.ok_or_else(|| Error::corrupt("index file lacks a vector index"))?)?)
     }
 
-    /// Returns a page of a graph, given the location that the root lists for it.
+    /// Returns a page of a vector index, given the location that the root lists for it.
     #[inline]
-    pub(super) fn graph_page(
+    pub(super) fn page(
         &self,
         blocks: &dyn BlockAccess,
-        graph: GraphId,
+        id: PagesId,
         page: u32,
         location: (u64, u32),
     ) -> Result<IsolatedValue, ReadStop> {
-        self.sstable.read_isolated(blocks, location, &graph.page_key(page))
+        self.sstable.read_isolated(blocks, location, &id.page_key(page))
     }
 
     /// Returns the memory held outside the block cache, in bytes.

@@ -49,7 +49,8 @@ pub(super) fn read_segment(
     }
     let starts = BlockStarts::encode(&decode_keys(entry)?);
     let first_key = starts.key(0)?;
-    Ok(Segment { first_key, last_token: Token(i64::MAX), block_starts: Some(starts), graphs })
+    let last_token = Token(i64::MAX);
+    Ok(Segment { first_key, last_token, row_count: None, block_starts: Some(starts), graphs })
 }
 
 fn read_graph(
@@ -85,19 +86,4 @@ pub(super) fn search(
     };
     let node_at = |row_id: u32| vectors.row_ids.partition_point(|id| *id < row_id) as u32;
     vectors.with_row_ids(vectors.graph.search(query, count, node_at(rows.start)..node_at(rows.end)))
-}
-
-/// Returns the score and row id of each of `rows` that has a vector. They start with their row ids.
-pub(super) fn score(
-    segment: &Segment,
-    index: IndexId,
-    query: &[f32],
-    rows: &[(u32, usize)],
-) -> Vec<(f32, u32)> {
-    let Some(vectors) = segment.graphs.iter().find(|graph| graph.index == index) else {
-        return Vec::new();
-    };
-    let nodes = rows.iter().filter_map(|(row_id, _)| vectors.row_ids.binary_search(row_id).ok());
-    let nodes = nodes.map(|node| node as u32);
-    vectors.with_row_ids(vectors.graph.vectors().scan(query, rows.len(), nodes))
 }

@@ -5,22 +5,26 @@
 //! From then on each write adds its terms before it returns, while queries *backfill* the rows that
 //! were written earlier. Entries are never removed.
 
+use std::collections::HashSet;
+use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use helenus_platform::collections::SortedSet;
 use helenus_platform::stretch;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::options::{IndexKind, IndexOptions, IndexedRow};
+use super::postings::TermQuery;
 use super::search::{IndexAccess, Suspend};
+use super::text::{TextPostings, TextSet};
 use super::vector::{VectorSet, decode_vector};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::memtable::Memtable;
 use crate::model::{
-    PartitionBound, PartitionKey, PartitionKeyRef, PositionRange, RowRef, Slice, TableUpdateRef,
-    Token, Unfiltered, memory,
+    ColumnId, PartitionBound, PartitionKey, PartitionKeyRef, PositionRange, RowRef, Slice,
+    TableUpdateRef, Token, Unfiltered, memory,
 };
 use crate::read::RowKey;
 
@@ -49,8 +53,46 @@ pub(super) struct MemtableIndex {
     /// The first key that has not been backfilled, or `None` once all have been.
     backfill_from: Mutex<Option<RowKey>>,
     pub(super) shards: [Mutex<SortedSet<TermEntry>>; SHARDS],
-    /// For a vector index, the vectors and the key of each.
-    pub(super) vectors: Option<RwLock<(VectorSet, Vec<RowKey>)>>,
+    /// Takes the place of `shards` in a vector or text index.
+    ranked: Option<RwLock<RankedRows>>,
+}
+
+/// The hashes of row keys, from [`hash_key`].
+pub(super) type KeyHashes = HashSet<u64, foldhash::fast::FixedState>;
+
+/// The values of a vector or text index, numbered in the order of their writes.
+pub(super) struct RankedRows {
+    pub(super) values: RankedValues,
+    /// The key of each value, and the [bits](column_bit) of the columns that were written with it.
+    pub(super) rows: Vec<(RowKey, u64)>,
+    /// The rows that have had a write without a value.
+    pub(super) valueless: KeyHashes,
+}
+
+pub(super) enum RankedValues {
+    Vectors(VectorSet),
+    Texts(TextSet),
+}
+
+impl RankedValues {
+    fn heap_bytes(&self) -> usize {
+        match self {
+            RankedValues::Vectors(set) => set.heap_bytes(),
+            RankedValues::Texts(set) => set.heap_bytes(),
+        }
+    }
+}
+
+/// Hashes the key of a row. A collision only makes a search consider a row in vain.
+#[inline]
+pub(super) fn hash_key(token: Token, position: &[u8]) -> u64 {
+    foldhash::fast::FixedState::default().hash_one((token.0, position))
+}
+
+/// Returns the bit of a column in a set of columns. High ids have none, and so never seem present.
+#[inline]
+pub(super) fn column_bit(column: ColumnId) -> u64 {
+    1_u64.checked_shl(column.0).unwrap_or(0)
 }
 
 impl std::fmt::Debug for MemtableIndexes {
@@ -110,14 +152,64 @@ pub(super) fn shard_of(token: Token) -> usize {
 
 impl MemtableIndex {
     fn new(options: IndexOptions) -> MemtableIndex {
-        let vectors = match options.kind {
+        let values = match options.kind {
             IndexKind::Partitions | IndexKind::Rows => None,
             IndexKind::Vectors { dimension, similarity } => {
-                Some(RwLock::new((VectorSet::new(dimension, similarity), Vec::new())))
+                Some(RankedValues::Vectors(VectorSet::new(dimension, similarity)))
             }
+            IndexKind::Text => Some(RankedValues::Texts(TextSet::default())),
         };
+        let ranked = values.map(|values| {
+            RwLock::new(RankedRows { values, rows: Vec::new(), valueless: KeyHashes::default() })
+        });
         let backfill_from = Mutex::new(Some(RowKey::min()));
-        MemtableIndex { options, backfill_from, shards: Default::default(), vectors }
+        MemtableIndex { options, backfill_from, shards: Default::default(), ranked }
+    }
+
+    /// Returns the values of a vector or text index. Writes wait until the result is dropped.
+    pub(super) fn ranked_rows(&self) -> Result<RwLockReadGuard<'_, RankedRows>> {
+        Ok(self.ranked.as_ref().ok_or_else(|| Error::invalid("the index ranks no rows"))?.read())
+    }
+
+    /// Passes the matches of `query` in one shard to `visit`, in any order and with duplicates.
+    /// Returns the work units.
+    pub(super) fn for_each_match(
+        &self,
+        query: &TermQuery,
+        shard: usize,
+        mut visit: impl FnMut(&RowKey),
+    ) -> Result<usize> {
+        let mut work = query.ranges.len();
+        if let Some(RankedRows { values: RankedValues::Texts(set), rows, .. }) =
+            self.ranked.as_ref().map(RwLock::read).as_deref()
+        {
+            for postings in query.ranges.iter().filter_map(|(term, _)| set.postings(term)) {
+                work += postings.len() / 32;
+                stretch::checkpoint(postings.len());
+                TextPostings::new(postings.into())?.for_each(|number| {
+                    let (key, _) = &rows[number as usize];
+                    if shard_of(key.partition.token) == shard {
+                        visit(key);
+                    }
+                    Ok(())
+                })?;
+            }
+            return Ok(work);
+        }
+        let entries = self.shards[shard].lock();
+        for (first, last) in &query.ranges {
+            let from = (first.clone(), RowKey::min());
+            for (term, key) in entries.range(&from..) {
+                if last.as_ref().is_some_and(|last| term > last) {
+                    break;
+                }
+                work += 1;
+                if query.accepts(term) {
+                    visit(key);
+                }
+            }
+        }
+        Ok(work)
     }
 
     /// Returns the index of a memtable once it covers all earlier writes.
@@ -181,22 +273,15 @@ impl MemtableIndex {
         let shared_position = share(position);
         let mut bytes = shared_position.as_ref().map_or(0, |position| position.len());
         let entry_position = (position, shared_position.as_ref());
-        self.options.for_each_term(IndexedRow { key: key.0.key, position, row }, |term| {
-            stretch::checkpoint(term.len() + key.0.key.len() + position.len());
-            if let (Some(vectors), IndexKind::Vectors { dimension, .. }) =
-                (&self.vectors, self.options.kind)
-            {
-                let mut vector = Vec::new();
-                if decode_vector(term, dimension, &mut vector) {
-                    let (_, key) = new_entry(&[], key, entry_position);
-                    let (set, keys) = &mut *vectors.write();
-                    let bytes_before = set.heap_bytes();
-                    set.push(&vector);
-                    bytes += set.heap_bytes() - bytes_before + key.heap_bytes();
-                    keys.push(key);
-                }
-                return;
+        let row = IndexedRow { key: key.0.key, position, row };
+        if let Some(ranked) = &self.ranked {
+            if position.is_empty() {
+                return 0;
             }
+            return bytes + self.add_ranked(ranked, new_entry(&[], key, entry_position).1, row);
+        }
+        self.options.for_each_term(row, |term| {
+            stretch::checkpoint(term.len() + key.0.key.len() + position.len());
             let entry = new_entry(term, key, entry_position);
             let entry_bytes = ENTRY_BYTES + memory::arc_size(entry.0.block_len());
             if self.shards[shard_of(key.0.token)].lock().insert(entry) {
@@ -204,6 +289,46 @@ impl MemtableIndex {
             }
         });
         bytes
+    }
+
+    fn add_ranked(&self, ranked: &RwLock<RankedRows>, key: RowKey, row: IndexedRow<'_>) -> usize {
+        // A text is analyzed before the lock is taken.
+        let mut bytes = Vec::new();
+        let mut terms = Vec::new();
+        self.options.for_each_term(row, |term| {
+            stretch::checkpoint(term.len());
+            terms.push(bytes.len()..bytes.len() + term.len());
+            bytes.extend_from_slice(term);
+        });
+        let mut vector = Vec::new();
+        let has_value = match self.options.kind {
+            IndexKind::Vectors { dimension, .. } => decode_vector(&bytes, dimension, &mut vector),
+            _ => !terms.is_empty(),
+        };
+        let mut columns = 0;
+        for entry in row.row.iter().flat_map(|row| row.entries()) {
+            let Ok(entry) = entry else { break };
+            columns |= column_bit(entry.column());
+        }
+        let RankedRows { values, rows, valueless } = &mut *ranked.write();
+        if !has_value {
+            let is_new = valueless.insert(hash_key(key.partition.token, &key.position));
+            return if is_new { 2 * size_of::<u64>() } else { 0 };
+        }
+        let bytes_before = values.heap_bytes();
+        match values {
+            RankedValues::Vectors(set) => _ = set.push(&vector),
+            RankedValues::Texts(set) => {
+                for term in terms {
+                    stretch::checkpoint(term.len());
+                    set.add_term(&bytes[term]);
+                }
+                set.end_text(rows.len() as u32);
+            }
+        }
+        let added_bytes = values.heap_bytes().saturating_sub(bytes_before) + key.heap_bytes();
+        rows.push((key, columns));
+        added_bytes
     }
 }
 

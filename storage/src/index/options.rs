@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use crate::error::Result;
-use crate::model::RowRef;
+use crate::model::{ColumnId, RowRef};
 
 /// Terms are truncated to this length. Lookups account for it, so longer terms only produce extra
 /// candidates.
@@ -48,6 +48,15 @@ pub enum IndexKind {
         /// The similarity function.
         similarity: Similarity,
     },
+    /// Like [`IndexKind::Rows`], and orders rows by BM25. A row has one term per word of its text.
+    Text,
+}
+
+impl IndexKind {
+    /// Returns whether the index can order rows.
+    pub(crate) fn is_ranked(self) -> bool {
+        matches!(self, IndexKind::Vectors { .. } | IndexKind::Text)
+    }
 }
 
 /// A vector similarity function.
@@ -83,6 +92,9 @@ pub trait TermExtractor: Debug + Send + Sync {
     ///
     /// Fails if a key or value is malformed. Such a row is not indexed.
     fn terms(&self, row: IndexedRow<'_>, emit: &mut dyn FnMut(&[u8])) -> Result<()>;
+
+    /// Returns the column whose cells the terms come from, or `None` for a part of the primary key.
+    fn column(&self) -> Option<ColumnId>;
 }
 
 impl IndexOptions {

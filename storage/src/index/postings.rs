@@ -11,15 +11,21 @@ use std::sync::Arc;
 use roaring::RoaringBitmap;
 
 use super::block_starts::BlockStarts;
-use super::file::{self, IndexFile, KeyReader, read_postings, term_position};
+use super::file::{
+    self, IndexFile, IndexVersion, KeyReader, RowIds, Summary, UNBUCKETED_TERMS_MAX, read_postings,
+    term_position,
+};
 use super::memtable::{MemtableIndex, SHARDS, TermEntry, shard_of};
-use super::options::{IndexOptions, TERM_BYTES_MAX, truncate_term};
+use super::options::{IndexKind, IndexOptions, TERM_BYTES_MAX, truncate_term};
+use super::row_set::RowSet;
 use super::search::{IndexAccess, Suspend};
+use super::text::TextPostings;
+use crate::engine::TableView;
 use crate::error::Error;
 use crate::memtable::Memtable;
 use crate::model::{PartitionBound, PositionRange, Slice, Unfiltered};
 use crate::read::{Budget, IndexLookup, RowKey};
-use crate::sstable::{SsTable, SsTableCursor};
+use crate::sstable::{BlockAccess, ReadStop, SsTable, SsTableCursor};
 
 /// The terms that a source reads before it guesses. They cost about as much as checking one row.
 const TERMS_PER_GUESS: u32 = 32;
@@ -27,8 +33,8 @@ const TERMS_PER_GUESS: u32 = 32;
 /// A lookup, with its bounds truncated like the stored terms.
 pub(super) struct TermQuery {
     pub(super) index: IndexOptions,
-    first: Slice,
-    last: Option<Slice>,
+    /// The inclusive bounds of the terms.
+    pub(super) ranges: Vec<(Slice, Option<Slice>)>,
     infix: Vec<u8>,
     pub(super) may_guess: bool,
     /// Whether another lookup proposes the targets. The cheapest guess is then the target itself.
@@ -36,15 +42,23 @@ pub(super) struct TermQuery {
 }
 
 impl TermQuery {
-    pub(super) fn new(index: &IndexOptions, lookup: &IndexLookup) -> TermQuery {
-        TermQuery {
+    /// Returns `None` if the table has no index that serves `lookup`.
+    pub(super) fn new(view: &TableView, lookup: &IndexLookup) -> Option<TermQuery> {
+        let has_terms = |index: &&IndexOptions| !matches!(index.kind, IndexKind::Vectors { .. });
+        let index = view.index(lookup.index).filter(has_terms)?;
+        let bound = |term: &[u8]| Slice::copy(truncate_term(term));
+        let mut ranges = vec![(bound(&lookup.first), lookup.last.as_deref().map(bound))];
+        ranges.extend(lookup.alternatives.iter().map(|term| (bound(term), Some(bound(term)))));
+        let query = TermQuery {
             index: index.clone(),
-            first: Slice::copy(truncate_term(&lookup.first)),
-            last: lookup.last.as_deref().map(|last| Slice::copy(truncate_term(last))),
+            ranges,
             infix: lookup.infix.clone(),
             may_guess: false,
             is_follower: false,
-        }
+        };
+        // The terms of a memtable's text index are not sorted.
+        let is_point = |(first, last): &(Slice, Option<Slice>)| last.as_ref() == Some(first);
+        (index.kind != IndexKind::Text || query.ranges.iter().all(is_point)).then_some(query)
     }
 
     /// Returns whether a source that has read `terms` since its last guess should make another.
@@ -53,30 +67,133 @@ impl TermQuery {
     }
 
     pub(super) fn is_single_term(&self) -> bool {
-        self.last.as_ref() == Some(&self.first)
+        matches!(&self.ranges[..], [(first, Some(last))] if first == last)
     }
 
     /// Tests the infix, which a truncated term may have had in its missing part.
-    fn accepts(&self, term: &[u8]) -> bool {
+    pub(super) fn accepts(&self, term: &[u8]) -> bool {
         self.infix.is_empty()
             || term.len() >= TERM_BYTES_MAX
             || term.windows(self.infix.len()).any(|window| window == self.infix)
     }
 
-    fn positions(&self, ordinal: usize) -> PositionRange {
-        let end = match &self.last {
-            Some(last) => term_position(ordinal, &[last, &[0][..]].concat()),
-            None => term_position(ordinal + 1, &[]),
-        };
-        PositionRange::new(term_position(ordinal, &self.first).into(), end.into())
+    /// Adds the rows of a term of an index file to `ids`, if it matches.
+    fn add_term(&self, position: &[u8], value: Slice, ids: &mut impl RowIds) -> Result<(), Error> {
+        if !self.accepts(file::term_of(position)) {
+            return Ok(());
+        }
+        if self.index.kind == IndexKind::Text {
+            return TextPostings::new(value)?.for_each(|row_id| ids.add(row_id));
+        }
+        read_postings(&value, ids)
     }
 }
 
-/// The place of a row in an index file.
-pub(crate) struct RowLocation {
-    pub(super) file: Arc<IndexFile>,
-    pub(super) segment: usize,
-    pub(super) row_id: u32,
+/// Reads the terms of a lookup in one segment of an index file.
+pub(super) struct TermReader {
+    file: Arc<IndexFile>,
+    ordinal: usize,
+    cursor: SsTableCursor,
+    /// The positions that remain, the current ones last.
+    ranges: Vec<PositionRange>,
+    is_positioned: bool,
+    /// The terms read so far, and whether buckets are read instead.
+    terms: usize,
+    reads_buckets: bool,
+}
+
+impl TermReader {
+    pub(super) fn new(file: &Arc<IndexFile>, ordinal: usize, query: &TermQuery) -> TermReader {
+        let positions = |(first, last): &(Slice, Option<Slice>)| {
+            let end = match last {
+                Some(last) => term_position(ordinal, &[last, &[0][..]].concat()),
+                None => term_position(ordinal + 1, &[]),
+            };
+            PositionRange::new(term_position(ordinal, first).into(), end.into())
+        };
+        TermReader {
+            file: file.clone(),
+            ordinal,
+            cursor: file.sstable.cursor(),
+            ranges: query.ranges.iter().map(positions).collect(),
+            is_positioned: false,
+            terms: 0,
+            reads_buckets: false,
+        }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// Returns the position and value of the next term, or `None` at the end of a range.
+    fn next(
+        &mut self,
+        blocks: &dyn BlockAccess,
+        segment: usize,
+    ) -> Result<Option<(Slice, Slice)>, ReadStop> {
+        let Some(range) = self.ranges.last() else { return Ok(None) };
+        if !self.is_positioned {
+            file::seek(&mut self.cursor, blocks, segment as i64, range)?;
+            self.is_positioned = true;
+        }
+        let next = file::next_value(&mut self.cursor, blocks)?;
+        if next.is_none() {
+            self.ranges.pop();
+            self.is_positioned = false;
+        }
+        Ok(next)
+    }
+
+    /// Adds the rows of all terms to `rows`. After many terms of a range, it reads buckets, which add
+    /// some other rows too. Returns `false` if that is due, but the file is too old to have them.
+    pub(super) fn collect(
+        &mut self,
+        segment: usize,
+        query: &TermQuery,
+        rows: &mut RowSet,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<bool, Suspend> {
+        let file = self.file.clone();
+        let may_read_buckets = query.ranges.len() == 1 && query.infix.is_empty();
+        let is_long = |terms| may_read_buckets && terms > UNBUCKETED_TERMS_MAX;
+        while !self.is_complete() {
+            if is_long(self.terms) && file.version != IndexVersion::Ranked {
+                return Ok(false);
+            }
+            let bytes = access.read_index(&file, |blocks| {
+                let Some((position, value)) = self.next(blocks, segment)? else { return Ok(0) };
+                let bytes = value.len();
+                if self.reads_buckets {
+                    for row_id in value.as_chunks().0 {
+                        rows.insert(u32::from_le_bytes(*row_id))?;
+                    }
+                    let bucket_of = |last| Summary::Bucket(self.ordinal, last).position();
+                    if query.ranges[0]
+                        .1
+                        .as_deref()
+                        .is_some_and(|last| *position >= *bucket_of(last))
+                    {
+                        self.ranges.clear();
+                    }
+                    return Ok(bytes);
+                }
+                query.add_term(&position, value, rows)?;
+                self.terms += 1;
+                if is_long(self.terms) && file.version == IndexVersion::Ranked {
+                    let start = Summary::Bucket(self.ordinal, file::term_of(&position)).position();
+                    let end = Summary::Present(self.ordinal + 1).position();
+                    self.ranges = vec![PositionRange::new(start.into(), end.into())];
+                    self.is_positioned = false;
+                    self.reads_buckets = true;
+                }
+                Ok(bytes)
+            })?;
+            access.budget.spend(bytes as u64 / 256);
+            access.advance()?;
+        }
+        Ok(true)
+    }
 }
 
 /// The matches in one source.
@@ -101,23 +218,12 @@ impl Postings {
         match file.and_then(|file| Some((file.ordinal(query.index.id)?, file))) {
             Some((ordinal, file)) => Postings::Indexed(Box::new(FilePostings {
                 base: base.clone(),
-                positions: query.positions(ordinal),
-                terms: file.sstable.cursor(),
+                ordinal,
                 keys: KeyReader::new(file),
                 segment: None,
             })),
             None => Postings::Unindexed(Box::new(base.cursor())),
         }
-    }
-
-    /// Returns the location of `key` if the last seek found it in an index file.
-    pub(super) fn location(&self, key: &RowKey) -> Option<RowLocation> {
-        let Postings::Indexed(postings) = self else { return None };
-        let matches = postings.segment.as_ref()?;
-        let (row_id, _) = matches.last_resolved.as_ref().filter(|(_, last)| last == key)?;
-        let file = postings.keys.file.clone();
-        let segment = matches.number;
-        Some(RowLocation { file, segment, row_id: *row_id })
     }
 
     /// Returns a key at or after `target` that is no greater than the next match, or `None` if
@@ -189,12 +295,24 @@ struct ShardMatches {
 
 impl ShardMatches {
     /// Reads the next few entries.
-    fn read_terms(&mut self, index: &MemtableIndex, query: &TermQuery, budget: &mut Budget) {
-        let Some(from) = self.unread.take() else { return };
+    fn read_terms(
+        &mut self,
+        index: &MemtableIndex,
+        query: &TermQuery,
+        budget: &mut Budget,
+    ) -> Result<(), Error> {
+        let Some(from) = self.unread.take() else { return Ok(()) };
+        if query.ranges.len() > 1 || query.index.kind == IndexKind::Text {
+            let work =
+                index.for_each_match(query, self.number, |key| self.keys.push(key.clone()))?;
+            budget.spend((work + self.keys.len()) as u64);
+            self.keys.sort_unstable();
+            return Ok(());
+        }
         let entries = index.shards[self.number].lock();
         let mut count = 0;
         for entry @ (term, key) in entries.range(&from..) {
-            if query.last.as_ref().is_some_and(|last| term > last) {
+            if query.ranges[0].1.as_ref().is_some_and(|last| term > last) {
                 break;
             }
             if count == TERMS_PER_GUESS {
@@ -212,6 +330,7 @@ impl ShardMatches {
         if self.unread.is_none() {
             self.keys.sort_unstable();
         }
+        Ok(())
     }
 }
 
@@ -227,12 +346,13 @@ impl MemtablePostings {
             slot => slot.insert(MemtableIndex::open(&self.memtable, &query.index, access)?),
         };
         let first_shard = shard_of(target.partition.token);
-        if query.is_single_term() {
-            let from = (query.first.clone(), target.clone());
+        let first_term = &query.ranges[0].0;
+        if query.is_single_term() && query.index.kind != IndexKind::Text {
+            let from = (first_term.clone(), target.clone());
             return Ok(index.shards[first_shard..].iter().find_map(|shard| {
                 let entries = shard.lock();
                 let next = entries.range(&from..).next();
-                next.filter(|(term, _)| *term == query.first).map(|(_, key)| key.clone())
+                next.filter(|(term, _)| term == first_term).map(|(_, key)| key.clone())
             }));
         }
         let current = self.shard.as_ref().filter(|matches| matches.entered_for <= *target);
@@ -243,7 +363,7 @@ impl MemtablePostings {
                     number,
                     entered_for: target.clone(),
                     keys: Vec::new(),
-                    unread: Some((query.first.clone(), RowKey::min())),
+                    unread: Some((first_term.clone(), RowKey::min())),
                     terms: 0,
                 }),
             };
@@ -252,7 +372,7 @@ impl MemtablePostings {
                     matches.terms = 0;
                     return Ok(next_memtable_row(&self.memtable, target)?);
                 }
-                matches.read_terms(index, query, access.budget);
+                matches.read_terms(index, query, access.budget)?;
                 access.advance()?;
             }
             let keys = &matches.keys;
@@ -284,9 +404,7 @@ fn next_memtable_row(memtable: &Memtable, target: &RowKey) -> Result<Option<RowK
 
 pub(super) struct FilePostings {
     base: Arc<SsTable>,
-    /// The positions of the matching terms within a segment.
-    positions: PositionRange,
-    terms: SsTableCursor,
+    ordinal: usize,
     keys: KeyReader,
     segment: Option<SegmentMatches>,
 }
@@ -297,8 +415,8 @@ struct SegmentMatches {
     /// The target that reached this segment. Earlier segments have no match at or after it.
     entered_for: RowKey,
     row_ids: RoaringBitmap,
-    /// Whether `row_ids` includes all matching terms.
-    is_complete: bool,
+    /// The terms that `row_ids` does not include yet.
+    reader: TermReader,
     /// The terms read since the last guess.
     terms: u32,
     /// A row id with its key. All lower ids have lower keys.
@@ -311,7 +429,7 @@ struct SegmentMatches {
 impl SegmentMatches {
     /// Returns the first row id from `from` on that may match. A guess may lie past the last row.
     fn next_candidate(&self, from: u32) -> Option<u32> {
-        if self.is_complete { self.row_ids.range(from..).next() } else { Some(from) }
+        if self.reader.is_complete() { self.row_ids.range(from..).next() } else { Some(from) }
     }
 }
 
@@ -335,40 +453,32 @@ impl FilePostings {
             let matches = match &mut self.segment {
                 Some(matches) if matches.number == number => matches,
                 slot => {
-                    access
-                        .read_index(&file, |blocks| {
-                            file::seek(&mut self.terms, blocks, number as i64, &self.positions)
-                        })
-                        // The cursor has moved, so an unfinished segment cannot be resumed.
-                        .inspect_err(|_| drop(slot.take_if(|matches| !matches.is_complete)))?;
                     access.budget.spend(4);
                     slot.insert(SegmentMatches {
                         number,
                         entered_for: target.clone(),
                         row_ids: RoaringBitmap::new(),
-                        is_complete: false,
+                        reader: TermReader::new(&file, self.ordinal, query),
                         terms: 0,
                         last_resolved: None,
                         is_skipping: segment.block_starts.is_some(),
                     })
                 }
             };
-            while !matches.is_complete && !query.is_guess_due(matches.terms) {
+            while !matches.reader.is_complete() && !query.is_guess_due(matches.terms) {
                 let bytes = access.read_index(&file, |blocks| {
-                    let Some((position, value)) = file::next_value(&mut self.terms, blocks)? else {
-                        matches.is_complete = true;
+                    let Some((position, value)) = matches.reader.next(blocks, number)? else {
                         return Ok(0);
                     };
-                    if query.accepts(file::term_of(&position)) {
-                        read_postings(&value, &mut matches.row_ids)?;
-                    }
-                    Ok(value.len())
+                    let bytes = value.len();
+                    query.add_term(&position, value, &mut matches.row_ids)?;
+                    Ok(bytes)
                 })?;
                 matches.terms = matches.terms.saturating_add(1);
                 access.budget.spend(bytes as u64 / 256);
                 access.advance()?;
             }
-            if !matches.is_complete && query.is_follower {
+            if !matches.reader.is_complete() && query.is_follower {
                 matches.terms = 0;
                 return Ok(Some(start.max(target).clone()));
             }
@@ -382,7 +492,7 @@ impl FilePostings {
                     from = next;
                     continue;
                 }
-                let key = if matches.is_complete {
+                let key = if matches.reader.is_complete() {
                     self.keys.key(number, row_id, access)?
                 } else {
                     let Some(key) = self.keys.find_key(number, row_id, access)? else { break };
@@ -390,7 +500,7 @@ impl FilePostings {
                 };
                 let (_, key) = matches.last_resolved.insert((row_id, key));
                 if *key >= *target {
-                    if !matches.is_complete {
+                    if !matches.reader.is_complete() {
                         matches.terms = 0;
                     }
                     return Ok(Some(key.clone()));

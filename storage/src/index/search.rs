@@ -9,7 +9,7 @@ use helenus_platform::collections::IndirectSort;
 
 use super::file::IndexFile;
 use super::options::IndexKind;
-use super::postings::{Postings, RowLocation, TermQuery};
+use super::postings::{Postings, TermQuery};
 use crate::engine::TableView;
 use crate::error::Error;
 use crate::metrics::Metrics;
@@ -138,7 +138,7 @@ impl Union {
 
 /// Returns whether reading the command's partitions is cheaper than evaluating a range of terms,
 /// whose cost does not depend on the keys that are read.
-fn reads_small_partitions(view: &TableView, command: &ReadCommand) -> bool {
+pub(crate) fn reads_small_partitions(view: &TableView, command: &ReadCommand) -> bool {
     !matches!(command.partitions, Partitions::Range { .. })
         && (view.sstables_for(&command.partitions))
             .all(|sstable| sstable.stats().largest_partition_bytes <= SMALL_PARTITION_BYTES_MAX)
@@ -154,11 +154,7 @@ impl IndexSearch {
     ) -> Option<IndexSearch> {
         let mut unions = Vec::new();
         for lookup in lookups.iter().filter(|_| !command.reversed) {
-            let Some(index) = view.index(lookup.index) else { continue };
-            if matches!(index.kind, IndexKind::Vectors { .. }) {
-                continue;
-            }
-            let query = TermQuery::new(index, lookup);
+            let Some(query) = TermQuery::new(view, lookup) else { continue };
             if !query.is_single_term() && reads_small_partitions(view, command) {
                 continue;
             }
@@ -194,15 +190,7 @@ impl IndexSearch {
 
     /// Returns whether candidates are single rows rather than whole partitions.
     pub(crate) fn selects_rows(&self) -> bool {
-        self.unions.iter().any(|union| union.query.index.kind == IndexKind::Rows)
-    }
-
-    /// Returns the location of the candidate that the last seek returned, if it is a row in an
-    /// index file.
-    pub(crate) fn location(&self, candidate: &RowKey) -> Option<RowLocation> {
-        let mut sources = self.unions.iter().flat_map(|union| &union.sources);
-        let location = sources.find_map(|(postings, _)| postings.location(candidate));
-        location.filter(|_| !candidate.position.is_empty())
+        self.unions.iter().any(|union| union.query.index.kind != IndexKind::Partitions)
     }
 
     /// Returns the first candidate at or after `target` and before `end`. An empty position means

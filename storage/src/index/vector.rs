@@ -1,24 +1,28 @@
-//! Vector search: exact similarity, quantized storage and a nearest neighbor graph.
+//! Vector search: exact similarity, quantized storage and an inverted file.
 //!
-//! [`VectorSet`] and [`VectorGraph`] return approximate scores, so callers request more results
-//! than they need and rescore them with [`Similarity::score`]. Both are deterministic and use no
-//! threads.
+//! A [`VectorSet`] returns approximate scores, so callers request more results than they need and
+//! rescore them with [`Similarity::score`]. Everything here is deterministic and uses no threads.
 //!
-//! A graph is built in memory. [`write_pages`] then stores it in pages, which [`GraphSearch`] reads
-//! through the block cache.
+//! [`ListBuilder`] writes the vectors of an SSTable, and [`ListSearch`] reads them through the block
+//! cache. `graph`, `beam` and `search` are the index of release 0.10, which is written until feature
+//! level 4: [`write_pages`] stores a [`VectorGraph`], and [`GraphSearch`] reads it.
 
 mod beam;
+mod clustering;
 mod graph;
+mod lists;
 mod pages;
 mod quantized;
 mod search;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use clustering::ListBuilder;
 pub(crate) use graph::VectorGraph;
+pub(crate) use lists::ListSearch;
 pub(crate) use pages::write_pages;
-pub(crate) use quantized::VectorSet;
-pub(crate) use search::{GraphSearch, Rows};
+pub(crate) use quantized::{Neighbor, VectorSet, keep_nearest};
+pub(crate) use search::GraphSearch;
 
 use super::options::Similarity;
 

@@ -4,8 +4,9 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use super::batch::ColumnValues;
+use super::command::Partitions;
 use crate::error::Result;
-use crate::index::{IndexId, IndexedRow};
+use crate::index::{IndexId, IndexedRow, TextRanking};
 use crate::model::{PartitionBound, PartitionKey, RowRef, Slice, Token};
 use crate::replica::PagingPosition;
 
@@ -65,8 +66,22 @@ pub trait RowFilter: Debug + Send + Sync {
     /// does not have are ignored.
     fn lookups(&self) -> &[IndexLookup];
 
-    /// Returns the vector search that limits the matching rows, if any.
-    fn nearest(&self) -> Option<&NearestNeighbors>;
+    /// Returns the search that limits the matching rows to the best ones, if any.
+    fn ranking(&self) -> Option<&Ranking>;
+
+    /// Returns this filter with [`Ranking::tokens`] set, or `None` if it has no ranking.
+    fn rank_within(&self, _tokens: Vec<(Token, Token)>) -> Option<Arc<dyn RowFilter>> {
+        None
+    }
+
+    /// Returns the exact score of a row for [`RankBy::Text`], or `None` if its text does not match.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a value is malformed.
+    fn text_score(&self, _row: IndexedRow<'_>) -> Result<Option<f32>> {
+        Ok(None)
+    }
 
     /// Returns the filter for replicas whose responses are reconciled, or `None` if it is this one.
     ///
@@ -94,17 +109,62 @@ pub struct IndexLookup {
     pub last: Option<Vec<u8>>,
     /// Bytes that the term must contain; empty for no restriction.
     pub infix: Vec<u8>,
+    /// Further terms that match, although they are outside the range.
+    pub alternatives: Vec<Vec<u8>>,
 }
 
-/// Selects the rows whose vectors are most similar to a query vector.
+impl IndexLookup {
+    /// Returns the lookup of a range without further conditions.
+    pub fn range(index: IndexId, first: Vec<u8>, last: Option<Vec<u8>>) -> IndexLookup {
+        IndexLookup { index, first, last, infix: Vec::new(), alternatives: Vec::new() }
+    }
+
+    /// Returns the lookup of any of `terms`, or `None` if there are none.
+    pub fn any_of(index: IndexId, mut terms: Vec<Vec<u8>>) -> Option<IndexLookup> {
+        let term = terms.pop()?;
+        Some(IndexLookup {
+            alternatives: terms,
+            ..IndexLookup::range(index, term.clone(), Some(term))
+        })
+    }
+}
+
+/// Selects the rows with the highest scores.
 #[derive(Clone, Debug, PartialEq)]
-pub struct NearestNeighbors {
-    /// The vector index to search.
+pub struct Ranking {
+    /// The vector or text index to search.
     pub index: IndexId,
-    /// The query vector.
-    pub vector: Vec<f32>,
+    /// The query that rows are scored by.
+    pub order: RankBy,
     /// The number of rows to select. They are returned in key order.
     pub limit: usize,
+    /// Unless empty, the read selects only from these inclusive token ranges, which ascend and do not
+    /// overlap. One search then serves all ranges that a replica is asked for.
+    pub tokens: Vec<(Token, Token)>,
+}
+
+impl Ranking {
+    /// Returns the parts of `partitions` that the read selects from, ascending.
+    pub(crate) fn parts_of(&self, partitions: &Partitions) -> Vec<Partitions> {
+        let (Partitions::Range { start, end }, false) = (partitions, self.tokens.is_empty()) else {
+            return vec![partitions.clone()];
+        };
+        let part = |(first, last): &(Token, Token)| {
+            let start = PartitionBound::Before(*first).max(start.clone());
+            let end = PartitionBound::After(*last).min(end.clone());
+            (start < end).then_some(Partitions::Range { start, end })
+        };
+        self.tokens.iter().filter_map(part).collect()
+    }
+}
+
+/// The query of a [`Ranking`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum RankBy {
+    /// The similarity to this vector.
+    Vector(Vec<f32>),
+    /// The relevance to these words and phrases. Rows that have none of them are not selected.
+    Text(Arc<TextRanking>),
 }
 
 /// The primary key of a row, ordered like a forward scan.

@@ -69,5 +69,5 @@ impl Marker<'_> {
 /// Returns whether a query with this filter is an index query. Only the tombstones of its matching
 /// rows count, even if it scans because that is cheaper.
 pub(crate) fn uses_index(filter: &dyn RowFilter) -> bool {
-    !filter.lookups().is_empty() || filter.nearest().is_some()
+    !filter.lookups().is_empty() || filter.ranking().is_some()
 }

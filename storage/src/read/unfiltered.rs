@@ -25,10 +25,10 @@ use super::command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, R
 use super::filter::RowSelection;
 use super::merge::{BatchRequest, RowMerger};
 use super::merged_batch::MergedBatch;
-use super::nearest::NearestSearch;
 use super::partition_rows::{MergedRows, PartitionRows};
 use super::partitions::PartitionScanner;
 use super::pending::{LazyMerge, PendingFiles};
+use super::ranked::RankedSearch;
 use super::selection::PartitionSelector;
 use super::source::{MergeSource, SeekStatus, SourceAccess, SourceItem};
 use super::tombstones::{Marker, TombstoneCount};
@@ -107,7 +107,7 @@ pub(crate) struct UnfilteredIterator {
     pinned: PinnedBlocks,
 }
 
-/// The position of an iterator. A vector search nests one inside another.
+/// The position of an iterator. A ranked search nests one inside another.
 #[derive(Default)]
 pub(super) struct ScanState {
     progress: ScanProgress,
@@ -182,8 +182,8 @@ struct Scan {
 }
 
 enum ScanStage {
-    /// Running the vector search that determines the candidates.
-    Ranking(Box<NearestSearch>),
+    /// Running the ranked search that determines the candidates.
+    Ranking(Box<RankedSearch>),
     /// Selecting the sources of the key at `key_index`, or of the next candidate in a range.
     Selecting,
     /// Positioning the sources on the next partition.
@@ -583,9 +583,9 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
             RowSelection::Listed(list) => {
                 *self.candidates = Some(Box::new(Candidates::Listed(list.clone())));
             }
-            RowSelection::Filter(filter) => match filter.nearest() {
+            RowSelection::Filter(filter) => match filter.ranking() {
                 Some(query) => {
-                    let search = NearestSearch::new(view, command, filter, query, metrics)?;
+                    let search = RankedSearch::new(view, command, filter, query, metrics)?;
                     stage = ScanStage::Ranking(Box::new(search));
                 }
                 None => {

@@ -14,7 +14,7 @@ use helenus_storage::model::{
 };
 use helenus_storage::options::InjectedFault;
 use helenus_storage::read::{
-    BatchOptions, ColumnValues, IndexLookup, NearestNeighbors, RowBatch, RowFilter,
+    BatchOptions, ColumnValues, IndexLookup, Ranking, RowBatch, RowFilter,
 };
 use helenus_storage::replica::{
     PagingPosition, ReconcileStatus, Reconciliation, ReplicaCommand, ReplicaRead,
@@ -100,7 +100,7 @@ impl RowFilter for AtLeast {
         &[]
     }
 
-    fn nearest(&self) -> Option<&NearestNeighbors> {
+    fn ranking(&self) -> Option<&Ranking> {
         None
     }
 

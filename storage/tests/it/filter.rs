@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::index::{IndexId, IndexKind, IndexOptions, IndexedRow, TermExtractor};
-use helenus_storage::model::Entry;
-use helenus_storage::read::{IndexLookup, NearestNeighbors, RowFilter};
+use helenus_storage::model::{ColumnId, Entry};
+use helenus_storage::read::{IndexLookup, Ranking, RowFilter};
 use helenus_storage::{Error, ReadCommand, Result, RowSelection};
 
 use crate::collect::{ResultPartition, ResultRow};
@@ -71,6 +71,13 @@ impl TermExtractor for Target {
         }
         Ok(())
     }
+
+    fn column(&self) -> Option<ColumnId> {
+        match self {
+            Target::Column(column) => Some(ColumnId(*column)),
+            Target::PartitionKey | Target::Clustering => None,
+        }
+    }
 }
 
 /// Returns an index for each target.
@@ -93,13 +100,15 @@ pub(crate) fn decode(_: &[u8]) -> Result<Arc<dyn RowFilter>> {
 pub(crate) struct TestFilter {
     targets: Vec<Target>,
     lookups: Vec<IndexLookup>,
-    pub(crate) nearest: Option<NearestNeighbors>,
+    pub(crate) ranking: Option<Ranking>,
 }
 
 fn accepts(lookup: &IndexLookup, term: &[u8]) -> bool {
-    *term >= *lookup.first
-        && lookup.last.as_deref().is_none_or(|last| term <= last)
-        && (lookup.infix.is_empty() || term.windows(lookup.infix.len()).any(|w| w == lookup.infix))
+    lookup.alternatives.iter().any(|other| other == term)
+        || *term >= *lookup.first
+            && lookup.last.as_deref().is_none_or(|last| term <= last)
+            && (lookup.infix.is_empty()
+                || term.windows(lookup.infix.len()).any(|w| w == lookup.infix))
 }
 
 impl TestFilter {
@@ -114,7 +123,13 @@ impl TestFilter {
                 3 => (vec![low; 300], None, Vec::new()),
                 _ => (vec![low], Some(vec![low + 95; 1 + 299 * usize::from(low % 2)]), Vec::new()),
             };
-            filter.and(target, IndexLookup { index: target.id(), first, last, infix })
+            // Drawn from `low`, so that recorded seeds keep their meaning.
+            let has_alternatives = infix.is_empty() && low.is_multiple_of(3);
+            let alternatives = (0..4 * u8::from(has_alternatives)).map(|n| vec![n * 64]).collect();
+            filter.and(
+                target,
+                IndexLookup { infix, alternatives, ..IndexLookup::range(target.id(), first, last) },
+            )
         })
     }
 
@@ -180,8 +195,8 @@ impl RowFilter for TestFilter {
         &self.lookups
     }
 
-    fn nearest(&self) -> Option<&NearestNeighbors> {
-        self.nearest.as_ref()
+    fn ranking(&self) -> Option<&Ranking> {
+        self.ranking.as_ref()
     }
 
     fn relax(&self) -> Option<Arc<dyn RowFilter>> {

@@ -12,7 +12,7 @@ use helenus_storage::model::{
     Cell, ColumnId, Deletion, MutationBuilder, PartitionBound, PartitionKey, PositionRange,
     RowBuilder, Slice, Token, position,
 };
-use helenus_storage::read::{Cursor, IndexLookup, NearestNeighbors, ReadStatus};
+use helenus_storage::read::{Cursor, IndexLookup, RankBy, Ranking, ReadStatus};
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
 use helenus_storage::{Budget, ErrorKind, JobKind, Options, Partitions, ReadCommand, TableOptions};
 
@@ -86,7 +86,7 @@ fn load(db: &TestDb) {
 
 fn between(filter: TestFilter, target: Target, first: u32, last: u32) -> TestFilter {
     let (first, last) = (first.to_be_bytes().to_vec(), Some(last.to_be_bytes().to_vec()));
-    filter.and(target, IndexLookup { index: target.id(), first, last, infix: Vec::new() })
+    filter.and(target, IndexLookup::range(target.id(), first, last))
 }
 
 fn query(db: &TestDb, filter: &TestFilter) -> Vec<ResultPartition> {
@@ -204,7 +204,7 @@ fn guesses_leave_a_page_enough_work_to_find_rare_matches() {
     }
     // Every term must be read, and one matches.
     let infix = 5_000_u32.to_be_bytes().to_vec();
-    let lookup = IndexLookup { index: NUMBER.id(), first: Vec::new(), last: None, infix };
+    let lookup = IndexLookup { infix, ..IndexLookup::range(NUMBER.id(), Vec::new(), None) };
     let command = filtered_scan(&db, &TestFilter::default().and(NUMBER, lookup));
     let mut read =
         ReplicaRead::new(ReplicaCommand { work_max: 500, ..ReplicaCommand::new(command) });
@@ -343,7 +343,9 @@ fn vector_search_returns_nearest_live_matching_rows() {
         expected.sort_by(|a, b| score(b).total_cmp(&score(a)));
         expected.truncate(LIMIT);
         expected.sort_unstable();
-        filter.nearest = Some(NearestNeighbors { index: VECTOR.id(), vector, limit: LIMIT });
+        let order = RankBy::Vector(vector);
+        filter.ranking =
+            Some(Ranking { index: VECTOR.id(), order, limit: LIMIT, tokens: Vec::new() });
         assert_eq!(row_numbers(query(&db, &filter)), expected, "round {round}");
     }
     let metrics = db.engine().metrics();

@@ -364,8 +364,7 @@ fn shortage_of_descriptors_is_not_corruption() {
 
 /// Returns a search for the value that every row has.
 fn value_search(db: &TestDb) -> ReadCommand {
-    let lookup =
-        IndexLookup { index: VALUE.id(), first: vec![0], last: Some(vec![255]), infix: Vec::new() };
+    let lookup = IndexLookup::range(VALUE.id(), vec![0], Some(vec![255]));
     let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     TestFilter::default().and(VALUE, lookup).restrict(ReadCommand::new(TABLE, all, db.now()))
 }

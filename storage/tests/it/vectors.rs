@@ -1,4 +1,4 @@
-//! Vector graphs that are read in pages: their results, memory, reads and corruption.
+//! Vector indexes of both layouts: their results, memory, reads and corruption.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use helenus_storage::model::{
     Cell, ColumnId, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice, Token,
     position,
 };
-use helenus_storage::read::{IndexLookup, NearestNeighbors};
+use helenus_storage::read::{IndexLookup, RankBy, Ranking};
 use helenus_storage::{ErrorKind, JobKind, Options, Partitions, ReadCommand, TableOptions};
 
 use crate::collect::{Paging, read};
@@ -70,7 +70,8 @@ impl Fixture {
         let kind = IndexKind::Vectors { dimension, similarity };
         let indexes = vec![IndexOptions { kind, ..VECTOR.index() }, NUMBER.index()];
         let table = TableOptions { indexes, ..TableOptions::default() };
-        let db = TestDb::new(1, options, &[(WIDE, table)]);
+        let mut db = TestDb::new(1, options, &[(WIDE, table)]);
+        db.uses_level_4_formats = false;
         db.disk.set_cache_miss_probability(1.0);
         Fixture { db, similarity, vectors }
     }
@@ -96,6 +97,16 @@ impl Fixture {
         Fixture { db, similarity, vectors }
     }
 
+    /// Finalizes the upgrade, which replaces the graphs with an inverted file.
+    fn with_lists(mut self) -> Fixture {
+        self.db.uses_level_4_formats = true;
+        let built = self.db.engine().metrics().index_files_built.get();
+        self.db.engine().enable_level_4_formats();
+        self.db.run_jobs(JobKind::IndexBuild).unwrap();
+        assert_eq!(self.db.engine().metrics().index_files_built.get(), built + 1);
+        self
+    }
+
     fn rebuild_paged(&self) {
         self.db.engine().rebuild_indexes(WIDE).unwrap();
         self.db.run_jobs(JobKind::IndexBuild).unwrap();
@@ -115,13 +126,14 @@ impl Fixture {
             }
             Scope::Numbers(last) => {
                 let last = Some(last.to_be_bytes().to_vec());
-                let index = NUMBER.id();
-                let lookup = IndexLookup { index, first: vec![0; 4], last, infix: Vec::new() };
+                let lookup = IndexLookup::range(NUMBER.id(), vec![0; 4], last);
                 filter = filter.and(NUMBER, lookup);
             }
         }
         let vector = query.to_vec();
-        filter.nearest = Some(NearestNeighbors { index: VECTOR.id(), vector, limit: LIMIT });
+        let order = RankBy::Vector(vector);
+        filter.ranking =
+            Some(Ranking { index: VECTOR.id(), order, limit: LIMIT, tokens: Vec::new() });
         let command = filter.restrict(ReadCommand::new(WIDE, partitions, self.db.now()));
         let found = read(self.db.engine(), &command, paging).unwrap();
         found.iter().map(|partition| partition.key.token.0 as u32).collect()
@@ -213,7 +225,12 @@ fn duplicates_and_rows_without_a_score_or_vector_are_handled() {
             _ => {}
         }
     }
-    let fixture = Fixture::new(vectors, Similarity::Cosine);
+    let graphs = || Fixture::new(vectors.clone(), Similarity::Cosine);
+    search_duplicates(&graphs());
+    search_duplicates(&graphs().with_lists());
+}
+
+fn search_duplicates(fixture: &Fixture) {
     for query in [vec![1.0; 4], vector(ROWS, 4)] {
         for scope in
             [Scope::All, Scope::Tokens(300, ROWS), Scope::Tokens(20, 30), Scope::Numbers(5)]
@@ -255,6 +272,31 @@ fn opening_and_searching_read_a_small_part_of_the_graph() {
 }
 
 #[test]
+fn inverted_file_built_in_little_memory_serves_every_filter_without_a_scan() {
+    for (dimension, similarity) in [(40, Similarity::Cosine), (8, Similarity::DotProduct)] {
+        let mut fixture = Fixture::new(vectors(2 * ROWS, dimension), similarity);
+        // The terms need several segments, and the vectors a temporary file and several passes.
+        fixture.db.options.index_segment_bytes = 64 << 10;
+        fixture.db.crash_and_reopen();
+        let fixture = fixture.with_lists();
+        fixture.index_file();
+        assert!(
+            !fixture.db.files().iter().any(|(path, _)| path.to_str().unwrap().contains("spill"))
+        );
+        let numbers = [0, 1, 5, 20, 60, 99].map(Scope::Numbers);
+        let scopes = [&numbers[..], &[Scope::All, Scope::Tokens(700, 3000)]].concat();
+        let mut correct = 0;
+        for (seed, scope) in (2 * ROWS..).zip(scopes.repeat(3)) {
+            let query = vector(seed, dimension);
+            let found = fixture.search(&query, scope, SMALL_STEPS);
+            correct += fixture.count_correct(&query, scope, &found);
+        }
+        assert!(correct * 100 >= 97 * LIMIT * 3 * scopes.len(), "{correct}");
+        assert_eq!(fixture.db.engine().metrics().vector_searches_exhaustive.get(), 0);
+    }
+}
+
+#[test]
 fn bundled_pages_give_the_same_rows() {
     let mut fixture = Fixture::new(vectors(ROWS, 384), Similarity::Cosine);
     let search = |fixture: &Fixture, number: u32| {
@@ -280,9 +322,14 @@ fn bundled_pages_give_the_same_rows() {
 
 #[test]
 fn corrupt_page_loses_no_neighbor_and_is_rebuilt() {
-    let fixture = Fixture::new(vectors(ROWS, 4), Similarity::Euclidean);
+    let graphs = || Fixture::new(vectors(ROWS, 4), Similarity::Euclidean);
+    corrupt_and_search(&graphs());
+    corrupt_and_search(&graphs().with_lists());
+}
+
+fn corrupt_and_search(fixture: &Fixture) {
     let query = vector(ROWS, 4);
-    for (failures, scope) in (1..).zip([Scope::All, Scope::Tokens(700, 900), Scope::Numbers(5)]) {
+    for (failures, scope) in (1..).zip([Scope::All, Scope::Tokens(700, 900), Scope::Numbers(60)]) {
         // Key blocks and terms precede the pages. The root and the catalog follow them.
         let (path, len) = fixture.index_file();
         let zeros = vec![0; len as usize / 2];

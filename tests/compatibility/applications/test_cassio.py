@@ -7,6 +7,7 @@ import pytest
 from cassandra import ConsistencyLevel
 from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassio.table import MetadataVectorCassandraTable
+from cassio.table.cql import STANDARD_ANALYZER
 
 
 def direction(degrees):
@@ -19,11 +20,11 @@ def put(table, row, degrees):
     table.put(row_id=str(row), body_blob=f"text {row}", vector=vector, metadata=metadata)
 
 
-def nearest(table, degrees, count, **metadata):
+def nearest(table, degrees, count, words=(), **metadata):
     """Searches at ONE, the highest consistency level that ANN queries support."""
     profile = table.session.get_execution_profile(EXEC_PROFILE_DEFAULT)
     with mock.patch.object(profile, "consistency_level", ConsistencyLevel.ONE):
-        rows = table.ann_search(direction(degrees), count, metadata=metadata)
+        rows = table.ann_search(direction(degrees), count, metadata=metadata, body_search=words or [])
     return [int(row["row_id"]) for row in rows]
 
 
@@ -36,6 +37,7 @@ def table(request, nodes, create_keyspace):
     with session.cluster:
         table = MetadataVectorCassandraTable(
             session=session, keyspace=request.param, table="documents", vector_dimension=3,
+            body_index_options=[STANDARD_ANALYZER],
         )
         for row in range(100):
             put(table, row, row)
@@ -49,6 +51,8 @@ def test_search_with_metadata_filters(table):
     assert nearest(table, 40.2, 3, parity="odd") == [41, 39, 43]
     assert nearest(table, 40.2, 9, parity="odd", decade="7") == [71, 73, 75, 77, 79]
     assert nearest(table, 40.2, 3, parity="neither") == []
+    assert nearest(table, 40.2, 2, words="TEXT") == [40, 41]
+    assert nearest(table, 40.2, 2, words=["text", "7"], parity="odd") == [7]
     entries = table.find_entries(n=100, metadata={"parity": "even", "decade": "2"})
     assert sorted(row["body_blob"] for row in entries) == [f"text {n}" for n in range(20, 30, 2)]
 

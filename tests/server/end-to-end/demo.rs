@@ -113,12 +113,13 @@ fn check_suggested_statements(demo: &mut Demo, input: &mut impl Write) {
     let output = demo.read_until("last_statement");
     demo.read_until("rows)");
     let results: Vec<_> = output.split("rows)").collect();
-    let [orders, nearest, totals, view, transfer, cards, _] = results[..] else {
+    let [orders, nearest, relevant, totals, view, transfer, cards, _] = results[..] else {
         panic!("{output}")
     };
     assert!(orders.contains("CREATE TABLE shop.products"), "{output}");
     assert!(orders.contains(" 242 |"), "{output}");
     assert_eq!(nearest.matches("Copper ").count(), 5, "{output}");
+    assert!(relevant.replace(' ', "").contains("-\nBrasslamp\n"), "{output}");
     assert!(totals.replace(' ', "").contains("\nkitchen|24|"), "{output}");
     assert!(view.contains("Dara Adams"), "{output}");
     assert!(transfer.contains("True"), "{output}");

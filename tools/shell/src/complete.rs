@@ -144,8 +144,8 @@ const OPERATORS: [&str; 14] = [
     "NOT CONTAINS",
     "NOT CONTAINS KEY",
 ];
-const SAI_OPTIONS: [&str; 4] =
-    ["'ascii'", "'case_sensitive'", "'normalize'", "'similarity_function'"];
+const SAI_OPTIONS: [&str; 5] =
+    ["'analyzer'", "'ascii'", "'case_sensitive'", "'normalize'", "'similarity_function'"];
 const SCHEMA_OBJECTS: [&str; 10] = [
     "AGGREGATE",
     "FUNCTION",
@@ -641,7 +641,9 @@ impl CompletionContext<'_> {
                 candidates.extend(keywords(["ENTRIES(", "FULL(", "KEYS(", "VALUES("]));
                 candidates
             }
-            "USING" => with_description(["'sai'", "'legacy_local_table'"], "value"),
+            "USING" => {
+                with_description(["'sai'", "'fulltext_index'", "'legacy_local_table'"], "value")
+            }
             "WITH" => keywords(["OPTIONS = {"]),
             "{" | "," => with_description(SAI_OPTIONS, "option"),
             _ if self.has_word("OPTIONS") => Vec::new(),

@@ -138,6 +138,10 @@ impl Display for PathStep {
 
 impl Display for Ordering {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        if let Some(query) = &self.bm25_of {
+            write!(f, "BM25({}, {query})", self.selector)?;
+            return write_if(f, self.direction == Direction::Ascending, " ASC");
+        }
         self.selector.fmt(f)?;
         if let Some(vector) = &self.ann_of {
             write!(f, " ANN OF {vector}")?;

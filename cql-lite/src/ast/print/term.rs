@@ -103,6 +103,9 @@ pub(super) fn write_entries<K: Display, V: Display>(
 impl Display for Relation {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
+            Relation::Predicate { target, predicate: Predicate::MatchesAny(query) } => {
+                write!(f, "BM25({target}, {query}) > 0")
+            }
             Relation::Predicate { target, predicate } => write!(f, "{target} {predicate}"),
             Relation::CustomIndex { index, value, .. } => write!(f, "expr({index}, {value})"),
             Relation::Disjunction(expression) => write!(f, "({expression})"),
@@ -154,6 +157,8 @@ impl Display for Predicate {
             Predicate::NotContains(value) => write!(f, "NOT CONTAINS {value}"),
             Predicate::NotContainsKey(value) => write!(f, "NOT CONTAINS KEY {value}"),
             Predicate::Like(value) => write!(f, "LIKE {value}"),
+            Predicate::MatchesAny(query) => write!(f, "BM25({query}) > 0"),
+            Predicate::MatchesAll(query) => write!(f, ": {query}"),
             Predicate::IsNotNull => f.write_str("IS NOT NULL"),
             Predicate::IsNull => f.write_str("IS NULL"),
         }

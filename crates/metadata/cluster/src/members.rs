@@ -24,6 +24,9 @@ pub const AUTHENTICATION_LEVEL: u32 = 4;
 /// The feature level from which SSTables have column blocks of the current format, store large values
 /// apart from their rows, and have a filter of their partition headers.
 pub const SSTABLE_FORMATS_LEVEL: u32 = 4;
+/// The feature level from which tables may have text indexes, and one ranked search covers several
+/// token ranges.
+pub const SEARCH_LEVEL: u32 = 4;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 

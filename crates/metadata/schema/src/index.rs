@@ -9,6 +9,8 @@ mod filter;
 mod filter_tests;
 mod metadata;
 mod terms;
+mod text;
+mod words;
 
 use helenus_platform::collections::SortedMap;
 use helenus_storage::model::ColumnId;
@@ -20,6 +22,8 @@ pub use filter::{
     BoundFilter, Condition, IndexOperator, LikeKind, PATTERN_TOKENS_MAX, Predicate, decode_filter,
 };
 pub use terms::ColumnReader;
+pub use text::{QUERY_WORDS_MAX, TextQuery, TextScorer};
+pub use words::WordAnalyzer;
 
 /// A secondary index on one column.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

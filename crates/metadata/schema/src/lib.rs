@@ -53,7 +53,8 @@ pub use constraint::{
 pub use error::SchemaError;
 pub use index::{
     BoundFilter, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget, LikeKind,
-    PATTERN_TOKENS_MAX, Predicate, StaticMatches, clustering_values, decode_filter,
+    PATTERN_TOKENS_MAX, Predicate, QUERY_WORDS_MAX, StaticMatches, TextQuery, TextScorer,
+    WordAnalyzer, clustering_values, decode_filter,
 };
 pub use keyspace::{Keyspace, KeyspaceKind, KeyspaceOptions};
 pub use mask::ColumnMask;

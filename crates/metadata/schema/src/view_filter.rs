@@ -46,7 +46,7 @@ impl ViewFilter {
             columns.push(id);
             reads_static_row |= column.kind == ColumnKind::Static;
         }
-        let predicates = BoundFilter::new(predicates, None);
+        let predicates = BoundFilter::new(predicates);
         Some(ViewFilter { predicates, columns, reads_static_row })
     }
 }

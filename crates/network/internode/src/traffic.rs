@@ -47,7 +47,7 @@ impl From<Verb> for TrafficKind {
             Verb::Mutation | Verb::BatchStore | Verb::BatchRemove | Verb::CounterMutation => {
                 TrafficKind::Write
             }
-            Verb::Read | Verb::Aggregate => TrafficKind::Read,
+            Verb::Read | Verb::Aggregate | Verb::TextStatistics => TrafficKind::Read,
             Verb::Paxos | Verb::PaxosLease | Verb::PaxosLeaseReturn => TrafficKind::Paxos,
             Verb::HintStore | Verb::HintedMutation => TrafficKind::Hint,
             Verb::Repair | Verb::PaxosRepair => TrafficKind::Repair,

@@ -162,6 +162,8 @@ verbs! {
     ClientLeft = 46, "client_left", Normal;
     /// Queries a node's progress in an all-at-once upgrade.
     UpgradeStatus = 47, "upgrade_status", Urgent;
+    /// Counts the texts that contain the terms of a ranked search.
+    TextStatistics = 48, "text_statistics", Normal;
 }
 
 impl Verb {

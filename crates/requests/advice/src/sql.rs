@@ -171,6 +171,15 @@ pub(super) fn find_transaction_mistake(
     None
 }
 
+/// The starts of Cassandra's messages about searches, with their advice.
+const SEARCH_ADVICE: [(&str, &str); 5] = [
+    ("ANN ordering by vector requires all", "Add ALLOW FILTERING, or index those columns."),
+    ("ANN ordering by vector requires the column", "Its index must be created with USING 'sai'."),
+    ("Top-K queries must have a limit", "Add a LIMIT of at most 1000."),
+    ("Properties specified [analyzer]", "An analyzer needs USING 'fulltext_index'."),
+    ("Unable to find custom indexer class", "The usual classes are 'sai' and 'fulltext_index'."),
+];
+
 /// Returns the advice for a mistake that the error `message` identifies.
 pub(super) fn advice_for_message(message: &str, statement: &str) -> Option<&'static str> {
     if statement.trim_start().starts_with('\\') {
@@ -181,6 +190,9 @@ pub(super) fn advice_for_message(message: &str, statement: &str) -> Option<&'sta
         && Tokens::new(statement).is(0, &["select"])
     {
         return Some(NO_TABLE);
+    }
+    if let Some((_, advice)) = SEARCH_ADVICE.iter().find(|(start, _)| message.starts_with(start)) {
+        return Some(advice);
     }
     let starts_with = |texts: &[&str]| texts.iter().any(|text| message.starts_with(text));
     let is_order = starts_with(&[
@@ -205,6 +217,10 @@ pub(super) fn advice_for_message(message: &str, statement: &str) -> Option<&'sta
     if is_order || is_group {
         let tokens = Tokens::new(statement);
         let has = |word| (0..tokens.tokens.len()).any(|index| tokens.is(index, &[word]));
+        if has("bm25") {
+            return is_order
+                .then_some("To sort by relevance, write ORDER BY BM25(column, 'words').");
+        }
         // ALLOW FILTERING does not help with these.
         let is_excluded = has("distinct") || has("partition") && has("per") || has("transaction");
         return (!is_excluded).then_some(if is_order { ORDER_BY } else { GROUP_BY });

@@ -27,6 +27,7 @@ pub use compact::executable_description;
 pub(crate) use derived::{DirectChange, check_not_derived};
 pub use dropped_type::without_user_types;
 pub(crate) use index::suggest_index;
+pub(crate) use index_options::check_text_column;
 pub(crate) use view::check_no_markers;
 
 use cql_lite::ast::{self, QualifiedName, Statement};

@@ -48,7 +48,7 @@ pub use request::Request;
 pub use restriction::decorate_key;
 pub use roles::system_auth;
 pub use select::{
-    AggregateMetrics, AggregateRequest, AggregateResponse, register_verbs,
+    AggregateMetrics, AggregateRequest, AggregateResponse, TextStatisticsRequest, register_verbs,
     validate_partial_aggregate,
 };
 pub use services::Services;

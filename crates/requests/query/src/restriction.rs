@@ -3,16 +3,18 @@
 //! `relation` compiles one relation and `merge` combines the relations on a column. `build`
 //! validates them for the statement and determines what requires `ALLOW FILTERING`. At execution
 //! time, `keys` and `slices` compute partitions and clustering positions, and `filter` binds the row
-//! predicates. `index` holds the rules for indexed columns, and `nearest` handles `ANN OF`.
+//! predicates. `index` holds the rules for indexed columns, `ranking` handles `ORDER BY` with
+//! `ANN OF` or `BM25`, and `text` finds text indexes.
 
 mod build;
 mod filter;
 mod index;
 mod keys;
 mod merge;
-mod nearest;
+mod ranking;
 mod relation;
 mod slices;
+mod text;
 mod view;
 
 use std::borrow::Cow;
@@ -27,13 +29,14 @@ use helenus_schema::{Column, ColumnKind, Table};
 use super::term::{Environment, Term, TermValue};
 
 pub(crate) use build::{RestrictionsBuilder, StatementKind};
-pub(crate) use filter::{Filter, FilterPredicate, LEGACY_VALUE_BYTES_MAX};
+pub(crate) use filter::{Filter, FilterPredicate, LEGACY_VALUE_BYTES_MAX, evaluate_operand};
 pub(crate) use index::without_excluded_indexes;
 pub use keys::decorate_key;
 pub(crate) use keys::{partition_keys, retain_within, token_range};
-pub(crate) use nearest::{AnnOrdering, check_vector, vector_components};
+pub(crate) use ranking::{RankedBy, RankedOrdering, check_vector, vector_components};
 pub(crate) use relation::{element_receiver, find_column, in_terms, scalar_predicates};
 pub(crate) use slices::{ClusteringRestriction, row_keys, slices};
+pub(crate) use text::{TextIndex, parse_text_query};
 pub(crate) use view::view_restrictions;
 
 /// Identifies a column by its kind and index.
@@ -257,8 +260,8 @@ pub(crate) struct Restrictions {
     pub(crate) filters: Vec<Filter>,
     /// The conjuncts with `OR`, which each row must satisfy too.
     pub(crate) disjunctions: Vec<BooleanExpression<Filter>>,
-    /// The `ANN OF` ordering, which also excludes rows without a vector.
-    pub(crate) nearest: Option<AnnOrdering>,
+    /// The ordering by `ANN OF` or `BM25`, which also excludes rows without a score.
+    pub(crate) ranking: Option<RankedOrdering>,
     /// Whether, and how completely, indexes serve the restrictions.
     pub(crate) index_usage: IndexUsage,
     /// Whether any relation names a clustering column.

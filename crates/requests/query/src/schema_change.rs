@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
+use helenus_cluster::members::SEARCH_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::Truncation;
 use helenus_platform::collections::SortedMap;
@@ -41,6 +42,20 @@ fn check_encryption(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
             "scylla_encryption_options asks for encryption, but this cluster is not encrypted; \
              set encryption.key_file on every node, or remove the option",
         ));
+    }
+    Ok(())
+}
+
+fn check_text_indexes(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
+    let has_text_index = |change: &helenus_schema::Change| {
+        matches!(change, helenus_schema::Change::PutTable(table)
+            if table.indexes.iter().any(|index| index.word_analyzer().is_some()))
+    };
+    if state.feature_level < SEARCH_LEVEL && plan.changes.iter().any(has_text_index) {
+        return Err(Error::invalid(format!(
+            "A text index needs feature level {SEARCH_LEVEL}; upgrade every node, and then run \
+             `helenus finalizeupgrade`"
+        )));
     }
     Ok(())
 }
@@ -82,6 +97,7 @@ impl SchemaChange {
                         };
                         let plan = ddl::plan(&state.schema, &context, statement)?;
                         check_encryption(state, &plan)?;
+                        check_text_indexes(state, &plan)?;
                         let changes =
                             state.schema.with_derived_changes(plan.changes, &*services.random)?;
                         DdlPlan { changes, ..plan }

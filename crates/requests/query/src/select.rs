@@ -7,7 +7,7 @@
 //!
 //! `aggregate` plans aggregates and `GROUP BY`, and the `aggregator` collects the rows of a read in
 //! `groups`. Over a token range, a `scan` runs many such reads as `step`s on the replicas.
-//! `having` filters the complete groups.
+//! `having` filters the complete groups. `statistics` weighs the terms of a text search.
 
 mod aggregate;
 mod aggregator;
@@ -32,6 +32,7 @@ mod scan;
 mod selector;
 mod sink;
 mod sort;
+mod statistics;
 mod step;
 mod step_message;
 mod transactional;
@@ -60,6 +61,7 @@ pub(crate) use explain::explain;
 pub(crate) use filter_cost::metered_error;
 pub(crate) use in_transaction::{TransactionRead, VariableRow};
 pub(crate) use prepare::prepare;
+pub use statistics::TextStatisticsRequest;
 pub use step::{AggregateMetrics, register_verbs, validate_partial_aggregate};
 pub use step_message::{AggregateRequest, AggregateResponse};
 
@@ -98,6 +100,8 @@ pub(crate) struct SelectPlan {
     bypass_cache: bool,
     /// Whether the query may read at another consistency level than the requested one.
     adjusts_consistency: bool,
+    /// The columns whose BM25 scores are selected.
+    scored_columns: Vec<ColumnRef>,
     restrictions: Restrictions,
     distinct: bool,
     /// Whether the statement has `ALLOW FILTERING`, even if it needs no filtering.
@@ -108,8 +112,8 @@ pub(crate) struct SelectPlan {
     per_partition_limit: Option<Term>,
     /// Whether rows are read in reverse clustering order.
     reversed: bool,
-    /// The columns by which rows from several partitions are sorted. With `ANN OF`, the sort key is
-    /// the similarity of the vector column.
+    /// The columns by which rows from several partitions are sorted. With `ANN OF` or `BM25`, the
+    /// sort key is the score of the column.
     sort: Option<Vec<SortColumn>>,
 }
 
@@ -139,10 +143,10 @@ impl SelectPlan {
     }
 
     /// Returns the columns whose clear values the statement compares with its own operands: those
-    /// in restrictions, in `ANN OF` and in a function of `GROUP BY`. Hash groups and top rows are
+    /// in restrictions, in `ANN OF`, in `BM25` and in a function of `GROUP BY`. Hash groups and top rows are
     /// sorted by their keys, so those count too.
     pub(crate) fn probed_columns(&self) -> Vec<ColumnRef> {
-        let Restrictions { partition, key_token_bounds, clustering, nearest, .. } =
+        let Restrictions { partition, key_token_bounds, clustering, ranking, .. } =
             &self.restrictions;
         let mut probed = NeededColumns::default();
         if !matches!(partition, PartitionRestriction::None) || key_token_bounds.is_some() {
@@ -154,10 +158,12 @@ impl SelectPlan {
         for index in clustering.iter().flat_map(|part| part.first_column..part.end()) {
             probed.add(ColumnRef { kind: ColumnKind::Clustering, index });
         }
-        for column in self.restrictions.filtered_columns() {
+        for column in
+            self.restrictions.filtered_columns().chain(self.scored_columns.iter().copied())
+        {
             probed.add(column);
         }
-        for ordering in nearest.iter() {
+        for ordering in ranking.iter() {
             probed.add(ordering.column);
         }
         let is_sorted_by_key = matches!(self.grouping(), Some(Grouping::Hash | Grouping::Top));

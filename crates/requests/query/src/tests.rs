@@ -14,6 +14,7 @@ mod nesting;
 mod paging;
 mod prepared;
 mod scylla;
+mod search;
 mod sums;
 mod transactions;
 

@@ -34,12 +34,23 @@ pub(super) struct Array {
 }
 
 impl Array {
-    fn new(len: u32, first_page: usize, record_bytes: usize) -> Array {
-        let records_per_page = (PAGE_BYTES / record_bytes).max(1) as u32;
+    pub(super) fn new(
+        len: u32,
+        first_page: usize,
+        record_bytes: usize,
+        page_bytes: usize,
+    ) -> Array {
+        let records_per_page = (page_bytes / record_bytes).max(1) as u32;
         Array { len, first_page, record_bytes, records_per_page }
     }
 
-    fn end_page(self) -> usize {
+    /// Returns the records that the page of one has room for.
+    pub(super) fn page_records(self, index: u32) -> Range<u32> {
+        let first = index - index % self.records_per_page;
+        first..first.saturating_add(self.records_per_page)
+    }
+
+    pub(super) fn end_page(self) -> usize {
         self.first_page + self.len.div_ceil(self.records_per_page) as usize
     }
 
@@ -47,12 +58,37 @@ impl Array {
     #[inline]
     pub(super) fn locate(self, index: u32) -> Result<(usize, Range<usize>)> {
         if index >= self.len {
-            return Err(Error::corrupt("vector graph refers to a record that it lacks"));
+            return Err(Error::corrupt("vector index refers to a record that it lacks"));
         }
         let start = (index % self.records_per_page) as usize * self.record_bytes;
         let page = self.first_page + (index / self.records_per_page) as usize;
         Ok((page, start..start + self.record_bytes))
     }
+}
+
+/// The offset and stored length of the block of each page.
+pub(super) struct Locations(Slice);
+
+impl Locations {
+    /// Reads the rest of a root, whose pages end with `last`. This also bounds what a search
+    /// allocates per record and per page.
+    pub(super) fn decode(root: &Slice, reader: &Reader<'_>, last: Array) -> Result<Locations> {
+        if reader.remaining() != last.end_page() * LOCATION_BYTES {
+            return Err(reader.error("one location per page of the vector index").into());
+        }
+        Ok(Locations(root.slice_ref(reader.rest())))
+    }
+
+    pub(super) fn get(&self, page: usize) -> Result<(u64, u32), CodecError> {
+        let mut reader = Reader::new(&self.0);
+        reader.skip(page * LOCATION_BYTES)?;
+        Ok((reader.u64_le()?, reader.u32_le()?))
+    }
+}
+
+pub(super) fn put_location(out: &mut Vec<u8>, (offset, stored_len): (u64, u32)) {
+    out.put_u64_le(offset);
+    out.put_u32_le(stored_len);
 }
 
 /// The layout and entry node of a graph, and the locations of its pages.
@@ -66,7 +102,7 @@ pub(super) struct GraphRoot {
     pub(super) entry_layer: u8,
     /// An empty set with the representation of the vectors.
     pub(super) representation: VectorSet,
-    locations: Slice,
+    pub(super) locations: Locations,
 }
 
 impl GraphRoot {
@@ -77,31 +113,25 @@ impl GraphRoot {
     ) -> Result<GraphRoot> {
         let reader = &mut Reader::new(bytes);
         let representation = VectorSet::decode_representation(reader, dimension, similarity)?;
-        let nodes = Array::new(reader.u32_le()?, 0, VECTOR_OFFSET + representation.vector_bytes());
-        let lists = Array::new(reader.u32_le()?, nodes.end_page(), LIST_BYTES);
-        let rows = Array::new(reader.u32_le()?, lists.end_page(), size_of::<u32>());
+        let nodes = Array::new(
+            reader.u32_le()?,
+            0,
+            VECTOR_OFFSET + representation.vector_bytes(),
+            PAGE_BYTES,
+        );
+        let lists = Array::new(reader.u32_le()?, nodes.end_page(), LIST_BYTES, PAGE_BYTES);
+        let rows = Array::new(reader.u32_le()?, lists.end_page(), size_of::<u32>(), PAGE_BYTES);
         let entry = reader.u32_le()?;
         let entry_layer = reader.u8()?;
-        // This also bounds what a search allocates per node and per page.
-        if reader.remaining() != rows.end_page() * LOCATION_BYTES {
-            return Err(reader.error("one location per page of the vector graph").into());
-        }
         if entry != NO_NODE && entry >= nodes.len {
             return Err(reader.error("entry node within bounds").into());
         }
-        let locations = bytes.slice_ref(reader.rest());
+        let locations = Locations::decode(bytes, reader, rows)?;
         Ok(GraphRoot { nodes, lists, rows, entry, entry_layer, representation, locations })
     }
 
     pub(super) fn page_count(&self) -> usize {
         self.rows.end_page()
-    }
-
-    /// Returns the offset and stored length of the block that holds a page.
-    pub(super) fn location(&self, page: usize) -> Result<(u64, u32), CodecError> {
-        let mut reader = Reader::new(&self.locations);
-        reader.skip(page * LOCATION_BYTES)?;
-        Ok((reader.u64_le()?, reader.u32_le()?))
     }
 }
 
@@ -164,7 +194,7 @@ pub(crate) fn write_pages(
     mut write_page: impl FnMut(u32, &[u8]) -> Result<(u64, u32)>,
 ) -> Result<Vec<u8>> {
     let node_bytes = VECTOR_OFFSET + graph.vectors().vector_bytes();
-    let nodes = Array::new(graph.len() as u32, 0, node_bytes);
+    let nodes = Array::new(graph.len() as u32, 0, node_bytes, PAGE_BYTES);
     let order = page_order(graph, nodes.records_per_page as usize);
     let mut new_ids = vec![0; order.len()];
     let mut upper_lists = Vec::new();
@@ -172,9 +202,9 @@ pub(crate) fn write_pages(
         new_ids[*node as usize] = new_id;
         upper_lists.extend((1..=top_layer(*node)).map(|layer| graph.links(*node, layer)));
     }
-    let lists = Array::new(upper_lists.len() as u32, nodes.end_page(), LIST_BYTES);
+    let lists = Array::new(upper_lists.len() as u32, nodes.end_page(), LIST_BYTES, PAGE_BYTES);
     let row_count = row_ids.last().map_or(0, |last| last + 1);
-    let rows = Array::new(row_count, lists.end_page(), size_of::<u32>());
+    let rows = Array::new(row_count, lists.end_page(), size_of::<u32>(), PAGE_BYTES);
 
     let mut root = Vec::new();
     graph.vectors().encode_representation(&mut root);
@@ -189,9 +219,7 @@ pub(crate) fn write_pages(
         for index in 0..array.len {
             put_record(index, &mut page);
             if index + 1 == array.len || (index + 1).is_multiple_of(array.records_per_page) {
-                let (offset, stored_len) = write_page(array.locate(index)?.0 as u32, &page)?;
-                root.put_u64_le(offset);
-                root.put_u32_le(stored_len);
+                put_location(&mut root, write_page(array.locate(index)?.0 as u32, &page)?);
                 page.clear();
             }
         }

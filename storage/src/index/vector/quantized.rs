@@ -30,25 +30,25 @@ const CACHE_LINE_BYTES: usize = 64;
 
 /// A node and its distance from a target, ordered by distance and then by node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Neighbor(i64);
+pub(crate) struct Neighbor(i64);
 
 impl Neighbor {
-    pub(super) fn new(distance: f32, node: u32) -> Neighbor {
+    pub(crate) fn new(distance: f32, node: u32) -> Neighbor {
         Neighbor(i64::from(flip_negative(distance.to_bits() as i32)) << 32 | i64::from(node))
     }
 
-    pub(super) fn distance(self) -> f32 {
+    pub(crate) fn distance(self) -> f32 {
         f32::from_bits(flip_negative((self.0 >> 32) as i32) as u32)
     }
 
-    pub(super) fn node(self) -> u32 {
+    pub(crate) fn node(self) -> u32 {
         self.0 as u32
     }
 }
 
 /// Adds `neighbor` to `nearest` if it is among the `count` nearest.
 #[inline]
-pub(super) fn keep_nearest(nearest: &mut BinaryHeap<Neighbor>, count: usize, neighbor: Neighbor) {
+pub(crate) fn keep_nearest<T: Ord>(nearest: &mut BinaryHeap<T>, count: usize, neighbor: T) {
     if nearest.len() < count {
         nearest.push(neighbor);
     } else if let Some(mut farthest) = nearest.peek_mut()
@@ -86,6 +86,12 @@ impl Factors {
     fn new(scale: f32, codes: &[i8]) -> Factors {
         let squares = codes.iter().map(|code| i32::from(*code).pow(2)).fold(0, i32::wrapping_add);
         Factors { scale, squares }
+    }
+
+    #[inline]
+    fn read(reader: &mut Reader<'_>) -> Result<Factors, CodecError> {
+        let scale = f32::from_bits(reader.u32_le()?);
+        Ok(Factors { scale, squares: reader.u32_le()? as i32 })
     }
 }
 
@@ -266,7 +272,7 @@ impl VectorSet {
     }
 
     /// Like [`VectorSet::measure`], for the output of [`VectorSet::encode_vector`].
-    #[inline]
+    #[inline(always)]
     pub(super) fn measure_encoded(
         &self,
         target: &mut Target,
@@ -280,8 +286,7 @@ impl VectorSet {
             return Ok(self.measure_exact(&target.components, &target.decoded, node));
         }
         let mut reader = Reader::new(vector);
-        let scale = f32::from_bits(reader.u32_le()?);
-        let factors = Factors { scale, squares: reader.u32_le()? as i32 };
+        let factors = Factors::read(&mut reader)?;
         let product = dot(&target.codes, reader.rest(), |code| code as i8);
         Ok(self.measure_quantized(target.factors, factors, product, node))
     }
@@ -365,6 +370,80 @@ impl VectorSet {
         out.put_u32_le(factors.scale.to_bits());
         out.put_u32_le(factors.squares as u32);
         out.extend(self.row(&self.codes, node).iter().map(|code| *code as u8));
+    }
+
+    /// Returns whether the representation is final.
+    pub(super) fn is_settled(&self) -> bool {
+        self.len >= SAMPLE_VECTORS
+    }
+
+    fn with_same_representation(&self, similarity: Similarity) -> VectorSet {
+        VectorSet {
+            reference: self.reference.clone(),
+            ..VectorSet::new(self.dimension, similarity)
+        }
+    }
+
+    /// Like [`VectorSet::encode_vector`], for a vector that is not in the set.
+    pub(super) fn encode_new(&self, vector: &[f32], out: &mut Vec<u8>) {
+        let mut set = self.with_same_representation(self.similarity);
+        set.push_normalized(&self.normalize(vector));
+        set.encode_vector(0, out);
+    }
+
+    /// Returns an empty set with this representation, for [`VectorSet::push_mean`]. Clusters are
+    /// always Euclidean: by the inner product, the longest centroid would attract every vector.
+    pub(super) fn for_centroids(&self) -> VectorSet {
+        self.with_same_representation(match self.similarity {
+            Similarity::Cosine => Similarity::Cosine,
+            Similarity::DotProduct | Similarity::Euclidean => Similarity::Euclidean,
+        })
+    }
+
+    fn encoded_target(&self, vector: &[u8]) -> Result<Target, CodecError> {
+        if !self.is_quantized() {
+            let components = vector.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes));
+            return Ok(Target { components: components.collect(), ..Target::default() });
+        }
+        let mut reader = Reader::new(vector);
+        let factors = Factors::read(&mut reader)?;
+        let codes = reader.rest().iter().map(|code| i16::from(*code as i8)).collect();
+        Ok(Target { codes, factors, ..Target::default() })
+    }
+
+    /// Appends the mean of those encoded `vectors` that have a score.
+    pub(super) fn push_mean(&mut self, vectors: &[&[u8]]) -> Result<(), CodecError> {
+        let mut sums = vec![0.0; self.dimension];
+        let mut count = 0.0;
+        for vector in vectors {
+            let Target { mut components, codes, factors, .. } = self.encoded_target(vector)?;
+            let quantized = codes.iter().zip(&self.reference);
+            components
+                .extend(quantized.map(|(code, base)| base + factors.scale * f32::from(*code)));
+            if is_finite(&components) {
+                for (sum, component) in sums.iter_mut().zip(components) {
+                    *sum += component;
+                }
+                count += 1.0;
+            }
+        }
+        let mean: Vec<f32> = sums.iter().map(|sum| sum / count).collect();
+        self.push_normalized(&self.normalize(&mean));
+        Ok(())
+    }
+
+    /// Passes the nearest node to `visit` for each of the concatenated encoded `vectors`.
+    pub(super) fn assign(
+        &self,
+        vectors: &[u8],
+        mut visit: impl FnMut(Neighbor),
+    ) -> Result<(), CodecError> {
+        for vector in vectors.chunks(self.vector_bytes()) {
+            let target = self.encoded_target(vector)?;
+            let nearest = (0..self.len as u32).map(|node| self.measure(&target, node)).min();
+            visit(nearest.unwrap_or(Neighbor::new(0.0, 0)));
+        }
+        Ok(())
     }
 
     /// Appends what is needed to compare a query with the encoded vectors.

@@ -17,7 +17,7 @@ use super::graph::LINKS_MAX;
 use super::pages::{Array, GraphRoot, NO_NODE, NodeRecord, read_list};
 use super::quantized::{Neighbor, Target, keep_nearest};
 use crate::error::{Error, Result};
-use crate::index::file::{GraphId, IndexFile};
+use crate::index::file::{IndexFile, PagesId};
 use crate::index::{IndexAccess, IndexKind, IndexOptions, Suspend};
 use crate::model::memory::prefetch_slice;
 use crate::sstable::{Bundle, IsolatedValue};
@@ -31,17 +31,10 @@ const STEP_UNITS: u64 = 3;
 /// The row ids that one step of a scan maps to nodes.
 const ROWS_PER_STEP: usize = 256;
 
-/// The rows that a search considers.
-pub(crate) enum Rows {
-    Range(Range<u32>),
-    /// These rows are all compared, without following links.
-    Listed(Vec<u32>),
-}
-
 /// Finds the rows of one segment whose vectors are most similar to a query.
 pub(crate) struct GraphSearch {
     file: Arc<IndexFile>,
-    id: GraphId,
+    id: PagesId,
     root: GraphRoot,
     state: SearchState,
 }
@@ -50,7 +43,7 @@ struct SearchState {
     target: Target,
     count: usize,
     /// The rows that have not been mapped to nodes.
-    rows: Rows,
+    rows: Range<u32>,
     stage: Stage,
     /// The nodes that remain to be compared with the target, the next ones last.
     pending: Vec<u32>,
@@ -99,7 +92,7 @@ impl GraphSearch {
         index: &IndexOptions,
         query: &[f32],
         count: usize,
-        mut rows: Rows,
+        mut rows: Range<u32>,
         access: &mut IndexAccess<'_, '_>,
     ) -> Result<GraphSearch, Suspend> {
         let (Ok(ordinal), IndexKind::Vectors { dimension, similarity }) =
@@ -107,30 +100,25 @@ impl GraphSearch {
         else {
             return Err(Error::invalid("index file lacks the vector index").into());
         };
-        let id = GraphId { segment, ordinal };
+        let id = PagesId { segment, ordinal };
         let root = access.read_index(file, |blocks| {
-            Ok(GraphRoot::decode(&file.graph_root(blocks, id)?, dimension, similarity)?)
+            Ok(GraphRoot::decode(&file.root(blocks, id)?, dimension, similarity)?)
         })?;
         *access.has_advanced = true;
         let nodes = root.nodes.len as usize;
         let mut stage = Stage::Mapping;
         let mut pending = Vec::new();
-        match &mut rows {
-            Rows::Listed(row_ids) => row_ids.retain(|row_id| *row_id < root.rows.len),
-            Rows::Range(range) => {
-                range.end = range.end.min(root.rows.len);
-                // An estimate if only some rows have a vector.
-                let eligible = range.len() * nodes / root.rows.len.max(1) as usize;
-                if let Some(width) = search_width(count, eligible, nodes)
-                    && root.entry != NO_NODE
-                {
-                    let layer = root.entry_layer;
-                    let mut beam = Beam::new(nodes, layer_width(layer, width), &[]);
-                    beam.visit(root.entry);
-                    pending.push(root.entry);
-                    stage = Stage::Descending { layer, width, beam };
-                }
-            }
+        rows.end = rows.end.min(root.rows.len);
+        // An estimate if only some rows have a vector.
+        let eligible = rows.len() * nodes / root.rows.len.max(1) as usize;
+        if let Some(width) = search_width(count, eligible, nodes)
+            && root.entry != NO_NODE
+        {
+            let layer = root.entry_layer;
+            let mut beam = Beam::new(nodes, layer_width(layer, width), &[]);
+            beam.visit(root.entry);
+            pending.push(root.entry);
+            stage = Stage::Descending { layer, width, beam };
         }
         let target = root.representation.query_target(query);
         let state = SearchState { target, count, rows, stage, pending };
@@ -226,7 +214,7 @@ impl SearchState {
                 };
                 let record = NodeRecord::parse(pages.read(root.nodes, next.node(), access)?)?;
                 beam.pop();
-                if matches!(rows, Rows::Range(range) if range.contains(&record.row_id)) {
+                if rows.contains(&record.row_id) {
                     found.push(Neighbor::new(next.distance(), record.row_id));
                 }
                 *duplicates = duplicates.unwrap_or(record.duplicates).checked_sub(1);
@@ -259,17 +247,13 @@ impl SearchState {
 
 /// Removes some of `rows`, and adds their nodes to `nodes`. Returns whether none remain.
 fn map_rows(
-    rows: &mut Rows,
+    rows: &mut Range<u32>,
     nodes: &mut Vec<u32>,
     pages: &mut Pages<'_>,
     access: &mut IndexAccess<'_, '_>,
 ) -> Result<bool, Stop> {
     for _ in 0..ROWS_PER_STEP {
-        let next = match rows {
-            Rows::Range(range) => range.clone().next(),
-            Rows::Listed(row_ids) => row_ids.last().copied(),
-        };
-        let Some(row_id) = next else { return Ok(true) };
+        let Some(row_id) = rows.clone().next() else { return Ok(true) };
         let node = Reader::new(pages.read(pages.root.rows, row_id, access)?).u32_le()?;
         if node != NO_NODE {
             if nodes.len() >= pages.root.nodes.len as usize {
@@ -277,10 +261,7 @@ fn map_rows(
             }
             nodes.push(node);
         }
-        match rows {
-            Rows::Range(range) => range.start += 1,
-            Rows::Listed(row_ids) => _ = row_ids.pop(),
-        }
+        rows.start += 1;
         *access.has_advanced = true;
     }
     Ok(false)
@@ -295,7 +276,7 @@ const BUNDLED: u16 = u16::MAX - 2;
 /// The pages that one run of a search has read.
 struct Pages<'a> {
     file: &'a Arc<IndexFile>,
-    id: GraphId,
+    id: PagesId,
     root: &'a GraphRoot,
     /// The index in `held` of each page of the graph.
     slots: Vec<u16>,
@@ -307,7 +288,7 @@ struct Pages<'a> {
 }
 
 impl<'a> Pages<'a> {
-    fn new(file: &'a Arc<IndexFile>, id: GraphId, root: &'a GraphRoot) -> Pages<'a> {
+    fn new(file: &'a Arc<IndexFile>, id: PagesId, root: &'a GraphRoot) -> Pages<'a> {
         let bundle_count = root.page_count().div_ceil(BUNDLE_PAGES);
         Pages {
             file,
@@ -332,7 +313,7 @@ impl<'a> Pages<'a> {
         let Some(first) = self.unbundled.map(|page| page - page % BUNDLE_PAGES) else { return };
         let pages = first..self.root.page_count().min(first + BUNDLE_PAGES);
         if let Ok(locations) =
-            pages.map(|page| self.root.location(page)).collect::<Result<Vec<_>, _>>()
+            pages.map(|page| self.root.locations.get(page)).collect::<Result<Vec<_>, _>>()
         {
             self.file.sstable.try_bundle(&locations);
         }
@@ -341,7 +322,7 @@ impl<'a> Pages<'a> {
     fn is_bundled(&mut self, page: usize) -> bool {
         let bundle = self.bundles.get(page / BUNDLE_PAGES).and_then(|bundle| {
             let find = || {
-                let (first_offset, _) = self.root.location(page - page % BUNDLE_PAGES).ok()?;
+                let (first_offset, _) = self.root.locations.get(page - page % BUNDLE_PAGES).ok()?;
                 self.file.sstable.cached_bundle(first_offset)
             };
             bundle.get_or_init(find).as_ref()
@@ -369,10 +350,9 @@ impl<'a> Pages<'a> {
 
     /// Reads a page from its own block, and returns its slot.
     fn read_page(&mut self, page: usize, access: &mut IndexAccess<'_, '_>) -> Result<u16, Stop> {
-        let location = self.root.location(page)?;
-        let content = access.read_index(self.file, |blocks| {
-            self.file.graph_page(blocks, self.id, page as u32, location)
-        });
+        let location = self.root.locations.get(page)?;
+        let content = access
+            .read_index(self.file, |blocks| self.file.page(blocks, self.id, page as u32, location));
         match content {
             Ok(content) => {
                 self.held.push(content);

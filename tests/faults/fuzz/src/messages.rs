@@ -30,6 +30,8 @@ const DOCUMENT: &str = include_str!("../../../../docs/format/message-examples.md
 const DERIVED: &[Codec] = codecs![
     AggregateRequest: AggregateRequest<'_>,
     AggregateResponse: AggregateResponse<'_>,
+    TextStatisticsRequest: helenus_query::TextStatisticsRequest,
+    TextStatistics: helenus_storage::index::TextStatistics,
     Published: helenus_cdc::Published,
     Drain: helenus_cdc::Drain,
     Drained: helenus_cdc::Drained,

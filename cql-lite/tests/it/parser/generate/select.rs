@@ -48,6 +48,7 @@ impl Generator<'_> {
                     Selector::Column(generator.name())
                 },
                 ann_of: generator.option(Self::term),
+                bm25_of: None,
                 direction: generator.one_of(&[Direction::Ascending, Direction::Descending]),
             }),
             per_partition_limit: self.option(Self::integer_or_marker),

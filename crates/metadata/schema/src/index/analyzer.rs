@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use unicode_normalization::{UnicodeNormalization, is_nfc};
 
+use super::words::WordAnalyzer;
 use super::{Index, IndexClass};
 
 /// The transformations that an index applies to stored text and to query operands.
@@ -18,6 +19,27 @@ pub(super) struct Analyzer {
     fold_to_ascii: bool,
     /// Splits the text into tokens. Excludes the other transformations.
     delimiter: Option<char>,
+    /// That of a text index. Excludes the other transformations.
+    pub(super) words: Option<WordAnalyzer>,
+}
+
+impl Index {
+    /// Returns whether this is ScyllaDB's `fulltext_index`.
+    pub fn is_fulltext(&self) -> bool {
+        let class = self.options.get(Index::CLASS_OPTION);
+        class.is_some_and(|class| class.eq_ignore_ascii_case(Index::FULLTEXT_CLASS))
+    }
+
+    /// Returns the analyzer if this is a text index with a valid one.
+    pub fn word_analyzer(&self) -> Option<WordAnalyzer> {
+        if self.is_fulltext() {
+            let name = self.options.get(Index::ANALYZER_OPTION);
+            return name.map_or(Some(WordAnalyzer::Standard), |name| WordAnalyzer::named(name));
+        }
+        let name = self.options.get(Index::INDEX_ANALYZER_OPTION);
+        let analyzer = WordAnalyzer::named(name.filter(|_| self.class == IndexClass::Sai)?)?;
+        Some(if analyzer == WordAnalyzer::Standard { WordAnalyzer::Words } else { analyzer })
+    }
 }
 
 impl Analyzer {
@@ -32,6 +54,7 @@ impl Analyzer {
                 lowercase: ignores_case,
                 normalize: flag("normalize"),
                 fold_to_ascii: flag("ascii"),
+                words: index.word_analyzer(),
                 ..Analyzer::default()
             },
             (IndexClass::Sasi, Some("NonTokenizingAnalyzer")) => Analyzer {
@@ -55,7 +78,7 @@ impl Analyzer {
 
     /// Returns whether a value may have several terms.
     pub(super) fn is_tokenizing(&self) -> bool {
-        self.delimiter.is_some()
+        self.delimiter.is_some() || self.words.is_some()
     }
 
     /// Returns whether `visit` accepts a term of `value`, stopping at the first that it does.
@@ -65,6 +88,10 @@ impl Analyzer {
             return visit(value);
         }
         let Ok(text) = str::from_utf8(value) else { return visit(value) };
+        if let Some(words) = self.words {
+            let visit = |term: Option<&str>| term.is_some_and(|term| visit(term.as_bytes()));
+            return words.any_word(text, |_| true, visit);
+        }
         match self.delimiter {
             Some(delimiter) => {
                 text.split(delimiter).any(|token| !token.is_empty() && visit(token.as_bytes()))
@@ -99,21 +126,28 @@ impl Analyzer {
     }
 
     /// Appends a flags byte and the delimiter's code point plus one, or zero, as a varint.
+    /// The fifth flag announces a byte with the tag of a [`WordAnalyzer`].
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let flags = [self.lowercase, self.uppercase, self.normalize, self.fold_to_ascii];
+        let has_words = self.words.is_some();
+        let flags = [self.lowercase, self.uppercase, self.normalize, self.fold_to_ascii, has_words];
         out.put_u8(flags.iter().rfold(0, |bits, flag| bits << 1 | u8::from(*flag)));
         out.put_varint(self.delimiter.map_or(0, |delimiter| u64::from(delimiter) + 1));
+        out.extend(self.words.map(WordAnalyzer::tag));
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Analyzer, CodecError> {
         let flags = reader.u8()?;
-        let [lowercase, uppercase, normalize, fold_to_ascii] =
-            [1, 2, 4, 8].map(|bit| flags & bit != 0);
+        let [lowercase, uppercase, normalize, fold_to_ascii, has_words] =
+            [1, 2, 4, 8, 16].map(|bit| flags & bit != 0);
         let delimiter = reader.varint()?.checked_sub(1).map(|code| {
             u32::try_from(code).ok().and_then(char::from_u32).ok_or(reader.error("a delimiter"))
         });
         let delimiter = delimiter.transpose()?;
-        Ok(Analyzer { lowercase, uppercase, normalize, fold_to_ascii, delimiter })
+        let mut words = None;
+        if has_words {
+            words = Some(WordAnalyzer::from_tag(reader.u8()?).ok_or(reader.error("an analyzer"))?);
+        }
+        Ok(Analyzer { lowercase, uppercase, normalize, fold_to_ascii, delimiter, words })
     }
 }
 

@@ -7,8 +7,10 @@
 //!            column reader, see `ColumnReader::encode`
 //!            u8 1 and u64 LE index id, or u8 0
 //!            u8 tag and the operands of the condition, in the order of `Condition`
-//! u8       1 if a vector search follows, else 0:
-//!            u64 LE index id, varint limit, varint dimension, u32 LE bits of each component
+//! u8       1 if a ranking follows, 2 if its token ranges precede that, else 0:
+//!            varint number of ranges, i64 BE first and last token of each; then
+//!            u64 LE index id, varint limit, varint dimension, u32 LE bits of each component.
+//!            A dimension of 0 announces the scorer of a text; see the `text` module
 //! varint   number of disjunctions, omitted if there are none. Each is an expression:
 //!            u8 0 and a predicate, or u8 1 (AND) or 2 (OR), varint count, expressions
 //! ```
@@ -25,12 +27,14 @@ use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::{LimitExceeded, Meter};
 use helenus_platform::stretch;
 use helenus_storage::index::{IndexId, IndexedRow};
-use helenus_storage::read::{ColumnValues, IndexLookup, NearestNeighbors, RowFilter};
+use helenus_storage::model::Token;
+use helenus_storage::read::{ColumnValues, IndexLookup, RankBy, Ranking, RowFilter};
 use helenus_storage::{Error, ErrorKind, Result};
 
 use super::analyzer::Analyzer;
 use super::disjunction::{self, Disjunction, Scope, StaticMatches};
 use super::terms::{ColumnLocation, ColumnReader};
+use super::text::{TextQuery, TextScorer};
 use super::{Index, IndexClass, IndexTarget, batch};
 use crate::Column;
 use crate::type_codec::read_count;
@@ -40,6 +44,9 @@ pub const PATTERN_TOKENS_MAX: usize = 256;
 
 /// Comparisons that cost this many nanoseconds take no longer than reading a row.
 const COST_PER_WEIGHT: usize = 8 * cost::COMPARISON;
+
+/// The cost of analyzing a text of a few sentences, in nanoseconds.
+const TYPICAL_TEXT_COST: usize = 2_000;
 
 /// The position of the wildcards in a `LIKE` pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +72,8 @@ pub enum IndexOperator {
     Like(Option<LikeKind>),
     /// `ANN OF`.
     Nearest,
+    /// `BM25` or `:`.
+    Text,
 }
 
 impl Index {
@@ -80,6 +89,7 @@ impl Index {
         let has_mode =
             |name| self.options.get("mode").is_some_and(|mode| mode.eq_ignore_ascii_case(name));
         match (self.class, operator) {
+            (_, IndexOperator::Text) => self.word_analyzer().is_some(),
             (IndexClass::Sai, _) if ty.is_vector() => operator == IndexOperator::Nearest,
             (_, IndexOperator::Equal(IndexTarget::Simple | IndexTarget::Full)) => {
                 matches!(self.target, IndexTarget::Simple | IndexTarget::Full) && !is_tokenizing()
@@ -127,6 +137,8 @@ pub enum Condition {
     IsNull,
     /// There is a value, even an empty one.
     IsNotNull,
+    /// Is a text that matches this query, given the analyzer of its index. Since feature level 4.
+    Text(Arc<TextQuery>),
 }
 
 impl Condition {
@@ -157,6 +169,7 @@ impl Condition {
             | Condition::Entry(_, operand)
             | Condition::UnequalEntry(_, operand)
             | Condition::NotContains(operand) => cost(operand),
+            Condition::Text(_) => TYPICAL_TEXT_COST,
             _ => cost::COMPARISON,
         }
     }
@@ -219,6 +232,7 @@ impl Condition {
             Condition::NotContains(operand) => !equals(operand)?,
             Condition::IsNull => false,
             Condition::IsNotNull => true,
+            Condition::Text(_) => unreachable!("only a predicate has the analyzer"),
         })
     }
 
@@ -259,6 +273,10 @@ impl Condition {
             }
             Condition::IsNull => out.put_u8(7),
             Condition::IsNotNull => out.put_u8(8),
+            Condition::Text(query) => {
+                out.put_u8(9);
+                query.encode(out);
+            }
         }
     }
 
@@ -288,6 +306,7 @@ impl Condition {
             6 => Condition::NotContains(value(reader)?),
             7 => Condition::IsNull,
             8 => Condition::IsNotNull,
+            9 => Condition::Text(Arc::new(TextQuery::decode(reader)?)),
             _ => return Err(reader.error("a condition")),
         })
     }
@@ -354,6 +373,10 @@ impl Predicate {
             if meter.charge(reader.value_cost(cell_path, value)).is_err() {
                 return true;
             }
+            if let (Condition::Text(query), Some(words)) = (&self.condition, reader.analyzer.words)
+            {
+                return query.matches(words, value, meter) != Ok(false);
+            }
             if !is_wanted {
                 return test(&[], value);
             }
@@ -363,9 +386,16 @@ impl Predicate {
         Ok(if is_wanted { is_found } else { !is_found && !reader.is_null(row)? })
     }
 
-    /// Returns a lookup that finds at least the matching rows.
-    fn lookup(&self) -> Option<IndexLookup> {
-        let index = self.index?;
+    /// Returns lookups that find at least the matching rows.
+    fn lookups(&self) -> Vec<IndexLookup> {
+        match (self.index, &self.condition) {
+            (None, _) => Vec::new(),
+            (Some(index), Condition::Text(query)) => query.lookups(index),
+            (Some(index), _) => self.lookup(index).into_iter().collect(),
+        }
+    }
+
+    fn lookup(&self, index: IndexId) -> Option<IndexLookup> {
         let term = |cell_path: &[u8], value: &[u8]| {
             let mut term = Vec::new();
             self.reader.put_term(cell_path, value, &mut term).ok().map(|()| term)
@@ -374,11 +404,13 @@ impl Predicate {
             Bound::Included(value) | Bound::Excluded(value) => term(&[], value),
             Bound::Unbounded => None,
         };
-        let range = |first, last| IndexLookup { index, first, last, infix: Vec::new() };
+        let range = |first, last| IndexLookup::range(index, first, last);
         let point = |term: Vec<u8>| range(term.clone(), Some(term));
         Some(match &self.condition {
-            Condition::In(operands) if operands.len() != 1 => return None,
-            Condition::In(operands) => point(term(&[], operands.first()?)?),
+            Condition::In(operands) => {
+                let terms = operands.iter().map(|operand| term(&[], operand));
+                IndexLookup::any_of(index, terms.collect::<Option<_>>()?)?
+            }
             Condition::Entry(path, value) => point(term(path, value)?),
             Condition::Range(lower, upper) => {
                 range(bound_term(lower).unwrap_or_default(), bound_term(upper))
@@ -392,7 +424,8 @@ impl Predicate {
             | Condition::UnequalEntry(..)
             | Condition::NotContains(_)
             | Condition::IsNull
-            | Condition::IsNotNull => {
+            | Condition::IsNotNull
+            | Condition::Text(_) => {
                 return None;
             }
         })
@@ -437,7 +470,9 @@ impl Predicate {
     fn rank(&self) -> (bool, bool, bool) {
         let is_equality = match &self.condition {
             Condition::In(operands) => operands.len() == 1,
-            Condition::Entry(..) | Condition::Like(LikeKind::Matches, _) => true,
+            Condition::Entry(..) | Condition::Like(LikeKind::Matches, _) | Condition::Text(_) => {
+                true
+            }
             Condition::Range(..)
             | Condition::Like(..)
             | Condition::NotIn(_)
@@ -465,6 +500,11 @@ impl Predicate {
             index: read_index(reader)?,
             condition: Condition::decode(reader)?,
         };
+        if matches!(predicate.condition, Condition::Text(_))
+            && predicate.reader.analyzer.words.is_none()
+        {
+            return Err(reader.error("the analyzer of a text condition"));
+        }
         stretch::checkpoint(reader.position() - start);
         Ok(predicate)
     }
@@ -520,6 +560,35 @@ fn read_index(reader: &mut Reader<'_>) -> Result<Option<IndexId>, CodecError> {
     }
 }
 
+/// The tag of a ranking that has [`Ranking::tokens`]. Since feature level 4.
+const RANKING_WITH_TOKENS: u8 = 2;
+
+/// Appends the tag of a ranking, and its token ranges if it has any.
+fn put_tokens(out: &mut Vec<u8>, tokens: &[(Token, Token)]) {
+    if tokens.is_empty() {
+        return out.put_u8(1);
+    }
+    out.put_u8(RANKING_WITH_TOKENS);
+    out.put_varint(tokens.len() as u64);
+    for (first, last) in tokens {
+        out.put_i64_be(first.0);
+        out.put_i64_be(last.0);
+    }
+}
+
+fn read_tokens(reader: &mut Reader<'_>) -> Result<Vec<(Token, Token)>, CodecError> {
+    let mut tokens: Vec<(Token, Token)> = Vec::new();
+    for _ in 0..read_count(reader)? {
+        let first = Token(reader.i64_be()?);
+        let last = Token(reader.i64_be()?);
+        if last < first || tokens.last().is_some_and(|(_, previous)| first <= *previous) {
+            return Err(reader.error("ascending token ranges"));
+        }
+        tokens.push((first, last));
+    }
+    Ok(tokens)
+}
+
 /// Returns the smallest term above all that start with `prefix`, if there is one.
 fn prefix_successor(prefix: &[u8]) -> Option<Vec<u8>> {
     let end = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
@@ -528,7 +597,7 @@ fn prefix_successor(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(successor)
 }
 
-/// A conjunction of predicates and disjunctions, with an optional vector search among its rows.
+/// A conjunction of predicates and disjunctions, with an optional ranking of its rows.
 ///
 /// As a [`RowFilter`], it ignores a disjunction that reads both static columns and clustered rows.
 /// [`Self::accepts_partition`] and [`Self::accepts_row`] are exact.
@@ -539,14 +608,36 @@ pub struct BoundFilter {
     predicates: Vec<Predicate>,
     disjunctions: Vec<Disjunction>,
     lookups: Vec<IndexLookup>,
-    nearest: Option<NearestNeighbors>,
+    ranking: Option<Ranking>,
+    /// Present if the ranking is by text.
+    scorer: Option<TextScorer>,
 }
 
 impl BoundFilter {
     /// Creates a filter with a lookup for each predicate that names an index.
-    pub fn new(predicates: Vec<Predicate>, nearest: Option<NearestNeighbors>) -> BoundFilter {
-        let lookups = predicates.iter().filter_map(Predicate::lookup).collect();
-        BoundFilter { predicates, disjunctions: Vec::new(), lookups, nearest }
+    pub fn new(predicates: Vec<Predicate>) -> BoundFilter {
+        let lookups = predicates.iter().flat_map(Predicate::lookups).collect();
+        BoundFilter { predicates, disjunctions: Vec::new(), lookups, ranking: None, scorer: None }
+    }
+
+    /// Keeps only the `limit` rows whose vectors in `index` are most similar to `vector`.
+    pub fn rank_by_vector(&mut self, index: IndexId, vector: Vec<f32>, limit: usize) {
+        debug_assert!(!vector.is_empty(), "the encoding would announce a scorer");
+        self.ranking =
+            Some(Ranking { index, order: RankBy::Vector(vector), limit, tokens: Vec::new() });
+    }
+
+    /// Keeps only the `limit` rows with the highest positive scores. A predicate that requires just
+    /// such a score is removed, so that texts are analyzed once.
+    pub fn rank_by_text(&mut self, index: IndexId, scorer: TextScorer, limit: usize) {
+        self.predicates.retain(|predicate| match &predicate.condition {
+            Condition::Text(query) => predicate.index != Some(index) || **query != *scorer.query(),
+            _ => true,
+        });
+        self.lookups = self.predicates.iter().flat_map(Predicate::lookups).collect();
+        let order = RankBy::Text(scorer.ranking.clone());
+        self.ranking = Some(Ranking { index, order, limit, tokens: Vec::new() });
+        self.scorer = Some(scorer);
     }
 
     /// Requires that rows also satisfy `expression`, for which no index is searched.
@@ -663,14 +754,23 @@ impl BoundFilter {
         let columns = &mut DecodedColumns::default();
         let predicates = (0..read_count(reader)?).map(|_| Predicate::decode(reader, columns));
         let predicates = predicates.collect::<Result<_, CodecError>>()?;
-        let mut nearest = None;
-        if let Some(index) = read_index(reader)? {
+        let mut filter = BoundFilter::new(predicates);
+        let tag = reader.u8()?;
+        if tag != 0 {
+            let tokens = if tag == RANKING_WITH_TOKENS { read_tokens(reader)? } else { Vec::new() };
+            let index = IndexId(reader.u64_le()?);
             let limit = u16::try_from(reader.varint()?).map_err(|_| reader.error("a limit"))?;
             let vector = (0..read_count(reader)?).map(|_| reader.u32_le().map(f32::from_bits));
-            let vector = vector.collect::<Result<_, CodecError>>()?;
-            nearest = Some(NearestNeighbors { index, vector, limit: limit.into() });
+            let vector = vector.collect::<Result<Vec<_>, CodecError>>()?;
+            if vector.is_empty() {
+                filter.rank_by_text(index, TextScorer::decode(reader)?, limit.into());
+            } else {
+                filter.rank_by_vector(index, vector, limit.into());
+            }
+            if let Some(ranking) = &mut filter.ranking {
+                ranking.tokens = tokens;
+            }
         }
-        let mut filter = BoundFilter::new(predicates, nearest);
         if !reader.is_empty() {
             for expression in disjunction::decode_list(reader, columns, 0)? {
                 filter.add_disjunction(expression);
@@ -727,8 +827,24 @@ impl RowFilter for BoundFilter {
         &self.lookups
     }
 
-    fn nearest(&self) -> Option<&NearestNeighbors> {
-        self.nearest.as_ref()
+    fn ranking(&self) -> Option<&Ranking> {
+        self.ranking.as_ref()
+    }
+
+    fn rank_within(&self, tokens: Vec<(Token, Token)>) -> Option<Arc<dyn RowFilter>> {
+        let mut filter = self.clone();
+        filter.ranking.as_mut()?.tokens = tokens;
+        Some(Arc::new(filter))
+    }
+
+    fn text_score(&self, row: IndexedRow<'_>) -> Result<Option<f32>> {
+        let Some(scorer) = &self.scorer else { return Ok(None) };
+        let mut score = Ok(0.0);
+        scorer.reader.any_value(row, |_, text| {
+            score = with_meter(|meter| scorer.score(text, meter));
+            true
+        })?;
+        Ok(Some(score.map_err(limit_error)?).filter(|score| *score > 0.0))
     }
 
     fn relax(&self) -> Option<Arc<dyn RowFilter>> {
@@ -753,7 +869,9 @@ impl RowFilter for BoundFilter {
         }
         let relax = |predicate: &Predicate| predicate.relax().unwrap_or_else(|| predicate.clone());
         let kept = self.predicates.iter().filter(is_kept).map(relax).collect();
-        let mut relaxed = BoundFilter::new(kept, self.nearest.clone());
+        let mut relaxed = BoundFilter::new(kept);
+        relaxed.ranking.clone_from(&self.ranking);
+        relaxed.scorer.clone_from(&self.scorer);
         // A disjunction takes the place of the one cell that replicas may test.
         let mut expressions = self.disjunctions.iter().map(|part| &part.expression);
         if best.is_none()
@@ -772,13 +890,20 @@ impl RowFilter for BoundFilter {
         for predicate in &self.predicates {
             predicate.encode(out);
         }
-        put_index(out, self.nearest.as_ref().map(|nearest| nearest.index));
-        if let Some(nearest) = &self.nearest {
-            out.put_varint(nearest.limit as u64);
-            out.put_varint(nearest.vector.len() as u64);
-            for component in nearest.vector.iter() {
+        if let Some(Ranking { index, order, limit, tokens }) = &self.ranking {
+            put_tokens(out, tokens);
+            out.put_u64_le(index.0);
+            let vector = if let RankBy::Vector(vector) = order { &vector[..] } else { &[] };
+            out.put_varint(*limit as u64);
+            out.put_varint(vector.len() as u64);
+            for component in vector {
                 out.put_u32_le(component.to_bits());
             }
+        } else {
+            out.put_u8(0);
+        }
+        if let Some(scorer) = &self.scorer {
+            scorer.encode(out);
         }
         if !self.disjunctions.is_empty() {
             out.put_varint(self.disjunctions.len() as u64);

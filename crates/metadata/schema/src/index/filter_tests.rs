@@ -7,8 +7,9 @@ use cql_lite::ast::BooleanExpression::{self, And, Leaf, Or};
 use cql_lite::types::CqlType;
 use cql_lite::types::key::{clustering, path};
 use helenus_storage::index::{IndexId, IndexedRow};
+use helenus_storage::model::Token;
 use helenus_storage::model::{Cell, ColumnId, RowBuilder, RowRef};
-use helenus_storage::read::{NearestNeighbors, RowFilter};
+use helenus_storage::read::RowFilter;
 
 use super::*;
 use crate::{Column, ColumnKind, Table};
@@ -97,7 +98,7 @@ fn set_terms_equal_lookup_terms_and_skip_tombstones() {
         Cell { path: Some(&one), ..Cell::live(id("set"), 1, &[]) },
         Cell { path: Some(&two), ..Cell::tombstone(id("set"), 1, 1) },
     ];
-    let filter = BoundFilter::new(vec![equal("set", true, 1)], None);
+    let filter = BoundFilter::new(vec![equal("set", true, 1)]);
     assert_eq!(terms(&index("set", &[]), &[], &cells), [filter.lookups()[0].first.clone()]);
 }
 
@@ -117,8 +118,8 @@ fn analyzer_changes_terms_and_index_id() {
 fn relaxed_filter_tests_one_cell() {
     let check = |predicates: &[Predicate], kept: &[usize]| {
         let kept = kept.iter().map(|index| predicates[*index].clone()).collect();
-        let relaxed = BoundFilter::new(predicates.to_vec(), None).relax().unwrap();
-        assert_eq!(encode(&*relaxed), encode(&BoundFilter::new(kept, None)));
+        let relaxed = BoundFilter::new(predicates.to_vec()).relax().unwrap();
+        assert_eq!(encode(&*relaxed), encode(&BoundFilter::new(kept)));
     };
     let (key, clustering) = (equal("k", false, 1), equal("c2", false, 1));
     check(&[key.clone(), equal("set", false, 1), above("number", true, 1)], &[0, 2]);
@@ -126,9 +127,7 @@ fn relaxed_filter_tests_one_cell() {
     check(&[clustering.clone(), equal("shared", false, 1), equal("number", false, 1)], &[0, 2]);
     check(&[key.clone(), clustering.clone(), equal("shared", true, 1)], &[0, 2]);
     check(&[clustering.clone(), equal("counter", false, 1)], &[0]);
-    assert!(
-        BoundFilter::new(vec![key, clustering, above("number", true, 1)], None).relax().is_none()
-    );
+    assert!(BoundFilter::new(vec![key, clustering, above("number", true, 1)]).relax().is_none());
 }
 
 #[test]
@@ -143,10 +142,27 @@ fn filter_round_trips_and_corruption_does_not_panic() {
         predicate("number", false, Condition::NotIn(vec![vec![1], vec![2]])),
         predicate("set", false, Condition::NotContains(vec![3])),
     ];
-    let nearest = NearestNeighbors { index: IndexId(7), vector: vec![1.0, -2.0], limit: 1000 };
-    let filter = BoundFilter::new(predicates, Some(nearest));
+    let mut filter = BoundFilter::new(predicates);
+    filter.rank_by_vector(IndexId(7), vec![1.0, -2.0], 1000);
     assert_eq!(filter.lookups().last().unwrap().last.as_deref(), Some(&b"b"[..]));
-    let bytes = encode(&filter);
+    assert_round_trip(&filter);
+
+    let mut reader = (*equal("text", true, 0).reader).clone();
+    reader.analyzer.words = Some(WordAnalyzer::Standard);
+    let reader = Arc::new(reader);
+    let query = |text: &str| Arc::new(TextQuery::parse(&reader, text.as_bytes(), false).unwrap());
+    let condition = Condition::Text(query("x \"y of z\""));
+    let mut filter = BoundFilter::new(Predicate::analyze(&reader, Some(IndexId(7)), condition));
+    filter.rank_by_text(IndexId(7), TextScorer::new(reader.clone(), query("y x")), 10);
+    let tokens = [(-5, 1), (7, 7)].map(|(first, last)| (Token(first), Token(last)));
+    let filter =
+        BoundFilter::from_row_filter(&*filter.rank_within(tokens.into()).unwrap()).unwrap();
+    assert_eq!(filter.ranking().unwrap().tokens, tokens);
+    assert_round_trip(&filter);
+}
+
+fn assert_round_trip(filter: &BoundFilter) {
+    let bytes = encode(filter);
     assert_eq!(format!("{:?}", decode_filter(&bytes).unwrap()), format!("{filter:?}"));
     let row = IndexedRow { key: &[0; 4], position: &[0x20, 0xdf, 0x80], row: None };
     for offset in 0..bytes.len() {
@@ -163,8 +179,7 @@ fn filter_round_trips_and_corruption_does_not_panic() {
 
 fn filter_of(conjuncts: &[BooleanExpression<Predicate>]) -> BoundFilter {
     let predicates = conjuncts.iter().filter(|conjunct| matches!(conjunct, Leaf(_)));
-    let mut filter =
-        BoundFilter::new(predicates.flat_map(|leaf| leaf.leaves()).cloned().collect(), None);
+    let mut filter = BoundFilter::new(predicates.flat_map(|leaf| leaf.leaves()).cloned().collect());
     for disjunction in conjuncts.iter().filter(|conjunct| matches!(conjunct, Or(_))) {
         filter.add_disjunction(disjunction.clone());
     }

@@ -35,6 +35,13 @@ impl Index {
     /// It works like any other, and shares its data with another index on the same column.
     pub const LOCAL_OPTION: &str = "local";
 
+    /// The class of ScyllaDB's text index, and the option that names its analyzer.
+    pub const FULLTEXT_CLASS: &str = "fulltext_index";
+    /// See [`Index::FULLTEXT_CLASS`].
+    pub const ANALYZER_OPTION: &str = "analyzer";
+    /// Astra's option that makes a storage-attached index a text index.
+    pub const INDEX_ANALYZER_OPTION: &str = "index_analyzer";
+
     /// Returns the `CREATE INDEX` statement. `table` is the indexed table.
     pub fn create_statement(&self, table: &Table) -> String {
         let keyspace = maybe_quote(&table.keyspace);

@@ -27,6 +27,7 @@ use md5::{Digest, Md5};
 
 use super::analyzer::Analyzer;
 use super::filter::limit_error;
+use super::words::WordAnalyzer;
 use super::{Index, IndexClass, IndexTarget};
 use crate::type_codec::{put_type, read_count, read_type};
 use crate::{Column, ColumnKind, Table};
@@ -36,8 +37,10 @@ use crate::{Column, ColumnKind, Table};
 const TERM_FORMAT: u8 = 1;
 /// Larger scratch buffers are not reused.
 const POOLED_BYTES_MAX: usize = 16 << 10;
-/// The cost of analyzing one byte of text, and of adding a term to an index, in nanoseconds.
+/// The cost of analyzing one byte of text, of doing so for a text index, and of adding a term to an
+/// index, in nanoseconds.
 const ANALYSIS_COST: usize = 5;
+const WORD_ANALYSIS_COST: usize = 40;
 const TERM_COST: usize = 200;
 /// What a term counts toward the size of its write, apart from its row's key.
 const TERM_BYTES: usize = 32;
@@ -143,7 +146,11 @@ impl ColumnReader {
     /// Returns the cost of decoding and analyzing one value, in nanoseconds.
     #[inline]
     pub(super) fn value_cost(&self, cell_path: &[u8], value: &[u8]) -> usize {
-        let analysis = if self.analyzer.is_identity() { 0 } else { ANALYSIS_COST * value.len() };
+        let analysis = match self.analyzer.words {
+            _ if self.analyzer.is_identity() => 0,
+            None => ANALYSIS_COST * value.len(),
+            Some(_) => WORD_ANALYSIS_COST * value.len(),
+        };
         match self.ty.unfrozen() {
             CqlType::Set(key) | CqlType::Map(key, _) if !cell_path.is_empty() => {
                 analysis + cell_path.len() + cost::key(key, cell_path.len())
@@ -153,14 +160,15 @@ impl ColumnReader {
     }
 
     /// Returns the bytes that an index needs for `row` beyond the row's own: each term has a copy of
-    /// the row's key. Charges `meter` for the work that indexing the row takes.
+    /// the row's key, except in a text index. Charges `meter` for the work that indexing the row takes.
     ///
     /// # Errors
     ///
     /// Fails if a key or value is malformed, or if `meter` has exceeded a limit.
     pub fn repeated_bytes(&self, row: IndexedRow<'_>, meter: &Meter) -> Result<usize> {
         meter.charge(TERM_COST + self.search_cost(row)).map_err(limit_error)?;
-        let entry_bytes = TERM_BYTES + row.key.len() + row.position.len();
+        let key_bytes = row.key.len() + row.position.len();
+        let entry_bytes = TERM_BYTES + if self.analyzer.words.is_some() { 0 } else { key_bytes };
         let mut bytes = 0_usize;
         self.any_value(row, |cell_path, value| {
             let cost =
@@ -372,6 +380,13 @@ impl TermExtractor for ColumnReader {
             result
         })
     }
+
+    fn column(&self) -> Option<ColumnId> {
+        match self.location {
+            ColumnLocation::Static(id) | ColumnLocation::Regular(id) => Some(id),
+            ColumnLocation::PartitionKey { .. } | ColumnLocation::Clustering(_) => None,
+        }
+    }
 }
 
 /// Extracts the float vectors of a column.
@@ -390,6 +405,10 @@ impl TermExtractor for VectorExtractor {
             true
         };
         self.reader.any_value(row, visit).map(drop)
+    }
+
+    fn column(&self) -> Option<ColumnId> {
+        self.reader.column()
     }
 }
 
@@ -427,7 +446,11 @@ impl Index {
         let reader = self.reader(table)?;
         let mut identity = vec![TERM_FORMAT];
         reader.encode(&mut identity);
-        if !reader.analyzer.is_identity() && !reader.analyzer.is_tokenizing() {
+        let is_text = reader.analyzer.words.is_some();
+        if is_text {
+            identity.extend(WordAnalyzer::version());
+        }
+        if is_text || !reader.analyzer.is_identity() && !reader.analyzer.is_tokenizing() {
             for (major, minor, _) in [char::UNICODE_VERSION, unicode_normalization::UNICODE_VERSION]
             {
                 identity.extend([major, minor]);
@@ -445,6 +468,7 @@ impl Index {
                     (IndexKind::Vectors { dimension, similarity }, Arc::new(extractor))
                 }
                 (Some(_), ..) => return None,
+                _ if is_text => (IndexKind::Text, Arc::new(reader)),
                 _ if reader.is_partition_level() => (IndexKind::Partitions, Arc::new(reader)),
                 _ => (IndexKind::Rows, Arc::new(reader)),
             };

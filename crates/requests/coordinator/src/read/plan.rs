@@ -7,6 +7,7 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::members::SEARCH_LEVEL;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, ReplicaNode, Replicas};
 use helenus_platform::clock::Clock;
@@ -16,6 +17,7 @@ use helenus_platform::stripe::LocalArc;
 use helenus_replica::LocalReplica;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
+use helenus_storage::read::RowFilter;
 use helenus_storage::{Partitions, ReadCommand, RowSelection};
 use smallvec::SmallVec;
 
@@ -30,6 +32,8 @@ use crate::views::ScanReplicas;
 const LOCAL_RANK_BONUS: u32 = 2;
 /// The request for each page repeats all keys of its subread.
 const SUBREAD_KEYS_MAX: usize = 256;
+/// Keeps the planning of a search linear in the number of ranges.
+const SEARCH_GROUPS_TRIED_MAX: usize = 64;
 
 /// The subreads of a replicated read, in read order.
 #[derive(Debug)]
@@ -71,6 +75,39 @@ struct PlanOptions {
 struct ReplicaGroup {
     partitions: Partitions,
     nodes: NodeIndexes,
+}
+
+impl ReplicaGroup {
+    /// Extends this range to the end of a later one if both have the same nodes. With `merge_ranges`,
+    /// their common nodes suffice if they include a spare, and those that are needed from this rack.
+    fn try_extend(
+        &mut self,
+        later: &ReplicaGroup,
+        placement: &Placement,
+        block_for: &BlockFor,
+        merge_ranges: bool,
+    ) -> bool {
+        let (Partitions::Range { end, .. }, Partitions::Range { end: later_end, .. }) =
+            (&mut self.partitions, &later.partitions)
+        else {
+            return false;
+        };
+        let common: NodeIndexes =
+            self.nodes.iter().copied().filter(|index| later.nodes.contains(index)).collect();
+        let near_count = |nodes: &[NodeIndex]| {
+            let is_near = |index: &&_| placement.node(**index).is_some_and(|node| node.is_near);
+            nodes.iter().filter(is_near).count().min(block_for.total())
+        };
+        let is_extended = self.nodes == later.nodes
+            || merge_ranges
+                && near_count(&common) == near_count(&self.nodes).max(near_count(&later.nodes))
+                && has_spare(placement, block_for, &common);
+        if is_extended {
+            *end = later_end.clone();
+            self.nodes = common;
+        }
+        is_extended
+    }
 }
 
 type ReplicaGroups = SmallVec<[ReplicaGroup; 1]>;
@@ -321,7 +358,16 @@ impl ReadPlanner {
             return Ok(Route::Local);
         }
         let options = PlanOptions { prefer_local, merge_ranges: !is_incomplete };
-        let subreads = self.plan_subreads(&placement, consistency, command, options)?;
+        let subreads = match (&command.selection, &command.partitions) {
+            (RowSelection::Filter(filter), Partitions::Range { .. })
+                if filter.ranking().is_some()
+                    && !is_incomplete
+                    && state.feature_level >= SEARCH_LEVEL =>
+            {
+                self.plan_search(&placement, consistency, command, &**filter, prefer_local)?
+            }
+            _ => self.plan_subreads(&placement, consistency, command, options)?,
+        };
         Ok(Route::Replicas(ReadPlan { keyspace, subreads, epoch: state.required_epoch() }))
     }
 
@@ -355,6 +401,54 @@ impl ReadPlanner {
         let mut subreads = Vec::with_capacity(groups.len());
         subreads.extend(groups.into_iter().map(to_subread));
         Ok(subreads)
+    }
+
+    /// Splits a ranked search over a token range. Its rows need no order, and a search costs about the
+    /// same in any share of a replica, so a subread takes ranges that are not adjacent too.
+    #[cold]
+    fn plan_search(
+        &self,
+        placement: &Placement,
+        consistency: Consistency,
+        command: &ReadCommand,
+        filter: &dyn RowFilter,
+        prefer_local: bool,
+    ) -> Result<Vec<Subread>> {
+        let Partitions::Range { start, end } = &command.partitions else {
+            unreachable!("the caller has matched a range");
+        };
+        let block_for = placement.block_for(consistency);
+        let mut groups: Vec<(ReplicaGroup, Vec<(Token, Token)>)> = Vec::new();
+        let mut covered = None;
+        for range in self.group_ranges(placement, &block_for, consistency, false, (start, end))? {
+            let tokens = range.partitions.token_bounds();
+            // The range after the highest token is empty, but its bounds include that token.
+            if covered.replace(tokens.1).is_some_and(|covered| covered >= tokens.0) {
+                break;
+            }
+            let mut earlier = groups.iter_mut().rev().take(SEARCH_GROUPS_TRIED_MAX);
+            match earlier.find_map(|(group, ranges)| {
+                group.try_extend(&range, placement, &block_for, true).then_some(ranges)
+            }) {
+                Some(ranges) => ranges.push(tokens),
+                None => groups.push((range, vec![tokens])),
+            }
+        }
+        let now = self.clock.monotonic();
+        let rank = |node: &ReplicaNode| self.read_rank(node, prefer_local, now);
+        let to_subread = |(group, tokens): (ReplicaGroup, Vec<_>)| {
+            let affinity = affinity_key(&group.partitions);
+            let mut command = command.for_partitions(group.partitions);
+            if tokens.len() > 1 {
+                let Some(filter) = filter.rank_within(tokens) else {
+                    unreachable!("the filter has a ranking");
+                };
+                command.selection = RowSelection::Filter(filter);
+            }
+            let contacts = order_candidates(placement, &block_for, group.nodes, affinity, &rank);
+            Subread { command, contacts }
+        };
+        Ok(groups.into_iter().map(to_subread).collect())
     }
 
     /// Orders the voters of a Paxos round: this node first, then like the replicas of a read.
@@ -469,8 +563,7 @@ impl ReadPlanner {
         Ok(groups)
     }
 
-    /// Merges adjacent ranges while their common replicas include a spare, and those that are needed
-    /// from this node's rack. Without `merge_ranges`, only ranges with the same replicas are merged.
+    /// Merges adjacent ranges as far as [`ReplicaGroup::try_extend`] allows.
     fn group_ranges(
         &self,
         placement: &Placement,
@@ -489,31 +582,12 @@ impl ReadPlanner {
             placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.retain(|index| placement.count_toward(block_for, &[*index]) > 0);
             nodes.sort_unstable();
-            if let Some(ReplicaGroup {
-                partitions: Partitions::Range { end: previous_end, .. },
-                nodes: previous_nodes,
-            }) = groups.last_mut()
+            let range = ReplicaGroup { partitions: Partitions::Range { start, end }, nodes };
+            let last = groups.last_mut();
+            if !last.is_some_and(|last| last.try_extend(&range, placement, block_for, merge_ranges))
             {
-                let common: NodeIndexes = previous_nodes
-                    .iter()
-                    .copied()
-                    .filter(|node_index| nodes.contains(node_index))
-                    .collect();
-                let near_count = |nodes: &[NodeIndex]| {
-                    let is_near =
-                        |index: &&_| placement.node(**index).is_some_and(|node| node.is_near);
-                    nodes.iter().filter(is_near).count().min(block_for.total())
-                };
-                if *previous_nodes == nodes
-                    || merge_ranges
-                        && near_count(&common) == near_count(previous_nodes).max(near_count(&nodes))
-                        && has_spare(placement, block_for, &common)
-                {
-                    (*previous_end, *previous_nodes) = (end, common);
-                    continue;
-                }
+                groups.push(range);
             }
-            groups.push(ReplicaGroup { partitions: Partitions::Range { start, end }, nodes });
         }
         Ok(groups)
     }

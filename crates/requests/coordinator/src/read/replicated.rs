@@ -72,6 +72,10 @@ impl ReplicatedRead {
             concurrency.subreads_needed = Some(plan.subreads.len());
             distribute_rows(list, &mut plan.subreads);
         }
+        if matches!(&command.selection, RowSelection::Filter(filter) if filter.ranking().is_some())
+        {
+            concurrency.subreads_needed = Some(plan.subreads.len());
+        }
         Ok(Box::new(ReplicatedRead {
             context: ReadContext::new(coordinator, request, timeout, params, &plan)?,
             remaining_subreads: plan.subreads.into_iter(),

@@ -10,12 +10,12 @@ use helenus_platform::collections::{SortedMap, SortedSet};
 
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
-    Change, Column, ColumnKind, Index, IndexClass, IndexOperator, IndexTarget, KeyspaceKind,
-    NativeProperties, Properties, Schema, Table,
+    Change, Column, ColumnKind, Index, IndexClass, IndexOperator, IndexTarget, Keyspace,
+    KeyspaceKind, NativeProperties, Properties, Schema, Table,
 };
 
 use super::derived::{DirectChange, check_not_derived};
-use super::index_options::{check_sai, check_sasi};
+use super::index_options::{check_sai, check_sasi, check_text_index};
 use super::{
     DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, properties,
     resolve_keyspace, scylla,
@@ -24,7 +24,7 @@ use crate::names::table_name;
 
 const LEGACY_CLASS: &str = "legacy_local_table";
 const SAI_CLASS: &str = "org.apache.cassandra.index.sai.StorageAttachedIndex";
-const SAI_ALIASES: [&str; 2] = ["sai", "StorageAttachedIndex"];
+const SAI_ALIASES: [&str; 3] = ["sai", "StorageAttachedIndex", Index::FULLTEXT_CLASS];
 const SASI_CLASS: &str = "org.apache.cassandra.index.sasi.SASIIndex";
 
 const SASI_WARNING: &str =
@@ -43,7 +43,7 @@ pub(super) fn create(
     let mut native = NativeProperties::of_index(properties(&statement.properties)?)?;
     let mut options = options(statement, &native.properties)?;
     if scylla::is_vector_index(statement) {
-        scylla::translate_vector_index(statement, &mut options, &mut native)?;
+        scylla::translate_vector_index(&mut options, &mut native);
     }
     let class = index_class(options.get(Index::CLASS_OPTION));
     let mut warnings = Vec::new();
@@ -77,7 +77,10 @@ pub(super) fn create(
             options.insert(Index::LOCAL_OPTION.to_owned(), "true".to_owned());
         }
     }
-    let (column, target) = single_target(table, statement, &class)?;
+    let split =
+        statement.targets.split_at_checked(1).filter(|_| scylla::is_vector_index(statement));
+    let (targets, filter_columns) = split.unwrap_or((&statement.targets, &[]));
+    let (column, target) = single_target(table, statement, targets, &class)?;
     if scylla::is_vector_index(statement) && !column.ty.is_vector() {
         let name = &column.name;
         return Err(Error::invalid(format!(
@@ -98,12 +101,47 @@ pub(super) fn create(
     let index = Index { name, column: column.id, target, class: class?, options };
     match index.class {
         IndexClass::Legacy => {}
+        IndexClass::Sai
+            if index.is_fulltext() || index.options.contains_key(Index::INDEX_ANALYZER_OPTION) =>
+        {
+            check_text_index(table, column, &index)?;
+        }
         IndexClass::Sai => check_sai(table, column, &index, &mut warnings)?,
         IndexClass::Sasi => check_sasi(column, &index)?,
     }
     let mut table = Table::clone(table);
     table.insert_index(index);
+    for target in filter_columns {
+        add_filter_index(keyspace, &mut table, target, &mut warnings)?;
+    }
     Ok(DdlPlan { warnings, ..update_table(table) }.with_foreign_options(native))
+}
+
+/// Gives a filtering column of ScyllaDB's `vector_index` an index of its own, unless it has one.
+fn add_filter_index(
+    keyspace: &Keyspace,
+    table: &mut Table,
+    target: &ast::IndexTarget,
+    warnings: &mut Vec<String>,
+) -> Result<()> {
+    let (column, target) = resolve_target(table, target)?;
+    let serves = |index: &Index| {
+        (index.class, index.column, index.target) == (IndexClass::Sai, column.id, target)
+            && index.word_analyzer().is_none()
+    };
+    let is_whole_key = column.kind == ColumnKind::PartitionKey && table.partition_key.len() == 1;
+    if is_whole_key || table.indexes.iter().any(serves) {
+        return Ok(());
+    }
+    check_target(table, column, target)?;
+    let name = keyspace.available_index_name(table, &default_name(table, column));
+    check_index_name(&name)?;
+    warnings.push(format!("Creating the index {name} for the filtering column {}", column.name));
+    let options = SortedMap::from([(Index::CLASS_OPTION.to_owned(), "sai".to_owned())]);
+    let index = Index { name, column: column.id, target, class: IndexClass::Sai, options };
+    check_sai(table, column, &index, warnings)?;
+    table.insert_index(index);
+    Ok(())
 }
 
 pub(super) fn check_index_name(name: &str) -> Result<()> {
@@ -209,9 +247,10 @@ pub(super) fn default_name(table: &Table, column: &Column) -> String {
 fn single_target<'t>(
     table: &'t Table,
     statement: &CreateIndex,
+    targets: &[ast::IndexTarget],
     class: &Result<IndexClass>,
 ) -> Result<(&'t Column, IndexTarget)> {
-    let targets = statement.targets.iter().map(|target| resolve_target(table, target));
+    let targets = targets.iter().map(|target| resolve_target(table, target));
     let targets = targets.collect::<Result<Vec<_>>>()?;
     if let [(column, target)] = targets[..] {
         check_target(table, column, target)?;

@@ -5,7 +5,7 @@ use cql_lite::wire::class_name;
 
 use helenus_request::error::{Error, Result};
 use helenus_schema::print::map_literal;
-use helenus_schema::{Column, ColumnKind, Index, IndexClass, IndexTarget, Table};
+use helenus_schema::{Column, ColumnKind, Index, IndexClass, IndexTarget, Table, WordAnalyzer};
 
 const TEXT_OPTIONS: [&str; 3] = ["ascii", "case_sensitive", "normalize"];
 const VECTOR_OPTIONS: [&str; 4] =
@@ -46,7 +46,8 @@ pub(super) fn check_sai(
         )));
     }
     let identity = (IndexClass::Sai, index.column, index.target);
-    if table.indexes.iter().any(|other| (other.class, other.column, other.target) == identity) {
+    let mut others = table.indexes.iter().filter(|other| other.word_analyzer().is_none());
+    if others.any(|other| (other.class, other.column, other.target) == identity) {
         return Err(Error::invalid(format!(
             "Cannot create more than one storage-attached index on the same column: {}",
             column.name
@@ -84,6 +85,58 @@ pub(super) fn check_sai(
             ));
         }
         warnings.push(VECTOR_WARNING.to_owned());
+    }
+    Ok(())
+}
+
+/// Checks that `column` can have a text index.
+pub(crate) fn check_text_column(column: &Column) -> Result<()> {
+    if column.kind == ColumnKind::Regular && is_text(&column.ty) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "Text search needs a text or ascii column that is neither static nor part of the primary key, \
+         but {} is not one",
+        column.name
+    )))
+}
+
+/// Validates a `fulltext_index`, or a SAI definition with Astra's `index_analyzer`.
+pub(super) fn check_text_index(table: &Table, column: &Column, index: &Index) -> Result<()> {
+    let name = &column.name;
+    check_text_column(column)?;
+    let known: &[&str] = if index.is_fulltext() {
+        &[Index::ANALYZER_OPTION, "positions"]
+    } else {
+        &[Index::INDEX_ANALYZER_OPTION]
+    };
+    let is_unknown = |key: &&String| *key != Index::CLASS_OPTION && !known.contains(&key.as_str());
+    if let Some(unknown) = index.options.keys().find(is_unknown) {
+        return Err(Error::invalid(format!(
+            "Unknown option '{unknown}' for this text index, which accepts: {}",
+            known.join(", ")
+        )));
+    }
+    if index.word_analyzer().is_none() {
+        return Err(Error::invalid(format!(
+            "Unknown analyzer '{}'; use one of: {}",
+            option(index, known[0]).unwrap_or_default(),
+            WordAnalyzer::names().collect::<Vec<_>>().join(", ")
+        )));
+    }
+    // Phrases are checked in the rows, so they work with either value.
+    let is_boolean = |value: &str| ["true", "false"].contains(&&*value.to_ascii_lowercase());
+    if let Some(value) = option(index, "positions").filter(|value| !is_boolean(value)) {
+        return Err(Error::invalid(format!(
+            "Illegal value for boolean option 'positions': {value}"
+        )));
+    }
+    let is_rival = |other: &&Index| other.column == column.id && other.word_analyzer().is_some();
+    if let Some(other) = table.indexes.iter().find(is_rival) {
+        return Err(Error::invalid(format!(
+            "{name} already has the text index {}; drop that one first",
+            other.name
+        )));
     }
     Ok(())
 }

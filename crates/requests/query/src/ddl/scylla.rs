@@ -39,16 +39,9 @@ pub(super) fn is_vector_index(statement: &CreateIndex) -> bool {
 
 /// Turns the options of a `vector_index` into those of a storage-attached index.
 pub(super) fn translate_vector_index(
-    statement: &CreateIndex,
     options: &mut SortedMap<String, String>,
     native: &mut NativeProperties,
-) -> Result<()> {
-    if let Some(filter) = statement.targets.get(1) {
-        return Err(Error::invalid(format!(
-            "Filtering columns in ScyllaDB's vector_index are not supported by Helenus; give \
-             {filter} its own index with USING 'sai'"
-        )));
-    }
+) {
     options.insert(Index::CLASS_OPTION.to_owned(), "sai".to_owned());
     native.is_foreign = true;
     native.warnings.push("Using 'sai' in place of ScyllaDB's 'vector_index'".to_owned());
@@ -58,7 +51,6 @@ pub(super) fn translate_vector_index(
             native.warnings.push(format!("Ignoring ScyllaDB's option {name}: {reason}"));
         }
     }
-    Ok(())
 }
 
 /// Plans a statement that sets the options of a table that only ScyllaDB would have created: the

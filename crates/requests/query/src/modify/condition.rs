@@ -142,6 +142,8 @@ fn compile_condition(
         | Predicate::NotIn(_)
         | Predicate::NotContains(_)
         | Predicate::NotContainsKey(_)
+        | Predicate::MatchesAny(_)
+        | Predicate::MatchesAll(_)
         | Predicate::Like(_)
         | Predicate::IsNull
         | Predicate::IsNotNull => {

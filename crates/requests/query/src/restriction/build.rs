@@ -15,8 +15,8 @@ use super::merge::{ColumnRestriction, add_clustering_restriction, single_column_
 use super::relation::{Relation, TupleTerm, compile, compile_filters};
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
 use super::{
-    AnnOrdering, ColumnRef, InTerms, IndexUsage, KeyComponentRestriction, PartitionRestriction,
-    Restrictions, TokenBounds,
+    ColumnRef, InTerms, IndexUsage, KeyComponentRestriction, PartitionRestriction, RankedBy,
+    RankedOrdering, Restrictions, TokenBounds,
 };
 use crate::term::TermCompiler;
 
@@ -56,7 +56,7 @@ pub(crate) struct RestrictionsBuilder<'t> {
     /// `IS [NOT] NULL`, which may accompany any other relation on its column.
     null_tests: Vec<Filter>,
     disjunctions: Vec<BooleanExpression<Filter>>,
-    nearest: Option<AnnOrdering>,
+    ranking: Option<RankedOrdering>,
 }
 
 impl<'t> RestrictionsBuilder<'t> {
@@ -73,7 +73,7 @@ impl<'t> RestrictionsBuilder<'t> {
             non_key_columns: Vec::new(),
             null_tests: Vec::new(),
             disjunctions: Vec::new(),
-            nearest: None,
+            ranking: None,
         }
     }
 
@@ -149,19 +149,13 @@ impl<'t> RestrictionsBuilder<'t> {
         self.null_tests.iter().chain(nested).any(|filter| filter.column.kind == kind)
     }
 
-    /// Compiles and adds the `ANN OF` ordering among `orderings`, if there is one.
+    /// Compiles and adds the `ANN OF` or `BM25` ordering among `orderings`, if there is one.
     pub(crate) fn add_orderings(
         &mut self,
         compiler: &mut TermCompiler<'_>,
         orderings: &[ast::Ordering],
     ) -> Result<()> {
-        self.nearest = AnnOrdering::compile(compiler, self.table, orderings)?;
-        if self.nearest.is_some() && !(self.null_tests.is_empty() && self.disjunctions.is_empty()) {
-            return Err(Error::invalid(
-                "ANN ordering by vector cannot be combined with OR or IS [NOT] NULL, which no \
-                 index serves",
-            ));
-        }
+        self.ranking = RankedOrdering::compile(compiler, self.table, orderings)?;
         Ok(())
     }
 
@@ -263,7 +257,13 @@ impl<'t> RestrictionsBuilder<'t> {
         let restricted = restrictions.filter(|(_, restriction)| !restriction.is_empty());
         let columns = restricted.filter_map(|(column, restriction)| {
             let predicates = restriction.clone().into_predicates();
-            let operators = predicates.map(|predicate| predicate.operator()).collect();
+            let operator = |predicate| match predicate {
+                FilterPredicate::In(_) if self.ranking.is_some() => {
+                    Some(IndexOperator::Equal(IndexTarget::Simple))
+                }
+                _ => predicate.operator(),
+            };
+            let operators = predicates.map(operator).collect();
             Some(RestrictedColumn { column: column.definition(self.table)?, operators })
         });
         columns.collect()
@@ -293,20 +293,28 @@ impl<'t> RestrictionsBuilder<'t> {
         if non_key.iter().any(|part| part.column.ty.is_vector() && part.is_indexed(table)) {
             return Err(Error::invalid("Vector indexes only support ANN queries"));
         }
-        if let Some(column) = self.nearest.as_ref().and_then(|ann| ann.column.definition(table)) {
+        let is_searched =
+            |part: &RestrictedColumn<'_>| part.operators.contains(&Some(IndexOperator::Text));
+        let is_search = self.ranking.is_some() || non_key.iter().any(is_searched);
+        if let Some(ranking) = &self.ranking
+            && let Some(column) = ranking.column.definition(table)
+        {
+            let operator = match ranking.by {
+                RankedBy::Vector(..) => IndexOperator::Nearest,
+                RankedBy::Text(_) => IndexOperator::Text,
+            };
             let are_indexed =
                 |columns: &[RestrictedColumn<'_>]| columns.iter().all(|c| c.is_indexed(table));
             let selects_slices = !is_range_read && !filters_clustering;
-            if filters_partitions
-                || !are_indexed(&non_key)
-                || !(selects_slices || are_indexed(&clustering))
-            {
+            let needs_filtering = !are_indexed(&non_key)
+                || filters_partitions && !are_indexed(&partition)
+                || !(selects_slices || are_indexed(&clustering));
+            if needs_filtering && !self.allow_filtering && operator == IndexOperator::Nearest {
                 return Err(Error::invalid(
                     "ANN ordering by vector requires all restricted column(s) to be indexed",
                 ));
             }
-            non_key
-                .push(RestrictedColumn { column, operators: vec![Some(IndexOperator::Nearest)] });
+            non_key.push(RestrictedColumn { column, operators: vec![Some(operator)] });
         }
         let has_index = |columns: &[RestrictedColumn<'_>]| {
             columns.iter().any(|column| column.has_supporting_index(table))
@@ -317,7 +325,8 @@ impl<'t> RestrictionsBuilder<'t> {
             return Ok(IndexUsage::None);
         }
         let has_token_bounds = is_range_read && !self.token.is_empty();
-        if !has_token_bounds && self.partition.iter().any(|part| part.in_values.is_some()) {
+        let has_in = self.partition.iter().any(|part| part.in_values.is_some());
+        if has_in && !has_token_bounds && !is_search {
             return Err(Error::invalid(
                 "Select on indexed columns and with IN clause for the PRIMARY KEY are not \
                  supported",
@@ -348,7 +357,7 @@ impl<'t> RestrictionsBuilder<'t> {
             || self.has_extended_filter_on(ColumnKind::Clustering)
             || self.clustering_filters.iter().any(|restriction| !restriction.is_empty());
         let restricts_regular = (self.non_key_columns.iter().map(|(column, _)| column))
-            .chain(self.nearest.iter().map(|ordering| &ordering.column))
+            .chain(self.ranking.iter().map(|ordering| &ordering.column))
             .any(|column| column.kind == ColumnKind::Regular)
             || self.has_extended_filter_on(ColumnKind::Regular);
         let index_usage = self.index_usage()?;
@@ -380,13 +389,18 @@ impl<'t> RestrictionsBuilder<'t> {
         }
         self.finish_non_key_columns(may_filter, &mut filters)?;
         filters.append(&mut self.null_tests);
+        if self.ranking.is_some() {
+            for filter in &mut filters {
+                filter.index_in_list(self.table);
+            }
+        }
         Ok(Restrictions {
             partition,
             key_token_bounds,
             clustering,
             filters,
             disjunctions: self.disjunctions,
-            nearest: self.nearest,
+            ranking: self.ranking,
             index_usage,
             restricts_clustering,
             restricts_regular,

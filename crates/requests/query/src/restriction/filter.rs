@@ -16,7 +16,7 @@ use helenus_storage::index::IndexId;
 use helenus_storage::read::RowFilter;
 
 use super::slices::{ClusteringRestriction, matching_tuples};
-use super::{ColumnRef, InTerms, null_value_error};
+use super::{ColumnRef, InTerms, null_value_error, parse_text_query};
 use crate::term::{Environment, Term, TermValue};
 
 /// Maximum size of a value that a legacy index stores or looks up.
@@ -55,6 +55,8 @@ pub(crate) enum FilterPredicate {
     Entry(Term, Term),
     /// `LIKE term`
     Like(Term),
+    /// `: term` if all words are required, and otherwise `BM25(column, term) > 0`.
+    Text { query: Term, requires_all: bool },
     /// `NOT IN …` or `!= term`
     NotIn(InTerms),
     /// `NOT CONTAINS term` or `NOT CONTAINS KEY term`, depending on the target.
@@ -83,6 +85,7 @@ impl FilterPredicate {
             FilterPredicate::Range(..) => Some(IndexOperator::Range),
             FilterPredicate::Entry(..) => Some(IndexOperator::Equal(IndexTarget::Entries)),
             FilterPredicate::Like(_) => Some(IndexOperator::Like(None)),
+            FilterPredicate::Text { .. } => Some(IndexOperator::Text),
             FilterPredicate::Component(restriction) => restriction.0.operator(),
         }
     }
@@ -96,6 +99,8 @@ impl FilterPredicate {
             FilterPredicate::In(_) | FilterPredicate::Component(_) => format!("{name} IN ?"),
             FilterPredicate::Entry(..) => format!("{name}[?] = ?"),
             FilterPredicate::Like(_) => format!("{name} LIKE ?"),
+            FilterPredicate::Text { requires_all: true, .. } => format!("{name} : ?"),
+            FilterPredicate::Text { .. } => format!("BM25({name}, ?) > 0"),
             FilterPredicate::NotIn(InTerms::List(terms)) if terms.len() == 1 => {
                 format!("{name} != ?")
             }
@@ -158,8 +163,30 @@ impl Filter {
         column: ColumnRef,
         predicate: FilterPredicate,
     ) -> Option<Filter> {
-        let definition = column.definition(table)?.clone();
         let operator = predicate.operator();
+        Filter::with_operator(table, column, predicate, operator)
+    }
+
+    /// Lets `IN` use an index that compares whole values. Cassandra never does, so only a ranked
+    /// search, which it would reject, asks for it.
+    pub(super) fn index_in_list(&mut self, table: &Table) {
+        let operator = Some(IndexOperator::Equal(IndexTarget::Simple));
+        if matches!(self.predicate, FilterPredicate::In(_))
+            && let Some(filter) =
+                Filter::with_operator(table, self.column, self.predicate.clone(), operator)
+        {
+            self.indexes = filter.indexes;
+            self.indexes.retain(|index| index.reader == self.reader);
+        }
+    }
+
+    fn with_operator(
+        table: &Table,
+        column: ColumnRef,
+        predicate: FilterPredicate,
+        operator: Option<IndexOperator>,
+    ) -> Option<Filter> {
+        let definition = column.definition(table)?.clone();
         let target = match &predicate {
             FilterPredicate::Equal(target, _) | FilterPredicate::NotContains(target, _) => *target,
             FilterPredicate::Entry(..) | FilterPredicate::UnequalEntry(..) => IndexTarget::Entries,
@@ -201,7 +228,7 @@ impl Filter {
 
     /// Returns the name of the index that is searched for this filter with the request's values.
     pub(crate) fn searched_index(&self, environment: &Environment<'_>) -> Result<Option<&str>> {
-        let filter = BoundFilter::new(self.bind(environment, true)?, None);
+        let filter = BoundFilter::new(self.bind(environment, true)?);
         let Some(lookup) = filter.lookups().first() else { return Ok(None) };
         let index = self.indexes.iter().find(|index| index.id == lookup.index);
         Ok(index.map(|index| index.definition.name.as_str()))
@@ -272,6 +299,11 @@ impl Filter {
                 }
                 Condition::Like(kind, text.to_vec())
             }
+            FilterPredicate::Text { query, requires_all } => {
+                let index = index.ok_or_else(|| Error::server("a text filter has no index"))?;
+                let text = evaluate(query)?;
+                Condition::Text(parse_text_query(&index.reader, &text, *requires_all, environment)?)
+            }
             scalar => scalar.bind_scalar(name, environment)?,
         };
         let reader = index.map_or(&self.reader, |index| &index.reader);
@@ -286,7 +318,7 @@ impl Filter {
 }
 
 /// Evaluates an operand of a filter on `column`, rejecting null and unset values.
-pub(super) fn evaluate_operand(
+pub(crate) fn evaluate_operand(
     term: &Term,
     column: &str,
     environment: &Environment<'_>,

@@ -43,7 +43,17 @@ pub(super) fn are_served(table: &Table, columns: &[&RestrictedColumn<'_>]) -> bo
         return column.has_supporting_index(table);
     }
     let attached = table.indexes.iter().filter(|index| index.class == IndexClass::Sai);
-    columns.iter().all(|column| attached.clone().any(|index| column.is_supported_by(index)))
+    columns.iter().all(|column| {
+        // A text index serves no other relation on its column.
+        let is_mixed = |operator: &Option<IndexOperator>| {
+            column.operators.contains(&Some(IndexOperator::Text))
+                && !attached
+                    .clone()
+                    .any(|index| operator.is_some_and(|op| index.supports(column.column, op)))
+        };
+        attached.clone().any(|index| column.is_supported_by(index))
+            && !column.operators.iter().any(is_mixed)
+    })
 }
 
 /// Validates the index hints of `statement`, and returns `table` without the excluded indexes.
@@ -79,7 +89,7 @@ impl Restrictions {
     pub(crate) fn include_indexes(&mut self, names: &[QualifiedName]) -> Result<()> {
         for name in names {
             let name = name.name.as_str();
-            let mut is_used = self.nearest.as_ref().is_some_and(|ann| ann.index_name == name);
+            let mut is_used = self.ranking.as_ref().is_some_and(|by| by.index_name == name);
             for filter in &mut self.filters {
                 is_used |= filter.prefer_index(name);
             }

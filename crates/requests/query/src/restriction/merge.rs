@@ -21,11 +21,17 @@ pub(super) struct ColumnRestriction {
     /// The relations on the elements of a collection.
     pub(super) elements: Vec<FilterPredicate>,
     pub(super) likes: Vec<Term>,
+    /// The text searches, which may accompany any other relation.
+    texts: Vec<FilterPredicate>,
 }
 
 impl ColumnRestriction {
     /// Whether no relation was added.
     pub(super) fn is_empty(&self) -> bool {
+        self.has_only_texts() && self.texts.is_empty()
+    }
+
+    fn has_only_texts(&self) -> bool {
         self.equal.is_none()
             && self.in_values.is_none()
             && self.likes.is_empty()
@@ -59,6 +65,7 @@ impl ColumnRestriction {
             .chain(self.excluded.into_iter().map(FilterPredicate::NotIn))
             .chain(self.likes.into_iter().map(FilterPredicate::Like))
             .chain(self.elements)
+            .chain(self.texts)
     }
 
     /// Adds a relation on the column called `name`.
@@ -79,13 +86,14 @@ impl ColumnRestriction {
             }
             FilterPredicate::NotIn(values) => self.excluded.push(values),
             FilterPredicate::Like(term) => self.likes.push(term),
+            text @ FilterPredicate::Text { .. } => self.texts.push(text),
             element => self.elements.push(element),
         }
         Ok(())
     }
 
     fn check_compatible(&self, name: &str, predicate: &FilterPredicate) -> Result<()> {
-        if self.is_empty() {
+        if self.has_only_texts() || matches!(predicate, FilterPredicate::Text { .. }) {
             return Ok(());
         }
         if self.equal.is_some() {

@@ -12,7 +12,7 @@ use helenus_schema::{Column, ColumnKind, IndexTarget, Table};
 use super::filter::{Filter, FilterPredicate};
 use super::index::custom_expression_error;
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind as Kind, TupleBound};
-use super::{ColumnRef, InTerms};
+use super::{ColumnRef, InTerms, TextIndex};
 use crate::term::{Receiver, Term, TermCompiler};
 
 /// A compiled relation. A range in it has only one bound.
@@ -136,6 +136,8 @@ fn operator_name(predicate: &Predicate) -> &'static str {
         Predicate::NotContains(_) => "NOT CONTAINS",
         Predicate::NotContainsKey(_) => "NOT CONTAINS KEY",
         Predicate::Like(_) => "LIKE",
+        Predicate::MatchesAny(_) => "BM25",
+        Predicate::MatchesAll(_) => ":",
         Predicate::IsNotNull => "IS NOT",
         Predicate::IsNull => "IS",
     }
@@ -215,6 +217,12 @@ fn compile_single_column(
             vec![FilterPredicate::NotContains(target, compiler.compile(term, &element())?)]
         }
         Predicate::Like(term) => vec![FilterPredicate::Like(compiler.compile(term, &receiver)?)],
+        Predicate::MatchesAny(query) | Predicate::MatchesAll(query) => {
+            TextIndex::of(table, column)?;
+            let query = compiler.compile(query, &Receiver::new(&column.name, CqlType::Text))?;
+            let requires_all = matches!(predicate, Predicate::MatchesAll(_));
+            vec![FilterPredicate::Text { query, requires_all }]
+        }
         other => scalar_predicates(compiler, &receiver, other, relation)?,
     };
     for test in &predicates {

@@ -217,6 +217,11 @@ impl<'a> Test<'a> {
                 vec![(ContainsKey, one(term))]
             }
             Predicate::Like(term) => vec![(Equal, one(term))],
+            Predicate::MatchesAny(_) | Predicate::MatchesAll(_) => {
+                return Err(Error::invalid(
+                    "A materialized view cannot be filtered by a text search",
+                ));
+            }
             Predicate::In(InValues::Marker(_)) | Predicate::NotIn(InValues::Marker(_)) => {
                 return Err(Error::server("a view's relation has no value to compare with"));
             }

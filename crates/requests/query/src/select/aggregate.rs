@@ -197,7 +197,7 @@ impl Aggregates {
         for output in outputs.iter().chain(having.iter().flat_map(Having::selectors)) {
             shown.add_selector(output);
         }
-        for ordering in restrictions.nearest.iter() {
+        for ordering in restrictions.ranking.iter() {
             shown.add(ordering.column);
         }
         let shown = shown.columns.iter().filter_map(|column| column.definition(table));
@@ -265,7 +265,10 @@ fn collect_calls(selector: &Selector, calls: &mut Vec<(usize, AggregateCall)>) {
         Selector::Field { base, .. }
         | Selector::Element { base, .. }
         | Selector::Slice { base, .. } => collect_calls(base, calls),
-        Selector::Column { .. } | Selector::Term { .. } | Selector::CellMetadata { .. } => {}
+        Selector::Column { .. }
+        | Selector::Term { .. }
+        | Selector::CellMetadata { .. }
+        | Selector::Score { .. } => {}
     }
 }
 

@@ -13,6 +13,8 @@ pub(super) struct NeededColumns {
     pub(super) columns: Vec<ColumnRef>,
     /// The columns whose timestamps or TTLs are selected.
     pub(super) metadata_columns: Vec<ColumnRef>,
+    /// The columns whose BM25 scores are selected.
+    pub(super) scored_columns: Vec<ColumnRef>,
     seen: SortedSet<ColumnRef>,
     /// Whether the arguments of aggregates are left out.
     skips_aggregates: bool,
@@ -47,6 +49,10 @@ impl NeededColumns {
             Selector::CellMetadata { column, .. } => {
                 self.add(*column);
                 self.metadata_columns.push(*column);
+            }
+            Selector::Score { column, .. } => {
+                self.add(*column);
+                self.scored_columns.push(*column);
             }
             Selector::Term { .. } => {}
             Selector::Call(call) => call.arguments.iter().for_each(|a| self.add_selector(a)),

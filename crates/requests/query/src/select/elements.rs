@@ -89,7 +89,7 @@ impl ColumnUses {
             Selector::Column { column, .. } | Selector::CellMetadata { column, .. } => {
                 self.whole.insert(*column);
             }
-            Selector::Term { .. } => self.next_term += 1,
+            Selector::Term { .. } | Selector::Score { .. } => self.next_term += 1,
             Selector::Aggregate { argument: None, .. } => {}
             Selector::Call(call) => {
                 for argument in &call.arguments {

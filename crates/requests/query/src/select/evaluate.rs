@@ -10,9 +10,12 @@ use helenus_platform::codec::Put;
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_request::error::{Error, Result};
+use helenus_schema::TextScorer;
+use helenus_storage::index::IndexId;
 
 use super::selector::Selector;
 use crate::masks::ColumnMasks;
+use crate::restriction::{TextIndex, evaluate_operand, parse_text_query};
 use crate::row::{CurrentRow, RowProjection};
 use crate::term::{Environment, Term, TermValue, charge_composite, serialize_components};
 
@@ -20,15 +23,53 @@ use crate::term::{Environment, Term, TermValue, charge_composite, serialize_comp
 #[derive(Debug, Clone, Default)]
 pub(super) struct BoundTerms {
     pub(super) values: Vec<Option<Vec<u8>>>,
+    /// The distinct text queries whose scores are selected or sorted by.
+    pub(super) searches: Vec<BoundSearch>,
 }
 
+/// A text query on one index.
+#[derive(Debug, Clone)]
+pub(super) struct BoundSearch {
+    pub(super) index: IndexId,
+    text: Vec<u8>,
+    pub(super) scorer: TextScorer,
+}
+
+/// Each search of a statement asks the nodes for statistics.
+const SEARCHES_MAX: usize = 16;
+
 impl BoundTerms {
+    fn find_search(&self, index: &TextIndex, text: &[u8]) -> Option<usize> {
+        self.searches.iter().position(|search| search.index == index.id && search.text == text)
+    }
+
+    /// Returns the index of a query in `searches`, adding it if it is new.
+    pub(super) fn add_search(
+        &mut self,
+        index: &TextIndex,
+        text: &[u8],
+        environment: &Environment<'_>,
+    ) -> Result<usize> {
+        if let Some(number) = self.find_search(index, text) {
+            return Ok(number);
+        }
+        if self.searches.len() == SEARCHES_MAX {
+            return Err(Error::invalid(format!(
+                "A statement may compute the BM25 scores of at most {SEARCHES_MAX} text queries"
+            )));
+        }
+        let query = parse_text_query(&index.reader, text, false, environment)?;
+        let scorer = TextScorer::new(index.reader.clone(), query);
+        self.searches.push(BoundSearch { index: index.id, text: text.to_vec(), scorer });
+        Ok(self.searches.len() - 1)
+    }
+
     /// Evaluates every term in `selectors`, in traversal order.
     pub(super) fn new<'s>(
         selectors: impl IntoIterator<Item = &'s Selector>,
         environment: &Environment<'_>,
     ) -> Result<Self> {
-        let mut terms = BoundTerms { values: Vec::new() };
+        let mut terms = BoundTerms::default();
         selectors
             .into_iter()
             .try_for_each(|selector| terms.bind_selector(selector, environment))?;
@@ -77,6 +118,12 @@ impl BoundTerms {
             }
             Selector::Column { .. } | Selector::CellMetadata { .. } => Ok(()),
             Selector::Term { term, .. } => self.push(term, environment),
+            Selector::Score { index, query, .. } => {
+                let text = evaluate_operand(query, "BM25", environment)?;
+                self.add_search(index, &text, environment)?;
+                self.values.push(Some(text));
+                Ok(())
+            }
             Selector::Call(call) => {
                 call.arguments.iter().try_for_each(|a| self.bind_selector(a, environment))
             }
@@ -193,6 +240,16 @@ impl<'a> Evaluator<'a> {
 
     fn compute(&self, selector: &Selector, next_term: &mut usize) -> Result<SelectorValue<'a>> {
         match selector {
+            Selector::Score { column, index, .. } => {
+                let query = self.next_term_value(next_term).unwrap_or_default();
+                self.meter.charge(query.len())?;
+                let search = self.terms.find_search(index, &query);
+                let search = search.ok_or_else(|| Error::server("a score has no bound query"))?;
+                let text = self.current.value(self.projection, self.row, *column);
+                let scorer = &self.terms.searches[search].scorer;
+                let score = scorer.score(text.unwrap_or_default(), self.meter)?;
+                Ok(Some(Cow::Owned(score.to_be_bytes().to_vec())))
+            }
             Selector::Column { column, .. } => {
                 let value = self.current.value(self.projection, self.row, *column);
                 match self.masks {
@@ -304,7 +361,7 @@ fn skip_terms(selector: &Selector, next_term: &mut usize) {
     match selector {
         Selector::CellMetadata { sub_selector: Some(part), .. } => skip_terms(part, next_term),
         Selector::Column { .. } | Selector::CellMetadata { .. } => {}
-        Selector::Term { .. } => *next_term += 1,
+        Selector::Term { .. } | Selector::Score { .. } => *next_term += 1,
         Selector::Call(call) => call.arguments.iter().for_each(|a| skip_terms(a, next_term)),
         Selector::Composite { components: parts, .. } => {
             parts.iter().for_each(|part| skip_terms(part, next_term))

@@ -21,7 +21,7 @@ use helenus_storage::model::{
     KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionKey, PositionRange, Slice,
     Token,
 };
-use helenus_storage::read::{NearestNeighbors, RowFilter};
+use helenus_storage::read::RowFilter;
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
 use super::aggregate::Grouping;
@@ -34,8 +34,9 @@ use super::groups::{TopLimit, groups_too_large};
 use super::paging::PagingState;
 use super::read_stats::{AGGREGATE_PAGE_ROWS, InternalPages, ReadStats, SinkProgress};
 use super::scan::{RangeScan, ScanLimit};
-use super::sink::{RowSink, SelectLimits, SelectProgress, uncharged_bytes};
+use super::sink::{BoundRanking, RowSink, SelectLimits, SelectProgress, uncharged_bytes};
 use super::sort::Sorter;
+use super::statistics;
 use super::step::AggregateStep;
 use super::{ScanLimitTerm, SelectPlan};
 use crate::authorize::RowVisibility;
@@ -48,8 +49,8 @@ use crate::output::DeferredOutput;
 use crate::prepared::{Prepared, begin_rows};
 use crate::request::Request;
 use crate::restriction::{
-    Filter, IndexUsage, PartitionRestriction, decorate_key, partition_keys, retain_within, slices,
-    token_range,
+    Filter, IndexUsage, PartitionRestriction, RankedBy, RankedOrdering, decorate_key,
+    partition_keys, retain_within, slices, token_range, vector_components,
 };
 use crate::row::PooledRow;
 use crate::services::Services;
@@ -57,7 +58,7 @@ use crate::source::{VirtualTableRead, virtual_rows};
 use crate::term::{Environment, Term, TermValue};
 use crate::virtual_table::DeferredRows;
 
-/// Maximum `LIMIT` of an `ANN OF` query, as in Cassandra.
+/// Maximum `LIMIT` of an `ANN OF` or `BM25` query, as in Cassandra and ScyllaDB.
 const TOP_K_MAX: u64 = 1000;
 
 /// Writing more buffered groups or rows than this takes longer than ordinary reads should wait.
@@ -70,6 +71,8 @@ enum RowSource {
     Virtual(VirtualTableRead, Option<DeferredRows>),
     /// The groups of a token range, which replicas compute in parallel.
     Scan(Box<RangeScan>),
+    /// A read that waits for the statistics of its text searches.
+    Unopened(KeyspaceId, Box<ReadCommand>),
 }
 
 /// A `SELECT` whose restrictions and limits have been evaluated.
@@ -95,7 +98,7 @@ impl BoundSelect {
     ) -> Result<BoundSelect> {
         let Request { services, options, .. } = *request;
         let mut limits = evaluate_limits(plan, services, request, environment)?;
-        let is_top_k = plan.restrictions.nearest.is_some();
+        let is_top_k = plan.restrictions.ranking.is_some();
         let consistency = if !plan.adjusts_consistency {
             options.consistency
         } else if is_top_k {
@@ -237,7 +240,7 @@ impl SelectExecution {
     ) -> Result<Execution> {
         let Request { services, context, meter, .. } = *request;
         let environment = request.environment(bindings);
-        let BoundSelect { command, mut progress, consistency, page_size } =
+        let BoundSelect { mut command, mut progress, consistency, page_size } =
             BoundSelect::new(request, plan, &environment, masks, writer)?;
         let guardrails = &services.guardrails.limits;
         let now_seconds = command.now;
@@ -273,8 +276,14 @@ impl SelectExecution {
             (TableSource::Stored, None) => {
                 sample_partitions(services, &command);
                 let keyspace = request.keyspace_id(&plan.table)?;
-                let params = read_params(plan, &progress, consistency, page_size);
-                RowSource::Stored(plan.open_read(services, context, keyspace, command, params)?)
+                if progress.terms.searches.is_empty()
+                    || try_weigh(services, keyspace, &mut command, &mut progress)?
+                {
+                    let params = read_params(plan, &progress, consistency, page_size);
+                    RowSource::Stored(plan.open_read(services, context, keyspace, command, params)?)
+                } else {
+                    RowSource::Unopened(keyspace, Box::new(command))
+                }
             }
         };
         warn_about_aggregation(plan, writer);
@@ -308,7 +317,9 @@ impl SelectExecution {
         begin_rows(request, prepared, writer);
         let mark = meter.allocated();
         let status = match select.source {
-            RowSource::Virtual(_, Some(_)) | RowSource::Scan(_) => Poll::Pending,
+            RowSource::Virtual(_, Some(_)) | RowSource::Scan(_) | RowSource::Unopened(..) => {
+                Poll::Pending
+            }
             _ if !select.may_filter() => {
                 select.write_rows(services, context, meter, budget, writer)?
             }
@@ -345,7 +356,7 @@ impl SelectExecution {
     /// Writes the rest of a page after [`Self::start`] deferred it with `status`.
     pub(crate) async fn complete(
         mut self: Box<Self>,
-        status: Poll<ReadStatus>,
+        mut status: Poll<ReadStatus>,
         services: &LocalArc<Services>,
         context: &RequestContext,
         output: &mut impl DeferredOutput,
@@ -356,6 +367,10 @@ impl SelectExecution {
             let rows = deferred_rows.await?;
             read.extend(&self.plan.table, rows)?;
         }
+        if let RowSource::Unopened(..) = self.source {
+            Box::pin(self.open_weighed(services, context, output)).await?;
+            status = Poll::Ready(ReadStatus::Yield);
+        }
         let mut task = SelectTask { select: self, services: services.clone() };
         if !matches!(task.select.source, RowSource::Scan(_)) {
             task = services.coordinator.complete_read(context, task, status, output).await?;
@@ -364,6 +379,29 @@ impl SelectExecution {
             return Box::pin(task.complete_scan(context, output)).await;
         }
         Ok(task.select.newest_position())
+    }
+
+    /// Gathers the statistics of the text searches, and opens the read.
+    async fn open_weighed(
+        &mut self,
+        services: &Services,
+        context: &RequestContext,
+        output: &mut impl DeferredOutput,
+    ) -> Result<()> {
+        let RowSource::Unopened(keyspace, command) = &self.source else { return Ok(()) };
+        let mut command = ReadCommand::clone(command);
+        let searches = &mut self.progress.terms.searches;
+        if !statistics::weigh(services, context, (*keyspace, command.table), searches).await? {
+            let warning =
+                "No node has counted the terms of BM25 in time, so they all weigh the same";
+            output.response().with_writer(|writer| writer.warn(warning));
+        }
+        rank_by_text(&mut command, &mut self.progress);
+        let params = read_params(&self.plan, &self.progress, self.consistency, self.page_size);
+        let read = self.plan.open_read(services, context, *keyspace, command, params)?;
+        self.deadline = Some(Deadline::start(services, context, &read, self.can_page()));
+        self.source = RowSource::Stored(read);
+        Ok(())
     }
 
     /// Returns the memory held by groups and by rows buffered for sorting.
@@ -450,6 +488,7 @@ impl SelectExecution {
                     (status, _) => status?,
                 }
             }
+            RowSource::Unopened(..) => unreachable!("a read is opened before it is resumed"),
             RowSource::Scan(scan) => {
                 scan.merge(services)?;
                 let groups = scan.groups.take_complete(scan.is_finished);
@@ -543,7 +582,9 @@ impl SelectExecution {
         let rows = self.progress.rows_read;
         match &self.source {
             RowSource::Stored(read) => self.pages.stats(read, rows),
-            RowSource::Virtual(..) => ReadStats { rows, ..ReadStats::default() },
+            RowSource::Virtual(..) | RowSource::Unopened(..) => {
+                ReadStats { rows, ..ReadStats::default() }
+            }
             RowSource::Scan(scan) => scan.stats,
         }
     }
@@ -556,7 +597,7 @@ impl SelectExecution {
     fn newest_position(&self) -> Option<LogPosition> {
         match &self.source {
             RowSource::Stored(read) => Some(read.newest_position()),
-            RowSource::Virtual(..) => None,
+            RowSource::Virtual(..) | RowSource::Unopened(..) => None,
             RowSource::Scan(scan) => Some(scan.hold_until),
         }
     }
@@ -703,7 +744,7 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
     fn read(&mut self) -> Option<&mut Read> {
         match &mut self.select.source {
             RowSource::Stored(read) => Some(read),
-            RowSource::Virtual(..) | RowSource::Scan(_) => None,
+            RowSource::Virtual(..) | RowSource::Scan(_) | RowSource::Unopened(..) => None,
         }
     }
 
@@ -749,7 +790,7 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
 /// Lets the replicas skip rows that do not match the filter.
 fn push_down_filter(command: &mut ReadCommand, progress: &mut SelectProgress) {
     let Some(filter) = &progress.filter else { return };
-    let uses_index = !filter.lookups().is_empty() || filter.nearest().is_some();
+    let uses_index = !filter.lookups().is_empty() || filter.ranking().is_some();
     if uses_index || progress.filter_cost.suits_replicas() {
         command.selection = RowSelection::Filter(filter.clone());
     }
@@ -757,6 +798,36 @@ fn push_down_filter(command: &mut ReadCommand, progress: &mut SelectProgress) {
     if helenus_platform::fault_injection::InjectedFault::SkipPostFilter.is_active() {
         progress.filter = None;
     }
+}
+
+/// Weighs the text searches if that needs no waiting. Returns whether it has.
+#[cold]
+fn try_weigh(
+    services: &Services,
+    keyspace: KeyspaceId,
+    command: &mut ReadCommand,
+    progress: &mut SelectProgress,
+) -> Result<bool> {
+    let searches = &mut progress.terms.searches;
+    let is_weighed = statistics::try_weigh(services, (keyspace, command.table), searches)?;
+    if is_weighed {
+        rank_by_text(command, progress);
+    }
+    Ok(is_weighed)
+}
+
+/// Passes the weighed ordering by `BM25` to the replicas, if the query has one.
+fn rank_by_text(command: &mut ReadCommand, progress: &mut SelectProgress) {
+    let Some(&BoundRanking::Text { search, limit }) = progress.ranking.as_deref() else { return };
+    if progress.filter.as_ref().is_some_and(|filter| filter.needs_static_matches()) {
+        return;
+    }
+    let search = &progress.terms.searches[search];
+    // The command may share the filter.
+    command.selection = RowSelection::All;
+    let filter = progress.filter.get_or_insert_with(|| Arc::new(BoundFilter::new(Vec::new())));
+    Arc::make_mut(filter).rank_by_text(search.index, search.scorer.clone(), limit);
+    push_down_filter(command, progress);
 }
 
 /// Returns the sink of a read.
@@ -976,7 +1047,7 @@ fn describe_read(plan: &SelectPlan, command: &ReadCommand) -> String {
     let name = format!("{}.{}", plan.table.keyspace, plan.table.name);
     let restrictions = &plan.restrictions;
     let indexes: SortedSet<&str> = (restrictions.filters.iter().filter_map(Filter::index_name))
-        .chain(restrictions.nearest.iter().map(|ordering| ordering.index_name.as_str()))
+        .chain(restrictions.ranking.iter().map(|ordering| ordering.index_name.as_str()))
         .collect();
     match &command.partitions {
         _ if plan.table.source == TableSource::Virtual => {
@@ -1036,7 +1107,7 @@ fn evaluate_limits(
         Some(size) if size > 0 => u64::from(size.unsigned_abs()),
         _ => u64::MAX,
     };
-    let is_top_k = plan.restrictions.nearest.is_some();
+    let is_top_k = plan.restrictions.ranking.is_some();
     if plan.sort.is_some() && page_size < rows && !is_top_k && !plan.sorts_groups() {
         return Err(Error::invalid(
             "Cannot page queries with both ORDER BY and a IN restriction on the partition key; you \
@@ -1057,7 +1128,7 @@ fn evaluate_limits(
     })
 }
 
-/// Validates an `ANN OF` query and returns the consistency level at which it reads.
+/// Validates an `ANN OF` or `BM25` query and returns the consistency level at which it reads.
 fn check_top_k(
     plan: &SelectPlan,
     request: &Request<'_>,
@@ -1085,8 +1156,9 @@ fn check_top_k(
         return Err(Error::invalid("Top-K queries do not support per-partition limits"));
     }
     if limit > TOP_K_MAX {
+        let operator = plan.restrictions.ranking.as_ref().map_or("", |ranking| ranking.operator());
         return Err(Error::invalid(format!(
-            "Use of ANN OF in an ORDER BY clause requires a LIMIT that is not greater than \
+            "Use of {operator} in an ORDER BY clause requires a LIMIT that is not greater than \
              {TOP_K_MAX}. LIMIT was {limit}"
         )));
     }
@@ -1121,32 +1193,29 @@ pub(super) fn new_progress(
     environment: &Environment<'_>,
 ) -> Result<SelectProgress> {
     let mut filter = None;
-    let mut query_vector = Vec::new();
-    let filters = &plan.restrictions.filters;
-    let ordering = &plan.restrictions.nearest;
+    let ordering = &plan.restrictions.ranking;
     if plan.restrictions.has_filters() || ordering.is_some() {
         let mut predicates = Vec::new();
-        for filter in filters {
+        for filter in &plan.restrictions.filters {
             predicates.append(&mut filter.bind(environment, plan.allow_filtering)?);
         }
-        let mut nearest = None;
-        if let Some(ordering) = ordering {
-            query_vector = ordering.bind(environment)?;
-            let vector = query_vector.clone();
-            let limit = sort_limit as usize;
-            nearest = ordering.index.map(|index| NearestNeighbors { index, vector, limit });
-        }
-        let mut bound = BoundFilter::new(predicates, nearest);
+        let mut bound = BoundFilter::new(predicates);
         let mut bind = |filter: &Filter| filter.bind(environment, plan.allow_filtering);
         for disjunction in &plan.restrictions.disjunctions {
             bound.add_disjunction(disjunction.try_flat_map(&mut bind)?);
         }
         filter = Some(Arc::new(bound));
     }
-    let terms = match plan.plain_columns {
+    let mut terms = match plan.plain_columns {
         Some(_) => BoundTerms::default(),
         None => BoundTerms::new(&plan.selectors, environment)?,
     };
+    let mut ranking = None;
+    if let (Some(ordering), Some(filter)) = (ordering, &mut filter) {
+        let limit = sort_limit as usize;
+        ranking =
+            Some(bind_ranking(ordering, limit, Arc::make_mut(filter), &mut terms, environment)?);
+    }
     Ok(SelectProgress {
         current: PooledRow::take(),
         filter_cost: filter.as_deref().map(FilterCost::new).unwrap_or_default(),
@@ -1155,7 +1224,7 @@ pub(super) fn new_progress(
         static_matches: StaticMatches::default(),
         having: None,
         has_group: false,
-        query_vector,
+        ranking,
         masks,
         terms,
         limits,
@@ -1172,6 +1241,32 @@ pub(super) fn new_progress(
         exceeded_bytes_max: None,
         failure: None,
     })
+}
+
+/// Evaluates an ordering by score. One by `BM25` joins the filter once it is weighed.
+///
+/// Replicas cannot test an `OR` of static and other columns. They would rank rows that do not match,
+/// so with such a filter only the coordinator ranks.
+fn bind_ranking(
+    ordering: &RankedOrdering,
+    limit: usize,
+    filter: &mut BoundFilter,
+    terms: &mut BoundTerms,
+    environment: &Environment<'_>,
+) -> Result<Box<BoundRanking>> {
+    let query = ordering.bind(environment)?;
+    Ok(Box::new(match &ordering.by {
+        RankedBy::Vector(index, similarity) => {
+            let vector: Vec<f32> = vector_components(&query).collect();
+            if let Some(index) = index.filter(|_| !filter.needs_static_matches()) {
+                filter.rank_by_vector(index, vector.clone(), limit);
+            }
+            BoundRanking::Vector(vector, *similarity)
+        }
+        RankedBy::Text(index) => {
+            BoundRanking::Text { search: terms.add_search(index, &query, environment)?, limit }
+        }
+    }))
 }
 
 /// Applies the guardrails on `IN` restrictions.

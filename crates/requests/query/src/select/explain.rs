@@ -30,7 +30,7 @@ use crate::guardrails::statement::check_select;
 use crate::masks::ColumnMasks;
 use crate::names::table_name;
 use crate::request::{Request, check_read_consistency};
-use crate::restriction::{Filter, find_column};
+use crate::restriction::{Filter, RankedBy, find_column};
 use crate::term::Environment;
 
 const ON_POINTERS: &str = "on the view's keys, before any base row is read";
@@ -130,8 +130,12 @@ impl SelectExplainer<'_> {
         if self.plan.table.source == TableSource::Virtual {
             return "virtual table, computed from live state".to_owned();
         }
-        let method = if self.plan.restrictions.nearest.is_some() {
-            "vector search in"
+        let method = if let Some(ordering) = &self.plan.restrictions.ranking {
+            if matches!(ordering.by, RankedBy::Text(_)) {
+                "text search in"
+            } else {
+                "vector search in"
+            }
         } else if !self.indexed.is_empty() {
             "index search in"
         } else if self.is_range_read() {
@@ -245,7 +249,7 @@ impl SelectExplainer<'_> {
             out.push("rows", describe_slice(table, slice)?);
         }
         out.end_list("rows", slices.len());
-        if self.plan.restrictions.nearest.is_none() {
+        if self.plan.restrictions.ranking.is_none() {
             let is_reversed = self.bound.command.reversed;
             let mut columns = Vec::new();
             for column in &table.clustering {
@@ -261,7 +265,7 @@ impl SelectExplainer<'_> {
     /// Lists the static and regular columns whose values a scan reads.
     fn push_columns(&self, out: &mut Explanation) {
         let table = &self.plan.table;
-        let is_search = !self.indexed.is_empty() || self.plan.restrictions.nearest.is_some();
+        let is_search = !self.indexed.is_empty() || self.plan.restrictions.ranking.is_some();
         if !self.is_range_read() || is_search || table.is_view() {
             return;
         }
@@ -367,14 +371,15 @@ impl SelectExplainer<'_> {
     }
 
     fn push_filters(&self, is_pushed_down: bool, out: &mut Explanation) {
-        if let Some(ordering) = &self.plan.restrictions.nearest {
-            let similarity = match ordering.similarity {
-                Similarity::Cosine => "cosine",
-                Similarity::DotProduct => "dot product",
-                Similarity::Euclidean => "Euclidean",
+        if let Some(ordering) = &self.plan.restrictions.ranking {
+            let score = match ordering.by {
+                RankedBy::Vector(_, Similarity::Cosine) => "cosine similarity",
+                RankedBy::Vector(_, Similarity::DotProduct) => "dot product similarity",
+                RankedBy::Vector(_, Similarity::Euclidean) => "Euclidean similarity",
+                RankedBy::Text(_) => "relevance",
             };
             let name = maybe_quote(&ordering.index_name);
-            out.push("index", format!("{name} for ANN OF, by {similarity} similarity"));
+            out.push("index", format!("{name} for {}, by {score}", ordering.operator()));
         }
         for (filter, index) in self.indexed.iter().take(LISTED_MAX) {
             out.push("index", format!("{} for {}", maybe_quote(index), filter.describe()));
@@ -450,12 +455,12 @@ impl SelectExplainer<'_> {
 
     fn push_advice(&self, out: &mut Explanation) {
         let table = &self.plan.table;
-        let is_searched = !self.indexed.is_empty() || self.plan.restrictions.nearest.is_some();
+        let is_searched = !self.indexed.is_empty() || self.plan.restrictions.ranking.is_some();
         let key: Vec<_> = table.partition_key.iter().map(|part| maybe_quote(&part.name)).collect();
         let key = key.join(" and ");
         if self.is_whole_table() && !is_searched {
             out.push("advice", format!("to avoid the scan, restrict {key} with = or IN"));
-        } else if self.is_whole_table() && self.plan.restrictions.nearest.is_none() {
+        } else if self.is_whole_table() && self.plan.restrictions.ranking.is_none() {
             out.push("advice", format!("to search only one partition, restrict {key} with ="));
         }
         let has_view = self.is_range_read() && !is_searched && self.push_view_advice(out);

@@ -24,6 +24,7 @@ use crate::masks::ColumnMasks;
 use crate::number::to_i64;
 use crate::request::Request;
 use crate::restriction::ColumnRef;
+use crate::restriction::RankedBy;
 use crate::services::Services;
 use crate::term::{Environment, Term};
 
@@ -49,6 +50,14 @@ impl SelectPlan {
         }
         if self.aggregates.is_some() {
             return Err(Error::invalid("No aggregation functions allowed within a transaction"));
+        }
+        let ranking = self.restrictions.ranking.as_ref();
+        if ranking.is_some_and(|ranking| matches!(ranking.by, RankedBy::Text(_)))
+            || !self.scored_columns.is_empty()
+        {
+            return Err(Error::invalid(
+                "A transaction cannot select or order by the score of BM25, only require it to be > 0",
+            ));
         }
         if !self.selects_keys() {
             return Err(Error::invalid(format!(

@@ -86,6 +86,12 @@ pub(crate) fn prepare(
     for input in inputs.chain(aggregates.iter().flat_map(Aggregates::having_selectors)) {
         needed_columns.add_selector(input);
     }
+    if aggregates.is_some() && !needed_columns.scored_columns.is_empty() {
+        return Err(Error::invalid(
+            "The score of BM25 cannot be combined with aggregates, GROUP BY or an ORDER BY that \
+             sorts the table; use ORDER BY BM25(…), or only the restriction BM25(…) > 0",
+        ));
+    }
     let plain_columns = outputs
         .iter()
         .map(|output| match output {
@@ -101,6 +107,7 @@ pub(crate) fn prepare(
             &needed_columns.columns,
             &needed_columns.metadata_columns,
         ),
+        scored_columns: needed_columns.scored_columns,
         element_selectors,
         plain_columns,
         row_weight: 1 + (selection_cost / PLANNING_COST_PER_WEIGHT) as u64,
@@ -112,7 +119,7 @@ pub(crate) fn prepare(
         aggregates: aggregates.map(Arc::new),
         scan_limit,
         bypass_cache: statement.bypass_cache,
-        adjusts_consistency: restrictions.nearest.is_some()
+        adjusts_consistency: restrictions.ranking.is_some()
             || table.is_transactional()
             || table.is_view(),
         restrictions,
@@ -137,7 +144,7 @@ fn plan_ordering(
     let can_sort_groups = statement.allow_filtering
         && grouping.is_some()
         && !statement.order_by.is_empty()
-        && restrictions.nearest.is_none();
+        && restrictions.ranking.is_none();
     let can_sort_rows = statement.allow_filtering
         && grouping.is_none()
         && !statement.distinct
@@ -161,7 +168,7 @@ fn plan_ordering(
     })
 }
 
-/// Compiles the `WHERE` clause, an `ANN OF` ordering and the index hints.
+/// Compiles the `WHERE` clause, a ranked ordering and the index hints.
 fn compile_restrictions(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
@@ -366,7 +373,7 @@ fn compile_ordering(
     if statement.order_by.is_empty() {
         return Ok((false, None));
     }
-    if let Some(ordering) = &restrictions.nearest {
+    if let Some(ordering) = &restrictions.ranking {
         let score = SortColumn {
             key: SortKey::Column(ordering.column),
             ty: CqlType::Float,

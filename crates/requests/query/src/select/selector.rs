@@ -13,7 +13,7 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 use crate::function::{Call, cast_function, format_argument, native_name};
-use crate::restriction::{ColumnRef, find_column};
+use crate::restriction::{ColumnRef, TextIndex, find_column};
 use crate::term::{Receiver, Term, TermCompiler};
 
 /// A compiled expression over columns.
@@ -43,6 +43,15 @@ pub(crate) enum Selector {
         sub_selector: Option<Box<Selector>>,
         /// Whether the result is a list with one value per cell.
         is_list: bool,
+    },
+    /// `BM25(column, query)`.
+    Score {
+        /// The text column.
+        column: ColumnRef,
+        /// Its text index.
+        index: Box<TextIndex>,
+        /// The text to search for.
+        query: Term,
     },
     /// A function's result.
     Call(Box<Call<Selector>>),
@@ -106,6 +115,7 @@ impl Selector {
             | Selector::Element { ty, .. }
             | Selector::Slice { ty, .. } => ty.clone(),
             Selector::Aggregate { function, .. } => function.returns.clone(),
+            Selector::Score { .. } => CqlType::Float,
             Selector::Call(call) => call.function.return_type().clone(),
             Selector::CellMetadata { kind, is_list: list, .. } => {
                 let ty = match kind {
@@ -332,6 +342,9 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         if let Some(aggregation) = Aggregation::from_name(name) {
             return self.compile_aggregate_call(name, aggregation, syntax);
         }
+        if name == "bm25" {
+            return self.compile_score(syntax);
+        }
         if matches!(name, "approx_count_distinct" | "approx_percentile" | "scanned_fraction") {
             return self.compile_extension(name, syntax);
         }
@@ -351,6 +364,19 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
             selectors.push(self.finish_argument(syntax, compiled, ty)?);
         }
         Ok(Selector::Call(Box::new(Call { function, arguments: selectors })))
+    }
+
+    fn compile_score(&mut self, arguments: &[ast::Selector]) -> Result<Selector> {
+        let [ast::Selector::Column(name), ast::Selector::Term(query)] = arguments else {
+            return Err(Error::invalid(
+                "Invalid call to function system.bm25: expected a column, then a string or a bind \
+                 marker",
+            ));
+        };
+        let (column, definition) = find_column(self.table, name.as_str())?;
+        let index = Box::new(TextIndex::of(self.table, definition)?);
+        let query = self.terms.compile(query, &Receiver::new(&definition.name, CqlType::Text))?;
+        Ok(Selector::Score { column, index, query })
     }
 
     fn compile_extension(&mut self, name: &str, arguments: &[ast::Selector]) -> Result<Selector> {

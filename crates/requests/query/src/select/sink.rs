@@ -11,7 +11,7 @@ use helenus_platform::random::Random;
 use helenus_replica::storage_error;
 use helenus_request::error::Result;
 use helenus_schema::{BoundFilter, StaticMatches};
-use helenus_storage::index::IndexedRow;
+use helenus_storage::index::{IndexedRow, Similarity};
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
 use helenus_storage::{Flow, Sink};
 
@@ -50,6 +50,16 @@ impl SelectLimits {
     }
 }
 
+/// The bound operand of an ordering by score.
+pub(super) enum BoundRanking {
+    Vector(Vec<f32>, Similarity),
+    /// The index in [`BoundTerms::searches`], and the `LIMIT`.
+    Text {
+        search: usize,
+        limit: usize,
+    },
+}
+
 /// The state of an executing `SELECT` that persists while its read waits or yields.
 pub(super) struct SelectProgress {
     pub(super) current: PooledRow,
@@ -64,8 +74,7 @@ pub(super) struct SelectProgress {
     pub(super) having: Option<Box<BoundHaving>>,
     /// Whether a group has been completed, even one that `HAVING` discarded.
     pub(super) has_group: bool,
-    /// The operand of `ANN OF`; otherwise empty.
-    pub(super) query_vector: Vec<f32>,
+    pub(super) ranking: Option<Box<BoundRanking>>,
     /// Applied to the selected values. Filters, groups and ordering use the clear values.
     pub(super) masks: Option<Arc<ColumnMasks>>,
     pub(super) terms: BoundTerms,
@@ -413,22 +422,34 @@ impl RowSink<'_, '_> {
             return Ok(true);
         }
         let current = &self.progress.current;
-        let keys = match &self.plan.restrictions.nearest {
-            None => sort_keys(self.plan, current, row, &[]),
-            Some(ordering) => {
-                let query = &self.progress.query_vector;
-                let vector = current.value(&self.plan.projection, row, ordering.column);
-                let vector: Vec<f32> = vector_components(vector.unwrap_or_default()).collect();
-                // A row without a vector is not part of the result.
-                if vector.len() != query.len() {
-                    return Ok(true);
+        let keys =
+            match self.plan.restrictions.ranking.as_ref().zip(self.progress.ranking.as_deref()) {
+                None => sort_keys(self.plan, current, row, &[]),
+                Some((ordering, query)) => {
+                    let value = current.value(&self.plan.projection, row, ordering.column);
+                    // A row without a score is not part of the result.
+                    let Some(score) = self.score(query, value.unwrap_or_default())? else {
+                        return Ok(true);
+                    };
+                    Some(vec![Some(score.to_be_bytes().to_vec())])
                 }
-                Some(vec![Some(ordering.similarity.score(query, &vector).to_be_bytes().to_vec())])
-            }
-        };
+            };
         let outputs = evaluate_outputs(self.plan, &self.evaluator(row, &[]))?;
         self.write_or_buffer(keys, outputs)?;
         Ok(self.progress.exceeded_bytes_max.is_none())
+    }
+
+    fn score(&self, query: &BoundRanking, value: &[u8]) -> Result<Option<f32>> {
+        Ok(match query {
+            BoundRanking::Vector(query, similarity) => {
+                let vector: Vec<f32> = vector_components(value).collect();
+                (vector.len() == query.len()).then(|| similarity.score(query, &vector))
+            }
+            BoundRanking::Text { search, .. } => {
+                let scorer = &self.progress.terms.searches[*search].scorer;
+                Some(scorer.score(value, self.meter)?).filter(|score| *score > 0.0)
+            }
+        })
     }
 
     /// Writes a row, or buffers it if the result is sorted.

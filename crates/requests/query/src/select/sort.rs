@@ -77,14 +77,15 @@ impl Sorter {
         let row = SortedRow { keys, cells };
         self.bytes += row.bytes();
         self.rows.push(row);
-        if self.rows.len() > self.limit.saturating_add(self.limit / 2) {
+        let spare_rows = if self.bytes > SORT_BUFFER_BYTES_MAX { 0 } else { self.limit / 2 };
+        if self.rows.len() > self.limit.saturating_add(spare_rows) {
             self.sort_and_truncate(plan);
             self.bytes = self.rows.iter().map(SortedRow::bytes).sum();
         }
         if self.bytes > SORT_BUFFER_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "ORDER BY across partitions would sort more than {SORT_BUFFER_BYTES_MAX} \
-                 bytes; select fewer partitions, add a LIMIT or sort client side"
+                 bytes; select fewer partitions, add or lower the LIMIT, or sort client side"
             )));
         }
         Ok(())

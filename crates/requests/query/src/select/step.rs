@@ -364,7 +364,7 @@ impl AggregateStep {
             aggregates,
             filter_cost: filter.as_deref().map(FilterCost::new).unwrap_or_default(),
             filter,
-            terms: BoundTerms { values },
+            terms: BoundTerms { values, searches: Vec::new() },
             masks: masks.transpose()?,
             now: request.now_micros,
             now_seconds: command.now,
@@ -430,12 +430,13 @@ fn not_an_aggregate() -> Error {
     Error::server("the statement is not an aggregate query")
 }
 
-/// Registers the handler for [`AggregateRequest`].
+/// Registers the handlers for [`AggregateRequest`] and for the statistics of text indexes.
 ///
 /// As for reads, the coordinator has authorized the statement, and the handler trusts it.
 pub fn register_verbs(services: &Arc<Services>, verbs: &VerbRegistry) {
     // The services own internode messaging, which owns the handler.
     let services = Arc::downgrade(services);
+    super::statistics::register_verb(services.clone(), verbs);
     verbs.serve(move |request: Encoded<AggregateRequest<'static>>, caller, responder| {
         let mut context = helenus_replica::request_context(caller);
         // A step that exceeds its allowance fails, and its coordinator runs it instead.

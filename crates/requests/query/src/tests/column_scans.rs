@@ -99,7 +99,7 @@ fn writes(random: &SeededRandom, partition: u64) -> Vec<String> {
     (0..row_count).map(statement).collect()
 }
 
-fn flush(engine: &Engine) {
+pub(super) fn flush(engine: &Engine) {
     engine.flush(None).unwrap();
     while let Some(mut job) = engine.next_job(JobKind::Flush) {
         while job.step(&mut Budget::new(1000)).unwrap() != JobStep::Done {}
@@ -107,7 +107,11 @@ fn flush(engine: &Engine) {
 }
 
 /// Returns the rows of all pages, or the error.
-fn select(node: &TestNode, query: &str, page_size: i32) -> Result<Vec<Vec<String>>, String> {
+pub(super) fn select(
+    node: &TestNode,
+    query: &str,
+    page_size: i32,
+) -> Result<Vec<Vec<String>>, String> {
     let prepared = node.prepare(query).map_err(|error| error.message)?;
     let mut rows = Vec::new();
     let mut paging_state = None;

@@ -80,7 +80,7 @@ fn what_helenus_cannot_give_is_rejected_with_a_remedy() {
         ("CREATE INDEX ON t ((\"B\", a), v)", "(a, \"B\")"),
         ("CREATE INDEX ON t (v) WITH default_time_to_live = 5", "on the table"),
         ("CREATE INDEX ON t (v) WITH colour = 5", "Unknown property"),
-        ("CREATE INDEX ON t (e, v) USING 'vector_index'", "its own index"),
+        ("CREATE INDEX ON t (e, missing) USING 'vector_index'", "Undefined column"),
     ] {
         let error = node.run(statement).unwrap_err();
         assert!(error.message.contains(remedy), "{statement}: {error}");

@@ -317,6 +317,29 @@ fn comparing_a_masked_column_needs_select_masked() {
 }
 
 #[test]
+fn searching_a_masked_text_needs_select_masked() {
+    let secured = SecuredNode::new(Authenticator::Password);
+    secured.admin(&[
+        "CREATE TABLE k.notes (k int PRIMARY KEY, body text MASKED WITH DEFAULT)",
+        "CREATE CUSTOM INDEX ON k.notes (body) USING 'fulltext_index'",
+        "INSERT INTO k.notes (k, body) VALUES (1, 'secret')",
+        "GRANT SELECT ON k.notes TO r",
+    ]);
+    let cases = [
+        ("SELECT body FROM k.notes WHERE body : 'secret'", "'****'"),
+        ("SELECT body FROM k.notes ORDER BY BM25(body, 'secret') LIMIT 1", "'****'"),
+        ("SELECT CAST(100 * BM25(body, 'secret') AS int) FROM k.notes", "28"),
+    ];
+    for (cql, _) in cases {
+        secured.assert_denied(cql, "cannot query masked columns [body]");
+    }
+    secured.admin(&["GRANT SELECT_MASKED ON k.notes TO r"]);
+    for (cql, expected) in cases {
+        assert_eq!(secured.rows(cql), expected, "{cql}");
+    }
+}
+
+#[test]
 fn paging_over_a_masked_key_needs_select_masked() {
     let secured = SecuredNode::new(Authenticator::Password);
     let fetch = |page_size, paging_state| {

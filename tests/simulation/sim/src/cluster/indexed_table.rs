@@ -11,8 +11,8 @@ use helenus_platform::random::Random;
 use helenus_storage::sstable::murmur3_token;
 
 const COLUMNS: &str = "(p bigint, q bigint, c bigint, d bigint, s bigint static, t bigint static, \
-     a bigint, b bigint, u bigint, w text, m map<bigint, bigint>, PRIMARY KEY ((p, q), c, d)) \
-     WITH CLUSTERING ORDER BY (c ASC, d DESC)";
+     a bigint, b bigint, u bigint, w text, m map<bigint, bigint>, r bigint, x text, \
+     e vector<float, 2>, PRIMARY KEY ((p, q), c, d)) WITH CLUSTERING ORDER BY (c ASC, d DESC)";
 /// The indexes that come and go. `t` and `u` are never indexed, and `w` always is.
 const INDEX_TARGETS: [&str; 9] =
     ["a", "b", "s", "q", "c", "d", "keys(m)", "values(m)", "entries(m)"];
@@ -20,6 +20,9 @@ const INDEX_TARGETS: [&str; 9] =
 const VALUES: u64 = 4;
 /// The text of each value of `w`.
 const WORDS: [&str; VALUES as usize] = ["ab", "abc", "bc", "cab"];
+/// The text `x` for each value of `r`, with which it is always written. So is the vector `e`, which is
+/// `[r, 0]`. The more `r`, the higher the score for `ab`.
+const TEXTS: [&str; VALUES as usize] = ["cd ef gh", "ef, AB cd", "ab cd of ab", "Ab ab ab"];
 /// Queries evaluate TTLs this far in the future. A cell that is live for a query is then live for
 /// compaction too, whatever the clock skew.
 const QUERY_TIME_OFFSET: i32 = 60;
@@ -84,6 +87,8 @@ pub struct Query {
 pub struct IndexedTable {
     /// Whether queries also use `OR` and `IS [NOT] NULL`, which need feature level 3.
     pub uses_extended_filters: bool,
+    /// Whether `x` has a text index, which needs feature level 4.
+    pub has_text_index: bool,
     keyspace: &'static str,
     name: String,
     /// Without indexes, `LIKE` is invalid. With them, `ORDER BY` and `IN` on the partition key are.
@@ -109,6 +114,7 @@ impl IndexedTable {
         let (name, has_indexes) = (format!("indexed{number}"), number % 3 != 2);
         IndexedTable {
             uses_extended_filters: false,
+            has_text_index: has_indexes,
             keyspace,
             name,
             has_indexes,
@@ -126,6 +132,12 @@ impl IndexedTable {
                 "CREATE CUSTOM INDEX ON {table} (w) USING \
                  'org.apache.cassandra.index.sasi.SASIIndex' WITH OPTIONS = {{'mode': 'CONTAINS'}}"
             ));
+            let options = "WITH OPTIONS = {'similarity_function': 'euclidean'}";
+            statements.push(format!("CREATE INDEX ON {table} (e) USING 'sai' {options}"));
+            if self.has_text_index {
+                statements
+                    .push(format!("CREATE CUSTOM INDEX ON {table} (x) USING 'fulltext_index'"));
+            }
             let initial = (0..INDEX_TARGETS.len()).filter(|_| random.next_bool(0.7));
             statements.extend(initial.map(|index| self.create_index(index)));
         }
@@ -193,17 +205,22 @@ impl IndexedTable {
             _ => 0,
         };
         let (mut row, mut clause) = (Some((c, Reverse(d))), format!(" AND c = {c} AND d = {d}"));
-        let [a, b, u, w] = [(); 4].map(|()| random.below(VALUES));
+        let [a, b, u, w, r] = [(); 5].map(|()| random.below(VALUES));
         let value = random.next_bool(0.85).then_some(a);
         let literal = value.map_or_else(|| "null".to_owned(), |value| value.to_string());
         let word = WORDS[w as usize];
+        let text = TEXTS[r as usize];
         let (assignment, cells) =
-            match pick(random, &["s", "t", "a", "b", "u", "w", "m", "m", "", ""]) {
+            match pick(random, &["s", "t", "a", "b", "u", "w", "r", "m", "m", "", ""]) {
                 ROW_MARKER => {
-                    let cells = [(ROW_MARKER, 0), ("a", a), ("b", b), ("u", u), ("w", w)];
+                    let cells = [(ROW_MARKER, 0), ("a", a), ("b", b), ("u", u), ("w", w), ("r", r)];
                     (None, cells.map(|(column, value)| ((column, 0), Some(value))).to_vec())
                 }
                 "w" => (Some(format!("w = '{word}'")), vec![(("w", 0), Some(w))]),
+                "r" => {
+                    let assignment = format!("r = {r}, x = '{text}', e = [{r}, 0]");
+                    (Some(assignment), vec![(("r", 0), Some(r))])
+                }
                 "m" if random.next_bool(0.3) => {
                     let cell = |other| (("m", other), (other == element).then_some(a));
                     (Some(format!("m = {{{element}: {a}}}")), (0..VALUES).map(cell).collect())
@@ -226,8 +243,8 @@ impl IndexedTable {
                 "UPDATE {table} USING TTL {ttl} SET {assignment} WHERE p = {p} AND q = {q}{clause}"
             ),
             None => format!(
-                "INSERT INTO {table} (p, q, c, d, a, b, u, w) \
-                 VALUES ({p}, {q}, {c}, {d}, {a}, {b}, {u}, '{word}') USING TTL {ttl}"
+                "INSERT INTO {table} (p, q, c, d, a, b, u, w, r, x, e) VALUES ({p}, {q}, {c}, {d}, \
+                 {a}, {b}, {u}, '{word}', {r}, '{text}', [{r}, 0]) USING TTL {ttl}"
             ),
         }
     }
@@ -284,6 +301,43 @@ impl IndexedTable {
         }
     }
 
+    /// Generates a search for the best rows by `ANN OF` or `BM25`, if the table has such indexes. It
+    /// selects only `r`, in which tied rows agree.
+    pub fn ranked_query(&self, random: &dyn Random, now_in_seconds: i32) -> Option<Query> {
+        let now_in_seconds = now_in_seconds + QUERY_TIME_OFFSET;
+        let mut partitions = self.scan(now_in_seconds);
+        let mut relations = Vec::from_iter(self.restrict_partitions(random, &mut partitions));
+        let mut columns = vec!["s", "t", "a", "b", "u", "c", "d", "m", "w"];
+        columns.extend(self.has_text_index.then_some("r"));
+        for _ in 0..random.below(3) {
+            let column = columns.swap_remove(random.below(columns.len() as u64) as usize);
+            let (relation, matches) = predicate(random, column);
+            relations.push(relation);
+            partitions.iter_mut().for_each(|(_, rows)| rows.retain(&matches));
+        }
+        let is_text = self.has_text_index && random.next_bool(0.5);
+        let rows = partitions.iter().flat_map(|(_, rows)| rows);
+        let mut ranks: Vec<u64> = rows.filter_map(|row| row.get(&("r", 0)).copied()).collect();
+        ranks.retain(|r| *r > 0 || !is_text);
+        ranks.sort_unstable_by_key(|r| Reverse(*r));
+        let limit = 1 + random.below(6);
+        let cql = format!(
+            "SELECT r FROM {}.{}{}{} ORDER BY {} LIMIT {limit} ALLOW FILTERING",
+            self.keyspace,
+            self.name,
+            if relations.is_empty() { "" } else { " WHERE " },
+            relations.join(" AND "),
+            if is_text { "BM25(x, 'ab')" } else { "e ANN OF [9, 0]" },
+        );
+        let expected = ranks.into_iter().take(limit as usize).map(|r| vec![Some(r)]).collect();
+        self.has_indexes.then_some(Query { cql, page_size: 5_000, now_in_seconds, expected })
+    }
+
+    /// Returns a query whose read repair at `ALL` makes the replicas equal.
+    pub fn repairing_query(&self) -> String {
+        format!("SELECT * FROM {}.{}", self.keyspace, self.name)
+    }
+
     /// Generates a query, usually with one to three predicates.
     pub fn query(&self, random: &dyn Random, now_in_seconds: i32) -> Query {
         let now_in_seconds = now_in_seconds + QUERY_TIME_OFFSET;
@@ -295,6 +349,7 @@ impl IndexedTable {
         if !is_distinct {
             columns.extend(["a", "b", "u", "c", "d", "m", "m"]);
             columns.extend(self.has_indexes.then_some("w"));
+            columns.extend(self.has_text_index.then_some("r"));
         }
         let all_columns = columns.clone();
         let count = pick(random, &[1, 1, 1, 1, 2, 2, 2, 3]).min(columns.len());
@@ -387,6 +442,9 @@ fn predicate(random: &dyn Random, column: &'static str) -> (String, Predicate) {
         }
         ("w", 2 | 3) => ("w LIKE '%ab'".to_owned(), |(_, w), _| WORDS[w as usize].ends_with("ab")),
         ("w", _) => ("w LIKE '%c%'".to_owned(), |(_, w), _| WORDS[w as usize].contains('c')),
+        ("r", 0 | 1) => ("BM25(x, 'ef zz gh') > 0".to_owned(), |(_, r), _| r < 2),
+        ("r", 2 | 3) => ("x : 'cd ab'".to_owned(), |(_, r), _| r == 1 || r == 2),
+        ("r", _) => ("BM25(x, '\"ab ab\" gh') > 0".to_owned(), |(_, r), _| r == 0 || r == 3),
         (_, 0) => (format!("{column} >= {x}"), |(_, value), (x, _)| value >= x),
         (_, 1) => (format!("{column} < {x}"), |(_, value), (x, _)| value < x),
         (_, 2) => (format!("{column} > {x} AND {column} <= {}", x + 2), |(_, value), (x, _)| {

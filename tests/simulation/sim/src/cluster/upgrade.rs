@@ -24,9 +24,13 @@ use crate::harness::Machine;
 /// The level of the older binary.
 pub(super) const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
 /// The verbs that the newest level introduces.
-const NEW_VERBS: [Verb; 1] = [Verb::ClientLeft];
+const NEW_VERBS: [Verb; 2] = [Verb::ClientLeft, Verb::TextStatistics];
 /// Statements that use the newest level if it is active, and those that prepare for them.
-const NEW_STATEMENTS: [&str; 0] = [];
+const NEW_STATEMENTS: [&str; 3] = [
+    "CREATE TABLE IF NOT EXISTS sim.texts (k int PRIMARY KEY, body text)",
+    "CREATE CUSTOM INDEX IF NOT EXISTS ON sim.texts (body) USING 'fulltext_index'",
+    "SELECT k FROM sim.texts ORDER BY BM25(body, 'word') LIMIT 1",
+];
 /// Part of the reason with which an older binary stops or refuses to start.
 const REFUSAL: &str = "but this binary supports only level";
 
@@ -69,6 +73,10 @@ pub(super) fn plan(seed: u64, machines: usize, duration: Duration) -> Vec<Fault>
 fn new_level_usage(node: &Node) -> Option<String> {
     if *node.metadata().state().authentication != AuthenticationState::default() {
         return Some("stores an authenticator".to_owned());
+    }
+    let state = node.metadata().state();
+    if state.schema.keyspace("sim").is_some_and(|sim| sim.index("texts_body_idx").is_some()) {
+        return Some("has a text index".to_owned());
     }
     sent_new_verb(node).map(|verb| format!("sent {verb:?}"))
 }

@@ -211,6 +211,7 @@ impl ClientTask {
         let random = SeededRandom::new(seed);
         let skew_micros = i64::try_from(random.below(CLIENT_SKEW_MAX_MICROS)).unwrap_or(0);
         let (connection, private_table) = (None, None);
+        let indexed_table = indexed_table(&context.options, number);
         ClientTask {
             workload,
             number,
@@ -219,7 +220,7 @@ impl ClientTask {
             host,
             connection,
             private_table,
-            indexed_table: IndexedTable::new("sim", number),
+            indexed_table,
             cold_partitions: Vec::new(),
             write_count: 0,
             skew_micros,
@@ -676,4 +677,11 @@ impl Inspector {
         }
         Ok(names)
     }
+}
+
+/// Returns the empty table of a client of [`Workload::Indexes`].
+pub(super) fn indexed_table(options: &super::Options, client: u64) -> IndexedTable {
+    let mut table = IndexedTable::new("sim", client);
+    table.has_text_index &= !options.upgrades;
+    table
 }

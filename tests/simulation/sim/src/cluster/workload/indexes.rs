@@ -15,7 +15,7 @@ use crate::workload::locked;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of queries that each client checks on the recovered cluster.
-const FINAL_QUERIES: usize = 10;
+const FINAL_QUERIES: usize = 20;
 
 impl ClientTask {
     pub(super) async fn use_indexed_table(&mut self) {
@@ -30,6 +30,11 @@ impl ClientTask {
                 let query = self.indexed_table.query(random, now);
                 drop(self.check_query(&query).await);
             }
+            30..36 => {
+                if let Some(query) = self.indexed_table.ranked_query(random, now) {
+                    drop(self.check_ranked_query(&query, false).await);
+                }
+            }
             _ => {
                 let write = self.indexed_table.write(random, now);
                 self.write_until_acknowledged(write).await;
@@ -41,9 +46,17 @@ impl ClientTask {
     pub(super) async fn verify_indexed_table(&mut self) {
         // Retries must end before the nodes' clocks reach the time at which a query is evaluated.
         let deadline = self.context.clock.monotonic() + RECOVERY_TIMEOUT / 2;
-        for _ in 0..FINAL_QUERIES {
-            let query = self.indexed_table.query(&self.random, self.now_in_seconds());
-            while let Err(error) = self.check_query(&query).await {
+        for number in 0..FINAL_QUERIES {
+            let now = self.now_in_seconds();
+            let ranked = self.indexed_table.ranked_query(&self.random, now);
+            let ranked = ranked.filter(|_| number % 2 == 1);
+            let is_ranked = ranked.is_some();
+            let query = ranked.unwrap_or_else(|| self.indexed_table.query(&self.random, now));
+            while let Err(error) = if is_ranked {
+                self.check_ranked_query(&query, true).await
+            } else {
+                self.check_query(&query).await
+            } {
                 if self.context.clock.monotonic() > deadline {
                     let message = format!("{} fails after recovery: {error}", query.cql);
                     return locked(&self.context.oracle).record_violation(message);
@@ -72,6 +85,29 @@ impl ClientTask {
             self.context.runtime.sleep(RETRY_INTERVAL).await;
             self.pause_in_mixed_run().await;
         }
+    }
+
+    /// A ranked search reads one replica. Unless the replicas are made equal first, which faults could
+    /// undo, only its order is certain.
+    async fn check_ranked_query(
+        &mut self,
+        query: &Query,
+        is_exact: bool,
+    ) -> Result<(), QueryError> {
+        let &Query { ref cql, now_in_seconds, ref expected, .. } = query;
+        if is_exact {
+            let repair = self.indexed_table.repairing_query();
+            self.execute(&repair, QueryParams::new(Consistency::All)).await?;
+        }
+        let now_in_seconds = Some(now_in_seconds);
+        let params = QueryParams { now_in_seconds, ..QueryParams::new(Consistency::One) };
+        let rows: Vec<_> = result_rows(&self.execute(cql, params).await?).collect();
+        let is_right = if is_exact { rows == *expected } else { rows.is_sorted_by(|a, b| a >= b) };
+        if !is_right {
+            let message = format!("wrong result of {cql}: {rows:?}, not {expected:?}");
+            locked(&self.context.oracle).record_violation(message);
+        }
+        Ok(())
     }
 
     async fn check_query(&mut self, query: &Query) -> Result<(), QueryError> {
@@ -108,6 +144,8 @@ impl Simulation {
         for (_, node) in self.serving_nodes() {
             let metrics = node.engine().metrics();
             searches += metrics.index_searches.get();
+            self.count("vector searches", metrics.vector_searches.get());
+            self.count("text searches", metrics.text_searches.get());
             self.count("index files built", metrics.index_files_built.get());
         }
         self.count("index searches", searches);

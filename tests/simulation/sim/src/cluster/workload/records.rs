@@ -183,6 +183,10 @@ pub(in crate::cluster) fn create_tables(options: &Options) -> Vec<String> {
         if features.index {
             statements.push(format!("CREATE INDEX ON {name} (tag)"));
         }
+        if features.index && !options.upgrades {
+            let class = "'fulltext_index' WITH OPTIONS = {'analyzer': 'whitespace'}";
+            statements.push(format!("CREATE CUSTOM INDEX ON {name} (tag) USING {class}"));
+        }
         if features.view {
             statements.push(format!(
                 "CREATE MATERIALIZED VIEW {name}_by_tag AS SELECT * FROM {name} \
@@ -201,7 +205,8 @@ struct Query {
 }
 
 /// Returns every kind of query for many rows that a table supports. Some select `tag`.
-fn scans(table: usize, features: &TableFeatures, tag: &'static str) -> Vec<Query> {
+fn scans(options: &Options, table: usize, tag: &'static str) -> Vec<Query> {
+    let features = &tables(options)[table];
     let name = table_name(table);
     let query =
         |source, selection| Query { cql: format!("SELECT v FROM {source}"), table, selection };
@@ -213,6 +218,9 @@ fn scans(table: usize, features: &TableFeatures, tag: &'static str) -> Vec<Query
         (true, _) => "",
     };
     queries.push(query(format!("{name} WHERE tag = '{tag}'{filtering}"), Selection::Tag(tag)));
+    if features.index && !options.upgrades && !tag.is_empty() {
+        queries.push(query(format!("{name} WHERE BM25(tag, '{tag} c') > 0"), Selection::Tag(tag)));
+    }
     // Each group has one row, so a row that is aggregated twice appears to be missing.
     let cql = format!("SELECT sum(v) FROM {name} WHERE v >= 0 GROUP BY v ALLOW FILTERING");
     queries.push(Query { cql, table, selection: Selection::All });
@@ -422,7 +430,7 @@ impl ClientTask {
             return Query { cql, table, selection: Selection::Row(p) };
         }
         let (table, tag) = (self.random_index(2), TAGS[self.random_index(TAGS.len())]);
-        let mut queries = scans(table, &tables(&self.context.options)[table], tag);
+        let mut queries = scans(&self.context.options, table, tag);
         queries.swap_remove(self.random_index(queries.len()))
     }
 
@@ -536,9 +544,9 @@ impl Simulation {
             purged.extend(features.gc_grace.map(|_| (keyspace, "records")));
         }
         self.await_purge(&purged)?;
-        for (table, features) in tables.iter().enumerate() {
+        for table in 0..tables.len() {
             self.retry_until_ok("checking the records", || {
-                let queries = scans(table, features, MARKER);
+                let queries = scans(&self.options, table, MARKER);
                 self.new_client(Workload::Records).check_final_queries(queries)
             })?;
         }

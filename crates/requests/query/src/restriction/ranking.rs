@@ -1,4 +1,4 @@
-//! `ORDER BY … ANN OF`: the ordering of rows by their similarity to a vector.
+//! `ORDER BY` with `ANN OF` or `BM25`: the ordering of rows by their score in an index.
 
 use cql_lite::ast::{self, Direction};
 use cql_lite::types::CqlType;
@@ -7,34 +7,41 @@ use helenus_schema::Table;
 use helenus_storage::index::{IndexId, Similarity};
 
 use super::filter::evaluate_operand;
-use super::{ColumnRef, find_column};
+use super::{ColumnRef, TextIndex, find_column};
 use crate::term::{Environment, Receiver, Term, TermCompiler};
 
 /// Maximum magnitude of a vector component, so that sums of products stay finite.
 const COMPONENT_MAX: f32 = 1e17;
 
-/// A compiled `ANN OF` ordering.
+/// A compiled `ANN OF` or `BM25` ordering.
 #[derive(Debug, Clone)]
-pub(crate) struct AnnOrdering {
-    /// The vector column.
+pub(crate) struct RankedOrdering {
+    /// The vector or text column.
     pub(crate) column: ColumnRef,
     column_name: String,
-    /// The name of the vector index.
     pub(crate) index_name: String,
-    /// The storage engine's index, if it has one for this kind of column.
-    pub(crate) index: Option<IndexId>,
-    /// The index's similarity function.
-    pub(crate) similarity: Similarity,
-    vector: Term,
+    pub(crate) by: RankedBy,
+    query: Term,
 }
 
-impl AnnOrdering {
-    /// Compiles the `ANN OF` ordering among `orderings`, if there is one.
+/// The index of a [`RankedOrdering`].
+#[derive(Debug, Clone)]
+pub(crate) enum RankedBy {
+    /// The storage engine's index, if it has one for this kind of column, and its function.
+    Vector(Option<IndexId>, Similarity),
+    Text(TextIndex),
+}
+
+impl RankedOrdering {
+    /// Compiles the `ANN OF` or `BM25` ordering among `orderings`, if there is one.
     pub(super) fn compile(
         compiler: &mut TermCompiler<'_>,
         table: &Table,
         orderings: &[ast::Ordering],
-    ) -> Result<Option<AnnOrdering>> {
+    ) -> Result<Option<RankedOrdering>> {
+        if orderings.iter().any(|ordering| ordering.bm25_of.is_some()) {
+            return RankedOrdering::compile_bm25(compiler, table, orderings).map(Some);
+        }
         let mut by_vector =
             orderings.iter().filter_map(|ordering| Some((ordering, ordering.ann_of.as_ref()?)));
         let Some((ordering, vector)) = by_vector.next() else { return Ok(None) };
@@ -63,24 +70,60 @@ impl AnnOrdering {
             .ok_or_else(|| {
                 Error::invalid("ANN ordering by vector requires the column to be indexed")
             })?;
-        Ok(Some(AnnOrdering {
+        Ok(Some(RankedOrdering {
             column,
             column_name,
             index_name: index.name.clone(),
-            index: index.engine_options(table).map(|options| options.id),
-            similarity,
-            vector,
+            by: RankedBy::Vector(index.engine_options(table).map(|options| options.id), similarity),
+            query: vector,
         }))
     }
 
-    /// Evaluates and validates the query vector.
-    pub(crate) fn bind(&self, environment: &Environment<'_>) -> Result<Vec<f32>> {
-        let vector = evaluate_operand(&self.vector, &self.column_name, environment)?;
-        if vector.is_empty() {
-            return Err(Error::invalid("Invalid empty vector value"));
+    fn compile_bm25(
+        compiler: &mut TermCompiler<'_>,
+        table: &Table,
+        orderings: &[ast::Ordering],
+    ) -> Result<RankedOrdering> {
+        let [
+            ast::Ordering {
+                selector: ast::Selector::Column(name),
+                bm25_of: Some(query),
+                direction,
+                ..
+            },
+        ] = orderings
+        else {
+            return Err(Error::invalid("BM25 ordering does not support any other ordering"));
+        };
+        if *direction == Direction::Ascending {
+            return Err(Error::invalid("Ascending BM25 ordering is not supported; remove ASC"));
         }
-        check_vector(&vector, self.similarity)?;
-        Ok(vector_components(&vector).collect())
+        let (column, definition) = find_column(table, name.as_str())?;
+        let index = TextIndex::of(table, definition)?;
+        let column_name = definition.name.clone();
+        let query = compiler.compile(query, &Receiver::new(&column_name, CqlType::Text))?;
+        let index_name = index.name.clone();
+        Ok(RankedOrdering { column, column_name, index_name, by: RankedBy::Text(index), query })
+    }
+
+    /// Returns the syntax of the ordering, for messages.
+    pub(crate) fn operator(&self) -> &'static str {
+        match self.by {
+            RankedBy::Vector(..) => "ANN OF",
+            RankedBy::Text(_) => "BM25",
+        }
+    }
+
+    /// Evaluates the query vector or text.
+    pub(crate) fn bind(&self, environment: &Environment<'_>) -> Result<Vec<u8>> {
+        let query = evaluate_operand(&self.query, &self.column_name, environment)?;
+        if let RankedBy::Vector(_, similarity) = self.by {
+            if query.is_empty() {
+                return Err(Error::invalid("Invalid empty vector value"));
+            }
+            check_vector(&query, similarity)?;
+        }
+        Ok(query)
     }
 }
 

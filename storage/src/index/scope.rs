@@ -1,0 +1,500 @@
+//! The rows of each source that a ranked search considers.
+//!
+//! Each source evaluates the lookups of the filter on its own rows. That is exact for a row whose
+//! cells are together, and two kinds of row make up for the others:
+//!
+//! - An *unknown* row has the ranked value, but lacks a filtered column. It is ranked.
+//! - An *orphan* matches a lookup, but lacks the ranked value. It is read whatever its rank.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::block_starts::BLOCK_KEYS;
+use super::file::{self, IndexFile, IndexVersion, KeyReader, Summary};
+use super::memtable::{KeyHashes, MemtableIndex, SHARDS, column_bit, hash_key};
+use super::options::{IndexKind, IndexOptions};
+use super::postings::{TermQuery, TermReader};
+use super::row_set::RowSet;
+use super::search::{IndexAccess, Suspend};
+use crate::engine::TableView;
+use crate::model::Token;
+use crate::read::{IndexLookup, Partitions, RowKey};
+
+/// The matches that decide whether many unknown rows are ranked.
+const SAMPLE_ROWS: u64 = 64;
+/// They are if more of those seem to have other versions. Bloom filters err for a few.
+const SAMPLE_SHARED_MAX: usize = 8;
+
+/// Determines the rows to rank, and then holds them.
+pub(crate) struct Scope {
+    queries: Vec<TermQuery>,
+    /// The inclusive token ranges of the read, ascending.
+    tokens: Vec<(Token, Token)>,
+    pub(super) files: Vec<KeyReader>,
+    pub(super) segments: Vec<SegmentScope>,
+    pub(super) memtables: Vec<MemtableScope>,
+    has_several_sources: bool,
+    /// The segments that are filtered, those that are sampled, and those whose orphans are resolved.
+    filtered_segments: usize,
+    sampled_segments: usize,
+    resolved_segments: usize,
+    /// The shards of all memtables that have been searched, for each lookup in turn.
+    searched_shards: usize,
+    /// The matches of each lookup, in all sources.
+    match_counts: Vec<u64>,
+    /// Whether the search considers only the rows that pass the lookups.
+    is_filtering: Option<bool>,
+    orphans: Vec<RowKey>,
+}
+
+pub(super) struct SegmentScope {
+    pub(super) file: usize,
+    pub(super) number: usize,
+    capacity: u32,
+    /// The row ids in each token range that has been located.
+    ranges: Vec<Range<u32>>,
+    /// Present from the first lookup on.
+    sets: Option<Box<Sets>>,
+}
+
+/// The effect of the first `evaluated` lookups on a segment.
+struct Sets {
+    evaluated: usize,
+    /// The terms and matches of the next lookup.
+    next: Option<(TermReader, RowSet)>,
+    matching: RowSet,
+    /// The matching and the unknown rows.
+    admitted: RowSet,
+    orphans: RowSet,
+    /// The sample of matching rows, and then the orphans.
+    scan: KeyScan,
+}
+
+/// The progress in finding the rows of a set that may have versions in other sources.
+#[derive(Default)]
+struct KeyScan {
+    from: u32,
+    visited: usize,
+    shared: Vec<RowKey>,
+}
+
+pub(super) struct MemtableScope {
+    pub(super) index: Arc<MemtableIndex>,
+    /// The matches of each lookup.
+    matches: Vec<KeyHashes>,
+}
+
+/// What a search in a scope will cost, in rows.
+#[derive(Clone, Copy)]
+pub(crate) struct Estimate {
+    /// The rows in the token ranges.
+    pub(crate) rows: u64,
+    /// Those that are ranked.
+    pub(crate) ranked: u64,
+    /// The matches of the most selective lookup, if there is a lookup.
+    pub(crate) matches: Option<u64>,
+    /// Whether a row that passes the lookups may be neither ranked nor an orphan.
+    pub(crate) may_miss_rows: bool,
+}
+
+impl Scope {
+    /// Creates the scope of some `parts` of `partitions`, or returns `None` if an SSTable lacks the ranked index.
+    pub(crate) fn new(
+        view: &TableView,
+        partitions: &Partitions,
+        parts: &[Partitions],
+        index: &IndexOptions,
+        lookups: &[IndexLookup],
+    ) -> Option<Scope> {
+        let mut files = Vec::new();
+        let mut segments = Vec::new();
+        for sstable in view.sstables_for(partitions) {
+            let file = sstable.index_file().filter(|file| file.ordinal(index.id).is_some())?;
+            let keys_max = sstable.stats().rows + sstable.stats().partitions;
+            for (number, segment) in file.segments.iter().enumerate() {
+                let capacity = segment.row_count.unwrap_or(keys_max.min(u32::MAX.into()) as u32);
+                let ranges = Vec::new();
+                segments.push(SegmentScope {
+                    file: files.len(),
+                    number,
+                    capacity,
+                    ranges,
+                    sets: None,
+                });
+            }
+            files.push(KeyReader::new(file));
+        }
+        let query = |lookup: &IndexLookup| TermQuery::new(view, lookup);
+        let queries: Vec<_> = lookups.iter().filter_map(query).collect();
+        let memtables = view.memtables().filter(|memtable| !memtable.is_empty()).count();
+        Some(Scope {
+            tokens: match partitions {
+                Partitions::Range { .. } => parts.iter().map(Partitions::token_bounds).collect(),
+                _ => partitions.keys().iter().map(|key| (key.token, key.token)).collect(),
+            },
+            has_several_sources: files.len() + memtables > 1,
+            files,
+            segments,
+            memtables: Vec::new(),
+            filtered_segments: 0,
+            sampled_segments: 0,
+            resolved_segments: 0,
+            searched_shards: 0,
+            match_counts: vec![0; queries.len()],
+            queries,
+            is_filtering: None,
+            orphans: Vec::new(),
+        })
+    }
+
+    /// Returns whether an index file has failed since the scope was created.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.files.iter().any(|keys| keys.file.failure().is_some())
+    }
+
+    /// Completes the scope of a search for `count` rows, and returns its orphans.
+    pub(crate) fn run(
+        &mut self,
+        view: &TableView,
+        index: &IndexOptions,
+        count: usize,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<Vec<RowKey>, Suspend> {
+        while self.filtered_segments < self.segments.len() {
+            if self.filter_segment(index, access)? {
+                self.filtered_segments += 1;
+            }
+            access.advance()?;
+        }
+        while let Some(memtable) = view.memtables().nth(self.memtables.len()) {
+            let index = MemtableIndex::open(memtable, index, access)?;
+            let matches = vec![KeyHashes::default(); self.queries.len()];
+            self.memtables.push(MemtableScope { index, matches });
+        }
+        while self.searched_shards < self.memtables.len() * self.queries.len() * SHARDS {
+            self.filter_memtable(view, access)?;
+            self.searched_shards += 1;
+            access.advance()?;
+        }
+        if self.is_filtering.is_none() {
+            self.sample_matches(view, access)?;
+            // Without the lookups, a search reads this many rows to find enough that match.
+            let Estimate { rows, matches, .. } = self.estimate();
+            let unfiltered_reads = count as u64 * (1 + rows / (1 + matches.unwrap_or(0)));
+            let sets = self.segments.iter().filter_map(|segment| segment.sets.as_ref());
+            let orphans = sets.map(|sets| sets.orphans.len()).sum::<u64>();
+            let orphans = orphans + self.orphans.len() as u64;
+            self.is_filtering = Some(matches.is_some() && orphans <= unfiltered_reads);
+        }
+        if self.is_filtering == Some(false) {
+            return Ok(Vec::new());
+        }
+        while let Some(segment) = self.segments.get_mut(self.resolved_segments) {
+            if let Some(sets) = &mut segment.sets {
+                let keys = (&mut self.files[segment.file], segment.number);
+                sets.scan.run(view, keys, &sets.orphans, usize::MAX, access)?;
+                self.orphans.append(&mut sets.scan.shared);
+                sets.orphans = RowSet::default();
+            }
+            self.resolved_segments += 1;
+        }
+        Ok(std::mem::take(&mut self.orphans))
+    }
+
+    /// Takes one step in the next segment. Returns whether that is complete.
+    fn filter_segment(
+        &mut self,
+        index: &IndexOptions,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<bool, Suspend> {
+        let segment = &mut self.segments[self.filtered_segments];
+        let keys = &mut self.files[segment.file];
+        if let Some(tokens) = self.tokens.get(segment.ranges.len()) {
+            let rows = locate(keys, segment.number, *tokens, access)?;
+            segment.ranges.push(rows.start..rows.end.min(segment.capacity));
+            return Ok(false);
+        }
+        if self.queries.is_empty() || segment.ranges.iter().all(Range::is_empty) {
+            return Ok(true);
+        }
+        let file = keys.file.clone();
+        let SegmentScope { number, capacity, ranges, sets, .. } = segment;
+        let in_range = || RowSet::of_ranges(*capacity, ranges);
+        let sets = sets.get_or_insert_with(|| Sets::new(in_range(), *capacity));
+        let summary = |summary, access: &mut IndexAccess<'_, '_>| {
+            access.budget.spend(u64::from(*capacity) / 4096);
+            access.read_index(&file, |blocks| file.summary_rows(blocks, *number, summary))
+        };
+        let has_summaries = file.version == IndexVersion::Ranked;
+        let Some(query) = self.queries.get(sets.evaluated) else {
+            if !has_summaries || !self.has_several_sources {
+                return Ok(true);
+            }
+            let ranked = summary(Summary::Present(file.expect_ordinal(index.id)?), access)?;
+            sets.orphans.combine(&ranked, |orphans, ranked| orphans & !ranked);
+            sets.admitted.combine(&ranked, |admitted, ranked| admitted & ranked);
+            sets.matching.combine(&ranked, |matching, ranked| matching & ranked);
+            return Ok(true);
+        };
+        let ordinal = file.ordinal(query.index.id);
+        let (terms, matches) = sets.next.get_or_insert_with(|| {
+            (TermReader::new(&file, ordinal.unwrap_or(0), query), RowSet::empty(*capacity))
+        });
+        let is_known = ordinal.is_some() && terms.collect(*number, query, matches, access)?;
+        if is_known {
+            matches.combine(&in_range(), |matches, in_range| matches & in_range);
+        } else {
+            *matches = in_range();
+        }
+        // A column of the primary key is in every version of a row.
+        let is_cell = query.index.extractor.column().is_some();
+        let mut rows = matches.clone();
+        let mut present = None;
+        match ordinal.filter(|_| has_summaries) {
+            Some(_) if query.index.kind == IndexKind::Partitions => {
+                rows.extend_to(&summary(Summary::PartitionStarts, access)?);
+            }
+            Some(ordinal) if is_cell && self.has_several_sources => {
+                present = Some(summary(Summary::Present(ordinal), access)?);
+            }
+            _ => {}
+        }
+        if has_summaries && is_cell && self.has_several_sources {
+            sets.orphans.combine(matches, |orphans, matches| orphans | matches);
+        }
+        self.match_counts[sets.evaluated] += rows.len();
+        sets.matching.combine(&rows, |matching, rows| matching & rows);
+        if let Some(present) = present {
+            rows.combine(&present, |rows, present| rows | !present);
+        }
+        sets.admitted.combine(&rows, |admitted, rows| admitted & rows);
+        sets.next = None;
+        sets.evaluated += 1;
+        access.budget.spend(u64::from(*capacity) / 1024);
+        Ok(false)
+    }
+
+    /// Stops admitting the unknown rows if they outnumber the matches, of which few have another
+    /// version. Their filtered columns are then null rather than elsewhere. A match that does have a
+    /// newer value is ranked by its older one.
+    fn sample_matches(
+        &mut self,
+        view: &TableView,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<(), Suspend> {
+        if !self.has_several_sources {
+            return Ok(());
+        }
+        let sets = || self.segments.iter().filter_map(|segment| segment.sets.as_ref());
+        let matching: u64 = sets().map(|sets| sets.matching.len()).sum();
+        if sets().map(|sets| sets.admitted.len()).sum::<u64>() <= 2 * matching + SAMPLE_ROWS {
+            return Ok(());
+        }
+        while let Some(segment) = self.segments.get_mut(self.sampled_segments) {
+            if let Some(sets) = &mut segment.sets {
+                let count = (SAMPLE_ROWS * sets.matching.len()).div_ceil(matching.max(1));
+                let keys = (&mut self.files[segment.file], segment.number);
+                sets.scan.run(view, keys, &sets.matching, count as usize, access)?;
+            }
+            self.sampled_segments += 1;
+        }
+        let mut sets: Vec<_> =
+            self.segments.iter_mut().filter_map(|part| part.sets.as_mut()).collect();
+        let sampled: usize = sets.iter().map(|sets| sets.scan.visited).sum();
+        let shared: usize = sets.iter().map(|sets| sets.scan.shared.len()).sum();
+        for sets in &mut sets {
+            if shared * SAMPLE_ROWS as usize <= SAMPLE_SHARED_MAX * sampled {
+                sets.admitted.clone_from(&sets.matching);
+            }
+            sets.scan = KeyScan::default();
+        }
+        Ok(())
+    }
+
+    /// Evaluates one lookup in one shard of a memtable.
+    fn filter_memtable(
+        &mut self,
+        view: &TableView,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<(), Suspend> {
+        let shard = self.searched_shards % SHARDS;
+        let lookup = self.searched_shards / SHARDS % self.queries.len();
+        let number = self.searched_shards / SHARDS / self.queries.len();
+        let Some(memtable) = view.memtables().nth(number).filter(|table| !table.is_empty()) else {
+            self.searched_shards += SHARDS - 1 - shard;
+            return Ok(());
+        };
+        let query = &self.queries[lookup];
+        let terms = MemtableIndex::open(memtable, &query.index, access)?;
+        let MemtableScope { index, matches } = &mut self.memtables[number];
+        let is_cell = query.index.extractor.column().is_some();
+        let mut found = Vec::new();
+        let work = terms.for_each_match(query, shard, |key| {
+            if contains_token(&self.tokens, key.partition.token) {
+                found.push(key.clone());
+            }
+        })?;
+        access.budget.spend(work as u64 / 2);
+        self.match_counts[lookup] += found.len() as u64;
+        let ranked = index.ranked_rows()?;
+        for key in found {
+            let hash = hash_key(key.partition.token, &key.position);
+            let is_orphan =
+                is_cell && (key.position.is_empty() || ranked.valueless.contains(&hash));
+            if matches[lookup].insert(hash) && is_orphan {
+                self.orphans.push(key);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the cost of a search. The rows that are ranked are known once [`Self::run`] is done.
+    pub(crate) fn estimate(&self) -> Estimate {
+        let memtables = self.memtables.iter().filter_map(|scope| scope.index.ranked_rows().ok());
+        let mut rows: u64 = memtables.map(|ranked| ranked.rows.len() as u64).sum();
+        let matches = self.match_counts.iter().min().copied();
+        let mut ranked = rows.min(matches.filter(|_| self.is_filtering()).unwrap_or(rows));
+        for segment in &self.segments {
+            let in_range: u64 = segment.ranges.iter().map(|range| range.len() as u64).sum();
+            let file = &self.files[segment.file].file;
+            // The capacity of an older file counts all of its segments.
+            let shares = if file.version == IndexVersion::Ranked { 1 } else { file.segments.len() };
+            rows += in_range / shares as u64;
+            ranked += self.admitted(segment).map_or(in_range / shares as u64, RowSet::len);
+        }
+        let may_miss_rows = self.is_filtering() && self.has_several_sources;
+        Estimate { rows, ranked, matches, may_miss_rows }
+    }
+
+    fn is_filtering(&self) -> bool {
+        self.is_filtering == Some(true)
+    }
+
+    fn admitted<'s>(&self, segment: &'s SegmentScope) -> Option<&'s RowSet> {
+        let has_summaries = self.files[segment.file].file.version == IndexVersion::Ranked;
+        Some(&segment.sets.as_ref().filter(|_| has_summaries && self.is_filtering())?.admitted)
+    }
+
+    /// Returns the rows to rank in a segment, or `None` for all.
+    pub(super) fn rows(&self, segment: &SegmentScope) -> Option<RowSet> {
+        if let Some(admitted) = self.admitted(segment) {
+            return Some(admitted.clone());
+        }
+        let is_whole = segment.ranges.contains(&(0..segment.capacity));
+        (!is_whole).then(|| RowSet::of_ranges(segment.capacity, &segment.ranges))
+    }
+
+    /// Returns the rows to rank in a file, numbered across its segments, or `None` for all.
+    pub(super) fn file_rows(&self, file: usize) -> Option<RowSet> {
+        let segments = || self.segments.iter().filter(|segment| segment.file == file);
+        let parts: Vec<_> = segments().map(|segment| self.rows(segment)).collect();
+        if parts.iter().all(Option::is_none) {
+            return None;
+        }
+        let mut rows = RowSet::default();
+        for (part, SegmentScope { capacity, ranges, .. }) in parts.into_iter().zip(segments()) {
+            rows.append(&part.unwrap_or_else(|| RowSet::of_ranges(*capacity, ranges)));
+        }
+        Some(rows)
+    }
+
+    /// Returns whether to rank a value of a memtable that was written with these `columns`.
+    #[inline]
+    pub(super) fn admits(&self, memtable: &MemtableScope, key: &RowKey, columns: u64) -> bool {
+        let token = key.partition.token;
+        let passes = |(query, matches): (&TermQuery, &KeyHashes)| {
+            let is_partition = query.index.kind == IndexKind::Partitions;
+            let is_missing = |column| columns & column_bit(column) == 0;
+            matches.contains(&hash_key(token, if is_partition { &[] } else { &key.position }))
+                // The row is unknown. A static row that matches elsewhere is an orphan instead.
+                || !is_partition && query.index.extractor.column().is_some_and(is_missing)
+        };
+        contains_token(&self.tokens, token)
+            && (!self.is_filtering() || self.queries.iter().zip(&memtable.matches).all(passes))
+    }
+}
+
+impl SegmentScope {
+    /// Returns the smallest range of row ids that covers the token ranges.
+    pub(super) fn hull(&self) -> Range<u32> {
+        let mut ranges = self.ranges.iter().filter(|range| !range.is_empty());
+        let first = ranges.next().cloned().unwrap_or(0..0);
+        first.start..ranges.next_back().map_or(first.end, |last| last.end)
+    }
+}
+
+impl Sets {
+    fn new(in_range: RowSet, capacity: u32) -> Box<Sets> {
+        Box::new(Sets {
+            evaluated: 0,
+            next: None,
+            matching: in_range.clone(),
+            admitted: in_range,
+            orphans: RowSet::empty(capacity),
+            scan: KeyScan::default(),
+        })
+    }
+}
+
+impl KeyScan {
+    /// Visits the first `count` of `rows`.
+    fn run(
+        &mut self,
+        view: &TableView,
+        (keys, segment): (&mut KeyReader, usize),
+        rows: &RowSet,
+        count: usize,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<(), Suspend> {
+        for row_id in rows.range(self.from..u32::MAX).take(count - self.visited) {
+            let key = keys.key(segment, row_id, access)?;
+            let near = view.sstables.near(key.partition.token);
+            if view.memtables().any(|memtable| memtable.partition(&key.partition).is_some())
+                || near.iter().filter(|base| base.may_contain(&key.partition)).count() > 1
+            {
+                self.shared.push(key.detach());
+            }
+            self.from = row_id + 1;
+            self.visited += 1;
+            access.advance()?;
+        }
+        Ok(())
+    }
+}
+
+#[inline]
+fn contains_token(ranges: &[(Token, Token)], token: Token) -> bool {
+    let next = ranges.get(ranges.partition_point(|(_, last)| *last < token));
+    next.is_some_and(|(first, _)| *first <= token)
+}
+
+/// Returns the row ids of a segment whose tokens are in an inclusive range.
+fn locate(
+    keys: &mut KeyReader,
+    segment: usize,
+    (first, last): (Token, Token),
+    access: &mut IndexAccess<'_, '_>,
+) -> Result<Range<u32>, Suspend> {
+    let file: Arc<IndexFile> = keys.file.clone();
+    let file::Segment { first_key, last_token, .. } = &file.segments[segment];
+    if last < first_key.partition.token || *last_token < first {
+        return Ok(0..0);
+    }
+    let mut first_row_after = |is_before: &dyn Fn(Token) -> bool| {
+        let next_block = keys.search_block_starts(segment, access, |starts| {
+            starts.partition_point(|start| is_before(start.partition.token))
+        })?;
+        let mut row_id = next_block.saturating_sub(BLOCK_KEYS);
+        while row_id < next_block
+            && let Some(key) = keys.find_key(segment, row_id, access)?
+            && is_before(key.partition.token)
+        {
+            row_id += 1;
+        }
+        Ok::<_, Suspend>(row_id)
+    };
+    let is_start_inside = first_key.partition.token < first;
+    let start = if is_start_inside { first_row_after(&|token| token < first)? } else { 0 };
+    let end = if last < *last_token { first_row_after(&|token| token <= last)? } else { u32::MAX };
+    Ok(start..end)
+}
