@@ -278,7 +278,7 @@ def read_vectors(path):
 
 
 def load_vectors(options, node):
-    """Builds the index last, so that each vector is inserted into a graph only once."""
+    """Builds the index last, so that each vector is indexed only once."""
     table = "CREATE TABLE bench.vectors (id int PRIMARY KEY, embedding vector<float, 384>)"
     query(node.addresses[0], table, "ONE")
     vectors = read_vectors(vector_directory(options.rows) / "base.f32")
@@ -302,9 +302,9 @@ def vectors(options, nodes):
     neighbors = json.loads((directory / "neighbors.json").read_text())
     results = Results(options, f"{options.rows:,} vectors, {options.memory_mib:,} MiB.")
 
-    def search(node):
+    def search(node, seconds=options.seconds):
         """Runs every query at least once."""
-        deadline = time.monotonic() + options.seconds
+        deadline = time.monotonic() + seconds
         counts = itertools.count()
         recalls = []
 
@@ -315,18 +315,22 @@ def vectors(options, nodes):
                     recalls.append(len({*first_column(result)} & {*neighbors[number]}) / NEIGHBORS)
 
         with node.running():
-            cpu_before = node.cpu_seconds()
+            cpu_before, disk_before = node.cpu_seconds(), disk_reads(CACHE)
             stats = execute(node, SEARCH, client, options.in_flight)
+            reads, kibibytes = (after - before for after, before in zip(disk_reads(CACHE), disk_before))
         requests = len(stats.latencies)
         return {
             "Search, µs CPU": (node.cpu_seconds() - cpu_before) / requests * 1e6,
             "Search, requests/s": requests / stats.seconds,
+            "Disk reads per search": reads / requests,
+            "KiB from disk per search": kibibytes / requests,
             f"Recall@{NEIGHBORS}": statistics.mean(recalls),
         }
 
     for node in nodes:
         node.restore()
-        search(node)
+        first_pass = search(node, seconds=0)
+        results.add(node.title, labeled("From a cold start", first_pass), once=True)
     for _, node in alternate(nodes, options.rounds):
         results.add(node.title, search(node))
     for node in nodes:
