@@ -141,21 +141,63 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
 #[test]
 #[ignore = "requires permission to mount file systems"]
 fn node_restarts_and_drops_a_table_on_a_full_disk() {
-    restart_and_drop_on_a_full_disk("memtable.flush_size=512KiB");
+    let dir = TempDir::new();
+    let disk = SmallDisk::mount(&dir, 32);
+    restart_and_drop_on_a_full_disk(&disk, &["memtable.flush_size=512KiB"]);
 }
 
 /// The rows are written faster than the disk is checked, and none is flushed.
 #[test]
 #[ignore = "requires permission to mount file systems"]
 fn reserve_covers_a_burst_of_writes_before_a_crash() {
-    restart_and_drop_on_a_full_disk("memtable.flush_size=64MiB");
-}
-
-fn restart_and_drop_on_a_full_disk(flush_size: &str) {
     let dir = TempDir::new();
     let disk = SmallDisk::mount(&dir, 32);
+    restart_and_drop_on_a_full_disk(&disk, &[NO_FLUSH]);
+}
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn reserve_covers_a_burst_with_the_commit_log_on_another_disk() {
+    let (dir, log) = (TempDir::new(), TempDir::new());
+    let disk = SmallDisk::mount(&dir, 32);
+    restart_and_drop_on_a_full_disk(&disk, &[NO_FLUSH, &log_setting(log.path())]);
+}
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn reserve_covers_a_burst_with_the_commit_log_beside_the_data() {
+    let dir = TempDir::new();
+    let disk = SmallDisk::mount(&dir, 32);
+    let log = disk.path().join("log");
+    std::fs::create_dir(&log).unwrap();
+    restart_and_drop_on_a_full_disk(&disk, &[NO_FLUSH, &log_setting(&log)]);
+}
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn full_disk_of_the_commit_log_does_not_use_up_the_reserve() {
+    let (dir, other_dir) = (TempDir::new(), TempDir::new());
+    let other_disk = SmallDisk::mount(&other_dir, 8);
+    assert_eq!(Node::start(dir.path(), &[]).stop().code(), Some(0));
+    let reserved_bytes = || std::fs::metadata(dir.path().join("data/RESERVE")).unwrap().len();
+    let bytes_before = reserved_bytes();
+    // The start fails before it could grow the reserve again.
+    fill_disk(&other_disk.path().join("filler"));
+    let settings = ["commit_log.segment_size=1MiB", &log_setting(other_disk.path())];
+    let (_, errors) = Node::start_failing(dir.path(), &settings);
+    assert!(errors.contains("No space left"), "{errors}");
+    assert_eq!(reserved_bytes(), bytes_before);
+}
+
+const NO_FLUSH: &str = "memtable.flush_size=64MiB";
+
+fn log_setting(dir: &Path) -> String {
+    format!("commit_log.directory={}", dir.display())
+}
+
+fn restart_and_drop_on_a_full_disk(disk: &SmallDisk<'_>, settings: &[&str]) {
     let filler = disk.path().join("filler");
-    let settings = ["commit_log.segment_size=1MiB", flush_size];
+    let settings = [&["commit_log.segment_size=1MiB"], settings].concat();
     let mut node = Node::start(disk.path(), &settings);
     let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
     client.run(

@@ -5,7 +5,8 @@
 //! is repeated. The file grows back as soon as there is free space.
 //!
 //! The reserve also has room to flush the memtables. It stays one commit log segment ahead of them,
-//! and grows with each new segment, so that no burst of writes outruns it.
+//! and grows with each new segment, so that no burst of writes outruns it. That holds wherever the
+//! log is, but the log itself can use the reserve only if they share a file system.
 //!
 //! | Writes | May use |
 //! | --- | --- |
@@ -63,12 +64,17 @@ fn ignore_out_of_space(result: io::Result<()>) -> io::Result<()> {
 enum Purpose {
     Metadata,
     Flush,
+    /// A minimal commit log segment, or another file in the log's directory.
+    Log,
+    /// A commit log segment that is neither minimal nor full.
+    SmallSegment,
 }
 
 /// The reserve of one data directory. All methods block on disk I/O.
 pub struct Reserve {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    log_dir: PathBuf,
     path: PathBuf,
     configured_bytes: u64,
     /// Limits `configured_bytes` on a node that starts small.
@@ -87,6 +93,7 @@ impl Reserve {
         let reserve = Arc::new(Reserve {
             disk: platform.disk.clone(),
             dir: config.data_dir.clone(),
+            log_dir: crate::data_dir::commit_log_dir::path(config),
             path: config.data_dir.join(FILE_NAME),
             configured_bytes: config.disk.reserved_space,
             bytes_max: AtomicU64::new(if config.starts_small { SMALL_BYTES } else { u64::MAX }),
@@ -199,9 +206,16 @@ impl Reserve {
 
     /// Frees up to `bytes`, and returns whether any were left for `purpose`.
     fn release(&self, purpose: Purpose, bytes: u64) -> io::Result<bool> {
+        // Free space that the log does not see is on another file system. The log's is read first,
+        // so that a concurrent write cannot make one file system look like two.
+        if matches!(purpose, Purpose::Log | Purpose::SmallSegment)
+            && self.disk.free_bytes(&self.log_dir)? < self.free_bytes()?
+        {
+            return Ok(false);
+        }
         let floor = match purpose {
-            Purpose::Metadata => 0,
-            Purpose::Flush => self.base_bytes()? / 2,
+            Purpose::Metadata | Purpose::Log => 0,
+            Purpose::Flush | Purpose::SmallSegment => self.base_bytes()? / 2,
         };
         let file = self.disk.open_write(&self.path)?;
         let len = file.len()?;
@@ -240,19 +254,29 @@ impl Reserve {
 
     /// Runs an operation that adds the directory entry `path`.
     fn add_entry(&self, path: &Path, operation: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        if self.is_in_log_dir(path) {
+            return self.run(Purpose::Log, 0, operation);
+        }
         if !path.starts_with(&self.dir) {
             return operation();
         }
         self.run(Purpose::Metadata, 0, operation)
     }
 
+    fn is_in_log_dir(&self, path: &Path) -> bool {
+        path.parent() == Some(&self.log_dir)
+    }
+
     /// Returns why the file at `path` may use the reserve, if it may.
     fn purpose(&self, path: &Path) -> Option<Purpose> {
+        if self.is_in_log_dir(path) {
+            return Some(Purpose::Log);
+        }
         let parent = path.strip_prefix(&self.dir).ok()?.parent()?.to_str()?;
         // The hidden snapshots belong to backups and restores.
         let is_snapshot = parent.starts_with("snapshots/") && !parent.starts_with("snapshots/.")
             || parent == crate::data_dir::snapshots::DEFERRED_DIR_NAME;
-        if is_snapshot || matches!(parent, "" | "metadata" | "engine" | "engine/log") {
+        if is_snapshot || matches!(parent, "" | "metadata" | "engine") {
             return Some(Purpose::Metadata);
         }
         IS_FLUSHING.get().then_some(Purpose::Flush)
@@ -315,7 +339,8 @@ impl Disk for ReservedDisk {
         };
         let to_lock_error =
             |error| LockError { path: path.to_owned(), held_by: None, source: Some(error) };
-        self.0.run(Purpose::Metadata, 0, lock).map_err(to_lock_error)?
+        let purpose = if self.0.is_in_log_dir(path) { Purpose::Log } else { Purpose::Metadata };
+        self.0.run(purpose, 0, lock).map_err(to_lock_error)?
     }
 
     fn make_private(&self, path: &Path) -> io::Result<()> {
@@ -386,7 +411,7 @@ impl File for ReservedFile {
             self.reserve.grow_for_segment(len);
             return Ok(());
         }
-        let purpose = if len > SEGMENT_BYTES_MIN { Purpose::Flush } else { self.purpose };
+        let purpose = if len > SEGMENT_BYTES_MIN { Purpose::SmallSegment } else { self.purpose };
         self.reserve.run(purpose, len, || self.file.allocate(len))
     }
 

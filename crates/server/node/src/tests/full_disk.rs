@@ -118,6 +118,28 @@ fn database_opens_on_a_full_disk_with_its_reserve() {
     assert_eq!(row_count(&fixture.open().unwrap(), "t"), 10);
 }
 
+/// The recovery of a transaction needs a small segment.
+#[test]
+fn only_small_segments_use_the_reserve_wherever_the_log_is() {
+    for dir in [None, Some("/log".into())] {
+        let fixture = Fixture::new();
+        let mut config = Config { data_dir: "/data".into(), ..Config::default() };
+        config.commit_log.directory = dir;
+        config.commit_log.segment_size = 1 << 18;
+        config.disk.reserved_space = 1 << 20;
+        let log_dir = crate::data_dir::commit_log_dir::path(&config);
+        let mut platform = fixture.platform();
+        let reserve = crate::data_dir::reserve::Reserve::install(&mut platform, &config);
+        platform.disk.create_dir_all(&config.data_dir).unwrap();
+        platform.disk.create_dir_all(&log_dir).unwrap();
+        reserve.resize(1 << 20).unwrap();
+        fixture.disk.set_full(true);
+        let segment = platform.disk.create(&log_dir.join("segment")).unwrap();
+        segment.allocate(1 << 18).unwrap_err();
+        segment.allocate(1 << 16).unwrap();
+    }
+}
+
 #[test]
 fn database_without_a_reserve_fails_cleanly_on_a_full_disk() {
     let dir = Path::new(DIR);
