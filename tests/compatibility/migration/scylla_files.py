@@ -7,6 +7,7 @@ dictionaries that are small enough for crates/maintenance/import/fixtures/scylla
 """
 
 import ctypes
+import gzip
 import io
 import json
 import pathlib
@@ -168,6 +169,32 @@ def rewrite(directory, dictionary_bytes=110 << 10, part_bytes=65_534):
     manifest = {"manifest": {"version": "1.0", "scope": "node"}, "sstables": entries}
     (directory / "manifest.json").write_text(json.dumps(manifest))
     rewrite_schema(directory)
+
+
+def upload(snapshots, root, tag):
+    """Adds rewritten snapshot directories to ScyllaDB Manager's `root`, as one node's backup."""
+    node, task = "cluster/c/dc/dc1/node/n", f"task_t_tag_{tag}"
+    index, schema = [], []
+    for snapshot in snapshots:
+        keyspace, (table, version) = snapshot.parents[2].name, snapshot.parents[1].name.split("-")
+        directory = root / "sst" / node / "keyspace" / keyspace / "table" / table / version
+        directory.mkdir(parents=True, exist_ok=True)
+        files = list(snapshot.glob("*-big-*"))
+        for path in files:
+            if (directory / path.name).exists():
+                (directory / path.name).rename(directory / f"{path.name}.{tag}")
+            (directory / path.name).write_bytes(path.read_bytes())
+        names, size = [path.name for path in files], sum(path.stat().st_size for path in files)
+        index.append(dict(keyspace=keyspace, table=table, version=version, files=names, size=size))
+        script = (snapshot / "schema.cql").read_text()
+        kind = "index" if script.startswith("CREATE INDEX") else "table"
+        name = table.removesuffix("_index")
+        schema.append(dict(keyspace=keyspace, type=kind, name=name, cql_stmt=script))
+    schema_path = f"schema/cluster/c/{task}_schema_with_internals.json.gz"
+    manifest = {"version": "v2", "index": index, "schema": f"backup/{schema_path}"}
+    for path, value in {schema_path: schema, f"meta/{node}/{task}_manifest.json.gz": manifest}.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_bytes(gzip.compress(json.dumps(value).encode()))
 
 
 if __name__ == "__main__":

@@ -99,6 +99,40 @@ def test_snapshot_in_the_layout_of_scylladb(node, session, dictionary_bytes, tmp
     assert [name for (name,) in indexes] == ["by_smallint"]
 
 
+def test_one_backup_of_scylladb_manager(node, session, tmp_path):
+    expected = extract(SNAPSHOTS[0], tmp_path / "source")
+    pattern, backup = f"source/*/*/snapshots/{TAG}", tmp_path / "bucket" / "backup"
+    for directory in list(tmp_path.glob(pattern)):
+        scylla_files.rewrite(directory, 200)
+    tags = [f"sm_2026010{day}000000UTC" for day in (1, 2)]
+    scylla_files.upload(tmp_path.glob(pattern), backup, tags[0])
+    for path in tmp_path.glob(f"{pattern}/*-big-*"):
+        path.write_bytes(b"a later SSTable of the same name")
+    scylla_files.upload(tmp_path.glob(pattern), backup, tags[1])
+
+    def error(*arguments):
+        return node.try_command("import", *arguments, "--replication-factor", "2").stderr
+
+    assert f"pass --snapshot with one of: {', '.join(tags)}" in error(backup.parent)
+    (table,) = backup.glob("sst/**/table/altered/*")
+    assert "several backups here" in error(table, "--as", "other.altered")
+    # Neither a link nor `..` hides the layout, even if no file name shows it.
+    scylla_files.upload(tmp_path.glob(pattern), tmp_path / "single", tags[0])
+    (single,) = tmp_path.glob("single/sst/**/table/altered/*")
+    (tmp_path / "link").symlink_to(single)
+    assert "mixes the files" in error(tmp_path / "link", "--as", "other.altered")
+    assert "has no table in" in error(single / ".." / single.name, "--as", "other.altered")
+    data = next(single.glob("*-Data.db"))
+    data.symlink_to(data.rename(tmp_path / "secret"))
+    assert "symbolic link" in error(single)
+
+    output = node.command("import", backup.parent, "--snapshot", tags[0], "--replication-factor", "2")
+    assert "into 9 tables" in output
+    dataset.assert_matches(session, expected)
+    indexes = session.execute(f"SELECT index_name FROM system_schema.indexes WHERE keyspace_name = '{KEYSPACE}'")
+    assert [name for (name,) in indexes] == ["by_smallint"]
+
+
 def test_drops_that_scylladb_omits_come_from_its_system_table(
     source, source_directory, node, session, tmp_path, tmp_path_factory,
 ):

@@ -9,6 +9,8 @@
 //! <keyspace>/<table>-<id>/<name>.sstable/      ScyllaDB: an SSTable that it is writing
 //! <keyspace>/<table>-<id>/pending_delete/      ScyllaDB: lists of SSTables that it is deleting
 //! ```
+//!
+//! [`manager`] reads the layout of ScyllaDB Manager.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -20,9 +22,9 @@ use helenus_platform::open_files::is_descriptor_shortage;
 use serde::Deserialize;
 
 use crate::ImportOptions;
-use crate::error::{ImportError, Result};
-use crate::files;
+use crate::error::{ImportError, Result, rejected};
 use crate::sstable::Descriptor;
+use crate::{files, manager};
 
 const SNAPSHOTS: &str = "snapshots";
 const BACKUPS: &str = "backups";
@@ -33,7 +35,7 @@ const MANIFEST_FILE_NAME: &str = "manifest.json";
 /// The id of a system table is derived from its name.
 pub(crate) const DROPPED_COLUMNS: &str = "dropped_columns-5e7583b5f3f43af19a39b7e1d6f5f11f";
 pub(crate) const SCHEMA_TABLES: &str = "tables-afddfb9dbc1e30688056eed6c302ba09";
-const SYSTEM_KEYSPACES: [&str; 10] = [
+pub(crate) const SYSTEM_KEYSPACES: [&str; 10] = [
     "system",
     "system_accord",
     "system_auth",
@@ -50,6 +52,15 @@ const TABLE_ID_DIGITS: usize = 32;
 /// Maximum depth of a directory below one that the command names.
 const DEPTH_MAX: usize = 16;
 
+/// What an import reads.
+#[derive(Default)]
+pub(crate) struct Sources {
+    pub(crate) tables: Vec<TableDirectory>,
+    /// Each node's SSTables of `system_schema.dropped_columns`, if a backup lists them.
+    pub(crate) dropped_columns: Vec<(PathBuf, Vec<Descriptor>)>,
+    pub(crate) warnings: Vec<String>,
+}
+
 /// A directory with the SSTables or the schema of one table.
 pub(crate) struct TableDirectory {
     pub(crate) path: PathBuf,
@@ -57,8 +68,8 @@ pub(crate) struct TableDirectory {
     pub(crate) name: Option<(String, String)>,
     /// The id in the path. A table that is dropped and created again gets another.
     pub(crate) table_id: Option<String>,
-    /// The contents of `schema.cql`.
-    pub(crate) schema: Option<String>,
+    /// The path and the contents of `schema.cql`, or of its equivalent.
+    pub(crate) schema: Option<(PathBuf, String)>,
     pub(crate) sstables: Vec<Descriptor>,
 }
 
@@ -90,25 +101,37 @@ impl SnapshotManifest {
 }
 
 /// Returns the table directories at or below `options.directories`, ordered by path.
-pub(crate) fn find(disk: &dyn Disk, options: &ImportOptions) -> Result<Vec<TableDirectory>> {
+pub(crate) fn find(disk: &dyn Disk, options: &ImportOptions) -> Result<Sources> {
+    let tag = options.snapshot.as_deref();
     let mut found = SortedMap::new();
+    let mut manager_dirs = Vec::new();
     for root in &options.directories {
-        let tag = options.snapshot.as_deref();
-        let mut search = Search { disk, tag, other_tags: SortedSet::new(), found: Vec::new() };
+        let mut search = Search::new(disk, tag);
         search.visit(Path::new(root), 0)?;
-        if search.found.is_empty() {
+        if search.found.is_empty() && search.manager_dirs.is_empty() {
             return Err(search.nothing_found(root));
         }
         found.extend(search.found.into_iter().map(|dir| (dir.path.clone(), dir)));
+        manager_dirs.extend(search.manager_dirs);
     }
-    Ok(found.into_values().collect())
+    let Some(manager_dir) = manager_dirs.first() else {
+        return Ok(Sources { tables: found.into_values().collect(), ..Sources::default() });
+    };
+    if let Some(other) = found.keys().next() {
+        return rejected(format!(
+            "{} holds backups of ScyllaDB Manager, and {} is not part of them: pass only one of \
+             these directories",
+            manager_dir.display(),
+            other.display()
+        ));
+    }
+    manager::find(disk, &manager_dirs, tag)
 }
 
 /// Returns the SSTables in a directory of a system table, which [`find`] skips.
 pub(crate) fn sstables(disk: &dyn Disk, dir: &Path) -> Result<Vec<Descriptor>> {
     let entries = disk.list(dir).map_err(ImportError::io("list", dir))?;
-    let search = Search { disk, tag: None, other_tags: SortedSet::new(), found: Vec::new() };
-    search.sstables(dir, &entries)
+    Search::new(disk, None).sstables(dir, &entries)
 }
 
 /// Returns the directory of `system_schema.dropped_columns` that belongs with a table's `dir`.
@@ -147,9 +170,16 @@ struct Search<'a> {
     /// The snapshots that were skipped.
     other_tags: SortedSet<String>,
     found: Vec<TableDirectory>,
+    /// The directories whose files only the manifests of ScyllaDB Manager can select.
+    manager_dirs: Vec<PathBuf>,
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    fn new(disk: &'a dyn Disk, tag: Option<&'a str>) -> Self {
+        let other_tags = SortedSet::new();
+        Search { disk, tag, other_tags, found: Vec::new(), manager_dirs: Vec::new() }
+    }
+
     fn visit(&mut self, dir: &Path, depth: usize) -> Result<()> {
         if depth > DEPTH_MAX {
             return Err(ImportError::Rejected(format!(
@@ -157,12 +187,17 @@ impl Search<'_> {
                 dir.display()
             )));
         }
+        if manager::root(self.disk, dir)?.is_some() {
+            self.manager_dirs.push(dir.to_owned());
+            return Ok(());
+        }
         let name = table_name(dir);
         if name.as_ref().is_some_and(|(keyspace, _)| SYSTEM_KEYSPACES.contains(&&**keyspace)) {
             return Ok(());
         }
         let mut entries = self.disk.list(dir).map_err(ImportError::io("list", dir))?;
         entries.retain(|entry| entry.name != LOST_AND_FOUND);
+        manager::check_unlisted(self.disk, dir, &entries)?;
         for entry in entries.iter_mut().filter(|entry| !entry.is_dir) {
             // A listing does not follow symbolic links.
             let path = dir.join(&entry.name);
@@ -191,7 +226,7 @@ impl Search<'_> {
         let path = dir.join(SCHEMA_FILE_NAME);
         let schema =
             files::read_optional(self.disk, &path).map_err(ImportError::io("read", &path))?;
-        let schema = schema.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let schema = schema.map(|bytes| (path, String::from_utf8_lossy(&bytes).into_owned()));
         if !sstables.is_empty() || (schema.is_some() && name.is_some()) {
             let table_id = table_id(dir);
             let path = dir.to_owned();
@@ -278,15 +313,18 @@ fn marks_unfinished_work(dir: &Path, name: &str) -> bool {
     (is_log && name.ends_with(".log")) || name.ends_with("-TOC.txt.tmp")
 }
 
-fn file_name(path: &Path) -> Option<&str> {
+pub(crate) fn file_name(path: &Path) -> Option<&str> {
     path.file_name().and_then(OsStr::to_str)
 }
 
 /// Returns the table in a directory name of the form `<table>-<id>`.
 fn strip_table_id(name: &str) -> Option<&str> {
     let (table, id) = name.rsplit_once('-')?;
-    let is_id = id.len() == TABLE_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_id.then_some(table)
+    is_table_id(id).then_some(table)
+}
+
+pub(crate) fn is_table_id(text: &str) -> bool {
+    text.len() == TABLE_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns the keyspace and table of a table's directory, or of its snapshots or backups.

@@ -33,20 +33,45 @@ type NodeDrops = SortedMap<(String, String), Drops>;
 
 /// Reads each node's drops once.
 #[derive(Default)]
-pub(crate) struct DropCache(SortedMap<PathBuf, NodeDrops>);
+pub(crate) struct DropCache {
+    nodes: SortedMap<PathBuf, NodeDrops>,
+    /// The directories that a backup has listed. They apply to all its tables.
+    listed: Vec<PathBuf>,
+}
 
 impl DropCache {
+    /// Reads the SSTables that a backup lists for each node.
+    pub(crate) fn new(disk: &dyn Disk, listed: Vec<(PathBuf, Vec<Descriptor>)>) -> Result<Self> {
+        let mut cache = DropCache::default();
+        for (dir, sstables) in listed {
+            cache.nodes.insert(dir.clone(), read_node(disk, &dir, sstables)?);
+            cache.listed.push(dir);
+        }
+        Ok(cache)
+    }
+
     /// Returns the drops of the table in `dirs`, or `None` if no node's records are beside them.
-    pub(crate) fn find(&mut self, disk: &dyn Disk, dirs: &[PathBuf]) -> Result<Option<Drops>> {
-        let mut found: Option<Drops> = None;
+    pub(crate) fn find(
+        &mut self,
+        disk: &dyn Disk,
+        name: &(String, String),
+        dirs: &[PathBuf],
+    ) -> Result<Option<Drops>> {
+        let mut records: Vec<_> =
+            self.listed.iter().map(|path| (path.clone(), name.clone())).collect();
         for dir in dirs {
             let Some(name) = discovery::table_name(dir) else { continue };
             let Some(path) = discovery::dropped_columns_dir(disk, dir)? else { continue };
-            if !self.0.contains_key(&path) {
-                self.0.insert(path.clone(), read_node(disk, &path)?);
+            if !self.nodes.contains_key(&path) {
+                let sstables = discovery::sstables(disk, &path)?;
+                self.nodes.insert(path.clone(), read_node(disk, &path, sstables)?);
             }
+            records.push((path, name));
+        }
+        let mut found: Option<Drops> = None;
+        for (path, name) in records {
             let merged = found.get_or_insert_default();
-            let drops = self.0.get(&path).and_then(|node| node.get(&name));
+            let drops = self.nodes.get(&path).and_then(|node| node.get(&name));
             for (column, &dropped_at) in drops.into_iter().flatten() {
                 let latest = merged.entry(column.clone()).or_insert(dropped_at);
                 *latest = dropped_at.max(*latest);
@@ -57,7 +82,7 @@ impl DropCache {
 }
 
 #[expect(clippy::expect_used, reason = "the definition is a constant")]
-fn read_node(disk: &dyn Disk, dir: &Path) -> Result<NodeDrops> {
+fn read_node(disk: &dyn Disk, dir: &Path, sstables: Vec<Descriptor>) -> Result<NodeDrops> {
     let table = parse_table(DEFINITION).expect("the definition is valid");
     let time_column = table.column("dropped_time").expect("the definition has it").id;
     let unreadable = |path: &Path, error: SsTableError| {
@@ -66,7 +91,7 @@ fn read_node(disk: &dyn Disk, dir: &Path) -> Result<NodeDrops> {
     };
     let mut remaining_bytes = BYTES_MAX;
     let mut keyspaces: SortedMap<String, Vec<Partition>> = SortedMap::new();
-    for input in discovery::sstables(disk, dir)? {
+    for input in sstables {
         let partitions = sstable::read(disk, &input, &table, &mut remaining_bytes);
         for partition in partitions.map_err(|error| unreadable(&input.data_path(), error))? {
             keyspaces.entry(text(&partition.header.key.key)).or_default().push(partition);

@@ -45,6 +45,10 @@ impl ImportError {
     }
 }
 
+pub(crate) fn rejected<T>(message: String) -> Result<T> {
+    Err(ImportError::Rejected(message))
+}
+
 /// The reason one SSTable was not converted. The messages follow the name of its `Data.db`.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]

@@ -6,6 +6,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `discovery` | Finds the directories that hold SSTables |
+//! | `manager` | Selects the files of one backup of ScyllaDB Manager |
 //! | `plan`, `definition`, `user_types` | Groups them by table, and reads each table's `schema.cql` |
 //! | `dropped_columns` | Recovers the column drops that ScyllaDB omits from that file |
 //! | [`sstable`] | Reads, verifies and decodes one Cassandra SSTable |
@@ -18,6 +19,7 @@ mod discovery;
 mod dropped_columns;
 mod error;
 mod files;
+mod manager;
 mod output;
 mod plan;
 pub mod sstable;
@@ -46,7 +48,8 @@ use staging::{SNAPSHOT_TAG, Staging};
 pub struct ImportOptions {
     /// Absolute paths of snapshot, table, keyspace or data directories on the node.
     pub directories: Vec<String>,
-    /// The tag of the Cassandra snapshot to read below `directories`, instead of the live files.
+    /// The tag of the Cassandra snapshot to read below `directories`, instead of the live files,
+    /// or of ScyllaDB Manager's backup.
     pub snapshot: Option<String>,
     /// A keyspace or `keyspace.table` to load into, instead of the original one.
     pub rename: Option<String>,

@@ -19,7 +19,7 @@ use crate::ImportOptions;
 use crate::definition::{Script, ScriptKind, placeholder_options};
 use crate::discovery::{self, TableDirectory};
 use crate::dropped_columns::{self, DropCache, Drops};
-use crate::error::{ImportError, Result};
+use crate::error::{ImportError, Result, rejected};
 use crate::sstable::Descriptor;
 use crate::user_types::UserTypes;
 
@@ -44,7 +44,7 @@ pub(crate) struct ImportPlan {
 struct TableDirectories {
     /// The id that the paths give the table, and the first directory that has it.
     table_id: Option<(String, PathBuf)>,
-    /// The scripts, each with its directory.
+    /// The scripts, each with its file.
     scripts: Vec<(PathBuf, Script)>,
     paths: Vec<PathBuf>,
     sstables: Vec<Descriptor>,
@@ -58,21 +58,18 @@ impl TableDirectories {
     }
 }
 
-fn rejected<T>(message: String) -> Result<T> {
-    Err(ImportError::Rejected(message))
-}
-
 impl ImportPlan {
     /// Lists the SSTables and reads the schemas. Blocks on disk I/O.
     pub(crate) fn new(disk: &dyn Disk, schema: &Schema, options: &ImportOptions) -> Result<Self> {
-        let mut plan = ImportPlan { tables: Vec::new(), warnings: Vec::new() };
-        let groups = plan.group(discovery::find(disk, options)?, schema, options)?;
+        let sources = discovery::find(disk, options)?;
+        let mut plan = ImportPlan { tables: Vec::new(), warnings: sources.warnings };
+        let groups = plan.group(sources.tables, schema, options)?;
         if groups.is_empty() {
             let skipped = plan.warnings.join("; ");
             return rejected(format!("{skipped}: pass the directory of the base table"));
         }
         let keyspaces = plan.keyspaces(disk, schema, &groups, options)?;
-        let mut drop_cache = DropCache::default();
+        let mut drop_cache = DropCache::new(disk, sources.dropped_columns)?;
         let mut originals = SortedMap::new();
         for (id, (original, group)) in (FIRST_USER_TABLE_ID..).zip(groups) {
             let (keyspace, name) = target_name(&original, options);
@@ -109,7 +106,7 @@ impl ImportPlan {
                 ));
             }
             if may_omit_drops {
-                if let Some(drops) = drop_cache.find(disk, &group.paths)? {
+                if let Some(drops) = drop_cache.find(disk, &original, &group.paths)? {
                     plan.report_drops(&original, &table, &drops);
                     dropped_columns::apply(disk, drops, &group.sstables, &mut table);
                 } else if !options.no_readded_columns {
@@ -135,6 +132,8 @@ impl ImportPlan {
         let mut groups: SortedMap<Name, TableDirectories> = SortedMap::new();
         let mut indexes = Vec::new();
         for TableDirectory { path, name, table_id, schema, sstables } in dirs {
+            let (script_path, schema) = schema.unzip();
+            let script_path = script_path.unwrap_or_default();
             if let Some((keyspace, table)) = &name
                 && let Some(kind) = internal_table_kind(table, schema.as_deref())
             {
@@ -142,7 +141,7 @@ impl ImportPlan {
                 continue;
             }
             let script = schema.as_deref().map(Script::parse).transpose();
-            let script = script.map_err(|reason| invalid_script(&path, &reason))?;
+            let script = script.map_err(|reason| invalid_script(&script_path, &reason))?;
             let defined = script.as_ref().map(|s| (s.keyspace.clone(), s.table.clone()));
             let Some(name) = defined.or(name).or_else(|| renamed_table(options)) else {
                 return rejected(format!(
@@ -179,8 +178,8 @@ impl ImportPlan {
                     ));
                 }
             }
-            group.paths.push(path.clone());
-            group.scripts.extend(script.map(|script| (path, script)));
+            group.paths.push(path);
+            group.scripts.extend(script.map(|script| (script_path, script)));
             group.sstables.extend(sstables);
         }
         for (name, index) in indexes {
@@ -295,23 +294,23 @@ impl ImportPlan {
         exists: bool,
     ) -> Result<Option<Table>> {
         let mut first: Option<(PathBuf, Table)> = None;
-        for (dir, mut script) in scripts {
+        for (path, mut script) in scripts {
             if exists || first.is_some() {
                 script = script.columns_only();
             }
             let table = script.table(base, &mut self.warnings);
-            let table = table.map_err(|reason| invalid_script(&dir, &reason))?;
+            let table = table.map_err(|reason| invalid_script(&path, &reason))?;
             match &mut first {
-                None => first = Some((dir, table)),
+                None => first = Some((path, table)),
                 Some((_, first_table)) if have_same_columns(first_table, &table) => {
                     add_masks(first_table, &table);
                 }
-                Some((first_dir, _)) => {
+                Some((first_path, _)) => {
                     return rejected(format!(
-                        "the schema.cql files in {} and {} define different columns: take the \
-                         snapshots again, or keep only the newest schema.cql",
-                        first_dir.display(),
-                        dir.display()
+                        "{} and {} define different columns: take the snapshots again, or keep \
+                         only the newest schema.cql",
+                        first_path.display(),
+                        path.display()
                     ));
                 }
             }
@@ -393,10 +392,10 @@ fn check_target(source: &Table, target: &Table) -> Result<()> {
     })
 }
 
-fn invalid_script(dir: &Path, reason: &str) -> ImportError {
+fn invalid_script(path: &Path, reason: &str) -> ImportError {
     ImportError::Rejected(format!(
-        "cannot use {}/schema.cql: {reason}. Edit the file, or create the table or type first",
-        dir.display()
+        "cannot use {}: {reason}. Edit the file, or create the table or type first",
+        path.display()
     ))
 }
 

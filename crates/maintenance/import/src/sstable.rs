@@ -24,6 +24,7 @@ mod scylla;
 mod statistics;
 mod vint;
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use cql_lite::types::CqlType;
@@ -65,9 +66,26 @@ pub struct Descriptor {
     pub name: String,
     /// The size of `Data.db`.
     pub data_bytes: u64,
+    /// The file name of each component, if a backup lists them. Other files then belong to other
+    /// backups.
+    listed_files: Vec<(String, String)>,
 }
 
 impl Descriptor {
+    /// Returns the SSTable whose files in `dir` start with `name`. Its size is 0 until it is set.
+    pub fn new(dir: &Path, name: &str) -> Self {
+        let (dir, name) = (dir.to_owned(), name.to_owned());
+        Descriptor { dir, name, data_bytes: 0, listed_files: Vec::new() }
+    }
+
+    /// Records the file in which a backup keeps `component`.
+    pub(crate) fn add_component(&mut self, component: &str, file_name: &str, bytes: u64) {
+        self.listed_files.push((component.to_owned(), file_name.to_owned()));
+        if component == DATA {
+            self.data_bytes = bytes;
+        }
+    }
+
     /// Returns the SSTable whose data or statistics are in `file_name`, or `None` for another file.
     pub(crate) fn open(
         disk: &dyn Disk,
@@ -75,7 +93,7 @@ impl Descriptor {
         file_name: &str,
     ) -> std::result::Result<Option<Self>, ImportError> {
         let Some((name, DATA | STATISTICS)) = file_name.rsplit_once('-') else { return Ok(None) };
-        let mut sstable = Descriptor { dir: dir.to_owned(), name: name.to_owned(), data_bytes: 0 };
+        let mut sstable = Descriptor::new(dir, name);
         let length = |path: &Path| {
             let length = disk.open_regular(path).and_then(|file| file.len());
             length.map_err(ImportError::io("read", path))
@@ -89,18 +107,41 @@ impl Descriptor {
         Ok(Some(sstable))
     }
 
-    fn path(&self, component: &str) -> PathBuf {
+    /// Fails with `NotFound` if the SSTable's backup does not list the component.
+    fn path(&self, component: &str) -> io::Result<PathBuf> {
+        if self.listed_files.is_empty() {
+            return Ok(self.default_path(component));
+        }
+        let listed = self.listed_files.iter().find(|(name, _)| name == component);
+        let (_, file_name) = listed.ok_or(io::ErrorKind::NotFound)?;
+        Ok(self.dir.join(file_name))
+    }
+
+    fn default_path(&self, component: &str) -> PathBuf {
         self.dir.join(format!("{}-{component}", self.name))
     }
 
+    /// Returns the path by which messages name the SSTable.
     pub(crate) fn data_path(&self) -> PathBuf {
-        self.path(DATA)
+        self.path(DATA).unwrap_or_else(|_| self.default_path(DATA))
+    }
+
+    fn has(&self, disk: &dyn Disk, component: &str) -> io::Result<bool> {
+        self.path(component).map_or(Ok(false), |path| disk.exists(&path))
+    }
+
+    fn read(&self, disk: &dyn Disk, component: &str) -> io::Result<Vec<u8>> {
+        files::read(disk, &self.path(component)?)
+    }
+
+    fn read_optional(&self, disk: &dyn Disk, component: &str) -> io::Result<Option<Vec<u8>>> {
+        self.path(component).map_or(Ok(None), |path| files::read_optional(disk, &path))
     }
 
     /// Returns checksums that tell this SSTable from another of the same name. The conversion
     /// reports a file that cannot be read.
     pub(crate) fn checksums(&self, disk: &dyn Disk) -> [Option<u32>; 2] {
-        let checksum = |name| files::read(disk, &self.path(name)).ok().map(|bytes| crc32(&bytes));
+        let checksum = |name| self.read(disk, name).ok().map(|bytes| crc32(&bytes));
         [DIGEST, STATISTICS].map(checksum)
     }
 
@@ -129,14 +170,14 @@ impl Descriptor {
     /// Returns whether ScyllaDB is known to have written the SSTable. Blocks on disk I/O.
     pub(crate) fn is_from_scylla(&self, disk: &dyn Disk) -> bool {
         matches!(self.name.split_once('-'), Some(("ms" | "mt", _)))
-            || disk.exists(&self.path(SCYLLA)).unwrap_or(false)
+            || self.has(disk, SCYLLA).unwrap_or(false)
     }
 
     /// Returns a warning if `Scylla.db` is malformed. The rows do not depend on that file.
     pub(crate) fn metadata_warning(&self, disk: &dyn Disk) -> Option<String> {
         // The conversion reports a file that cannot be read.
         let is_malformed = matches!(ScyllaMetadata::read(disk, self), Ok(None));
-        let path = self.path(SCYLLA);
+        let path = self.path(SCYLLA).ok()?;
         is_malformed.then(|| {
             format!(
                 "{} is malformed, so its checksums of {STATISTICS} and {COMPRESSION_INFO} were not \
@@ -147,7 +188,7 @@ impl Descriptor {
     }
 
     fn read_statistics(&self, disk: &dyn Disk) -> Result<Vec<u8>> {
-        files::read(disk, &self.path(STATISTICS)).map_err(SsTableError::io(STATISTICS))
+        self.read(disk, STATISTICS).map_err(SsTableError::io(STATISTICS))
     }
 
     fn version(&self, disk: &dyn Disk) -> Result<Version> {

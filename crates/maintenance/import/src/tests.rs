@@ -1,5 +1,6 @@
 //! Tests on SSTables that Cassandra wrote. tests/compatibility/migration compares their rows with Cassandra's.
 
+mod manager;
 mod scylla;
 
 use std::path::{Path, PathBuf};

@@ -62,7 +62,8 @@ pub fn converts(data: &[u8]) -> bool {
         put("CompressionInfo.db", compression);
     }
 
-    let input = Descriptor { dir: dir.to_owned(), name, data_bytes: reader.remaining() as u64 };
+    let mut input = Descriptor::new(dir, &name);
+    input.data_bytes = reader.remaining() as u64;
     let random = &SeededRandom::new(1);
     let destination = Destination { disk: &disk, random, dir, file_bytes: 1024 };
     let Ok(files) = convert(&input, &table, &destination, &Task::detached()) else { return false };

@@ -9,7 +9,6 @@ use super::component::Component;
 use super::compression::CompressionInfo;
 use super::{CHUNK_CHECKSUMS, COMPRESSION_INFO, DATA, DIGEST, Descriptor, Result, Version, vint};
 use crate::error::SsTableError;
-use crate::files;
 
 /// Maximum uncompressed size of a chunk. Cassandra's defaults are 16 and 64 KiB.
 const CHUNK_BYTES_MAX: usize = 128 << 20;
@@ -46,7 +45,7 @@ impl<'a> DataStream<'a> {
         task: &'a Task,
     ) -> Result<DataStream<'a>> {
         let data = Component::open(disk, input, DATA)?;
-        let exists = |name| disk.exists(&input.path(name)).map_err(SsTableError::io(name));
+        let exists = |name| input.has(disk, name).map_err(SsTableError::io(name));
         let (framing, chunk_bytes, unread_bytes) = if exists(COMPRESSION_INFO)? {
             let file = Component::open(disk, input, COMPRESSION_INFO)?;
             let info = CompressionInfo::read(file, version)?;
@@ -63,7 +62,7 @@ impl<'a> DataStream<'a> {
         if !(1..=CHUNK_BYTES_MAX).contains(&chunk_bytes) {
             return Err(SsTableError::corrupt(format!("its chunks have {chunk_bytes} bytes")));
         }
-        let expected_digest = files::read_optional(disk, &input.path(DIGEST));
+        let expected_digest = input.read_optional(disk, DIGEST);
         Ok(DataStream {
             data,
             framing,

@@ -29,7 +29,8 @@ impl Component {
         input: &Descriptor,
         name: &'static str,
     ) -> Result<Component> {
-        let file = disk.open_regular(&input.path(name)).map_err(SsTableError::io(name))?;
+        let path = input.path(name).map_err(SsTableError::io(name))?;
+        let file = disk.open_regular(&path).map_err(SsTableError::io(name))?;
         let length = file.len().map_err(SsTableError::io(name))?;
         Ok(Component { name, file, length, offset: 0, buffer: Vec::new(), start: 0 })
     }

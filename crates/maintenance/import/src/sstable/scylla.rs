@@ -7,7 +7,6 @@ use helenus_platform::disk::Disk;
 use super::component::Component;
 use super::{COMPRESSION_INFO, Descriptor, REWRITE, Result, SCYLLA, STATISTICS};
 use crate::error::SsTableError;
-use crate::files;
 
 const ATTRIBUTES_SECTION: u32 = 3;
 const DIGESTS_SECTION: u32 = 12;
@@ -25,7 +24,7 @@ pub(super) struct ScyllaMetadata {
 impl ScyllaMetadata {
     /// Returns empty metadata if there is no such file, and `None` if it is malformed.
     pub(super) fn read(disk: &dyn Disk, input: &Descriptor) -> Result<Option<ScyllaMetadata>> {
-        match files::read_optional(disk, &input.path(SCYLLA)).map_err(SsTableError::io(SCYLLA))? {
+        match input.read_optional(disk, SCYLLA).map_err(SsTableError::io(SCYLLA))? {
             Some(file) => Ok(ScyllaMetadata::decode(&file)),
             None => Ok(Some(ScyllaMetadata::default())),
         }

@@ -15,14 +15,14 @@ fn component(sstable: &str, name: &str) -> PathBuf {
     file(&format!("{sstable}-{name}"))
 }
 
-fn has_warning(plan: &ImportPlan, text: &str) -> bool {
+pub(super) fn has_warning(plan: &ImportPlan, text: &str) -> bool {
     plan.warnings.iter().any(|warning| warning.contains(text))
 }
 
 /// An uncompressed SSTable with one partition, whose key is an `int` unless `text_key` is set.
 /// All lengths are below 128.
 #[derive(Default)]
-struct SsTable<'a> {
+pub(super) struct SsTable<'a> {
     text_key: Option<&'a str>,
     /// The timestamp of the partition's deletion.
     deleted_at: Option<i64>,
@@ -56,7 +56,7 @@ impl SsTable<'_> {
         bytes
     }
 
-    fn write(&self, setup: &Setup, dir: &Path, generation: usize) {
+    pub(super) fn write(&self, setup: &Setup, dir: &Path, generation: usize) {
         let key = self.text_key.map_or([0, 0, 0, 1].as_slice(), str::as_bytes);
         let mut data = vec![0, key.len() as u8];
         data.put_bytes(key);
@@ -269,7 +269,7 @@ fn drops_snapshot() -> PathBuf {
     format!("/cassandra/system_schema/{}/snapshots/export", discovery::DROPPED_COLUMNS).into()
 }
 
-fn drops_sstable(rows: &[u8]) -> SsTable<'_> {
+pub(super) fn drops_sstable(rows: &[u8]) -> SsTable<'_> {
     SsTable {
         text_key: Some("imported"),
         clustering: &["UTF8Type", "UTF8Type"],
@@ -280,7 +280,7 @@ fn drops_sstable(rows: &[u8]) -> SsTable<'_> {
 }
 
 /// Returns the row that records the drop of column `v`.
-fn drop_row(table: &str, written_at: u8, dropped_at: i64) -> Vec<u8> {
+pub(super) fn drop_row(table: &str, written_at: u8, dropped_at: i64) -> Vec<u8> {
     let mut row = vec![0, 0];
     row.put_bytes_varint(table.as_bytes());
     row.put_bytes(&[1, b'v', 12, 0, 0b10, 0, written_at]);

@@ -60,10 +60,10 @@ impl Command for ImportOptions {
 #[derive(Debug, Args)]
 #[command(after_help = IMPORT_HELP)]
 pub(crate) struct ImportArgs {
-    /// The source's snapshot, table, keyspace or data directories
+    /// The source's snapshot, table, keyspace or data directories, or ScyllaDB Manager's
     #[arg(required = true, value_name = "DIRECTORY")]
     directories: Vec<String>,
-    /// Read this snapshot of each table instead of its live SSTables
+    /// Read this snapshot of each table instead of its live SSTables, or this backup of Manager
     #[arg(long, value_name = "TAG")]
     snapshot: Option<String>,
     /// Load into this keyspace or table instead of the original one
