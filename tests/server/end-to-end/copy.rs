@@ -265,7 +265,8 @@ fn other_formats_are_never_treated_as_csv() {
 #[cfg(not(feature = "parquet"))]
 fn parquet_names_the_missing_feature() {
     let fixture = Fixture::new(TABLE);
-    fixture.expect("COPY k.t TO 'x.parquet'", false, "--features parquet");
+    let remedy = "`cargo install --locked --path . --features parquet`";
+    fixture.expect("COPY k.t TO 'x.parquet'", false, remedy);
     assert!(!fixture.dir.path().join("x.parquet").exists());
 }
 

@@ -62,8 +62,8 @@ pub enum CopyUsageError {
     )]
     MixedFormats { path: PathBuf, names: String },
     #[error(
-        "this build of helenus has no Parquet support; use a released binary, or build one with \
-         `cargo build --release --features parquet`"
+        "this build of helenus has no Parquet support; use CSV or JSON Lines, or run \
+         `cargo install --locked --path . --features parquet` in the Helenus repository"
     )]
     ParquetDisabled,
 }
