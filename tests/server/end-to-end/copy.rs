@@ -262,6 +262,41 @@ fn other_formats_are_never_treated_as_csv() {
 }
 
 #[test]
+fn query_is_exported_in_its_order_across_pages() {
+    let fixture = Fixture::new("(k text, c int, v text, PRIMARY KEY (k, c))");
+    let insert = |c| format!("INSERT INTO k.t (k, c, v) VALUES ('a)', {c}, 'v,{c}');");
+    let inserts: String = (0..25).map(insert).collect();
+    fixture.run(&format!("{inserts} INSERT INTO k.t (k, c) VALUES ('b', 0)"));
+    let read = |name: &str| std::fs::read_to_string(fixture.dir.path().join(name)).unwrap();
+
+    let query = "(SELECT c AS n, v FROM t /* ) */ WHERE k IN ('a)') ORDER BY c DESC -- )\n)";
+    let script = format!("USE k; COPY {query} TO 'x.csv' WITH PAGESIZE = 4 AND HEADER = true");
+    assert!(fixture.run(&script).contains("25 rows exported"));
+    let rows: String = (0..25).rev().map(|c| format!("{c},\"v,{c}\"\n")).collect();
+    assert_eq!(read("x.csv"), format!("n,v\n{rows}"));
+
+    let export = |rest: &str| fixture.run(&format!("USE k; copy {rest}"));
+    let options = "PAGESIZE = 2 AND MAXROWS = 3 AND DELIMITER = '|'";
+    let limited = export(&format!("{query} TO STDOUT WITH {options}"));
+    assert_eq!(limited, "24|v,24\n23|v,23\n22|v,22\n");
+    let count = export("(select max(c) AS c FROM t WHERE k = 'a)') TO STDOUT WITH FORMAT = 'JSON'");
+    assert_eq!(count, "{\"c\": 24}\n");
+    assert_eq!(export("(SELECT * FROM t WHERE k = 'z') TO STDOUT WITH HEADER = true"), "k,c,v\n");
+    let sparse = "(SELECT c FROM t WHERE v = 'v,24' ALLOW FILTERING) TO STDOUT WITH PAGESIZE = 1";
+    assert_eq!(export(sparse), "24\n");
+
+    // A query that fails leaves the earlier file alone.
+    fixture.expect("COPY (SELECT * FROM t) TO 'x.csv'", false, "keyspace");
+    fixture.expect("COPY (SELECT absent FROM k.t) TO 'x.csv'", false, "absent");
+    fixture.expect("COPY (TRUNCATE k.t) TO 'x.csv'", false, "expected SELECT");
+    assert_eq!(read("x.csv"), format!("n,v\n{rows}"));
+    let warned = "COPY (SELECT count(*) FROM k.t) TO 'count.csv'";
+    fixture.expect(warned, true, "Warning: Aggregation query used without partition key");
+    assert_eq!(read("count.csv"), "26\n");
+    fixture.expect("COPY (SELECT c, c FROM k.t) TO 'x.json'", false, "two columns named c");
+}
+
+#[test]
 #[cfg(not(feature = "parquet"))]
 fn parquet_names_the_missing_feature() {
     let fixture = Fixture::new(TABLE);

@@ -66,6 +66,17 @@ def write(columns, name="in.parquet", **options):
     pq.write_table(pa.table(columns), name, **options)
 
 
+def test_query_is_exported_with_its_names_types_and_order(shell):
+    shell.run("CREATE TABLE t (k int, c int, v text, PRIMARY KEY (k, c))")
+    shell.run(";".join(f"INSERT INTO t (k, c, v) VALUES ({c % 2}, {c}, 'v')" for c in range(10)))
+    query = "SELECT CAST(c AS double) AS n, ttl(v) FROM t WHERE k = 1 ORDER BY c DESC"
+    shell.run(f"COPY ({query}) TO 'out.parquet' WITH PAGESIZE = 3 AND MAXROWS = 4")
+    table = pq.read_table("out.parquet")
+    assert table.schema.types == [pa.float64(), pa.int32()]
+    assert table.to_pydict() == {"n": [9, 7, 5, 3], "ttl(v)": [None] * 4}
+    assert "two columns named c" in shell.fail("COPY (SELECT c, c FROM t) TO 'out.parquet'")
+
+
 def fill_all_types(shell):
     columns = ", ".join(f"{name} {ty}" for name, ty in zip(NAMES, VALUES))
     script = ["CREATE TYPE point (x int, tags frozen<set<text>>)"]

@@ -237,6 +237,7 @@ pub(super) fn complete(
     let mut words = tokenize(preceding);
     let mut all_words = tokenize(text.get(statement_start..).unwrap_or_default());
     let in_transaction = enter_transaction(&mut words, &mut all_words);
+    enter_copy_query(&mut words, &mut all_words);
     // The statement that follows EXPLAIN is completed as if it stood alone.
     if words.len() > 1 && words.first().is_some_and(|word| word.upper == "EXPLAIN") {
         words.remove(0);
@@ -312,6 +313,25 @@ fn enter_transaction(words: &mut Vec<Word>, all_words: &mut Vec<Word>) -> bool {
         all_words.truncate(end + 1);
     }
     true
+}
+
+/// If the cursor is in the query of a COPY, removes the words before the query, which is then
+/// completed as if it stood alone. If the cursor is after it, removes the query's words.
+fn enter_copy_query(words: &mut Vec<Word>, all_words: &mut Vec<Word>) {
+    if !words.iter().take(3).map(|word| &word.upper).eq(["COPY", "(", "SELECT"]) {
+        return;
+    }
+    let mut depth = 1;
+    for index in 2..words.len() {
+        depth += usize::from(words[index].upper == "(");
+        depth -= usize::from(words[index].upper == ")");
+        if depth == 0 {
+            words.drain(2..index);
+            return;
+        }
+    }
+    words.drain(..2);
+    all_words.drain(..2.min(all_words.len()));
 }
 
 fn ends_value(word: &Word) -> bool {
@@ -546,8 +566,11 @@ impl CompletionContext<'_> {
     }
 
     fn copy_candidates(&self, last: &str) -> Vec<Candidate> {
+        let is_query = self.words.get(1).is_some_and(|word| word.upper == "(");
         match last {
-            "COPY" => self.tables(),
+            "COPY" => [self.tables(), keywords(["(SELECT"])].concat(),
+            "(" if is_query => keywords(["SELECT"]),
+            ")" if is_query => keywords(["TO"]),
             "(" | "," => self.unlisted_columns(),
             "WITH" | "AND" => with_description(OPTION_NAMES, "option"),
             "TO" | "FROM" => Vec::new(),
@@ -921,6 +944,11 @@ mod tests {
         assert_eq!(candidates_at("INSERT INTO users (id, |"), ["name", "\"Odd\""]);
         assert_eq!(candidates_at("UPDATE users SET na|"), ["name"]);
         assert_eq!(candidates_at("COPY users (i|"), ["id"]);
+        assert_eq!(candidates_at("COPY (|"), ["SELECT"]);
+        assert_eq!(candidates_at("COPY (SELECT na| FROM users) TO 'x'"), ["name"]);
+        assert_eq!(candidates_at("COPY (SELECT max(id) FROM us|"), ["users"]);
+        assert_eq!(candidates_at("COPY (SELECT max(id) FROM users) |"), ["TO"]);
+        assert_eq!(candidates_at("COPY (SELECT id FROM users) TO 'x' WITH HEAD|"), ["HEADER"]);
         assert_eq!(candidates_at("DESC TABLE us|"), ["users"]);
         assert_eq!(candidates_at("CREATE TABLE x (a addr|"), ["address"]);
         assert_eq!(candidates_at("SELECT * FROM users WHERE id = 1 ORD|"), ["ORDER BY"]);

@@ -1,4 +1,4 @@
-//! The COPY command: exports a table to a file, or imports files into a table.
+//! The COPY command: exports a table or a query to a file, or imports files into a table.
 //!
 //! ```text
 //! TO     token ranges -> parallel connections that read and format pages -> one writer
@@ -22,10 +22,10 @@ mod output;
 #[cfg(feature = "parquet")]
 mod parquet;
 mod pattern;
+mod query;
 mod record;
 
 use cql_lite::types::names::maybe_quote;
-#[cfg(feature = "parquet")]
 use cql_lite::wire::{Prepare, Prepared, Request, Response, ResultBody};
 use helenus_client::terminal::errln;
 use helenus_schema::ColumnKind;
@@ -34,7 +34,7 @@ use super::error::ShellError;
 use super::schema::Column;
 use super::session::Session;
 use error::{CopyUsageError, Suggestion};
-use options::CopyCommand;
+use options::{CopyCommand, CopySubject};
 
 /// The table and columns that a COPY operates on.
 #[derive(Debug, Clone)]
@@ -52,10 +52,17 @@ struct CopyTable {
 /// Runs a COPY command.
 pub(super) fn run(session: &mut Session, text: &str) -> Result<(), ShellError> {
     let command = options::parse(text)?;
-    let table = CopyTable::resolve(session, &command)?;
     for warning in &command.warnings {
         errln!("Warning: {warning}");
     }
+    let table = match &command.subject {
+        CopySubject::Query(select) => return query::run(session, &command, select),
+        CopySubject::Table { keyspace, name } => {
+            let keyspace = keyspace.clone().or_else(|| session.keyspace.clone());
+            let keyspace = keyspace.ok_or(CopyUsageError::NoKeyspace)?;
+            CopyTable::resolve(session, &command, keyspace, name.clone())?
+        }
+    };
     if command.is_export {
         export::run(session, &command, &table)
     } else {
@@ -64,12 +71,14 @@ pub(super) fn run(session: &mut Session, text: &str) -> Result<(), ShellError> {
 }
 
 impl CopyTable {
-    fn resolve(session: &mut Session, command: &CopyCommand) -> Result<Self, ShellError> {
-        let keyspace = command.keyspace.clone().or_else(|| session.keyspace.clone());
-        let keyspace = keyspace.ok_or(CopyUsageError::NoKeyspace)?;
+    fn resolve(
+        session: &mut Session,
+        command: &CopyCommand,
+        keyspace: String,
+        name: String,
+    ) -> Result<Self, ShellError> {
         session.invalidate_schema();
         let schema = session.schema()?;
-        let name = command.table.clone();
         let columns = schema.columns(Some(&keyspace), &name).ok_or_else(|| {
             let tables = schema.keyspaces.get(&keyspace).map(|metadata| metadata.tables.keys());
             let suggestion =
@@ -130,7 +139,6 @@ impl CopyTable {
 }
 
 /// Prepares a statement, to learn the types of its columns and bind markers.
-#[cfg(feature = "parquet")]
 fn prepare(session: &mut Session, text: &str) -> Result<Prepared, ShellError> {
     match session.call(&Request::Prepare(Prepare { text, keyspace: None }), false)?.response {
         Response::Result(ResultBody::Prepared(prepared)) => Ok(prepared),

@@ -193,12 +193,21 @@ impl Session {
         request: &Request<'_>,
         tracing: bool,
     ) -> Result<ResponseBody, ShellError> {
+        self.call_within(request, tracing, self.settings.request_timeout)
+    }
+
+    /// Like [`Session::call`], with another timeout than the session's.
+    pub(super) fn call_within(
+        &mut self,
+        request: &Request<'_>,
+        tracing: bool,
+        timeout: Duration,
+    ) -> Result<ResponseBody, ShellError> {
         self.connect()?;
         let Some(connection) = self.connection.as_mut() else {
             debug_assert!(false, "`connect` has succeeded");
             return Err(ShellError::Interrupted);
         };
-        let timeout = self.settings.request_timeout;
         let response_future = connection.call(request, tracing);
         let interruptible_response =
             interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, response_future);

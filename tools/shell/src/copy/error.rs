@@ -45,6 +45,8 @@ pub enum CopyUsageError {
     UnknownTable { keyspace: String, table: String, suggestion: Suggestion },
     #[error("{table} has no column {column}{suggestion}")]
     UnknownColumn { table: String, column: String, suggestion: Suggestion },
+    #[error("the query has two columns named {0}; rename one with AS")]
+    DuplicateColumn(String),
     #[error("Primary key column '{0}' missing or skipped")]
     MissingKeyColumn(String),
     #[error("counters cannot expire; remove the TTL option")]
@@ -90,6 +92,8 @@ pub enum CopySyntaxError {
     ParquetStream,
     #[error("Parquet has its own compression; use a file that is not compressed with gzip")]
     ParquetWithGzip,
+    #[error("{0} does not apply to a query; select the rows and columns in the SELECT")]
+    NotForQuery(String),
     #[error("BEGINTOKEN must not be greater than ENDTOKEN")]
     InvertedTokens,
     #[error("DELIMITER must differ from QUOTE and ESCAPE")]
@@ -141,6 +145,8 @@ pub enum CopyError {
     UnknownConstraints(String),
     #[error("page request timed out after {} s; use PAGETIMEOUT to increase the limit", .0.as_secs())]
     PageTimeout(Duration),
+    #[error("the table was altered during the export; repeat the command")]
+    ColumnsChanged,
     #[error("export made no progress for 24 hours")]
     Stalled,
     #[error("{name}: {cause}")]

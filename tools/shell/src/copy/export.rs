@@ -5,9 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 
 use cql_lite::types::text::json::to_json_with_nan;
-use cql_lite::wire::{QueryOptions, Rows};
+use cql_lite::wire::{ColumnSpec, QueryOptions, Rows};
 use helenus_client::terminal::Progress;
 use helenus_client::{Pool, PoolError, RangeScanner, TokenRange};
 use helenus_platform::backoff::Backoff;
@@ -30,8 +31,8 @@ const RANGES_PER_CONNECTION: usize = 8;
 /// Capacity of the queue of formatted pages.
 const PAGE_QUEUE_CAPACITY: usize = 16;
 
-/// A message from a worker to the writer.
-enum WorkerEvent {
+/// A message to the writer.
+pub(super) enum ExportEvent {
     /// A row count and the formatted rows.
     Rows(u64, Vec<u8>),
     /// A token range has been exported.
@@ -57,38 +58,49 @@ pub(super) fn run(
 ) -> Result<(), ShellError> {
     let mut table = table.clone();
     table.selected.retain(|name| !command.options.skip_columns.contains(name));
+    let columns = super::prepare(session, &select_all(&table))?.columns.unwrap_or_default();
+    let (mut events, ranges) = spawn_workers(session, &table, &command.options);
+    let mut next = |session: &mut Session| next_event(session, &mut events);
+    write(session, command, &columns, Some(ranges as u64), &mut next)
+}
+
+/// Writes the rows that `next_event` returns to the command's destination.
+pub(super) fn write(
+    session: &mut Session,
+    command: &CopyCommand,
+    columns: &[ColumnSpec],
+    total_ranges: Option<u64>,
+    next_event: &mut dyn FnMut(&mut Session) -> Result<Option<ExportEvent>, ShellError>,
+) -> Result<(), ShellError> {
     let options = &command.options;
     let path = command.file.as_deref().map(expand_home);
-    let (mut events, ranges) = spawn_workers(session, &table, options);
     // An export that cannot read the table must not replace an earlier file.
-    let mut event = next_event(session, &mut events)?;
-    if let Some(WorkerEvent::Failed(failure)) = event {
+    let mut event = next_event(session)?;
+    if let Some(ExportEvent::Failed(failure)) = event {
         return Err(failure);
     }
-    let mut out = open_output(session, &table, options, path.as_deref())?;
+    let mut out = open_output(columns, options, path.as_deref())?;
     let show_progress = path.is_some() && std::io::stderr().is_terminal();
-    let total_ranges = Some(ranges as u64);
     let mut progress =
         Progress::new(show_progress, total_ranges, session.now(), options.report_interval);
     let mut rows = 0;
     let mut ranges_done = 0;
     while let Some(current) = event.take() {
         match current {
-            WorkerEvent::Rows(count, mut records) => {
+            ExportEvent::Rows(count, mut records) => {
                 let remaining = options.rows_max - rows;
                 if count > remaining {
-                    let columns = table.selected.len();
-                    records.truncate(records_length(&records, remaining, columns, options));
+                    records.truncate(records_length(&records, remaining, columns.len(), options));
                 }
                 out.write(&records, count.min(remaining))?;
                 rows += count.min(remaining);
             }
-            WorkerEvent::RangeDone => ranges_done += 1,
-            WorkerEvent::Failed(failure) => return Err(failure),
+            ExportEvent::RangeDone => ranges_done += 1,
+            ExportEvent::Failed(failure) => return Err(failure),
         }
         progress.update(session.now(), rows, ranges_done);
         if rows < options.rows_max {
-            event = next_event(session, &mut events)?;
+            event = next_event(session)?;
         }
     }
     out.finish()?;
@@ -100,24 +112,21 @@ pub(super) fn run(
 }
 
 /// Opens the destination, and writes the header if there is one.
-#[cfg_attr(not(feature = "parquet"), expect(unused_variables, reason = "Parquet uses the session"))]
 fn open_output(
-    session: &mut Session,
-    table: &CopyTable,
+    columns: &[ColumnSpec],
     options: &CopyOptions,
     path: Option<&Path>,
 ) -> Result<Box<dyn Output>, ShellError> {
     #[cfg(feature = "parquet")]
     if let (Format::Parquet, Some(path)) = (options.format, path) {
-        let columns = super::prepare(session, &select_all(table))?.columns.unwrap_or_default();
         let file = super::output::create_file(path)?;
         let name = path.display().to_string();
-        return Ok(Box::new(super::parquet::ParquetWriter::new(&name, file, &columns)?));
+        return Ok(Box::new(super::parquet::ParquetWriter::new(&name, file, columns)?));
     }
     let mut out = TextOutput::open(path)?;
     if options.header && options.is_csv() {
         let mut line = String::new();
-        options.dialect.write_record(&mut line, table.selected.iter().map(String::as_str));
+        options.dialect.write_record(&mut line, columns.iter().map(|column| column.name.as_str()));
         out.write(line.as_bytes(), 1)?;
     }
     Ok(Box::new(out))
@@ -130,13 +139,13 @@ fn select_all(table: &CopyTable) -> String {
 /// Waits for the next worker event. Ctrl-C aborts the export.
 fn next_event(
     session: &mut Session,
-    events: &mut Receiver<WorkerEvent>,
-) -> Result<Option<WorkerEvent>, ShellError> {
+    events: &mut Receiver<ExportEvent>,
+) -> Result<Option<ExportEvent>, ShellError> {
     if let Poll::Ready(event) = events.try_recv() {
         return Ok(event);
     }
     let runtime = session.runtime.clone();
-    let stall_timeout = std::time::Duration::from_secs(86_400);
+    let stall_timeout = Duration::from_secs(86_400);
     let receive =
         interruptible(runtime.as_ref(), &mut session.interrupts, stall_timeout, events.recv());
     runtime.block_on(receive)?.ok_or(CopyError::Stalled.into())
@@ -164,7 +173,7 @@ fn spawn_workers(
     session: &Session,
     table: &CopyTable,
     options: &CopyOptions,
-) -> (Receiver<WorkerEvent>, usize) {
+) -> (Receiver<ExportEvent>, usize) {
     let base_query = select_all(table);
     let key = table.partition_key();
     // Virtual tables have no token ranges.
@@ -192,7 +201,7 @@ fn spawn_workers(
         let work = async move {
             if let Err(failure) = run_worker(&plan, &sender).await {
                 // The receiver is gone if the export has already ended.
-                drop(sender.send(WorkerEvent::Failed(failure)).await);
+                drop(sender.send(ExportEvent::Failed(failure)).await);
             }
         };
         session.runtime.spawn_worker("copy", Box::pin(work));
@@ -200,24 +209,24 @@ fn spawn_workers(
     (events, plan.ranges.len())
 }
 
-async fn run_worker(plan: &ExportPlan, out: &Sender<WorkerEvent>) -> Result<(), ShellError> {
+async fn run_worker(plan: &ExportPlan, out: &Sender<ExportEvent>) -> Result<(), ShellError> {
     while let Some(range) = plan.ranges.get(plan.next_range.fetch_add(1, Ordering::Relaxed)) {
         let mut scanner = RangeScanner::new(&plan.select, *range);
         while let Some(rows) = next_page(plan, &mut scanner).await? {
-            let records = format_rows(plan, &rows)?;
-            if out.send(WorkerEvent::Rows(rows.len() as u64, records)).await.is_err() {
+            let records = format_rows(&plan.options, &rows)?;
+            if out.send(ExportEvent::Rows(rows.len() as u64, records)).await.is_err() {
                 return Ok(());
             }
         }
-        if out.send(WorkerEvent::RangeDone).await.is_err() {
+        if out.send(ExportEvent::RangeDone).await.is_err() {
             return Ok(());
         }
     }
     Ok(())
 }
 
-fn format_rows(plan: &ExportPlan, rows: &Rows) -> Result<Vec<u8>, ShellError> {
-    if plan.options.format == Format::Parquet {
+pub(super) fn format_rows(options: &CopyOptions, rows: &Rows) -> Result<Vec<u8>, ShellError> {
+    if options.format == Format::Parquet {
         let mut records = Vec::new();
         for row in rows.iter() {
             record::write(&mut records, row.into_iter());
@@ -227,11 +236,11 @@ fn format_rows(plan: &ExportPlan, rows: &Rows) -> Result<Vec<u8>, ShellError> {
     let columns = rows.metadata.columns.as_deref().unwrap_or_default();
     let mut text = String::new();
     for row in rows.iter() {
-        if plan.options.is_json() {
+        if options.is_json() {
             json_line(&mut text, columns, &row, to_json_with_nan)?;
         } else {
             let cells = columns.iter().map(|column| &column.ty).zip(row);
-            plan.options.dialect.write_row(&mut text, cells, &plan.options.style);
+            options.dialect.write_row(&mut text, cells, &options.style);
         }
     }
     Ok(text.into_bytes())
@@ -249,13 +258,26 @@ async fn next_page(
             Err(PoolError::RequestTimeout(_, limit)) => CopyError::PageTimeout(limit).into(),
             Err(error) => error.into(),
         };
-        let is_permanent = matches!(&failure, ShellError::Server(error) if is_client_error(error));
-        let delay = backoff.next_delay();
-        if is_permanent || backoff.failures() >= plan.options.attempts_max {
-            return Err(failure);
-        }
+        let delay = retry_delay(failure, &mut backoff, &plan.options)?;
         plan.pool.runtime().sleep(delay).await;
     }
+}
+
+/// Returns the time until a page is requested again, or `failure` if it ends the export.
+pub(super) fn retry_delay(
+    failure: ShellError,
+    backoff: &mut Backoff,
+    options: &CopyOptions,
+) -> Result<Duration, ShellError> {
+    let is_permanent = match &failure {
+        ShellError::Server(error) => is_client_error(error),
+        other => matches!(other, ShellError::Interrupted),
+    };
+    let delay = backoff.next_delay();
+    if is_permanent || backoff.failures() >= options.attempts_max {
+        return Err(failure);
+    }
+    Ok(delay)
 }
 
 #[cfg(test)]

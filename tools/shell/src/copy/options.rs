@@ -50,6 +50,8 @@ pub(crate) const OPTION_NAMES: [&str; 33] = [
 ];
 
 const EXPORT_ONLY_OPTIONS: [&str; 2] = ["BEGINTOKEN", "ENDTOKEN"];
+/// Options that select rows or columns, as a query does itself.
+const TABLE_ONLY_OPTIONS: [&str; 3] = ["BEGINTOKEN", "ENDTOKEN", "SKIPCOLS"];
 const IMPORT_ONLY_OPTIONS: [&str; 3] = ["INGESTRATE", "SKIPROWS", "TTL"];
 /// Options that describe how values are written as text.
 const TEXT_OPTIONS: [&str; 11] = [
@@ -66,11 +68,21 @@ const TEXT_OPTIONS: [&str; 11] = [
     "THOUSANDSSEP",
 ];
 
+/// What a COPY command copies.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum CopySubject {
+    Table {
+        keyspace: Option<String>,
+        name: String,
+    },
+    /// The text of a SELECT, which can only be exported.
+    Query(String),
+}
+
 /// A parsed COPY command.
 #[derive(Debug)]
 pub(super) struct CopyCommand {
-    pub(super) keyspace: Option<String>,
-    pub(super) table: String,
+    pub(super) subject: CopySubject,
     /// The listed columns; empty means all columns.
     pub(super) columns: Vec<String>,
     pub(super) is_export: bool,
@@ -145,14 +157,10 @@ impl Default for CopyOptions {
 pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
     let mut parser = CopyParser { text, lexer: Lexer::new(text) };
     parser.next_token();
-    let first = parser.name("table name")?;
-    let (keyspace, table) = if parser.eat_symbol(Symbol::Dot) {
-        (Some(first), parser.name("table name")?)
-    } else {
-        (None, first)
-    };
+    let subject = parser.subject()?;
+    let is_query = matches!(subject, CopySubject::Query(_));
     let mut columns = Vec::new();
-    if parser.eat_symbol(Symbol::OpenParen) {
+    if !is_query && parser.eat_symbol(Symbol::OpenParen) {
         loop {
             columns.push(parser.name("column name")?);
             if !parser.eat_symbol(Symbol::Comma) {
@@ -165,6 +173,7 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
     }
     let is_export = match parser.word().as_str() {
         "TO" => true,
+        _ if is_query => return Err(usage(CopySyntaxError::Expected("TO after the query"))),
         "FROM" => false,
         _ => return Err(usage(CopySyntaxError::Expected("TO or FROM after the table name"))),
     };
@@ -197,7 +206,12 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
     }
     let mut warnings = Vec::new();
     for name in &names {
-        if is_export && IMPORT_ONLY_OPTIONS.contains(&name.as_str()) {
+        if is_query && TABLE_ONLY_OPTIONS.contains(&name.as_str()) {
+            return Err(usage(CopySyntaxError::NotForQuery(name.clone())));
+        }
+        if is_query && name == "NUMPROCESSES" {
+            warnings.push(format!("{name} has no effect on a query"));
+        } else if is_export && IMPORT_ONLY_OPTIONS.contains(&name.as_str()) {
             warnings.push(format!("{name} has no effect on COPY TO"));
         } else if !is_export && EXPORT_ONLY_OPTIONS.contains(&name.as_str()) {
             warnings.push(format!("{name} has no effect on COPY FROM"));
@@ -205,16 +219,7 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
             warnings.push(format!("{name} has no effect on Parquet files"));
         }
     }
-    Ok(CopyCommand {
-        keyspace,
-        table,
-        columns,
-        is_export,
-        file,
-        options,
-        has_explicit_format,
-        warnings,
-    })
+    Ok(CopyCommand { subject, columns, is_export, file, options, has_explicit_format, warnings })
 }
 
 fn check_parquet_file(file: Option<&str>) -> Result<(), ShellError> {
@@ -265,6 +270,37 @@ impl CopyParser<'_> {
             }
             _ => Err(usage(CopySyntaxError::Missing(description))),
         }
+    }
+
+    fn subject(&mut self) -> Result<CopySubject, ShellError> {
+        if self.eat_symbol(Symbol::OpenParen) {
+            return Ok(CopySubject::Query(self.query()?));
+        }
+        let first = self.name("table name")?;
+        if !self.eat_symbol(Symbol::Dot) {
+            return Ok(CopySubject::Table { keyspace: None, name: first });
+        }
+        Ok(CopySubject::Table { keyspace: Some(first), name: self.name("table name")? })
+    }
+
+    /// Returns the SELECT after an opening parenthesis, and consumes the closing one.
+    fn query(&mut self) -> Result<String, ShellError> {
+        let start = self.lexer.offset();
+        // Another statement could write, and would be repeated after a timeout.
+        if self.word() != "SELECT" {
+            return Err(usage(CopySyntaxError::Expected("SELECT after '('")));
+        }
+        let mut depth = 1;
+        let mut end = start;
+        while depth > 0 {
+            end = self.lexer.offset();
+            let Some((kind, _)) = self.next_token() else {
+                return Err(usage(CopySyntaxError::Expected("')' after the query")));
+            };
+            depth += usize::from(kind == Symbol::OpenParen.into());
+            depth -= usize::from(kind == Symbol::CloseParen.into());
+        }
+        Ok(self.text.get(start..end).unwrap_or_default().to_owned())
     }
 
     /// Parses the WITH clause into `options`, and returns the names that it specifies.
@@ -447,7 +483,8 @@ mod tests {
         let text = "COPY ks.\"T\" (a, \"B\") TO '/x/y.csv' WITH HEADER = true AND delimiter='|' AND \
                     MAXROWS = -1 AND NULL = 'nil' AND DATETIMEFORMAT = '%Y' AND PAGESIZE = 100";
         let command = parse(text).unwrap();
-        assert_eq!((command.keyspace.as_deref(), command.table.as_str()), (Some("ks"), "T"));
+        let table = CopySubject::Table { keyspace: Some("ks".to_owned()), name: "T".to_owned() };
+        assert_eq!(command.subject, table);
         assert_eq!(
             (command.columns.as_slice(), command.is_export),
             (&["a".to_owned(), "B".to_owned()][..], true)
@@ -463,6 +500,11 @@ mod tests {
     fn invalid_options_report_hints() {
         for (text, hint) in [
             ("COPY t", "TO or FROM"),
+            ("COPY (SELECT f(a) FROM t TO 'x'", "')' after the query"),
+            ("COPY (SELECT a FROM t) FROM 'x'", "TO after the query"),
+            ("COPY (SELECT a FROM t) (a) TO 'x'", "TO after the query"),
+            ("COPY (SELECT a FROM t) TO 'x' WITH SKIPCOLS = 'a'", "does not apply to a query"),
+            ("COPY (SELECT a FROM t) TO 'x' WITH ENDTOKEN = 5", "does not apply to a query"),
             ("COPY t TO x", "single quotes"),
             ("COPY t TO 'x' WITH HEADR = true", "did you mean HEADER?"),
             ("COPY t TO 'x' WITH HEADER = maybe", "neither true nor false"),

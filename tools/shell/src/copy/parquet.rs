@@ -58,7 +58,7 @@ pub enum FileError {
     OutOfRange { value: String, ty: CqlType },
     #[error("null is not allowed inside a collection or duration")]
     NullElement,
-    #[error("Parquet cannot represent a zero-length {0}; use JSON Lines, or SKIPCOLS")]
+    #[error("Parquet cannot represent a zero-length {0}; use JSON Lines, or omit the column")]
     EmptyValue(CqlType),
     #[error(transparent)]
     Value(#[from] ValueError),

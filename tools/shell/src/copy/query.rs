@@ -1,0 +1,93 @@
+//! `COPY (SELECT …) TO`: reads the pages of one query in order.
+//!
+//! The session's own connection runs the query, so it has the keyspace of the last `USE`.
+
+use cql_lite::wire::{
+    ColumnSpec, Query, QueryOptions, Request, Response, ResponseBody, ResultBody,
+};
+use helenus_client::terminal::{errln, printable};
+use helenus_platform::backoff::Backoff;
+use helenus_platform::runtime::Runtime;
+
+use super::error::{CopyError, CopyUsageError};
+use super::export::{self, ExportEvent};
+use super::options::{CopyCommand, CopyOptions};
+use crate::error::ShellError;
+use crate::session::Session;
+
+struct Pages<'a> {
+    select: &'a str,
+    columns: &'a [ColumnSpec],
+    options: &'a CopyOptions,
+    paging_state: Option<Vec<u8>>,
+    is_exhausted: bool,
+    /// The warnings that were printed. Every page may repeat them.
+    warnings: Vec<String>,
+}
+
+/// Exports the result of `select` to the command's destination.
+pub(super) fn run(
+    session: &mut Session,
+    command: &CopyCommand,
+    select: &str,
+) -> Result<(), ShellError> {
+    let options = &command.options;
+    let columns = super::prepare(session, select)?.columns.unwrap_or_default();
+    for (index, column) in columns.iter().enumerate() {
+        // Readers of the other formats would keep only one of the values.
+        if !options.is_csv() && columns[..index].iter().any(|other| other.name == column.name) {
+            return Err(CopyUsageError::DuplicateColumn(column.name.clone()).into());
+        }
+    }
+    let mut pages = Pages {
+        select,
+        columns: &columns,
+        options,
+        paging_state: None,
+        is_exhausted: false,
+        warnings: Vec::new(),
+    };
+    export::write(session, command, &columns, None, &mut |session| pages.next(session))
+}
+
+impl Pages<'_> {
+    fn next(&mut self, session: &mut Session) -> Result<Option<ExportEvent>, ShellError> {
+        if self.is_exhausted {
+            return Ok(None);
+        }
+        let body = self.fetch(session)?;
+        for warning in body.warnings {
+            if !self.warnings.contains(&warning) {
+                errln!("Warning: {}", printable(&warning));
+                self.warnings.push(warning);
+            }
+        }
+        let mut rows = match body.response {
+            Response::Result(ResultBody::Rows(rows)) => rows,
+            other => return Err(ShellError::unexpected(&other)),
+        };
+        if rows.metadata.columns.as_deref() != Some(self.columns) {
+            return Err(CopyError::ColumnsChanged.into());
+        }
+        self.paging_state = rows.metadata.paging_state.take();
+        self.is_exhausted = self.paging_state.is_none();
+        let records = export::format_rows(self.options, &rows)?;
+        Ok(Some(ExportEvent::Rows(rows.len() as u64, records)))
+    }
+
+    fn fetch(&self, session: &mut Session) -> Result<ResponseBody, ShellError> {
+        let page_size = Some(self.options.page_size);
+        let options = QueryOptions { page_size, ..session.options(self.paging_state.as_deref()) };
+        let request = Request::Query(Query { text: self.select, options });
+        let mut backoff = Backoff::default();
+        loop {
+            let failure = match session.call_within(&request, false, self.options.page_timeout) {
+                Ok(body) => return Ok(body),
+                Err(ShellError::RequestTimeout(limit)) => CopyError::PageTimeout(limit).into(),
+                Err(error) => error,
+            };
+            let delay = export::retry_delay(failure, &mut backoff, self.options)?;
+            session.runtime.block_on(async { session.runtime.sleep(delay).await });
+        }
+    }
+}
