@@ -48,11 +48,14 @@ pub(super) struct ServeOptions {
     /// Native protocol port [default: 9042]
     #[arg(long, value_name = "N")]
     cql_port: Option<String>,
+    /// The CQL that clients may send: helenus, cassandra-5 or scylladb [default: helenus]
+    #[arg(long, value_name = "NAME")]
+    dialect: Option<String>,
     /// Override a configuration key, for example commit_log.sync_period=10s
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// Run a node for tests: keep the data in memory, listen on free ports, print them as JSON, and
-    /// exit with the parent process. Ignores configuration in environment variables
+    /// exit with the parent process. Ignores configuration variables other than HELENUS_CQL_DIALECT
     #[arg(long)]
     pub(super) ephemeral: bool,
 }
@@ -79,16 +82,18 @@ impl ServeOptions {
         {
             warnings.push(format!("ignoring environment variable RUST_LOG: {error}"));
         }
-        // The environment of a test describes other nodes, such as those of the application.
-        if !self.ephemeral {
-            warnings.extend(keys.set_environment(variables)?);
-        }
+        // The environment of a test describes other nodes, such as those of the application. But
+        // without its dialect, a test could pass wrongly.
+        let applies =
+            |(name, _): &(String, String)| !self.ephemeral || name == "HELENUS_CQL_DIALECT";
+        warnings.extend(keys.set_environment(variables.filter(applies))?);
         for option in &self.set {
             keys.set_option(option)?;
         }
         for (option, key, value) in [
             ("--listen", "listen.address", &self.listen),
             ("--cql-port", "listen.native_transport_port", &self.cql_port),
+            ("--dialect", "cql.dialect", &self.dialect),
         ] {
             if let Some(value) = value {
                 keys.set_from(option.to_owned(), key, value)?;

@@ -26,6 +26,8 @@ pub struct SessionBuilder {
     pub(crate) keyspace: Option<String>,
     #[cfg(feature = "embedded")]
     config: helenus_node::config::Config,
+    #[cfg(feature = "embedded")]
+    dialect: Option<crate::Dialect>,
     #[cfg(feature = "cluster")]
     user: Option<crate::cluster::Credentials>,
     #[cfg(feature = "tls")]
@@ -66,6 +68,28 @@ impl SessionBuilder {
         self
     }
 
+    /// Sets the embedded node's `cql.dialect`, whatever its [configuration](Self::config) says.
+    ///
+    /// ```
+    /// # helenus_driver::wait(async {
+    /// use helenus_driver::{Dialect, Session};
+    ///
+    /// let session = Session::builder().dialect(Dialect::Cassandra5).memory().await?;
+    /// assert!(session.query("SELECT now()", ()).await.is_err());
+    /// # helenus_driver::Result::Ok(()) }).unwrap();
+    /// ```
+    #[must_use]
+    pub fn dialect(mut self, dialect: crate::Dialect) -> Self {
+        self.dialect = Some(dialect);
+        self
+    }
+
+    fn node_config(&self) -> helenus_node::config::Config {
+        let mut config = self.config.clone();
+        config.cql.dialect = self.dialect.unwrap_or(config.cql.dialect);
+        config
+    }
+
     /// Opens the data directory `dir`. See [`Session::open`].
     ///
     /// # Errors
@@ -73,7 +97,7 @@ impl SessionBuilder {
     /// Fails like [`Session::open`], or if the default keyspace does not exist.
     pub async fn open(self, dir: impl AsRef<std::path::Path>) -> Result<Session> {
         let data_dir = dir.as_ref().to_path_buf();
-        let config = helenus_node::config::Config { data_dir, ..self.config.clone() };
+        let config = helenus_node::config::Config { data_dir, ..self.node_config() };
         let embedded = crate::embedded::open(config).await?;
         let session = Session::embedded(embedded, self.options);
         self.apply_keyspace(session).await
@@ -85,7 +109,7 @@ impl SessionBuilder {
     ///
     /// Fails like [`Session::memory`], or if the default keyspace does not exist.
     pub async fn memory(self) -> Result<Session> {
-        let embedded = crate::embedded::open_memory(self.config.clone())?;
+        let embedded = crate::embedded::open_memory(self.node_config())?;
         let session = Session::embedded(embedded, self.options);
         self.apply_keyspace(session).await
     }

@@ -193,7 +193,7 @@ pub use value::MaybeUnset;
 
 pub use helenus_derive::{DeserializeRow, DeserializeValue, SerializeRow, SerializeValue};
 #[cfg(feature = "embedded")]
-pub use helenus_node::config::{Config, DurabilityMode};
+pub use helenus_node::config::{Config, Dialect, DurabilityMode};
 pub use uuid::Uuid;
 
 #[doc(hidden)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -12,6 +13,18 @@ from . import Server, Settings, start
 
 if TYPE_CHECKING:
     from cassandra.cluster import Session
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    description = "the CQL that Helenus accepts: helenus, cassandra-5 or scylladb"
+    parser.addoption("--helenus-dialect", metavar="NAME", help=description)
+    parser.addini("helenus_dialect", description)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    # The variable also reaches the nodes that a test starts by itself.
+    if dialect := config.getoption("helenus_dialect") or config.getini("helenus_dialect"):
+        os.environ["HELENUS_CQL_DIALECT"] = dialect
 
 
 @pytest.fixture

@@ -405,6 +405,21 @@ pub(crate) const EXTENDED: &[Step] = &[
         ],
     },
     Step {
+        name: "dialect",
+        summary: "The dialect cassandra-5: 50,000 statements, the drivers and the applications",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &[
+            "differential=\"tests/compatibility/conformance/run differential --seed $(date +%s)\"",
+            "STRICT=1 $differential --statements 50000",
+            "export HELENUS_CQL_DIALECT=cassandra-5",
+            // These test extensions.
+            "others='not test_transactions and not test_upgrade and not test_aggregates'",
+            "tests/run drivers target/release/helenus -k \"$others\"",
+            "tests/run applications target/release/helenus -k \"$others\"",
+        ],
+    },
+    Step {
         name: "upgrade",
         summary: "A rolling upgrade from the previous release, built from its commit",
         needs: &["packages", "build"],

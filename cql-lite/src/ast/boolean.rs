@@ -66,11 +66,11 @@ impl<T> BooleanExpression<T> {
     /// # Errors
     ///
     /// Returns the first error of `convert`.
-    pub fn try_flat_map<U, E>(
-        &self,
-        convert: &mut impl FnMut(&T) -> Result<Vec<U>, E>,
+    pub fn try_flat_map<'a, U, E>(
+        &'a self,
+        convert: &mut impl FnMut(&'a T) -> Result<Vec<U>, E>,
     ) -> Result<BooleanExpression<U>, E> {
-        let mut convert_all = |operands: &[Self]| -> Result<Vec<_>, E> {
+        let mut convert_all = |operands: &'a [Self]| -> Result<Vec<_>, E> {
             operands.iter().map(|operand| operand.try_flat_map(convert)).collect()
         };
         Ok(match self {

@@ -21,7 +21,7 @@ pub enum Relation {
         /// The position of `expr`.
         position: Position,
     },
-    /// `a OR b`, only in a SELECT with `ALLOW FILTERING`. The root is a [`BooleanExpression::Or`],
+    /// `a OR b`, only in a view or with `ALLOW FILTERING`. The root is a [`BooleanExpression::Or`],
     /// and no leaf is a disjunction itself.
     Disjunction(Box<BooleanExpression<Relation>>),
 }
@@ -119,7 +119,7 @@ pub enum Predicate {
     MatchesAll(Term),
     /// `IS NOT NULL`
     IsNotNull,
-    /// `IS NULL`, only in a SELECT with `ALLOW FILTERING`.
+    /// `IS NULL`, only in a view or with `ALLOW FILTERING`.
     IsNull,
 }
 

@@ -14,8 +14,8 @@ pub struct Select {
     pub distinct: bool,
     /// The selection list.
     pub selection: Selection,
-    /// The table or view.
-    pub table: QualifiedName,
+    /// The table or view. Without `FROM`, the selection has no columns, and only `LIMIT` follows.
+    pub table: Option<QualifiedName>,
     /// The WHERE clause; empty if there is none.
     pub relations: Vec<Relation>,
     /// GROUP BY; empty if there is none.
@@ -120,7 +120,39 @@ pub enum Selector {
     Negate(Box<Negate<Selector>>),
 }
 
+impl Selection {
+    /// Returns whether the selection needs the columns of a table.
+    pub fn names_columns(&self) -> bool {
+        match self {
+            Selection::All => true,
+            Selection::List(list) => list.iter().any(|item| item.selector.names_columns()),
+        }
+    }
+}
+
 impl Selector {
+    fn names_columns(&self) -> bool {
+        match self {
+            Selector::Column(_) | Selector::CellInfo(_) => true,
+            Selector::Term(_) | Selector::CountRows(_) => false,
+            Selector::Cast(cast) => cast.operand.names_columns(),
+            Selector::Function(call) => call.arguments.iter().any(Selector::names_columns),
+            Selector::TypeHint(hint) => hint.operand.names_columns(),
+            Selector::Parenthesized(list) | Selector::List(list) | Selector::Set(list) => {
+                list.elements.iter().any(Selector::names_columns)
+            }
+            Selector::MapOrUdt(map) => {
+                map.entries.iter().any(|(key, value)| key.names_columns() || value.names_columns())
+            }
+            Selector::Path(path) => path.base.names_columns(),
+            Selector::Arithmetic(chain) => {
+                chain.first.names_columns()
+                    || chain.rest.iter().any(|step| step.operand.names_columns())
+            }
+            Selector::Negate(negate) => negate.operand.names_columns(),
+        }
+    }
+
     /// Returns the start position of the expression.
     pub fn position(&self) -> Position {
         match self {

@@ -61,15 +61,28 @@ impl Parser<'_> {
         self.group_by(select)
     }
 
-    fn extended_clauses(&mut self, select: &mut Select) -> ParseResult<()> {
-        if self.eat(Keyword::Where) {
-            let expression = self.boolean_expression(
-                0,
-                |parser| parser.at(Symbol::OpenParen) && !parser.opens_column_tuple(),
-                Self::relation_or_custom_expression,
-            )?;
-            select.relations = conjuncts(expression);
+    /// Parses the optional WHERE clause of a view, which may have `OR` and `IS NULL`.
+    pub(super) fn view_filter(&mut self) -> ParseResult<Vec<Relation>> {
+        self.allows_extended_filters = true;
+        let relations = self.extended_where();
+        self.allows_extended_filters = false;
+        relations
+    }
+
+    fn extended_where(&mut self) -> ParseResult<Vec<Relation>> {
+        if !self.eat(Keyword::Where) {
+            return Ok(Vec::new());
         }
+        let expression = self.boolean_expression(
+            0,
+            |parser| parser.at(Symbol::OpenParen) && !parser.opens_column_tuple(),
+            Self::relation_or_custom_expression,
+        )?;
+        Ok(conjuncts(expression))
+    }
+
+    fn extended_clauses(&mut self, select: &mut Select) -> ParseResult<()> {
+        select.relations = self.extended_where()?;
         self.group_by(select)?;
         if self.eat_word("having") {
             // An alias stands for a whole selector, so their depths add up.

@@ -16,8 +16,11 @@ impl Parser<'_> {
         let json = self.take_modifier(Keyword::Json);
         let distinct = self.take_modifier(Keyword::Distinct);
         let selection = self.selection()?;
-        self.expect(Keyword::From)?;
-        let table = self.table_name()?;
+        let mut table = None;
+        if !self.at_end_of_constants(&selection) {
+            self.expect(Keyword::From)?;
+            table = Some(self.table_name()?);
+        }
         let mut select = Select {
             json,
             distinct,
@@ -36,6 +39,12 @@ impl Parser<'_> {
             scan_limit: None,
             timeout: None,
         };
+        if select.table.is_none() {
+            if self.eat(Keyword::Limit) {
+                select.limit = Some(self.integer_or_marker()?);
+            }
+            return Ok(select);
+        }
         self.filters_and_groups(&mut select)?;
         let checkpoint = self.checkpoint();
         self.ordering_and_limits(&mut select, true)?;
@@ -59,6 +68,13 @@ impl Parser<'_> {
             select.timeout = self.timeout_after(Keyword::And)?;
         }
         Ok(select)
+    }
+
+    /// Returns whether `selection` needs no `FROM`, and has none.
+    fn at_end_of_constants(&mut self, selection: &Selection) -> bool {
+        let is_at_end =
+            self.at(TokenKind::End) || self.at(Symbol::Semicolon) || self.at(Keyword::Limit);
+        is_at_end && !self.in_transaction && !selection.names_columns()
     }
 
     fn at_bypass_cache(&mut self) -> bool {

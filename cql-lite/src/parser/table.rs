@@ -203,7 +203,7 @@ impl Parser<'_> {
         let selection = self.selection()?;
         self.expect(Keyword::From)?;
         let base_table = self.table_name()?;
-        let relations = self.optional_where()?;
+        let relations = self.view_filter()?;
         if !self.at(Keyword::Primary) {
             return self.mismatch("K_PRIMARY");
         }

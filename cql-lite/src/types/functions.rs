@@ -33,7 +33,7 @@ use super::error::Result;
 use super::{CqlType, cost};
 
 pub use cast::{cast, reinterpret};
-pub use resolve::{Argument, ArgumentKind, common_type, resolve};
+pub use resolve::{Argument, ArgumentKind, common_type, is_ambiguous_in_cassandra, resolve};
 pub use shortcut::{ShortValue, Shortcut};
 
 const NUMERIC: [CqlType; 9] = {
@@ -154,6 +154,20 @@ impl ScalarFunction {
 
     fn with_shortcut(self, shortcut: Option<Arc<Shortcut>>) -> ScalarFunction {
         ScalarFunction { shortcut, ..self }
+    }
+
+    /// Returns a function that also fails if `check` rejects the arguments or the result of a call.
+    pub fn with_check(
+        &self,
+        check: impl Fn(&[Option<&[u8]>], Option<&[u8]>) -> Result<()> + Send + Sync + 'static,
+    ) -> ScalarFunction {
+        let unchecked = Arc::clone(&self.body);
+        let body = Arc::new(move |values: &[Option<&[u8]>], environment: &dyn Environment| {
+            let result = unchecked(values, environment)?;
+            check(values, result.as_deref())?;
+            Ok(result)
+        });
+        ScalarFunction { body, shortcut: None, ..self.clone() }
     }
 
     /// Returns a faster way than [`ScalarFunction::call`] to compute most results. It takes at most

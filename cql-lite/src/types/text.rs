@@ -10,8 +10,8 @@ mod print;
 use std::net::IpAddr;
 
 pub use datetime::{
-    parse_date, parse_time, parse_timestamp, print_date, print_time, print_timestamp_iso,
-    print_timestamp_json,
+    is_cassandra_timestamp, parse_date, parse_time, parse_timestamp, print_date, print_time,
+    print_timestamp_iso, print_timestamp_json,
 };
 pub use floats::{java_double, java_float};
 pub use helenus_platform::codec::hex;

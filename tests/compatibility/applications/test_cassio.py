@@ -1,6 +1,7 @@
 """A cassio vector table, as LangChain and LlamaIndex use it, at RF 3."""
 
 import math
+import os
 from unittest import mock
 
 import pytest
@@ -8,6 +9,9 @@ from cassandra import ConsistencyLevel
 from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassio.table import MetadataVectorCassandraTable
 from cassio.table.cql import STANDARD_ANALYZER
+
+# Analyzers are an extension of Astra.
+HAS_ANALYZERS = os.environ.get("HELENUS_CQL_DIALECT") != "cassandra-5"
 
 
 def direction(degrees):
@@ -23,8 +27,9 @@ def put(table, row, degrees):
 def nearest(table, degrees, count, words=(), **metadata):
     """Searches at ONE, the highest consistency level that ANN queries support."""
     profile = table.session.get_execution_profile(EXEC_PROFILE_DEFAULT)
+    search = {"body_search": words} if words else {}
     with mock.patch.object(profile, "consistency_level", ConsistencyLevel.ONE):
-        rows = table.ann_search(direction(degrees), count, metadata=metadata, body_search=words or [])
+        rows = table.ann_search(direction(degrees), count, metadata=metadata, **search)
     return [int(row["row_id"]) for row in rows]
 
 
@@ -37,7 +42,7 @@ def table(request, nodes, create_keyspace):
     with session.cluster:
         table = MetadataVectorCassandraTable(
             session=session, keyspace=request.param, table="documents", vector_dimension=3,
-            body_index_options=[STANDARD_ANALYZER],
+            body_index_options=[STANDARD_ANALYZER] if HAS_ANALYZERS else None,
         )
         for row in range(100):
             put(table, row, row)
@@ -51,8 +56,9 @@ def test_search_with_metadata_filters(table):
     assert nearest(table, 40.2, 3, parity="odd") == [41, 39, 43]
     assert nearest(table, 40.2, 9, parity="odd", decade="7") == [71, 73, 75, 77, 79]
     assert nearest(table, 40.2, 3, parity="neither") == []
-    assert nearest(table, 40.2, 2, words="TEXT") == [40, 41]
-    assert nearest(table, 40.2, 2, words=["text", "7"], parity="odd") == [7]
+    if HAS_ANALYZERS:
+        assert nearest(table, 40.2, 2, words="TEXT") == [40, 41]
+        assert nearest(table, 40.2, 2, words=["text", "7"], parity="odd") == [7]
     entries = table.find_entries(n=100, metadata={"parity": "even", "decade": "2"})
     assert sorted(row["body_blob"] for row in entries) == [f"text {n}" for n in range(20, 30, 2)]
 

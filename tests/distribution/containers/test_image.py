@@ -4,7 +4,7 @@ import urllib.request
 
 import pytest
 from engine import (
-    COMPOSE, HERE, IMAGE, extended, live_addresses, logs, run, select, wait_ready, wait_until,
+    COMPOSE, HERE, IMAGE, extended, live_addresses, logs, output, run, select, wait_ready, wait_until,
 )
 
 INIT = f"--volume={HERE / 'fixtures/init'}:/docker-entrypoint-initdb.d:ro"
@@ -52,12 +52,13 @@ def test_single_node(containers, tmp_path):
     tmp_path.chmod(0o700)
     options = [INIT, f"--volume={tmp_path}:/var/lib/cassandra", "--publish=127.0.0.1::9180"]
     environment = dict(HELENUS_SERVICE_HOST="10.0.0.1", CASSANDRA_START_RPC="true", CASSANDRA_DC="east")
-    node = containers.start("db", *options, **environment)
+    node = containers.start("db", *options, **environment, HELENUS_CQL_DIALECT="cassandra-5")
     wait_until(lambda: "Startup complete" in logs(node), node)
     for text in ("Starting listening for CQL clients", "HELENUS_SERVICE_HOST", "CASSANDRA_START_RPC"):
         assert text in logs(node)
     # As in Cassandra, the default snitch ignores CASSANDRA_DC.
     assert select(node, LOCATION) == ["datacenter1,rack1"]
+    assert "cql.dialect" in output("docker", "exec", node, "sh", "-c", "cqlsh -e 'SELECT now()' 2>&1")
     assert run("docker", "exec", node, "stat", "-c", "%u", "/proc/1").strip() == "999"
     run("docker", "exec", node, "nodetool", "-u", "cassandra", "-pw", "cassandra", "-p", "7199", "info")
     with urllib.request.urlopen(f"http://{run('docker', 'port', node, '9180').strip()}/metrics") as response:

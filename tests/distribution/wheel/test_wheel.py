@@ -131,3 +131,11 @@ def test_the_documented_examples(tmp_path):
     result = subprocess.run(["pytest", "-q"], cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
     assert f"{''.join(examples).count('def test_')} passed" in result.stdout
+
+
+@pytest.mark.parametrize("ini, flags", [("helenus_dialect = cassandra-5", []), ("", ["--helenus-dialect", "cassandra-5"])])
+def test_the_dialect_is_one_option(tmp_path, ini, flags):
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\n{ini}\n")
+    (tmp_path / "test_it.py").write_text("def test_it(helenus_session): helenus_session.execute('SELECT now()')")
+    result = subprocess.run(["pytest", "-q", *flags], cwd=tmp_path, capture_output=True, text=True)
+    assert "1 failed" in result.stdout and "cql.dialect" in result.stdout, result.stdout + result.stderr

@@ -17,7 +17,7 @@ fn recorded_cases() -> Vec<(String, Case)> {
     ];
     for entry in directories.into_iter().flat_map(|directory| fs::read_dir(directory).unwrap()) {
         let path = entry.unwrap().path();
-        if directories.iter().any(|directory| path.as_os_str() == *directory) {
+        if path.is_dir() {
             continue;
         }
         let path = path.display().to_string();
@@ -42,6 +42,20 @@ fn recorded_cases_pass() {
     }
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
     assert!(node.stop().success());
+}
+
+#[test]
+fn cases_of_each_dialect_pass() {
+    for dialect in ["helenus", "cassandra-5", "scylladb"] {
+        let path = format!("tests/compatibility/conformance/cases/dialects/{dialect}.txt");
+        let dir = TempDir::new();
+        let node = Node::start(dir.path(), &[&format!("cql.dialect={dialect}")]);
+        let mut failures = Vec::new();
+        for case in case::parse(&fs::read_to_string(&path).unwrap()).unwrap() {
+            failures.extend(check(&node.address.to_string(), Server::Helenus, &case).unwrap());
+        }
+        assert!(failures.is_empty(), "{path}:\n{}", failures.join("\n"));
+    }
 }
 
 #[test]

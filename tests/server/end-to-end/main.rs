@@ -27,6 +27,7 @@ mod corruption;
 mod data_directory;
 mod demo;
 mod descriptors;
+mod dialects;
 mod encryption;
 mod ephemeral;
 mod expensive;

@@ -63,6 +63,7 @@ impl<'a> Planner<'a> {
                 datacenters: self.datacenters,
                 is_single_copy: false,
                 limits: &GuardrailConfig::default(),
+                dialect: Default::default(),
                 meter: &helenus_platform::meter::Meter::unlimited(),
             };
             let plan = ddl::plan(&schema, &context, &parsed.statement)

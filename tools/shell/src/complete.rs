@@ -680,12 +680,12 @@ impl CompletionContext<'_> {
     /// Returns what may follow the base table in `CREATE MATERIALIZED VIEW`, before its options.
     fn view_definition_candidates(&self, last: &str) -> Vec<Candidate> {
         match last {
-            "WHERE" | "AND" | "(" | "," => self.column_names(),
+            "WHERE" | "AND" | "OR" | "(" | "," => self.column_names(),
             _ if self.in_parentheses() => Vec::new(),
             _ if self.has_word("PRIMARY") => keywords(["WITH"]),
             _ if !self.has_word("WHERE") => keywords(["WHERE"]),
-            _ if self.is_column(last) => keywords(["IS NOT NULL"]),
-            _ => keywords(["AND", "PRIMARY KEY ("]),
+            _ if self.is_column(last) => keywords(["IS NOT NULL", "IS NULL"]),
+            _ => keywords(["AND", "OR", "PRIMARY KEY ("]),
         }
     }
 
@@ -1010,7 +1010,8 @@ mod tests {
         let view = "CREATE MATERIALIZED VIEW v AS SELECT * FROM users";
         assert_eq!(candidates_at(&format!("{view} |")), ["WHERE"]);
         assert_eq!(candidates_at(&format!("{view} WHERE na|")), ["name"]);
-        assert_eq!(candidates_at(&format!("{view} WHERE name |")), ["IS NOT NULL"]);
+        assert_eq!(candidates_at(&format!("{view} WHERE name |")), ["IS NOT NULL", "IS NULL"]);
+        assert_eq!(candidates_at(&format!("{view} WHERE id = 1 OR na|")), ["name"]);
         let key = format!("{view} WHERE name IS NOT NULL PRIMARY KEY (name, i|");
         assert_eq!(candidates_at(&key), ["id"]);
         assert_eq!(candidates_at("CREATE TABLE copies LIKE us|"), ["users"]);

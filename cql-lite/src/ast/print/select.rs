@@ -14,7 +14,10 @@ impl Display for Select {
         f.write_str("SELECT ")?;
         write_if(f, self.json, "JSON ")?;
         write_if(f, self.distinct, "DISTINCT ")?;
-        write!(f, "{} FROM {}", self.selection, self.table)?;
+        self.selection.fmt(f)?;
+        if let Some(table) = &self.table {
+            write!(f, " FROM {table}")?;
+        }
         write_where_clause(f, &self.relations)?;
         if !self.group_by.is_empty() {
             f.write_str(" GROUP BY ")?;

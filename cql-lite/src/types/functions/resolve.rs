@@ -242,6 +242,20 @@ fn best_matches<'a>(
     }
 }
 
+/// Returns whether `name` is an operator among whose overloads Cassandra 5.0 cannot choose. Without
+/// an exact match, it only tries the one whose operands both have the type of the `receiver`.
+pub fn is_ambiguous_in_cassandra(name: &str, arguments: &[Argument], receiver: &CqlType) -> bool {
+    let Some(operator) = ArithmeticOperator::from_function_name(name) else { return false };
+    // A nested operation can be a bigint, which matches exactly.
+    let is_nested = |argument: &Argument| matches!(argument.kind, ArgumentKind::Contextual(_));
+    if *receiver == CqlType::Timestamp && arguments.iter().any(is_nested) {
+        return false;
+    }
+    let matches = best_matches(operator.overloads(), arguments, Some(receiver));
+    matches.len() > 1
+        && !matches.iter().any(|function| function.arguments.iter().all(|ty| ty == receiver))
+}
+
 fn resolve_operator(
     operator: ArithmeticOperator,
     arguments: &[Argument],

@@ -55,6 +55,46 @@ pub fn parse_timestamp(text: &str) -> Result<i64> {
         .ok_or_else(|| ValueError::invalid(format!("Unable to parse a date/time from '{text}'")))
 }
 
+/// Returns whether Cassandra 5.0 also accepts `text`, which Helenus accepts as a timestamp.
+pub fn is_cassandra_timestamp(text: &str) -> bool {
+    if text.is_empty() || text.eq_ignore_ascii_case("now") || is_integer(text) {
+        return true;
+    }
+    let mut fields = FieldCursor(text.trim_start_matches(['+', '-']));
+    for separator in ["", "-", "-"] {
+        fields.consume(separator);
+        fields.number(9);
+    }
+    let (date, mut zone) = text.split_at(text.len() - fields.0.len());
+    let time = zone.strip_prefix(['T', ' ']).filter(|time| starts_with_digit(time));
+    let is_valid_date = match time {
+        Some(time) => {
+            zone = time.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, ':' | '.'));
+            !date.starts_with('+')
+        }
+        // Any day of a month is allowed, as in February 30.
+        None => date.rsplit_once('-').is_some_and(|(month, day)| {
+            day.len() == 2 && parse_day(&format!("{month}-01")).is_some()
+        }),
+    };
+    is_valid_date && is_cassandra_zone(zone, time.is_some())
+}
+
+fn is_cassandra_zone(zone: &str, follows_time: bool) -> bool {
+    let Some(name) = zone.strip_prefix(' ') else {
+        return !follows_time || (zone != "z" && zone.len() <= "+hh:mm".len());
+    };
+    let offset = ["GMT", "UTC", "UT"].iter().find_map(|prefix| name.strip_prefix(prefix));
+    if let Some(offset) = offset.filter(|offset| fixed_zone(offset).is_some()) {
+        return offset.is_empty() || offset.contains(':');
+    }
+    name == "Z"
+        || name.starts_with(['+', '-'])
+        || ABBREVIATIONS.iter().any(|(abbreviation, _)| abbreviation == name)
+        || (!(name.starts_with("Etc/") && name.ends_with(|c: char| c.is_ascii_digit()))
+            && TimeZone::get(name).is_ok_and(|zone| zone.iana_name() == Some(name)))
+}
+
 fn is_integer(text: &str) -> bool {
     let digits = text.strip_prefix('-').unwrap_or(text);
     !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())

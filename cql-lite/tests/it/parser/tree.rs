@@ -149,8 +149,8 @@ fn nodes_record_positions() {
     let selected: Vec<_> =
         list.iter().map(|selected| line_and_column(selected.selector.position())).collect();
     assert_eq!(selected, [(1, 7), (2, 2)]);
-    assert_eq!(line_and_column(select.table.position()), (2, 14));
-    assert_eq!(line_and_column(select.table.name.position), (2, 17));
+    assert_eq!(line_and_column(select.table.as_ref().unwrap().position()), (2, 14));
+    assert_eq!(line_and_column(select.table.as_ref().unwrap().name.position), (2, 17));
     let relations: Vec<_> =
         select.relations.iter().map(|relation| line_and_column(relation.position())).collect();
     assert_eq!(relations, [(3, 6), (3, 18)]);

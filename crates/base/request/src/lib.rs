@@ -4,6 +4,7 @@
 //! The constants are the versions that a node reports to its clients.
 
 pub mod context;
+pub mod dialect;
 pub mod error;
 pub mod guardrails;
 pub mod identity;

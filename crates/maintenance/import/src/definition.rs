@@ -72,6 +72,7 @@ fn plan_and_apply(
         datacenters: &SortedMap::new(),
         is_single_copy: false,
         limits: &GuardrailConfig::default(),
+        dialect: Default::default(),
         meter: &Meter::unlimited(),
     };
     let plan = ddl::plan(schema, &context, statement).map_err(|error| error.message)?;

@@ -27,6 +27,8 @@ pub const SSTABLE_FORMATS_LEVEL: u32 = 4;
 /// The feature level from which tables may have text indexes, and one ranked search covers several
 /// token ranges.
 pub const SEARCH_LEVEL: u32 = 4;
+/// The level from which a view can have `OR`, and a `LIKE` pattern wildcards anywhere.
+pub const FILTER_LEVEL: u32 = 4;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 

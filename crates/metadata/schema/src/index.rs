@@ -18,6 +18,7 @@ use minicbor::{Decode, Encode};
 
 pub use batch::clustering_values;
 pub use disjunction::StaticMatches;
+pub(crate) use filter::matches_wildcards;
 pub use filter::{
     BoundFilter, Condition, IndexOperator, LikeKind, PATTERN_TOKENS_MAX, Predicate, decode_filter,
 };

@@ -16,7 +16,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use cql_lite::ast::{Relation, RelationTarget, Statement};
+use cql_lite::ast::{BooleanExpression, Relation, RelationTarget, Statement};
 use cql_lite::types::key::clustering::{self, ClusteringReader, KeyColumn};
 use cql_lite::types::key::{KeyReader, decode_component, encode_component, needs_original_key};
 use cql_lite::types::names::maybe_quote;
@@ -32,6 +32,7 @@ use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use smallvec::SmallVec;
 
+use crate::index::matches_wildcards;
 use crate::{Column, Schema, SchemaError, Table, ViewFilter};
 
 /// The cost of testing a restriction and of deriving a key, apart from their values, in nanoseconds.
@@ -50,7 +51,8 @@ pub struct View {
     /// The `WHERE` clause, as `DESCRIBE` prints it.
     #[n(2)]
     pub where_clause: String,
-    /// The relations that a row must satisfy, except `IS NOT NULL` on the view's key.
+    /// The relations that a row must satisfy, except `IS NOT NULL` on the view's key. Those with
+    /// `OR` are in postfix notation, so that decoding does not recurse.
     #[cbor(n(3), decode_with = "encoding::strict")]
     pub restrictions: Vec<ViewRestriction>,
 }
@@ -113,7 +115,20 @@ pub enum ViewOperator {
     /// `IS NULL`, without operands. Only outside the view's key.
     #[n(11)]
     IsNull,
+    /// `LIKE` with a pattern of [`LikeKind::Wildcards`](crate::LikeKind::Wildcards). Since feature
+    /// level 4, like the following operators.
+    #[n(12)]
+    Wildcards,
+    /// Replaces the two preceding conditions by their disjunction. It has no columns.
+    #[n(13)]
+    Or,
+    /// Replaces the two preceding conditions by their conjunction. It has no columns.
+    #[n(14)]
+    And,
 }
+
+/// Maximum depth of the conditions of a view. The parser's limit keeps a valid one below 40.
+const DEPTH_MAX: usize = 64;
 
 impl View {
     /// Formats a `WHERE` clause without its keyword. `rename` returns a column's new name, if any.
@@ -122,24 +137,73 @@ impl View {
         rename: impl Fn(&str) -> Option<String>,
     ) -> String {
         for relation in &mut relations {
-            let Relation::Predicate { target, .. } = relation else { continue };
-            let columns = match target {
-                RelationTarget::Column(column) | RelationTarget::Element { column, .. } => {
-                    std::slice::from_mut(column)
-                }
-                RelationTarget::Tuple { columns, .. } | RelationTarget::Token { columns, .. } => {
-                    columns.as_mut_slice()
-                }
-            };
-            for column in columns {
-                if let Some(name) = rename(&column.name) {
-                    column.name = name;
-                }
-                column.quoted = maybe_quote(&column.name) != column.name;
-            }
+            rename_columns(relation, &rename);
         }
         let relations: Vec<String> = relations.iter().map(Relation::to_string).collect();
         relations.join(" AND ")
+    }
+
+    /// Returns whether a node of release 0.10 can decode the view.
+    pub fn suits_older_peers(&self) -> bool {
+        use ViewOperator::{And, Or, Wildcards};
+        !self.restrictions.iter().any(|part| matches!(part.operator, Wildcards | Or | And))
+    }
+
+    /// Returns the conditions that must all hold, or `None` if the postfix notation is malformed.
+    fn conditions(&self) -> Option<Vec<BooleanExpression<&ViewRestriction>>> {
+        let mut stack: Vec<(BooleanExpression<_>, usize)> = Vec::new();
+        for restriction in &self.restrictions {
+            if !matches!(restriction.operator, ViewOperator::Or | ViewOperator::And) {
+                stack.push((BooleanExpression::Leaf(restriction), 0));
+                continue;
+            }
+            let is_or = restriction.operator == ViewOperator::Or;
+            let mut operands = Vec::new();
+            let mut depth = 0;
+            for (operand, operand_depth) in stack.split_off(stack.len().checked_sub(2)?) {
+                let is_merged = match operand {
+                    BooleanExpression::Leaf(_) => false,
+                    BooleanExpression::Or(_) => is_or,
+                    BooleanExpression::And(_) => !is_or,
+                };
+                depth = depth.max(operand_depth + usize::from(!is_merged));
+                operands.push(operand);
+            }
+            if depth > DEPTH_MAX {
+                return None;
+            }
+            let combine = if is_or { BooleanExpression::any } else { BooleanExpression::all };
+            stack.push((combine(operands), depth));
+        }
+        Some(stack.into_iter().map(|(condition, _)| condition).collect())
+    }
+}
+
+fn rename_columns(relation: &mut Relation, rename: &dyn Fn(&str) -> Option<String>) {
+    let columns = match relation {
+        Relation::CustomIndex { .. } => return,
+        Relation::Disjunction(expression) => {
+            **expression = expression.map(|leaf| {
+                let mut leaf = leaf.clone();
+                rename_columns(&mut leaf, rename);
+                leaf
+            });
+            return;
+        }
+        Relation::Predicate { target, .. } => match target {
+            RelationTarget::Column(column) | RelationTarget::Element { column, .. } => {
+                std::slice::from_mut(column)
+            }
+            RelationTarget::Tuple { columns, .. } | RelationTarget::Token { columns, .. } => {
+                columns.as_mut_slice()
+            }
+        },
+    };
+    for column in columns {
+        if let Some(name) = rename(&column.name) {
+            column.name = name;
+        }
+        column.quoted = maybe_quote(&column.name) != column.name;
     }
 }
 
@@ -173,7 +237,16 @@ impl ViewRestriction {
                 ViewOperator::Contains | ViewOperator::ContainsKey => {
                     self.contains(values, operand, meter)?
                 }
-                ViewOperator::Entry | ViewOperator::IsNull => {
+                ViewOperator::Wildcards => match texts.next() {
+                    Some((value, pattern)) => {
+                        matches_wildcards(pattern, value, |cost| meter.charge(cost))?
+                    }
+                    None => false,
+                },
+                ViewOperator::Entry
+                | ViewOperator::IsNull
+                | ViewOperator::Or
+                | ViewOperator::And => {
                     return Err(Error::server("a view's key has an unsupported restriction"));
                 }
             };
@@ -285,10 +358,13 @@ impl ViewMapping {
             |id: &ColumnId| base.primary_key().chain(&key_column).position(|c| c.id == *id);
         let mut restrictions = Vec::new();
         let mut outside_key = Vec::new();
-        for restriction in &view.view.as_ref()?.restrictions {
-            match restriction.columns.iter().map(value_index).collect::<Option<Vec<usize>>>() {
-                Some(indexes) => restrictions.push((restriction.clone(), indexes)),
-                None => outside_key.push(restriction),
+        for condition in view.view.as_ref()?.conditions()? {
+            if let BooleanExpression::Leaf(restriction) = condition
+                && let Some(indexes) = restriction.columns.iter().map(value_index).collect()
+            {
+                restrictions.push((restriction.clone(), indexes));
+            } else {
+                outside_key.push(condition);
             }
         }
         let mut filter = None;
@@ -298,7 +374,7 @@ impl ViewMapping {
         Some(ViewMapping { view, base, key_column, sources, restrictions, filter })
     }
 
-    /// Returns the restrictions on columns outside the view's key, which only reads apply.
+    /// Returns the restrictions with `OR` or outside the view's key, which only reads apply.
     pub fn filter(&self) -> Option<&ViewFilter> {
         self.filter.as_ref()
     }
@@ -634,7 +710,7 @@ impl Table {
 
         let definition = view.view.as_mut()?;
         if !renames.is_empty() {
-            let text = format!("SELECT * FROM t WHERE {}", definition.where_clause);
+            let text = format!("SELECT * FROM t WHERE {} ALLOW FILTERING", definition.where_clause);
             let Ok(Statement::Select(select)) = cql_lite::parse(&text) else { return None };
             definition.where_clause =
                 View::format_relations(select.relations, |name| renames.get(name).cloned());

@@ -1,4 +1,4 @@
-//! The restrictions of a materialized view on columns outside its primary key.
+//! The restrictions of a materialized view that have `OR`, or test columns outside its primary key.
 //!
 //! Only reads may apply them. A write to such a column cannot derive the row's pointer, so the
 //! pointer must exist, and survive every sweep, while the row does not match.
@@ -6,6 +6,7 @@
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
+use cql_lite::ast::BooleanExpression;
 use cql_lite::types::CqlType;
 use cql_lite::types::key::path;
 use helenus_storage::model::ColumnId;
@@ -22,19 +23,21 @@ pub struct ViewFilter {
     pub predicates: BoundFilter,
     /// The columns that they read.
     pub columns: Vec<ColumnId>,
-    /// Whether one of those is static.
-    pub reads_static_row: bool,
+    /// Whether one of those is static, or part of the partition key.
+    pub tests_partitions: bool,
 }
 
 impl ViewFilter {
     /// Returns `None` if a restriction does not fit `base`.
-    pub(crate) fn new(base: &Table, restrictions: &[&ViewRestriction]) -> Option<ViewFilter> {
-        let mut predicates = Vec::new();
+    pub(crate) fn new(
+        base: &Table,
+        conditions: &[BooleanExpression<&ViewRestriction>],
+    ) -> Option<ViewFilter> {
         let mut columns = Vec::new();
-        let mut reads_static_row = false;
-        for restriction in restrictions {
-            let [id] = restriction.columns[..] else { return None };
-            let column = base.column_by_id(id)?;
+        let mut tests_partitions = false;
+        let mut compile = |restriction: &&ViewRestriction| {
+            let [id] = restriction.columns[..] else { return Err(()) };
+            let column = base.column_by_id(id).ok_or(())?;
             let target = match restriction.operator {
                 ViewOperator::Contains => IndexTarget::Values,
                 ViewOperator::ContainsKey => IndexTarget::Keys,
@@ -42,12 +45,24 @@ impl ViewFilter {
                 _ => IndexTarget::Simple,
             };
             let reader = Arc::new(ColumnReader::new(base, column, target));
-            predicates.extend(Predicate::analyze(&reader, None, condition(restriction, column)?));
             columns.push(id);
-            reads_static_row |= column.kind == ColumnKind::Static;
+            tests_partitions |=
+                matches!(column.kind, ColumnKind::Static | ColumnKind::PartitionKey);
+            Ok(Predicate::analyze(&reader, None, condition(restriction, column).ok_or(())?))
+        };
+        let mut plain = Vec::new();
+        let mut disjunctions = Vec::new();
+        for condition in conditions {
+            match condition.try_flat_map(&mut compile).ok()? {
+                BooleanExpression::Leaf(predicate) => plain.push(predicate),
+                expression => disjunctions.push(expression),
+            }
         }
-        let predicates = BoundFilter::new(predicates);
-        Some(ViewFilter { predicates, columns, reads_static_row })
+        let mut predicates = BoundFilter::new(plain);
+        for expression in disjunctions {
+            predicates.add_disjunction(expression);
+        }
+        Some(ViewFilter { predicates, columns, tests_partitions })
     }
 }
 
@@ -57,6 +72,7 @@ fn condition(restriction: &ViewRestriction, column: &Column) -> Option<Condition
         restriction.operands.iter().flatten().map(|value| value.to_vec()).collect();
     let last = values.last().cloned();
     Some(match (restriction.operator, restriction.is_negated, last) {
+        (Operator::Or | Operator::And, ..) => return None,
         (Operator::IsNull, false, _) => Condition::IsNull,
         (Operator::IsNull, true, _) => Condition::IsNotNull,
         (Operator::Equal, true, _) => Condition::NotIn(values),
@@ -72,6 +88,7 @@ fn condition(restriction: &ViewRestriction, column: &Column) -> Option<Condition
         (Operator::StartsWith, _, Some(v)) => Condition::Like(LikeKind::Prefix, v),
         (Operator::EndsWith, _, Some(v)) => Condition::Like(LikeKind::Suffix, v),
         (Operator::HasSubstring, _, Some(v)) => Condition::Like(LikeKind::Contains, v),
+        (Operator::Wildcards, _, Some(v)) => Condition::Like(LikeKind::Wildcards, v),
         (Operator::Entry, is_negated, Some(v)) => {
             let CqlType::Map(key_type, _) = column.ty.unfrozen() else { return None };
             let path = path::element(key_type, values.first()?).ok()?;

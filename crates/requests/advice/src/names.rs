@@ -76,19 +76,21 @@ const DESCRIBE_KEYWORDS: [&str; 7] =
     ["AGGREGATES", "CLUSTER", "FUNCTIONS", "KEYSPACES", "SCHEMA", "TABLES", "TYPES"];
 
 /// Server messages that mention a name, as `(prefix, suffix, kind)`.
-const MESSAGE_PATTERNS: [(&str, &str, NameKind); 18] = [
+const MESSAGE_PATTERNS: [(&str, &str, NameKind); 20] = [
     ("Undefined column name ", " in table", NameKind::Column),
     ("Undefined column name ", "", NameKind::Column),
     ("Unknown column '", "'", NameKind::Column),
     ("Column with name '", "'", NameKind::Column),
     ("Unknown identifier ", "", NameKind::Column),
     ("table ", " does not exist", NameKind::Table),
+    ("unconfigured table ", "", NameKind::Table),
     ("Table '", "' doesn't exist", NameKind::Table),
     ("Table '", "' not found", NameKind::Table),
     ("Base table '", "' doesn't exist", NameKind::Table),
     ("'", "' not found in keyspace ", NameKind::Table),
     ("keyspace ", " does not exist", NameKind::Keyspace),
     ("Keyspace '", "' do", NameKind::Keyspace),
+    ("Keyspace ", " does not exist", NameKind::Keyspace),
     ("'", "' not found in keyspaces", NameKind::Keyspace),
     ("Unknown type ", "", NameKind::Type),
     ("Type '", "' doesn't exist", NameKind::Type),

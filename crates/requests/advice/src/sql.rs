@@ -55,8 +55,7 @@ const ADD_COLUMN: &str = "Omit the word COLUMN: ALTER TABLE t ADD name type.";
 const UNIQUE_INDEX: &str = "CQL has no unique indexes. Make the column the primary key of a table, \
     and\nclaim each value with INSERT ... IF NOT EXISTS, or in a transaction.";
 const INTEGER: &str = "The integer types are tinyint, smallint, int, bigint and varint.";
-const NO_TABLE: &str = "SELECT needs FROM and a table. To evaluate an expression, use a table of \
-    one row:\nSELECT now() FROM system.local.";
+const NO_TABLE: &str = "A SELECT of columns needs FROM and a table.";
 const ORDER_BY: &str = "Rows are sorted only within a partition, by its clustering columns. For \
     any other\norder, add ALLOW FILTERING, which reads all selected rows. To read only \
     the\nfirst ones of a partition, create a materialized view that is clustered in that order.";

@@ -3,6 +3,7 @@
 mod advice;
 mod audited;
 mod deferred;
+mod dialect;
 mod normalize;
 mod rejections;
 mod running;
@@ -41,6 +42,7 @@ use helenus_query::{
 };
 use helenus_replica::{Workers, WriteWaitQueue};
 use helenus_request::context::RequestContext;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_request::identity::Identity;
 use helenus_request::service_level::EffectiveLevel;
@@ -96,6 +98,7 @@ struct Shared {
     admin: OnceLock<Box<dyn AdminHandler>>,
     tasks: Supervisor,
     audited_changes: Arc<Semaphore>,
+    dialect: Dialect,
     /// Zero disables the slow query log.
     slow_query_threshold: Live<Duration>,
     slow_query_log_limiter: LogRateLimiter,
@@ -377,6 +380,7 @@ impl RequestHandler {
         status: ServingStatus,
         state: RequestState,
         tasks: Supervisor,
+        dialect: Dialect,
         slow_query_threshold: Live<Duration>,
     ) -> RequestHandler {
         let shared = Shared {
@@ -387,6 +391,7 @@ impl RequestHandler {
             admin: OnceLock::new(),
             tasks,
             audited_changes: Arc::new(Semaphore::new(AUDITED_CHANGES_MAX)),
+            dialect,
             slow_query_threshold,
             slow_query_log_limiter: LogRateLimiter::default(),
             failure_log_limiter: LogRateLimiter::default(),
@@ -649,10 +654,19 @@ impl RequestHandler {
         trace: Option<&Span>,
         meter: &Meter,
     ) -> Result<Prepared> {
-        prepare_statement(schema, keyspace, text, trace, meter)
+        prepare_statement(schema, keyspace, text, self.dialect(client, text), trace, meter)
             .map_err(|error| self.shared.status.explain_planning_error(error))
             .map_err(|error| self.check_login(client).err().unwrap_or(error))
             .map_err(|error| self.advise(error, client, keyspace, text))
+    }
+
+    /// Returns the dialect in which `text` is planned for `client`.
+    #[inline]
+    fn dialect(&self, client: &Client, text: &str) -> Dialect {
+        match self.shared.dialect {
+            Dialect::Cassandra5 => dialect::cassandra_unless_explained(client, text),
+            dialect => dialect,
+        }
     }
 
     fn prepare_and_cache(

@@ -5,6 +5,9 @@ use helenus_platform::collections::SortedMap;
 
 use helenus_request::error::{Error, Result};
 
+use crate::dialect::scylla::SharedParameters;
+use crate::prepared::Prepared;
+
 /// Number of values stored without allocating.
 const INLINE_CAPACITY: usize = 12;
 
@@ -28,9 +31,13 @@ impl<'a> Bindings<'a> {
     };
 
     /// Matches a request's values to the statement's markers.
-    pub(crate) fn new(values: &Values<'a>, markers: &[ColumnSpec]) -> Result<Bindings<'a>> {
+    pub(crate) fn new(values: &Values<'a>, prepared: &Prepared) -> Result<Bindings<'a>> {
+        let markers = &prepared.markers;
         if values.is_named() {
             return Bindings::by_name(values, markers);
+        }
+        if let Some(parameters) = &prepared.shared_parameters {
+            return Bindings::shared(values, parameters);
         }
         if values.len() != markers.len() {
             return Err(count_mismatch(values.len(), markers.len()));
@@ -42,6 +49,21 @@ impl<'a> Bindings<'a> {
         for (_, value) in values.iter() {
             bindings.push(value);
         }
+        Ok(bindings)
+    }
+
+    #[cold]
+    fn shared(values: &Values<'a>, parameters: &SharedParameters) -> Result<Bindings<'a>> {
+        if values.len() != parameters.specs.len() {
+            return Err(count_mismatch(values.len(), parameters.specs.len()));
+        }
+        let values: Vec<BoundValue<'a>> = values.iter().map(|(_, value)| value).collect();
+        let mut bindings = Bindings::EMPTY;
+        for index in &parameters.of_markers {
+            bindings.push(values[*index]);
+        }
+        let sent_bytes: usize = values.into_iter().map(value_bytes).sum();
+        bindings.repeated_bytes = bindings.bytes() - sent_bytes;
         Ok(bindings)
     }
 

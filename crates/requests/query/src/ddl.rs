@@ -26,7 +26,7 @@ mod view;
 pub use compact::executable_description;
 pub(crate) use derived::{DirectChange, check_not_derived};
 pub use dropped_type::without_user_types;
-pub(crate) use index::suggest_index;
+pub(crate) use index::{has_known_index_class, suggest_index};
 pub(crate) use index_options::check_text_column;
 pub(crate) use view::check_no_markers;
 
@@ -37,6 +37,7 @@ use helenus_platform::collections::SortedMap;
 use helenus_request::guardrails::GuardrailConfig;
 
 use helenus_platform::meter::Meter;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
     Change, Keyspace, KeyspaceKind, NativeProperties, Properties, Property, Schema,
@@ -67,6 +68,8 @@ pub struct DdlContext<'a> {
     pub is_single_copy: bool,
     /// Guardrails on schema size and permitted changes.
     pub limits: &'a GuardrailConfig,
+    /// The rules for the terms and patterns of the statement.
+    pub dialect: Dialect,
     /// Bounds the planning.
     pub meter: &'a Meter,
 }
@@ -217,7 +220,9 @@ fn existing_keyspace<'a>(schema: &'a Schema, name: &str) -> Result<&'a Keyspace>
 }
 
 /// Collects a statement's properties by name.
-fn properties<'a>(list: impl IntoIterator<Item = &'a ast::Property>) -> Result<Properties> {
+pub(crate) fn properties<'a>(
+    list: impl IntoIterator<Item = &'a ast::Property>,
+) -> Result<Properties> {
     let mut properties = Properties::default();
     for property in list {
         let value = match &property.value {

@@ -55,7 +55,7 @@ pub(crate) fn execute_plan(
 ) -> Result<Execution> {
     let Request { services, schema, options, .. } = *request;
     request.meter.charge(prepared.execution_cost)?;
-    let bindings = Bindings::new(&options.values, &prepared.markers)?;
+    let bindings = Bindings::new(&options.values, prepared)?;
     let masks = authorize_statement(request, &prepared.plan)?;
     match &prepared.plan {
         Plan::Select(plan) => {
@@ -144,8 +144,7 @@ pub fn execute_batch(
         }
         request.meter.charge(prepared.execution_cost)?;
         request.meter.allocate(size_of::<WriteStatement<'_>>())?;
-        write_statements
-            .push(WriteStatement { plan, bindings: Bindings::new(values, &prepared.markers)? });
+        write_statements.push(WriteStatement { plan, bindings: Bindings::new(values, prepared)? });
     }
     let plans: Vec<&ModifyPlan> =
         write_statements.iter().map(|statement| &**statement.plan).collect();

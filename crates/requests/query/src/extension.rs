@@ -10,6 +10,7 @@ use cql_lite::ast;
 use cql_lite::types::CqlType;
 use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
+use helenus_cluster::members::FILTER_LEVEL;
 use helenus_coordinator::config::TIMEOUT_MAX;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, ErrorKind, Result};
@@ -23,6 +24,7 @@ use crate::modify::ModifyPlan;
 use crate::prepared::{Extension, Plan, Prepared, batch_member_timeout_error};
 use crate::rate_limit;
 use crate::request::Request;
+use crate::schema_change::require_level;
 use crate::services::Services;
 use crate::term::{Environment, Receiver, Term, TermCompiler};
 
@@ -40,7 +42,7 @@ impl TermCompiler<'_> {
     /// Returns the extension of a statement with `USING TIMEOUT`.
     pub(crate) fn take_extension(&mut self) -> Option<Box<Extension>> {
         let timeout = self.timeout.take()?;
-        Some(Box::new(Extension { timeout: Some(timeout) }))
+        Some(Box::new(Extension { timeout: Some(timeout), ..Extension::default() }))
     }
 }
 
@@ -64,11 +66,17 @@ impl Extension {
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
         let Request { services, options, .. } = *request;
+        if let Some(warning) = self.warning {
+            writer.warn(warning.to_owned());
+        }
+        if self.may_have_wildcards {
+            require_level(&services.metadata.state(), FILTER_LEVEL, "LIKE in this dialect")?;
+        }
         if rate_limit::applies_to(&prepared.plan) {
             // A client without the permission must not use up the limit of others.
             authorize_statement(request, &prepared.plan)?;
             request.meter.charge(prepared.execution_cost)?;
-            let bindings = Bindings::new(&options.values, &prepared.markers)?;
+            let bindings = Bindings::new(&options.values, prepared)?;
             rate_limit::admit(request, &prepared.plan, &bindings)?;
         }
         let Some(term) = &self.timeout else {
@@ -76,7 +84,7 @@ impl Extension {
         };
         // A long write delays the node's maintenance, so its permission is checked first.
         authorize_statement(request, &prepared.plan)?;
-        let bindings = Bindings::new(&options.values, &prepared.markers)?;
+        let bindings = Bindings::new(&options.values, prepared)?;
         let mut timeout = evaluate_timeout(term, &request.environment(&bindings))?;
 
         let timeout_max = timeout_max(services, &prepared.plan);

@@ -9,6 +9,7 @@ mod constraint;
 pub mod ddl;
 mod deferred;
 mod describe;
+mod dialect;
 mod execution;
 mod explain;
 mod extension;

@@ -16,6 +16,7 @@ use helenus_platform::stripe::StripedArc;
 use helenus_storage::model::TableId;
 use md5::{Digest, Md5};
 
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_request::workload::{RequestTables, StatementStats};
 use helenus_schema::{Schema, Table, TableSource};
@@ -24,10 +25,14 @@ use helenus_telemetry::{OperationType, Span};
 use super::ddl::{DirectChange, check_no_markers, check_not_derived, resolve_keyspace};
 use super::modify::{
     ModifyPlan, check_batch, compile_attributes, prepare_delete, prepare_insert, prepare_update,
+    previous_row_specs,
 };
+use super::restriction::Filter;
 use super::select::{self, SelectPlan};
 use super::term::{Markers, Term, TermCompiler};
 use super::transaction::{self, TransactionPlan};
+use crate::dialect::cassandra;
+use crate::dialect::scylla::{self, SharedParameters};
 use crate::rate_limit;
 use crate::request::Request;
 
@@ -82,6 +87,7 @@ impl Plan {
 #[derive(Default)]
 pub(crate) struct Signature {
     pub(crate) markers: Vec<ColumnSpec>,
+    shared_parameters: Option<Box<SharedParameters>>,
     pub(crate) key_indexes: Vec<u16>,
     pub(crate) columns: Option<Vec<ColumnSpec>>,
     pub(crate) has_changeable_columns: bool,
@@ -114,10 +120,14 @@ pub struct Prepared {
     pub(crate) execution_cost: usize,
     /// Whether the statement contains a password, which can be guessed from [`Prepared::id`].
     pub has_password: bool,
+    /// The dialect in which the statement was planned.
+    pub dialect: Dialect,
     /// The bind markers.
     pub markers: Vec<ColumnSpec>,
-    /// The bind marker index of each partition key component. Empty unless every component is a
-    /// plain marker.
+    /// Present if a client binds one value for several markers.
+    pub(crate) shared_parameters: Option<Box<SharedParameters>>,
+    /// The index among the [parameters](Prepared::parameters) of each partition key component.
+    /// Empty unless every component is a plain marker.
     pub key_indexes: Vec<u16>,
     /// The result columns, or `None` if the statement returns no rows.
     pub columns: Option<Vec<ColumnSpec>>,
@@ -126,7 +136,7 @@ pub struct Prepared {
     /// Whether `ALTER` can change the result's columns or their UDT fields.
     pub has_changeable_columns: bool,
     pub(crate) plan: Plan,
-    /// Present if the statement has `USING TIMEOUT` or a rate limit.
+    /// Present if the statement needs more than its plan when it starts.
     pub(crate) extension: Option<Box<Extension>>,
     /// The schema version that the statement was planned against.
     schema_version: u64,
@@ -135,6 +145,11 @@ pub struct Prepared {
 }
 
 impl Prepared {
+    /// Returns what a client binds values to.
+    pub fn parameters(&self) -> &[ColumnSpec] {
+        self.shared_parameters.as_ref().map_or(&self.markers, |parameters| &parameters.specs)
+    }
+
     /// Returns the result metadata encoded for `version`.
     pub(crate) fn encoded_columns(&self, version: ProtocolVersion) -> &EncodedColumns {
         let index = match version {
@@ -236,7 +251,7 @@ impl Prepared {
         cql_lite::wire::Prepared {
             id: self.id.to_vec(),
             result_metadata_id: self.metadata_id.to_vec(),
-            bindings: self.markers.clone(),
+            bindings: self.parameters().to_vec(),
             key_indexes: self.key_indexes.clone(),
             columns: self.columns.clone(),
         }
@@ -258,10 +273,14 @@ impl Prepared {
     }
 }
 
-/// Returns a prepared statement's id. It depends only on keyspace and text, so all nodes agree on
-/// it.
-pub fn statement_id(keyspace: Option<&str>, text: &str) -> [u8; 16] {
+/// Returns a prepared statement's id, on which all nodes agree if they give it the same parameters
+/// and result columns.
+pub fn statement_id(keyspace: Option<&str>, text: &str, dialect: Dialect) -> [u8; 16] {
     let mut digest = Md5::new();
+    if dialect == Dialect::ScyllaDb {
+        // No name of a keyspace starts with these bytes.
+        digest.update(b"\0scylladb\0");
+    }
     digest.update(keyspace.unwrap_or_default().as_bytes());
     digest.update(text.as_bytes());
     digest.finalize().into()
@@ -315,13 +334,14 @@ pub fn prepare(
     schema: &Schema,
     keyspace: Option<&str>,
     text: &str,
+    dialect: Dialect,
     trace: Option<&Span>,
     meter: &Meter,
 ) -> Result<Prepared> {
     let mark = meter.allocated();
     let tree_bytes = charge_parsing(text, meter)?;
     let parsing_cost = meter.cost();
-    let result = parse_and_plan(schema, keyspace, text, trace, meter);
+    let result = parse_and_plan(schema, keyspace, text, dialect, trace, meter);
     // The planner tries alternatives after some errors, so it may have hidden this one.
     meter.check()?;
     let mut prepared = result?;
@@ -337,6 +357,7 @@ fn parse_and_plan(
     schema: &Schema,
     keyspace: Option<&str>,
     text: &str,
+    dialect: Dialect,
     trace: Option<&Span>,
     meter: &Meter,
 ) -> Result<Prepared> {
@@ -356,11 +377,21 @@ fn parse_and_plan(
         trace.event("Preparing statement");
     }
     let signature = Signature::default();
-    let mut planner = Planner { schema, keyspace, text: &shared_text, meter, signature };
-    let plan = planner.plan_statement(statement)?;
-    let Signature { markers, key_indexes, columns, has_changeable_columns, extension } =
-        planner.signature;
-    let id = statement_id(keyspace, text);
+    let mut planner = Planner { schema, keyspace, text: &shared_text, dialect, meter, signature };
+    let plan = match dialect {
+        Dialect::Helenus => planner.plan_statement(statement)?,
+        Dialect::Cassandra5 => planner.plan_as_cassandra(text, statement)?,
+        Dialect::ScyllaDb => planner.plan_as_scylla(statement)?,
+    };
+    let Signature {
+        markers,
+        shared_parameters,
+        key_indexes,
+        columns,
+        has_changeable_columns,
+        extension,
+    } = planner.signature;
+    let id = statement_id(keyspace, text, dialect);
     Ok(Prepared {
         id,
         keyspace: keyspace.map(str::to_owned),
@@ -369,7 +400,9 @@ fn parse_and_plan(
         plan_bytes: 0,
         execution_cost: 0,
         has_password: matches!(shown_text, Cow::Owned(_)),
+        dialect,
         markers,
+        shared_parameters,
         key_indexes,
         metadata_id: metadata_id(columns.as_deref()),
         has_changeable_columns,
@@ -387,11 +420,79 @@ struct Planner<'a> {
     schema: &'a Schema,
     keyspace: Option<&'a str>,
     text: &'a Arc<str>,
+    dialect: Dialect,
     meter: &'a Meter,
     signature: Signature,
 }
 
 impl Planner<'_> {
+    #[cold]
+    fn plan_as_cassandra(&mut self, text: &str, statement: Statement) -> Result<Plan> {
+        let Planner { schema, keyspace, meter, .. } = *self;
+        let rejection = cassandra::check_statement(schema, keyspace, text, &statement, meter)?;
+        let plan = match statement {
+            Statement::Select(select) => {
+                let plan = self.plan_select(&select, self.text)?;
+                if rejection.is_none() {
+                    cassandra::check_select(&select, &plan)?;
+                }
+                Plan::Select(StripedArc::new(plan))
+            }
+            statement => self.plan_statement(statement)?,
+        };
+        rejection.map_or(Ok(plan), Err)
+    }
+
+    #[cold]
+    fn plan_as_scylla(&mut self, statement: Statement) -> Result<Plan> {
+        let parameter_indexes = scylla::parameter_indexes(&statement);
+        let plan = match statement {
+            Statement::Select(select) => self.prepare_scylla_select(*select)?,
+            statement => self.plan_statement(statement)?,
+        };
+        let signature = &mut self.signature;
+        let writes = match &plan {
+            Plan::Modify(plan) => std::slice::from_ref(plan),
+            Plan::Batch(batch) => &batch.statements,
+            _ => &[],
+        };
+        let writes: Vec<&ModifyPlan> = writes.iter().map(|plan| &**plan).collect();
+        if let Some(columns) = previous_row_specs(&writes, matches!(plan, Plan::Batch(_))) {
+            signature.columns = Some(columns);
+            signature.has_changeable_columns = true;
+        }
+        if let Some(indexes) = parameter_indexes.filter(|_| !signature.markers.is_empty()) {
+            for key_index in &mut signature.key_indexes {
+                *key_index = indexes[usize::from(*key_index)] as u16;
+            }
+            let parameters = SharedParameters::new(&signature.markers, indexes)?;
+            signature.shared_parameters = Some(Box::new(parameters));
+        }
+        Ok(plan)
+    }
+
+    /// ScyllaDB selects slices of all partitions without `ALLOW FILTERING`, and warns.
+    fn prepare_scylla_select(&mut self, mut select: ast::Select) -> Result<Plan> {
+        let plan = match self.plan_select(&select, self.text) {
+            Err(error) if error.is_filtering_required() => {
+                select.allow_filtering = true;
+                // Replicas plan the text of an aggregate again, in the default dialect.
+                let plan = self.plan_select(&select, &select.to_string().into())?;
+                if plan.restrictions.has_filters() || plan.is_analytical() {
+                    return Err(error);
+                }
+                let extension = self.signature.extension.get_or_insert_default();
+                extension.warning = Some(scylla::FILTERING_WARNING);
+                plan
+            }
+            plan => plan?,
+        };
+        if plan.restrictions.all_filters().any(Filter::is_like) {
+            self.signature.extension.get_or_insert_default().may_have_wildcards = true;
+        }
+        Ok(Plan::Select(StripedArc::new(plan)))
+    }
+
     fn plan_statement(&mut self, statement: Statement) -> Result<Plan> {
         let plan = match statement {
             Statement::Select(select) => self.prepare_select(&select)?,
@@ -406,14 +507,14 @@ impl Planner<'_> {
             }
             Statement::Use(name) => Plan::Use(name.name),
             Statement::Truncate(truncate) => {
-                let table = find_table(self.schema, self.keyspace, &truncate.table)?;
+                let table = find_table(self.schema, self.keyspace, &truncate.table, self.dialect)?;
                 if table.source == TableSource::Virtual {
                     let hint = crate::system_auth::modification_hint(&table);
                     return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));
                 }
                 check_not_derived(&table, DirectChange::Truncate)?;
                 if let Some(timeout) = &truncate.timeout {
-                    let mut compiler = new_compiler(self.schema, &table, self.meter)?;
+                    let mut compiler = new_compiler(self.schema, &table, self.dialect, self.meter)?;
                     compiler.compile_timeout(timeout)?;
                     self.signature.extension = compiler.take_extension();
                     self.signature.markers = compiler.markers.finish()?;
@@ -437,16 +538,21 @@ impl Planner<'_> {
     }
 
     fn prepare_select(&mut self, select: &ast::Select) -> Result<Plan> {
-        let table = find_table(self.schema, self.keyspace, &select.table)?;
-        let mut compiler = new_compiler(self.schema, &table, self.meter)?;
-        let plan = select::prepare(&mut compiler, &table, select, self.text)?;
+        Ok(Plan::Select(StripedArc::new(self.plan_select(select, self.text)?)))
+    }
+
+    #[inline]
+    fn plan_select(&mut self, select: &ast::Select, text: &Arc<str>) -> Result<SelectPlan> {
+        let table = find_selected_table(self.schema, self.keyspace, select, self.dialect)?;
+        let mut compiler = new_compiler(self.schema, &table, self.dialect, self.meter)?;
+        let plan = select::prepare(&mut compiler, &table, select, text)?;
         self.signature.extension = compiler.take_extension();
         self.signature.key_indexes = compiler.markers.key_indexes(&table);
         self.signature.markers = compiler.markers.finish()?;
         self.signature.has_changeable_columns = select.selection == Selection::All
             || plan.columns.iter().any(|column| has_udt(&column.ty));
         self.signature.columns = Some(plan.columns.clone());
-        Ok(Plan::Select(StripedArc::new(plan)))
+        Ok(plan)
     }
 
     /// Plans `EXPLAIN statement`. A `SELECT` that is valid only with `ALLOW FILTERING` is planned with
@@ -474,8 +580,8 @@ impl Planner<'_> {
     }
 
     fn prepare_modification(&mut self, statement: &Modification) -> Result<Plan> {
-        let table = find_table(self.schema, self.keyspace, table_name(statement))?;
-        let mut compiler = new_compiler(self.schema, &table, self.meter)?;
+        let table = find_table(self.schema, self.keyspace, table_name(statement), self.dialect)?;
+        let mut compiler = new_compiler(self.schema, &table, self.dialect, self.meter)?;
         let plan = plan_modification(&mut compiler, &table, statement)?;
         self.signature.extension = compiler.take_extension();
         self.signature.key_indexes = compiler.markers.key_indexes(&table);
@@ -489,9 +595,9 @@ impl Planner<'_> {
         statement: &ast::Transaction,
         marker_count: usize,
     ) -> Result<Plan> {
-        let Planner { schema, keyspace, text, meter, .. } = *self;
+        let Planner { schema, keyspace, text, dialect, meter, .. } = *self;
         let (plan, signature) =
-            transaction::prepare(schema, keyspace, text, meter, statement, marker_count)?;
+            transaction::prepare(schema, keyspace, text, dialect, meter, statement, marker_count)?;
         self.signature = signature;
         Ok(Plan::Transaction(Arc::new(plan)))
     }
@@ -500,8 +606,9 @@ impl Planner<'_> {
         let mut batch_markers = Markers::default();
         let mut statements = Vec::with_capacity(batch.statements.len());
         for statement in &batch.statements {
-            let table = find_table(self.schema, self.keyspace, table_name(statement))?;
-            let mut compiler = new_compiler(self.schema, &table, self.meter)?;
+            let table =
+                find_table(self.schema, self.keyspace, table_name(statement), self.dialect)?;
+            let mut compiler = new_compiler(self.schema, &table, self.dialect, self.meter)?;
             compiler.markers = batch_markers;
             statements.push(Arc::new(plan_modification(&mut compiler, &table, statement)?));
             if compiler.timeout.is_some() {
@@ -509,7 +616,8 @@ impl Planner<'_> {
             }
             batch_markers = compiler.markers;
         }
-        let mut compiler = TermCompiler::new(self.schema, "[batch]", "[batch]", self.meter);
+        let mut compiler =
+            TermCompiler::new(self.schema, "[batch]", "[batch]", self.dialect, self.meter);
         compiler.markers = batch_markers;
         let (timestamp, ttl) = compile_attributes(&mut compiler, &batch.attributes)?;
         if ttl.is_some() {
@@ -536,13 +644,14 @@ impl Planner<'_> {
 pub(crate) fn new_compiler<'a>(
     schema: &'a Schema,
     table: &'a Table,
+    dialect: Dialect,
     meter: &'a Meter,
 ) -> Result<TermCompiler<'a>> {
     let key_columns = table.partition_key.len() + table.clustering.len();
     // Restrictions on the primary key are matched by linear searches.
     meter.charge(16 * table.column_count() + 8 * key_columns * key_columns)?;
     meter.allocate(size_of::<usize>() * table.column_count() + size_of::<ModifyPlan>())?;
-    Ok(TermCompiler::new(schema, &table.keyspace, &table.name, meter))
+    Ok(TermCompiler::new(schema, &table.keyspace, &table.name, dialect, meter))
 }
 
 /// Returns the result metadata id, which v5 clients compare to detect changes.
@@ -564,19 +673,39 @@ pub(crate) fn has_udt(ty: &CqlType) -> bool {
     ty.any(&|ty| matches!(ty, CqlType::Udt(_)))
 }
 
-/// Resolves a table name.
+/// Resolves a table name. Applications compare the errors with those of their own database.
 pub(crate) fn find_table(
     schema: &Schema,
     current_keyspace: Option<&str>,
     name: &ast::QualifiedName,
+    dialect: Dialect,
 ) -> Result<Arc<Table>> {
     let keyspace = resolve_keyspace(name, current_keyspace)?;
-    if schema.keyspace(keyspace).is_none() {
-        return Err(Error::invalid(format!("keyspace {keyspace} does not exist")));
+    let name = name.name.as_str();
+    if let Some(table) = schema.table(keyspace, name) {
+        return Ok(Arc::clone(table));
     }
-    match schema.table(keyspace, name.name.as_str()) {
-        Some(table) => Ok(Arc::clone(table)),
-        None => Err(Error::invalid(format!("table {} does not exist", name.name.as_str()))),
+    Err(Error::invalid(match (schema.keyspace(keyspace), dialect) {
+        (None, Dialect::ScyllaDb) => format!("Keyspace {keyspace} does not exist"),
+        (None, _) => format!("keyspace {keyspace} does not exist"),
+        (Some(_), Dialect::ScyllaDb) => format!("unconfigured table {name}"),
+        (Some(_), _) => format!("table {name} does not exist"),
+    }))
+}
+
+/// Resolves the table of a query. One without `FROM` reads the only row of `system.local`.
+pub(crate) fn find_selected_table(
+    schema: &Schema,
+    current_keyspace: Option<&str>,
+    select: &ast::Select,
+    dialect: Dialect,
+) -> Result<Arc<Table>> {
+    match &select.table {
+        Some(name) => find_table(schema, current_keyspace, name, dialect),
+        None => {
+            let local = ast::QualifiedName { keyspace: None, name: ast::Identifier::new("local") };
+            find_table(schema, Some("system"), &local, dialect)
+        }
     }
 }
 
@@ -656,17 +785,21 @@ fn is_role_statement(statement: &Statement) -> bool {
     )
 }
 
-/// Marks a statement that has a timeout or a rate limit.
-#[derive(Debug)]
+/// Marks a statement that has a timeout, a rate limit or a check of ScyllaDB's dialect.
+#[derive(Debug, Default)]
 pub(crate) struct Extension {
     pub(crate) timeout: Option<Term>,
+    /// The warning of every execution.
+    pub(crate) warning: Option<&'static str>,
+    /// Whether replicas may be sent a `LIKE` pattern with wildcards anywhere.
+    pub(crate) may_have_wildcards: bool,
 }
 
 impl Extension {
     /// Gives `plan` an extension if it has a rate limit, so that no other statement checks for one.
     fn with_rate_limit(extension: Option<Box<Extension>>, plan: &Plan) -> Option<Box<Extension>> {
         if extension.is_none() && rate_limit::applies_to(plan) {
-            return Some(Box::new(Extension { timeout: None }));
+            return Some(Box::default());
         }
         extension
     }

@@ -23,6 +23,7 @@ use cql_lite::ast::BooleanExpression;
 use cql_lite::types::normalize::try_normalize;
 use cql_lite::types::validate::validate;
 use cql_lite::types::{CqlType, cost};
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
@@ -32,10 +33,10 @@ pub(crate) use build::{RestrictionsBuilder, StatementKind};
 pub(crate) use filter::{Filter, FilterPredicate, LEGACY_VALUE_BYTES_MAX, evaluate_operand};
 pub(crate) use index::without_excluded_indexes;
 pub use keys::decorate_key;
-pub(crate) use keys::{partition_keys, retain_within, token_range};
+pub(crate) use keys::{partition_keys, read_partition_keys, retain_within, token_range};
 pub(crate) use ranking::{RankedBy, RankedOrdering, check_vector, vector_components};
-pub(crate) use relation::{element_receiver, find_column, in_terms, scalar_predicates};
-pub(crate) use slices::{ClusteringRestriction, row_keys, slices};
+pub(crate) use relation::{TupleTerm, element_receiver, find_column, in_terms, scalar_predicates};
+pub(crate) use slices::{ClusteringRestriction, ClusteringRestrictionKind, row_keys, slices};
 pub(crate) use text::{TextIndex, parse_text_query};
 pub(crate) use view::view_restrictions;
 
@@ -268,6 +269,8 @@ pub(crate) struct Restrictions {
     pub(crate) restricts_clustering: bool,
     /// Whether any relation names a regular column.
     pub(crate) restricts_regular: bool,
+    /// Decides the meaning of patterns, nulls and empty keys.
+    pub(crate) dialect: Dialect,
 }
 
 impl Restrictions {
@@ -276,10 +279,15 @@ impl Restrictions {
         !self.filters.is_empty() || !self.disjunctions.is_empty()
     }
 
-    /// Returns the column of each filter, including those in disjunctions.
-    pub(crate) fn filtered_columns(&self) -> impl Iterator<Item = ColumnRef> {
+    /// Returns each filter, including those in disjunctions.
+    pub(crate) fn all_filters(&self) -> impl Iterator<Item = &Filter> {
         let nested = self.disjunctions.iter().flat_map(BooleanExpression::leaves);
-        self.filters.iter().chain(nested).map(|filter| filter.column)
+        self.filters.iter().chain(nested)
+    }
+
+    /// Returns the column of each of those.
+    pub(crate) fn filtered_columns(&self) -> impl Iterator<Item = ColumnRef> {
+        self.all_filters().map(|filter| filter.column)
     }
 
     /// Returns whether an equality, or an `IN` with one term, restricts `column`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
-use helenus_cluster::members::SEARCH_LEVEL;
+use helenus_cluster::members::{FILTER_LEVEL, SEARCH_LEVEL};
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::Truncation;
 use helenus_platform::collections::SortedMap;
@@ -46,14 +46,24 @@ fn check_encryption(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
     Ok(())
 }
 
-fn check_text_indexes(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
-    let has_text_index = |change: &helenus_schema::Change| {
-        matches!(change, helenus_schema::Change::PutTable(table)
-            if table.indexes.iter().any(|index| index.word_analyzer().is_some()))
-    };
-    if state.feature_level < SEARCH_LEVEL && plan.changes.iter().any(has_text_index) {
+fn check_feature_level(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
+    for change in &plan.changes {
+        let helenus_schema::Change::PutTable(table) = change else { continue };
+        if table.indexes.iter().any(|index| index.word_analyzer().is_some()) {
+            require_level(state, SEARCH_LEVEL, "A text index")?;
+        }
+        if table.view.as_ref().is_some_and(|view| !view.suits_older_peers()) {
+            require_level(state, FILTER_LEVEL, "A view with OR, or with this LIKE pattern,")?;
+        }
+    }
+    Ok(())
+}
+
+/// Rejects `feature` while a node that lacks it may be a member.
+pub(crate) fn require_level(state: &ClusterState, level: u32, feature: &str) -> Result<()> {
+    if state.feature_level < level {
         return Err(Error::invalid(format!(
-            "A text index needs feature level {SEARCH_LEVEL}; upgrade every node, and then run \
+            "{feature} needs feature level {level}; upgrade every node, and then run \
              `helenus finalizeupgrade`"
         )));
     }
@@ -93,11 +103,12 @@ impl SchemaChange {
                             datacenters: &datacenters,
                             is_single_copy: state.accepts_any_replication(),
                             limits,
+                            dialect: self.prepared.dialect,
                             meter: &Meter::new(WorkClass::Exempt, self.account.clone()),
                         };
                         let plan = ddl::plan(&state.schema, &context, statement)?;
                         check_encryption(state, &plan)?;
-                        check_text_indexes(state, &plan)?;
+                        check_feature_level(state, &plan)?;
                         let changes =
                             state.schema.with_derived_changes(plan.changes, &*services.random)?;
                         DdlPlan { changes, ..plan }

@@ -51,7 +51,7 @@ use helenus_storage::model::PartitionKey;
 use selector::Selector;
 use sort::{SortColumn, SortKey};
 
-use super::restriction::{ColumnRef, PartitionRestriction, Restrictions, partition_keys};
+use super::restriction::{ColumnRef, PartitionRestriction, Restrictions, read_partition_keys};
 use super::row::RowProjection;
 use super::term::{Environment, Term};
 
@@ -102,7 +102,7 @@ pub(crate) struct SelectPlan {
     adjusts_consistency: bool,
     /// The columns whose BM25 scores are selected.
     scored_columns: Vec<ColumnRef>,
-    restrictions: Restrictions,
+    pub(crate) restrictions: Restrictions,
     distinct: bool,
     /// Whether the statement has `ALLOW FILTERING`, even if it needs no filtering.
     pub(crate) allow_filtering: bool,
@@ -134,6 +134,16 @@ impl SelectPlan {
     /// Returns whether `ORDER BY` refers to result columns.
     fn sorts_groups(&self) -> bool {
         self.sort.iter().flatten().any(|column| matches!(column.key, SortKey::Output(_)))
+    }
+
+    /// Returns whether the query groups or sorts by something other than the primary key.
+    pub(crate) fn is_analytical(&self) -> bool {
+        matches!(self.grouping(), Some(Grouping::Hash | Grouping::Top)) || self.sorts_groups()
+    }
+
+    /// Returns whether the coordinator sorts the rows.
+    pub(crate) fn is_sorted(&self) -> bool {
+        self.sort.is_some()
     }
 
     /// Returns whether the result is one page of any size, because its first row depends on all of
@@ -186,7 +196,9 @@ impl SelectPlan {
         environment: &Environment<'_>,
     ) -> Result<Vec<PartitionKey>> {
         match &self.restrictions.partition {
-            PartitionRestriction::Keys(parts) => partition_keys(&self.table, parts, environment),
+            PartitionRestriction::Keys(parts) => {
+                read_partition_keys(&self.table, parts, self.restrictions.dialect, environment)
+            }
             PartitionRestriction::None | PartitionRestriction::Token(_) => Ok(Vec::new()),
         }
     }

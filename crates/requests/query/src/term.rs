@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 use helenus_platform::collections::SortedSet;
+use helenus_request::dialect::Dialect;
 
 use super::function::Call;
 
@@ -72,6 +73,8 @@ pub(crate) struct JsonSource {
     pub(crate) columns: SortedSet<String>,
     /// The number of components of the largest column type, by which conversions are metered.
     pub(crate) type_components: usize,
+    /// The dialect of the statement.
+    pub(crate) dialect: Dialect,
 }
 
 impl Term {

@@ -39,6 +39,7 @@ use helenus_views::config::ViewConfig;
 pub use clock::ClockConfig;
 pub use cluster::{ClusterConfig, ClusterSecretConfig, Seed};
 pub use encryption::EncryptionConfig;
+pub use helenus_request::dialect::{CqlConfig, Dialect};
 pub use listen::{HttpConfig, ListenConfig};
 pub use log_levels::LogLevels;
 pub use storage::{
@@ -88,6 +89,8 @@ config_section! {
         clock: ClockConfig => Nested,
         /// The `[listen]` section.
         listen: ListenConfig => Nested,
+        /// The `[cql]` section.
+        cql: CqlConfig => Nested,
         /// The `[timeouts]` section.
         timeouts: Timeouts => MutableNested,
         /// The `[http]` section.

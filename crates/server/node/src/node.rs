@@ -798,6 +798,7 @@ impl NodeBuilder {
             status,
             self.requests.clone(),
             tasks.clone(),
+            config.cql.dialect,
             self.slow_query_threshold.clone(),
         );
         ClientServer {

@@ -116,14 +116,17 @@ pub(super) fn run_with(
     cql: &str,
     options: QueryOptions<'_>,
 ) -> helenus_request::error::Result<ResultBody> {
-    let prepared = Arc::new(prepare(
-        &node.metadata().schema(),
-        options.keyspace,
-        cql,
-        None,
-        &Default::default(),
-    )?);
+    let prepared = prepare_on(node, options.keyspace, cql)?;
     execute_as(node, &helenus_request::identity::Identity::Internal, &prepared, options)
+}
+
+fn prepare_on(
+    node: &Node,
+    keyspace: Option<&str>,
+    cql: &str,
+) -> helenus_request::error::Result<Arc<helenus_query::Prepared>> {
+    let schema = node.metadata().schema();
+    prepare(&schema, keyspace, cql, Default::default(), None, &Default::default()).map(Arc::new)
 }
 
 /// Runs a prepared statement to completion on behalf of `identity`.

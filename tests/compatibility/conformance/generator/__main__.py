@@ -13,8 +13,11 @@ MODULES = ["dml", "expressions", "dml", "schemas", "dml", "expressions", "index"
 parser = argparse.ArgumentParser(prog="tests/compatibility/conformance/run differential", description=__doc__)
 parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="seed of the first case (default: random)")
 parser.add_argument("--statements", type=int, default=100_000, help="stop after the case that reaches this count")
-parser.add_argument("--module", choices=sorted({*MODULES, "cassandra6", "lwt", "tombstones", "transactions"}), help="use only this generator")
+parser.add_argument("--module", choices=sorted({*MODULES, "cassandra6", "extensions", "lwt", "tombstones", "transactions"}), help="use only this generator")
+parser.add_argument("--strict", action="store_true", help="also generate what only Helenus accepts (set by STRICT=1)")
 arguments = parser.parse_args()
+if arguments.strict:
+    MODULES += ["extensions", "cassandra6", "extensions", "lwt"]
 
 
 def print_case(module, seed):

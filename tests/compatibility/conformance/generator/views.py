@@ -114,7 +114,33 @@ class FilteredView(View):
         self.selects_all = False
         base.prepared = False
         candidates = [c for c in base.regulars if may_be_key(c) or c.type.kind in COLLECTIONS]
-        self.filter = " AND ".join(self.relation(c, c.name in key) for c in base.sample(candidates, 1, base.pick([1, 1, 2])))
+        relations = [self.relation(c, c.name in key) for c in base.sample(candidates, 1, base.pick([1, 1, 2]))]
+        self.filter = " AND ".join(relations)
+        self.view_filter = " AND ".join(map(self.with_or, relations))
+        nullable = [c for c in self.table.regulars if may_be_key(c) and not any(r.startswith(c.name) for r in relations)]
+        self.null_column = base.pick(nullable) if nullable and base.chance(0.3) else None
+        if self.null_column:
+            self.selected = list(dict.fromkeys([c.name for c in self.selected] + [self.null_column.name]))
+            self.view_filter += f" AND {self.null_column.name} IS NULL"
+        else:
+            self.selected = [c.name for c in self.selected]
+
+    def with_or(self, relation):
+        """Returns an equivalent of `relation`, which often has alternatives."""
+        base = self.base
+        column, operator, value = (relation.split(" ", 2) + ["", ""])[:3]
+        if operator in ("<=", ">=") and " AND " not in value:
+            return f"({column} {operator[0]} {value} OR {column} = {value})"
+        if base.chance(0.3):
+            return relation
+        # Each row has one of the two properties, in whichever part of the table the column is.
+        other = base.pick([c for c in base.partition + base.clustering + base.cells if may_be_key(c)])
+        if any(c.name == other.name for c in self.table.partition + self.table.clustering):
+            value = base.pick(other.domain)
+            first, second = f"{other.name} < {value}", f"{other.name} >= {value}"
+        else:
+            first, second = f"{other.name} IS NULL", f"{other.name} IS NOT NULL"
+        return base.pick([f"({first} AND {relation} OR {second} AND {relation})", f"({first} AND {second} OR {relation})"])
 
     def relation(self, column, is_key):
         if is_key:
@@ -127,19 +153,24 @@ class FilteredView(View):
                 return relation
 
     def definition(self, statement):
-        selection = names(self.selected or self.table.partition)
+        selection = ", ".join(self.selected) or names(self.table.partition)
         rest = statement.partition(" FROM t WHERE ")[2]
-        return step(statement, f"helenus CREATE MATERIALIZED VIEW {self.name} AS SELECT {selection} FROM t WHERE {self.filter} AND {rest}")
+        return step(statement, f"helenus CREATE MATERIALIZED VIEW {self.name} AS SELECT {selection} FROM t WHERE {self.view_filter} AND {rest}")
 
     def query(self, select, clauses="", *options):
         select = self.on_view(select)
         return step(f"{select} WHERE {self.filter}{clauses} ALLOW FILTERING", f"helenus {select}{clauses}", *options)
 
     def dump(self):
+        if self.null_column:
+            key = self.table.partition + self.table.clustering
+            return self.query(f"SELECT {names(key + [self.null_column])} FROM t", "", "last-is-null")
         self.table.pick_hot_row()
         return self.query(self.table.dump(whole_table=True))
 
     def select(self):
+        if self.null_column:
+            return self.dump()
         table, pick = self.table, self.base.pick
         partition, key = names(table.partition), names(table.partition + table.clustering)
         return pick([

@@ -27,6 +27,8 @@ pub struct CaseStep {
     pub(crate) last_line: usize,
     /// Replaces `cql` on Helenus, in the differential test.
     pub(crate) helenus_cql: Option<String>,
+    /// Whether `helenus_cql` returns only those rows of `cql` whose last value is null.
+    pub(crate) last_is_null: bool,
     pub(crate) bind: Option<String>,
     pub(crate) page_size: Option<i32>,
     pub(crate) consistency: Option<Consistency>,
@@ -119,6 +121,7 @@ impl CaseStep {
             ("warnings", "") => self.compare_warnings = true,
             ("unordered", "") => self.unordered = true,
             ("volatile", "") => self.volatile = true,
+            ("last-is-null", "") => self.last_is_null = true,
             ("retry", "") => self.retry = true,
             _ => return Err("unknown option; see tests/compatibility/conformance/README.md".into()),
         }

@@ -24,6 +24,9 @@ const WITNESS_QUERY: &str = "SELECT k FROM witness ";
 pub struct KnownDifferences {
     #[serde(rename = "difference")]
     rules: Vec<Rule>,
+    /// Whether Helenus runs in Cassandra's dialect, and so gets the very same statements.
+    #[serde(skip)]
+    is_strict: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -34,6 +37,8 @@ struct Rule {
     cassandra: Pattern,
     helenus: Option<Pattern>,
     equal_except: Option<Pattern>,
+    #[serde(default)]
+    extension: bool,
 }
 
 #[derive(Debug)]
@@ -59,6 +64,12 @@ impl KnownDifferences {
     /// Parses the rules from TOML.
     pub fn parse(text: &str) -> Result<KnownDifferences> {
         Ok(toml::from_str(text)?)
+    }
+
+    /// Removes the rules for statements that only Helenus accepts.
+    pub fn make_strict(&mut self) {
+        self.rules.retain(|rule| !rule.extension);
+        self.is_strict = true;
     }
 
     /// Returns each rule's identifier in `docs/reference/differences.md`.
@@ -169,6 +180,16 @@ fn witnessed_condition(cql: &str, outcome: &Outcome) -> Option<bool> {
     Some(outcome.0.last()? != NO_ROWS)
 }
 
+/// Filters the rows after the header, as `IS NULL` on their last column would.
+fn keep_rows_that_end_with_null(outcome: &mut Outcome) {
+    let mut rows = outcome.0.split_off(1);
+    rows.retain(|row| row.ends_with(" | null"));
+    if rows.is_empty() {
+        rows.push(NO_ROWS.to_owned());
+    }
+    outcome.0.append(&mut rows);
+}
+
 /// Runs `step`. With `retry`, waits for background work such as the build of an index or view.
 fn execute_with_retry(session: &mut Session, step: &CaseStep) -> Result<Outcome> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
@@ -213,8 +234,13 @@ pub fn compare(
                 step.last_line, case.name
             ));
         }
-        if let Some(cql) = step.helenus_cql.take() {
+        if !known.is_strict
+            && let Some(cql) = step.helenus_cql.take()
+        {
             step.cql = cql;
+            if step.last_is_null {
+                keep_rows_that_end_with_null(&mut expected);
+            }
         }
         // A write that only Helenus accepts would make the data diverge.
         if !is_read && let Some(id) = known.find(&request, &expected, None) {

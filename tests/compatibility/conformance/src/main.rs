@@ -42,6 +42,9 @@ enum Command {
         /// Rules for deliberate differences
         #[arg(long, default_value = "tests/compatibility/conformance/known-differences.toml")]
         known: String,
+        /// Helenus runs in Cassandra's dialect: tolerate no extension
+        #[arg(long)]
+        strict: bool,
         /// Flush and compact the node with this data directory between writes and reads
         #[arg(long, value_name = "DIR")]
         flush: Vec<PathBuf>,
@@ -70,8 +73,8 @@ fn main() -> ExitCode {
         Command::Check { cassandra, address, files } => {
             check(&address, if cassandra { Server::Cassandra } else { Server::Helenus }, &files)
         }
-        Command::Compare { known, flush, cassandra, helenus, file } => {
-            compare(&cassandra, &helenus, &file, &known, Flusher::new(flush))
+        Command::Compare { known, strict, flush, cassandra, helenus, file } => {
+            compare(&cassandra, &helenus, &file, &known, strict, Flusher::new(flush))
         }
         Command::Permissions { known, rotate_forms, cassandra, helenus, file } => {
             permissions(&cassandra, &helenus, &file, &known, rotate_forms)
@@ -128,9 +131,13 @@ fn compare(
     helenus: &str,
     file: &str,
     known: &str,
+    is_strict: bool,
     mut flusher: Flusher,
 ) -> Result<()> {
-    let known = KnownDifferences::parse(&read(known)?)?;
+    let mut known = KnownDifferences::parse(&read(known)?)?;
+    if is_strict {
+        known.make_strict();
+    }
     let mut stats = Stats::default();
     for case in load(file)?.1 {
         let statements_before = stats.statements;
@@ -144,8 +151,10 @@ fn compare(
         }
     }
     let statements = stats.statements;
-    if summarize(stats)? < MIN_SUCCESS_PERCENT && statements >= MIN_SAMPLE {
-        return Err(format!("fewer than {MIN_SUCCESS_PERCENT}% of the statements succeeded").into());
+    // A strict run generates extensions in order to see them rejected.
+    let percent_min = if is_strict { MIN_SUCCESS_PERCENT / 2 } else { MIN_SUCCESS_PERCENT };
+    if summarize(stats)? < percent_min && statements >= MIN_SAMPLE {
+        return Err(format!("fewer than {percent_min}% of the statements succeeded").into());
     }
     Ok(())
 }

@@ -153,7 +153,14 @@ static STATEMENTS: LazyLock<Vec<Prepared>> = LazyLock::new(|| {
         "approx_count_distinct(i)",
     ] {
         let text = format!("SELECT {aggregate} FROM k.t ALLOW FILTERING");
-        let statement = helenus_query::prepare(&schema, None, &text, None, &Meter::default());
+        let statement = helenus_query::prepare(
+            &schema,
+            None,
+            &text,
+            Default::default(),
+            None,
+            &Meter::default(),
+        );
         statements.push(statement.unwrap());
     }
     statements

@@ -30,7 +30,7 @@ impl Generator<'_> {
             json: self.flag(),
             distinct: self.flag(),
             selection: self.selection(),
-            table: self.qualified(),
+            table: Some(self.qualified()),
             relations: self.repeat(0, |generator| {
                 if allow_filtering && generator.flag() {
                     Relation::Disjunction(Box::new(generator.disjunction(Self::relation)))

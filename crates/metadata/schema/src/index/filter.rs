@@ -59,6 +59,49 @@ pub enum LikeKind {
     Suffix = 2,
     /// `'%text%'`
     Contains = 3,
+    /// Anywhere. The pattern keeps them: `_` is any character, `%` is any text, and `\` escapes the
+    /// next character. Since feature level 4.
+    Wildcards = 4,
+}
+
+/// Tests UTF-8 text against a pattern of [`LikeKind::Wildcards`], and passes the cost to `charge`.
+///
+/// A mismatch resumes at the last `%`, so the time is at most the product of the lengths.
+pub(crate) fn matches_wildcards<E>(
+    mut pattern: &[u8],
+    mut text: &[u8],
+    charge: impl Fn(usize) -> Result<(), E>,
+) -> Result<bool, E> {
+    const STEP_COST: usize = 4;
+    const STEPS_PER_CHARGE: usize = 64;
+    fn skip_character(text: &[u8]) -> &[u8] {
+        let continuations = text.iter().skip(1).take_while(|byte| **byte & 0xc0 == 0x80).count();
+        text.get(1 + continuations..).unwrap_or_default()
+    }
+    let mut resume = None;
+    let mut steps = 0_usize;
+    loop {
+        if steps.is_multiple_of(STEPS_PER_CHARGE) {
+            charge(STEP_COST * STEPS_PER_CHARGE)?;
+        }
+        steps += 1;
+        (pattern, text) = match (pattern, text) {
+            ([b'%'], _) | ([], []) => return Ok(true),
+            ([b'%', rest @ ..], _) => *resume.insert((rest, text)),
+            (_, []) => return Ok(false),
+            ([b'_', rest @ ..], _) => (rest, skip_character(text)),
+            ([b'\\', wanted, rest @ ..], [byte, text @ ..]) if wanted == byte => (rest, text),
+            ([wanted, rest @ ..], [byte, text @ ..])
+                if wanted == byte && (*wanted != b'\\' || rest.is_empty()) =>
+            {
+                (rest, text)
+            }
+            _ => match resume {
+                Some((pattern, text)) => *resume.insert((pattern, skip_character(text))),
+                None => return Ok(false),
+            },
+        };
+    }
 }
 
 /// A class of conditions that an index may support.
@@ -104,6 +147,7 @@ impl Index {
             (IndexClass::Sasi, IndexOperator::Like(kind)) => {
                 let supports_kind = match kind {
                     None => true,
+                    Some(LikeKind::Wildcards) => false,
                     Some(_) if has_mode("sparse") => false,
                     Some(LikeKind::Matches) => true,
                     Some(LikeKind::Prefix) => !(has_mode("contains") && is_tokenizing()),
@@ -226,6 +270,7 @@ impl Condition {
                     LikeKind::Prefix => value.starts_with(pattern),
                     LikeKind::Suffix => value.ends_with(pattern),
                     LikeKind::Contains => memchr::memmem::find(value, pattern).is_some(),
+                    LikeKind::Wildcards => matches_wildcards(pattern, value, &charge)?,
                 }
             }
             Condition::UnequalEntry(path, operand) => has_path(path)? && !equals(operand)?,
@@ -296,8 +341,8 @@ impl Condition {
             1 => Condition::Range(bound(reader)?, bound(reader)?),
             2 => Condition::Entry(value(reader)?, value(reader)?),
             3 => {
-                let kinds =
-                    [LikeKind::Matches, LikeKind::Prefix, LikeKind::Suffix, LikeKind::Contains];
+                use LikeKind::{Contains, Matches, Prefix, Suffix, Wildcards};
+                let kinds = [Matches, Prefix, Suffix, Contains, Wildcards];
                 let kind = kinds.get(usize::from(reader.u8()?)).ok_or(reader.error("a pattern"))?;
                 Condition::Like(*kind, value(reader)?)
             }
@@ -417,10 +462,11 @@ impl Predicate {
             }
             Condition::Like(LikeKind::Matches, text) => point(text.clone()),
             Condition::Like(LikeKind::Prefix, text) => range(text.clone(), prefix_successor(text)),
-            Condition::Like(_, text) => {
+            Condition::Like(LikeKind::Suffix | LikeKind::Contains, text) => {
                 IndexLookup { infix: text.clone(), ..range(Vec::new(), None) }
             }
-            Condition::NotIn(_)
+            Condition::Like(LikeKind::Wildcards, _)
+            | Condition::NotIn(_)
             | Condition::UnequalEntry(..)
             | Condition::NotContains(_)
             | Condition::IsNull
@@ -921,4 +967,44 @@ impl RowFilter for BoundFilter {
 /// Fails if `bytes` is malformed.
 pub fn decode_filter(bytes: &[u8]) -> Result<Arc<dyn RowFilter>> {
     Ok(Arc::new(BoundFilter::decode(&mut Reader::new(bytes))?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::matches_wildcards;
+
+    fn matches_by_definition(pattern: &[char], text: &[char]) -> bool {
+        let rest = |pattern| !text.is_empty() && matches_by_definition(pattern, &text[1..]);
+        match pattern {
+            [] => text.is_empty(),
+            ['%', tail @ ..] => matches_by_definition(tail, text) || rest(pattern),
+            ['_', tail @ ..] => rest(tail),
+            ['\\', wanted, tail @ ..] | [wanted, tail @ ..] => {
+                text.first() == Some(wanted) && rest(tail)
+            }
+        }
+    }
+
+    fn strings(length_max: u32) -> impl Iterator<Item = Vec<char>> {
+        const ALPHABET: [char; 5] = ['a', 'é', '%', '_', '\\'];
+        (0..=length_max).flat_map(|length| {
+            (0..5_usize.pow(length)).map(move |number| {
+                (0..length).map(|digit| ALPHABET[number / 5_usize.pow(digit) % 5]).collect()
+            })
+        })
+    }
+
+    #[test]
+    fn wildcards_match_by_their_definition() {
+        for pattern in strings(4) {
+            for text in strings(3) {
+                let (encoded, value) = (String::from_iter(&pattern), String::from_iter(&text));
+                assert_eq!(
+                    matches_wildcards::<()>(encoded.as_bytes(), value.as_bytes(), |_| Ok(())),
+                    Ok(matches_by_definition(&pattern, &text)),
+                    "{value} LIKE {encoded}"
+                );
+            }
+        }
+    }
 }

@@ -87,8 +87,13 @@ fn find_compressor(class: &str) -> Result<(String, &'static [&'static str])> {
 
 fn parse_chunk_length(text: Option<String>) -> Result<i32> {
     let Some(text) = text else { return Ok(16) };
-    let length: i32 =
-        text.parse().map_err(|_| invalid_option("Invalid value for chunk_length_in_kb"))?;
+    // ScyllaDB ignores any unit. Only one that agrees with the option's name is unambiguous.
+    let text = text.to_ascii_lowercase();
+    let number = ["kib", "kb", "k"].iter().find_map(|unit| text.strip_suffix(unit));
+    let length: i32 = number
+        .map_or(text.as_str(), str::trim_end)
+        .parse()
+        .map_err(|_| invalid_option("Invalid value for chunk_length_in_kb"))?;
     if length > i32::MAX / 1024 {
         return Err(invalid_option(format!("Value of chunk_length_in_kb is too large ({length})")));
     }

@@ -11,11 +11,12 @@ use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
+use helenus_schema::StaticMatches;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{
     ColumnId, ColumnSet, Entry, PartitionKey, RowBuilder, RowKeyRef, RowRef, Slice,
 };
-use helenus_storage::read::{LookupKeys, LookupStatus, RowFilter, RowKey, RowList, RowLookup};
+use helenus_storage::read::{LookupKeys, LookupStatus, RowKey, RowList, RowLookup};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
 use super::pointer_list::{ListedPointer, PointerList};
@@ -154,6 +155,7 @@ struct RowMatcher {
     may_overflow: bool,
     /// Whether the view's filter accepts the static row of the current base partition.
     is_partition_accepted: bool,
+    static_matches: StaticMatches,
     failure: Option<Error>,
 }
 
@@ -195,8 +197,10 @@ impl RowMatcher {
         }
         if let Some(filter) = self.reader.view_filter() {
             let row = IndexedRow { key: partition.key, position, row: Some(row) };
+            let accepts =
+                |meter: &Meter| filter.predicates.accepts_row(row, &self.static_matches, meter);
             if !self.is_partition_accepted
-                || !filter.predicates.matches_row(row).map_err(storage_error)?
+                || !Meter::with_entered(Meter::unlimited, accepts).map_err(storage_error)?
             {
                 self.resolved.filtered += 1;
                 return Ok(Resolution::Filtered);
@@ -285,6 +289,7 @@ impl BaseRows {
             // The rows from which a sweep decides hold only a value that is in their pointer's key.
             may_overflow: reader.sweep_replicas.is_none() || matches!(view.columns, ColumnSet::All),
             is_partition_accepted: true,
+            static_matches: StaticMatches::default(),
             failure: None,
         };
         BaseRows {
@@ -407,7 +412,10 @@ impl Sink for BaseRows {
             self.sorted.equal_range(&self.requested, |base| base.partition.cmp(&key.as_ref()));
         if let Some(filter) = self.matcher.reader.view_filter() {
             let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
-            match filter.predicates.matches_partition(partition) {
+            let matches = &mut self.matcher.static_matches;
+            let accepts =
+                |meter: &Meter| filter.predicates.accepts_partition(partition, matches, meter);
+            match Meter::with_entered(Meter::unlimited, accepts) {
                 Ok(is_match) => self.matcher.is_partition_accepted = is_match,
                 Err(error) => return self.matcher.fail(storage_error(error)),
             }

@@ -73,7 +73,7 @@ impl ViewReader {
 
     /// Returns whether the local engine's lookup can fetch the base rows.
     pub(super) fn can_look_up(&self) -> Result<bool> {
-        if self.view_filter().is_some_and(|filter| filter.reads_static_row) {
+        if self.view_filter().is_some_and(|filter| filter.tests_partitions) {
             return Ok(false);
         }
         self.coordinator.read_planner.reads_all_locally(self.keyspace, self.consistency)

@@ -37,6 +37,10 @@ impl RequestHandler {
             return error;
         }
         let mut body = ErrorBody::from(error.clone());
+        // The dialect has explained the error already.
+        if body.split_hint().1.is_some() {
+            return error;
+        }
         // Applications compare these messages in full, to decide whether to create their schema.
         if reports_missing_keyspace_or_table(&body) && !is_helenus_client(client) {
             return error;

@@ -52,7 +52,11 @@ impl ClientRequest<'_> {
             ClientRequest::Execute(request, prepared) => {
                 let mut parameters = trace_parameters(&request.options);
                 parameters.insert("query".to_owned(), prepared.text.to_string());
-                insert_bound_values(&mut parameters, &request.options.values, &prepared.markers);
+                insert_bound_values(
+                    &mut parameters,
+                    &request.options.values,
+                    prepared.parameters(),
+                );
                 ("Execute CQL3 prepared query", parameters)
             }
             ClientRequest::Batch(request, statements) => {

@@ -225,6 +225,11 @@ fn options(statement: &CreateIndex, properties: &Properties) -> Result<SortedMap
     Ok(options)
 }
 
+/// Returns whether Helenus has the class that `statement` names.
+pub(crate) fn has_known_index_class(statement: &CreateIndex) -> bool {
+    scylla::is_vector_index(statement) || index_class(statement.class.as_ref()).is_ok()
+}
+
 fn index_class(class_name: Option<&String>) -> Result<IndexClass> {
     match class_name.map(String::as_str) {
         None => Ok(IndexClass::Legacy),

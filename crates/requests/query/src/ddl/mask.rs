@@ -36,7 +36,8 @@ pub(super) fn set_mask(
             "Not-masking function {name} cannot be used for masking table columns"
         )));
     }
-    let mut compiler = TermCompiler::new(schema, &table.keyspace, &table.name, context.meter);
+    let mut compiler =
+        TermCompiler::new(schema, &table.keyspace, &table.name, context.dialect, context.meter);
     let kind = ArgumentKind::Typed(column.ty.clone());
     let mut described = vec![Argument { kind, text: column.name.clone() }];
     for term in &mask.arguments {

@@ -174,6 +174,7 @@ mod tests {
             datacenters: &SortedMap::from(nodes),
             is_single_copy: false,
             limits: &GuardrailConfig::default(),
+            dialect: Default::default(),
             meter: &Meter::unlimited(),
         };
         let mut guard = DefinitionGuard::new(context.limits);

@@ -329,7 +329,8 @@ fn view_definition(
     if where_clause.len() > WHERE_BYTES_MAX {
         return Err(too_large());
     }
-    let mut compiler = TermCompiler::new(schema, &base.keyspace, &base.name, context.meter);
+    let mut compiler =
+        TermCompiler::new(schema, &base.keyspace, &base.name, context.dialect, context.meter);
     // Planning is a pure function of the context.
     let random = &SeededRandom::new(u128::from_le_bytes(context.uuid) as u64);
     let bindings = Bindings::EMPTY;

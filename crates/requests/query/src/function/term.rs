@@ -8,9 +8,11 @@ use cql_lite::ast::{self, ArithmeticOperator};
 use cql_lite::types::CqlType;
 use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::functions::{Argument, ArgumentKind, common_type};
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 
 use super::{Call, Function, check_result, format_argument, native_name, resolve};
+use crate::dialect::cassandra;
 use crate::term::{Receiver, Term, TermCompiler};
 use crate::transaction::first_operand_reference;
 
@@ -152,6 +154,10 @@ impl TermCompiler<'_> {
         }
         if let Some(receiver) = receiver {
             check_result(&function, &receiver.name, &receiver.ty)?;
+        }
+        if self.dialect == Dialect::Cassandra5 {
+            let receiver = receiver.map(|receiver| &receiver.ty);
+            return cassandra::values::check_call(function, arguments, receiver);
         }
         Ok(function)
     }

@@ -90,6 +90,7 @@ pub(crate) fn prepare(
     };
     Ok(ModifyPlan {
         term_size: compiler.size,
+        dialect: compiler.dialect,
         is_simple: false,
         table: Arc::clone(table),
         kind: ModifyKind::Delete,

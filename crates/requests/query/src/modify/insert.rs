@@ -109,7 +109,8 @@ impl Assignments {
             columns.insert(column.name.clone());
             type_components = type_components.max(cost::component_count(&column.ty));
         }
-        let source = Arc::new(JsonSource { term, columns, type_components });
+        let source =
+            Arc::new(JsonSource { term, columns, type_components, dialect: compiler.dialect });
         let column_groups =
             [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
         for (index, column) in column_groups.into_iter().flat_map(|list| list.iter().enumerate()) {
@@ -193,6 +194,7 @@ pub(crate) fn prepare(
     }
     Ok(ModifyPlan {
         term_size: compiler.size,
+        dialect: compiler.dialect,
         is_simple: false,
         table: Arc::clone(table),
         kind: ModifyKind::Insert,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use cql_lite::ast;
 use cql_lite::types::CqlType;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
@@ -63,6 +64,8 @@ pub(crate) struct ModifyPlan {
     pub(crate) constraints: Option<Box<WriteConstraints>>,
     /// The size of all terms.
     pub(crate) term_size: TermSize,
+    /// Decides the result of a conditional write.
+    pub(crate) dialect: Dialect,
     /// Whether the plan takes the fast path. It is set once the plan is complete.
     pub(crate) is_simple: bool,
 }

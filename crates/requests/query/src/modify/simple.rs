@@ -277,7 +277,7 @@ mod tests {
         let guardrails = Guardrails::default();
         let meter = helenus_platform::meter::Meter::default();
         for text in statements {
-            let prepared = prepare(&schema, None, text, None, &meter).unwrap();
+            let prepared = prepare(&schema, None, text, Default::default(), None, &meter).unwrap();
             let Plan::Modify(plan) = &prepared.plan else { panic!("{text}") };
             assert!(plan.is_simple, "{text}");
             let bindings = Bindings::EMPTY;

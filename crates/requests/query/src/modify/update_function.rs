@@ -12,6 +12,7 @@ use helenus_coordinator::{SelectedRows, Update, UpdateOutcome, WriteStart};
 use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_request::context::RequestContext;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::Result;
 use helenus_schema::{Column, ColumnKind, Table};
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey};
@@ -19,6 +20,7 @@ use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey};
 use super::batch::{RowConditions, warn_if_zero_gc_grace};
 use super::condition::Conditions;
 use super::plan::{ModifyPlan, Target};
+use super::previous_rows::PreviousRows;
 use super::read::ReadSet;
 use super::stored_row::StoredRow;
 use super::write::{MutationSet, WriteContext};
@@ -49,10 +51,10 @@ pub(crate) struct Modification {
     pub(super) now_seconds: i64,
 }
 
-/// The result of evaluating a [`Modification`].
+/// The result of evaluating a [`Modification`]. Only ScyllaDB's dialect has `previous` rows.
 pub(crate) enum Evaluation {
-    Applied { warnings: Vec<String> },
-    ConditionFailed,
+    Applied { warnings: Vec<String>, previous: Option<Box<PreviousRows>> },
+    ConditionFailed { previous: Option<Box<PreviousRows>> },
 }
 
 impl Update for Modification {
@@ -64,11 +66,15 @@ impl Update for Modification {
 
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
         let meter = &self.meter().holding(rows.bytes());
+        let mut previous = None;
+        if self.statements.iter().any(|(plan, ..)| plan.dialect == Dialect::ScyllaDb) {
+            previous = self.previous_rows(rows, meter)?;
+        }
         if self.conditional_key.is_some() && !self.conditions_satisfied(rows, meter)? {
-            return Ok((Vec::new(), Evaluation::ConditionFailed));
+            return Ok((Vec::new(), Evaluation::ConditionFailed { previous }));
         }
         let (mutations, warnings) = self.build_mutations(ReadSet::new(rows), timestamp, meter)?;
-        Ok((mutations, Evaluation::Applied { warnings }))
+        Ok((mutations, Evaluation::Applied { warnings, previous }))
     }
 }
 
@@ -125,7 +131,7 @@ impl Modification {
 /// A result column with its name and type.
 type ResultColumn = (ColumnRef, String, CqlType);
 
-fn column_spec(table: &Table, name: &str, ty: CqlType) -> ColumnSpec {
+pub(super) fn column_spec(table: &Table, name: &str, ty: CqlType) -> ColumnSpec {
     let keyspace = table.keyspace.clone();
     let table = table.name.clone();
     ColumnSpec { keyspace, table, name: name.to_owned(), ty }
@@ -141,18 +147,24 @@ impl Modification {
     ) -> Result<(WriteStart, Option<LogPosition>)> {
         let UpdateOutcome { update, rows, output, write } = updated;
         match output {
-            Evaluation::Applied { warnings } => {
+            Evaluation::Applied { warnings, previous } => {
                 for warning in warnings {
                     writer.warn(warning);
                 }
-                match update.statements.first().filter(|_| update.conditional_key.is_some()) {
-                    Some((plan, ..)) => Self::respond_applied_only(&plan.table, true, writer),
-                    None => writer.void(),
+                match (previous, update.statements.first()) {
+                    (Some(previous), _) => previous.respond(true, writer),
+                    (None, Some((plan, ..))) if update.conditional_key.is_some() => {
+                        Self::respond_applied_only(&plan.table, true, writer);
+                    }
+                    (None, _) => writer.void(),
                 }
             }
-            Evaluation::ConditionFailed => {
+            Evaluation::ConditionFailed { previous } => {
                 context.trace_event(|| "CAS precondition does not match current values".to_owned());
-                update.respond_not_applied(&rows, writer)?;
+                match previous {
+                    Some(previous) => previous.respond(false, writer),
+                    None => update.respond_not_applied(&rows, writer)?,
+                }
             }
         }
         Ok((write?, Some(rows.newest_position())))
@@ -164,7 +176,11 @@ impl Modification {
         Meter::new(WorkClass::Exempt, self.account.clone())
     }
 
-    fn environment<'a>(&'a self, bindings: &'a Bindings<'a>, meter: &'a Meter) -> Environment<'a> {
+    pub(super) fn environment<'a>(
+        &'a self,
+        bindings: &'a Bindings<'a>,
+        meter: &'a Meter,
+    ) -> Environment<'a> {
         let mut environment = Environment::new(bindings, self.now, &*self.services.random, meter);
         environment.partition_key = self.conditional_key.as_ref();
         environment

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use cql_lite::ast::{self, BooleanExpression};
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, IndexOperator, IndexTarget, Table};
 
@@ -404,6 +405,7 @@ impl<'t> RestrictionsBuilder<'t> {
             index_usage,
             restricts_clustering,
             restricts_regular,
+            dialect: Dialect::Helenus,
         })
     }
 

@@ -7,6 +7,7 @@ use cql_lite::types::CqlType;
 use cql_lite::types::key::path;
 use cql_lite::types::names::maybe_quote;
 use helenus_platform::collections::IndirectSort;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
     BoundFilter, Column, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget,
@@ -17,6 +18,7 @@ use helenus_storage::read::RowFilter;
 
 use super::slices::{ClusteringRestriction, matching_tuples};
 use super::{ColumnRef, InTerms, null_value_error, parse_text_query};
+use crate::dialect::{cassandra, scylla};
 use crate::term::{Environment, Term, TermValue};
 
 /// Maximum size of a value that a legacy index stores or looks up.
@@ -87,6 +89,18 @@ impl FilterPredicate {
             FilterPredicate::Like(_) => Some(IndexOperator::Like(None)),
             FilterPredicate::Text { .. } => Some(IndexOperator::Text),
             FilterPredicate::Component(restriction) => restriction.0.operator(),
+        }
+    }
+
+    /// Returns the terms with which a value is compared, except those of `IN` and of negations.
+    fn operands(&self) -> Vec<&Term> {
+        match self {
+            FilterPredicate::Equal(_, term) | FilterPredicate::Like(term) => vec![term],
+            FilterPredicate::Entry(key, value) => vec![key, value],
+            FilterPredicate::Range(lower, upper) => {
+                lower.iter().chain(upper).map(|(term, _)| term).collect()
+            }
+            _ => Vec::new(),
         }
     }
 
@@ -214,7 +228,15 @@ impl Filter {
 
     /// Returns whether the filter would select partitions if its column were a partition key.
     pub(crate) fn lists_values(&self) -> bool {
-        self.is_equality() || matches!(self.predicate, FilterPredicate::In(_))
+        self.is_equality() || self.is_in_list()
+    }
+
+    pub(crate) fn is_in_list(&self) -> bool {
+        matches!(self.predicate, FilterPredicate::In(_))
+    }
+
+    pub(crate) fn is_like(&self) -> bool {
+        matches!(self.predicate, FilterPredicate::Like(_))
     }
 
     pub(super) fn is_equality(&self) -> bool {
@@ -227,8 +249,12 @@ impl Filter {
     }
 
     /// Returns the name of the index that is searched for this filter with the request's values.
-    pub(crate) fn searched_index(&self, environment: &Environment<'_>) -> Result<Option<&str>> {
-        let filter = BoundFilter::new(self.bind(environment, true)?);
+    pub(crate) fn searched_index(
+        &self,
+        environment: &Environment<'_>,
+        dialect: Dialect,
+    ) -> Result<Option<&str>> {
+        let filter = BoundFilter::new(self.bind(environment, dialect, true)?);
         let Some(lookup) = filter.lookups().first() else { return Ok(None) };
         let index = self.indexes.iter().find(|index| index.id == lookup.index);
         Ok(index.map(|index| index.definition.name.as_str()))
@@ -252,8 +278,13 @@ impl Filter {
     pub(crate) fn bind(
         &self,
         environment: &Environment<'_>,
+        dialect: Dialect,
         allow_filtering: bool,
     ) -> Result<Vec<Predicate>> {
+        if dialect == Dialect::ScyllaDb && scylla::has_null(self.predicate.operands(), environment)
+        {
+            return Ok(Predicate::analyze(&self.reader, None, Condition::In(Vec::new())));
+        }
         let name = &self.definition.name;
         let evaluate = |term: &Term| evaluate_operand(term, name, environment);
         let cell_path = |key: &Term| -> Result<Vec<u8>> {
@@ -290,14 +321,20 @@ impl Filter {
             FilterPredicate::NotContains(_, term) => Condition::NotContains(evaluate(term)?),
             FilterPredicate::Like(term) => {
                 let pattern = evaluate(term)?;
-                let (kind, text) = parse_pattern(&self.definition.ty, &pattern)?;
+                let (kind, text) = parse_pattern(&self.definition.ty, &pattern, dialect)?;
                 let operator = IndexOperator::Like(Some(kind));
                 let mut indexes = self.indexes.iter();
                 index = indexes.find(|index| index.definition.supports(&self.definition, operator));
-                if index.is_none() && !self.indexes.is_empty() && !allow_filtering {
-                    return Err(unsupported_pattern_error(name, kind, text));
+                if index.is_none() && !self.indexes.is_empty() {
+                    let error = unsupported_pattern_error(name, kind, &text);
+                    if !allow_filtering {
+                        return Err(error);
+                    }
+                    if dialect == Dialect::Cassandra5 {
+                        return Err(cassandra::with_hint(error));
+                    }
                 }
-                Condition::Like(kind, text.to_vec())
+                Condition::Like(kind, text)
             }
             FilterPredicate::Text { query, requires_all } => {
                 let index = index.ok_or_else(|| Error::server("a text filter has no index"))?;
@@ -334,9 +371,16 @@ pub(crate) fn evaluate_operand(
     Err(Error::invalid(format!("Unsupported {value} value for column {column}")))
 }
 
-/// Splits a `LIKE` pattern into its kind and text. `%` is a wildcard only at either end, and only
-/// for the types of strings.
-pub(super) fn parse_pattern<'p>(ty: &CqlType, pattern: &'p [u8]) -> Result<(LikeKind, &'p [u8])> {
+/// Splits a `LIKE` pattern into its kind and text. Except in ScyllaDB's dialect, `%` is a wildcard
+/// only at either end. It is one only for the types of strings.
+pub(super) fn parse_pattern(
+    ty: &CqlType,
+    pattern: &[u8],
+    dialect: Dialect,
+) -> Result<(LikeKind, Vec<u8>)> {
+    if dialect == Dialect::ScyllaDb && matches!(ty, CqlType::Ascii | CqlType::Text) {
+        return Ok(scylla::parse_pattern(pattern));
+    }
     let (kind, text) = match pattern {
         _ if !matches!(ty, CqlType::Ascii | CqlType::Text | CqlType::Blob) => {
             (LikeKind::Matches, pattern)
@@ -349,12 +393,12 @@ pub(super) fn parse_pattern<'p>(ty: &CqlType, pattern: &'p [u8]) -> Result<(Like
     if text.is_empty() {
         return Err(Error::invalid("LIKE value can't be empty."));
     }
-    Ok((kind, text))
+    Ok((kind, text.to_vec()))
 }
 
 fn unsupported_pattern_error(column: &str, kind: LikeKind, text: &[u8]) -> Error {
     let form = match kind {
-        LikeKind::Matches => "<term>",
+        LikeKind::Matches | LikeKind::Wildcards => "<term>",
         LikeKind::Prefix => "<term>%",
         LikeKind::Suffix => "%<term>",
         LikeKind::Contains => "%<term>%",

@@ -9,6 +9,7 @@ use helenus_platform::collections::IndirectSort;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::murmur3;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 use helenus_storage::model::{PartitionBound, PartitionKey, Slice, Token};
@@ -16,6 +17,7 @@ use helenus_storage::model::{PartitionBound, PartitionKey, Slice, Token};
 use super::{
     KeyComponentRestriction, TokenBounds, charge_product, null_value_error, required_value,
 };
+use crate::dialect::scylla::has_null;
 use crate::term::{Environment, Term};
 
 /// Builds a partition key, computing its token.
@@ -36,8 +38,10 @@ fn check_single_component_key(bytes: &[u8]) -> Result<()> {
 }
 
 /// Builds a partition key from its components.
-fn compose_key(components: &[&[u8]]) -> Result<PartitionKey> {
-    if let [single] = components {
+fn compose_key(components: &[&[u8]], allows_empty: bool) -> Result<PartitionKey> {
+    if let [single] = components
+        && !(allows_empty && single.is_empty())
+    {
         check_single_component_key(single)?;
     }
     let bytes = partition_key::compose(components);
@@ -58,9 +62,38 @@ pub(crate) fn partition_keys(
         check_single_component_key(&bytes)?;
         return Ok(vec![decorate_key(&bytes)]);
     }
+    combine_keys(table, restrictions, environment, false)
+}
+
+/// Like [`partition_keys`], for a read. ScyllaDB's finds nothing for null, and takes an empty key.
+#[inline(always)]
+pub(crate) fn read_partition_keys(
+    table: &Table,
+    restrictions: &[KeyComponentRestriction],
+    dialect: Dialect,
+    environment: &Environment<'_>,
+) -> Result<Vec<PartitionKey>> {
+    match dialect {
+        Dialect::ScyllaDb => combine_keys(table, restrictions, environment, true),
+        Dialect::Helenus | Dialect::Cassandra5 => partition_keys(table, restrictions, environment),
+    }
+}
+
+fn combine_keys(
+    table: &Table,
+    restrictions: &[KeyComponentRestriction],
+    environment: &Environment<'_>,
+    is_lenient: bool,
+) -> Result<Vec<PartitionKey>> {
     let mut keys: Vec<Vec<Vec<u8>>> = vec![Vec::new()];
     for (restriction, column) in restrictions.iter().zip(&table.partition_key) {
         let mut values = match restriction {
+            KeyComponentRestriction::Equal(term) if is_lenient && has_null([term], environment) => {
+                Vec::new()
+            }
+            KeyComponentRestriction::In(values) if is_lenient => {
+                values.evaluate(environment, &column.name)?.into_iter().flatten().collect()
+            }
             KeyComponentRestriction::Equal(term) => {
                 vec![required_value(term, &column.name, environment)?.into_owned()]
             }
@@ -103,7 +136,7 @@ pub(crate) fn partition_keys(
     }
     let composed_keys = keys.iter().map(|components| {
         let components: Vec<&[u8]> = components.iter().map(Vec::as_slice).collect();
-        compose_key(&components)
+        compose_key(&components, is_lenient)
     });
     composed_keys.collect()
 }

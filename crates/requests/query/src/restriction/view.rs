@@ -1,6 +1,8 @@
 //! Evaluates the `WHERE` clause of a materialized view to the restrictions that the schema stores.
 
-use cql_lite::ast::{self, CompareOperator, InValues, Predicate, RelationTarget};
+use cql_lite::ast::{
+    self, BooleanExpression, CompareOperator, InValues, Predicate, RelationTarget,
+};
 use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, LikeKind, Table, ViewOperator, ViewRestriction};
@@ -35,8 +37,21 @@ pub(crate) fn view_restrictions(
     let mut restricted = SortedSet::new();
     let mut tests = Vec::new();
     let mut not_null_tests = Vec::new();
+    let mut disjunctions = Vec::new();
     let mut has_filter = false;
     for relation in relations {
+        if let ast::Relation::Disjunction(expression) = relation {
+            let tests = expression.try_flat_map(&mut |leaf| {
+                let test = Test::new(base, leaf)?;
+                test.check_key(key, leaf)?;
+                restricted.extend(test.columns.iter().map(|column| column.id));
+                Ok::<_, Error>(vec![test])
+            })?;
+            builder.add(compiler, relation)?;
+            disjunctions.push(tests);
+            has_filter = true;
+            continue;
+        }
         let test = Test::new(base, relation)?;
         restricted.extend(test.columns.iter().map(|column| column.id));
         let is_on_key = test.columns.iter().all(|column| key.contains(column));
@@ -46,12 +61,7 @@ pub(crate) fn view_restrictions(
             }
             continue;
         }
-        if is_on_key && (test.map_key.is_some() || *test.predicate == Predicate::IsNull) {
-            return Err(Error::invalid(format!(
-                "Cannot restrict the primary key of a materialized view with {relation}; compare \
-                 the whole column with a value"
-            )));
-        }
+        test.check_key(key, relation)?;
         builder.add(compiler, relation)?;
         has_filter |= !is_on_key;
         tests.push(test);
@@ -93,7 +103,29 @@ pub(crate) fn view_restrictions(
     for test in &tests {
         test.evaluate(compiler, environment, &mut restrictions)?;
     }
+    for expression in &disjunctions {
+        let expression = expression.try_flat_map(&mut |test| {
+            let mut parts = Vec::new();
+            test.evaluate(compiler, environment, &mut parts).map(|()| parts)
+        })?;
+        push_postfix(expression, &mut restrictions);
+    }
     Ok(ViewClause { restrictions, implied_not_null, warning })
+}
+
+fn push_postfix(expression: BooleanExpression<ViewRestriction>, out: &mut Vec<ViewRestriction>) {
+    let (operator, operands) = match expression {
+        BooleanExpression::Leaf(restriction) => return out.push(restriction),
+        BooleanExpression::Or(operands) => (ViewOperator::Or, operands),
+        BooleanExpression::And(operands) => (ViewOperator::And, operands),
+    };
+    for (index, operand) in operands.into_iter().enumerate() {
+        push_postfix(operand, out);
+        if index > 0 {
+            let (columns, operands) = Default::default();
+            out.push(ViewRestriction { columns, operator, operands, is_negated: false });
+        }
+    }
 }
 
 fn joined_names<'a, 'c: 'a>(columns: impl Iterator<Item = &'a &'c Column>) -> Option<String> {
@@ -119,10 +151,7 @@ impl<'a> Test<'a> {
                 ));
             }
             ast::Relation::Disjunction(_) => {
-                return Err(Error::invalid(
-                    "WHERE clause for a materialized view cannot contain OR; use IN, or put the \
-                     OR in the queries of the view",
-                ));
+                return Err(Error::server("the operand of an OR is itself a disjunction"));
             }
         };
         let mut test = Test { columns: Vec::new(), is_tuple: false, map_key: None, predicate };
@@ -146,6 +175,18 @@ impl<'a> Test<'a> {
             test.columns.push(find_column(base, name.as_str())?.1);
         }
         Ok(test)
+    }
+
+    /// Rejects a test that no column of the view's `key` supports. None of them is ever null.
+    fn check_key(&self, key: &[&Column], relation: &ast::Relation) -> Result<()> {
+        let is_on_key = self.columns.iter().all(|column| key.contains(column));
+        if is_on_key && (self.map_key.is_some() || *self.predicate == Predicate::IsNull) {
+            return Err(Error::invalid(format!(
+                "Cannot restrict the primary key of a materialized view with {relation}; compare \
+                 the whole column with a value"
+            )));
+        }
+        Ok(())
     }
 
     fn is_partition_in(&self) -> bool {
@@ -179,9 +220,9 @@ impl<'a> Test<'a> {
                 if let (Predicate::Like(_), [pattern], [column]) =
                     (self.predicate, values.as_mut_slice(), self.columns.as_slice())
                 {
-                    let (kind, text) = parse_pattern(&column.ty, pattern)?;
+                    let (kind, text) = parse_pattern(&column.ty, pattern, compiler.dialect)?;
                     restriction.operator = like_operator(kind);
-                    *pattern = text.to_vec();
+                    *pattern = text;
                 }
                 restriction.operands.push(values.into_iter().map(Into::into).collect());
             }
@@ -289,5 +330,6 @@ fn like_operator(kind: LikeKind) -> ViewOperator {
         LikeKind::Prefix => ViewOperator::StartsWith,
         LikeKind::Suffix => ViewOperator::EndsWith,
         LikeKind::Contains => ViewOperator::HasSubstring,
+        LikeKind::Wildcards => ViewOperator::Wildcards,
     }
 }

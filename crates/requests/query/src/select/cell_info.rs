@@ -6,7 +6,9 @@ use cql_lite::types::{CqlType, serialization};
 use helenus_platform::codec::Put;
 use helenus_request::error::{Error, Result};
 
-use super::evaluate::{Evaluator, SelectorValue, collection_element, collection_slice, udt_field};
+use super::evaluate::{
+    Evaluator, SelectorValue, collection_element, collection_slice, list_index, udt_field,
+};
 use super::selector::Selector;
 use crate::row::CellMetadata;
 
@@ -48,7 +50,7 @@ impl<'a> Evaluator<'a> {
                 let mut base_selection = self.select_cells(base, next_term)?;
                 let ty = base.ty();
                 let key = self.next_term_value(next_term);
-                let indexes =
+                let mut indexes =
                     matching_indexes(&ty, base_selection.value.as_deref(), &|key_type, other| {
                         let Some(key) = key.as_deref() else { return Ok(false) };
                         Ok(try_equal(key_type, other, key, self.meter)?)
@@ -59,6 +61,9 @@ impl<'a> Evaluator<'a> {
                     key.as_deref(),
                     self.meter,
                 )?;
+                if matches!(ty.unfrozen(), CqlType::List(_)) && value.is_some() {
+                    indexes.extend(key.as_deref().and_then(list_index));
+                }
                 (base_selection, value, indexes)
             }
             Selector::Slice { base, from, to, ty, is_multi_cell: has_cell_per_element } => {

@@ -418,8 +418,18 @@ pub(crate) fn collection_element<'a>(
             }
             Ok(None)
         }
+        CqlType::List(_) => {
+            let Some(index) = list_index(key) else { return Ok(None) };
+            let element = serialization::list_elements(&bytes)?.nth(index).transpose()?;
+            Ok(element.map(|element| Cow::Owned(element.to_vec())))
+        }
         _ => Ok(None),
     }
+}
+
+/// Decodes an `int` that selects an element of a list. Returns `None` if it is empty or negative.
+pub(super) fn list_index(key: &[u8]) -> Option<usize> {
+    usize::try_from(i32::from_be_bytes(key.try_into().ok()?)).ok()
 }
 
 /// The inclusive key bounds of a collection slice.

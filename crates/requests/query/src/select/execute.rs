@@ -13,6 +13,7 @@ use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::Meter;
 use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_request::context::RequestContext;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_request::guardrails::GuardrailConfig;
 use helenus_request::workload::{PartitionAccess, RowCounts};
@@ -42,6 +43,7 @@ use super::{ScanLimitTerm, SelectPlan};
 use crate::authorize::RowVisibility;
 use crate::bindings::Bindings;
 use crate::deferred::{Execution, RemainingWork};
+use crate::dialect::{cassandra, scylla};
 use crate::guardrails::read::{result_size_warning, result_too_large, tombstone_warning};
 use crate::guardrails::statement::{check_combinations, check_page_size, check_partitions};
 use crate::masks::ColumnMasks;
@@ -50,7 +52,7 @@ use crate::prepared::{Prepared, begin_rows};
 use crate::request::Request;
 use crate::restriction::{
     Filter, IndexUsage, PartitionRestriction, RankedBy, RankedOrdering, decorate_key,
-    partition_keys, retain_within, slices, token_range, vector_components,
+    read_partition_keys, retain_within, slices, token_range, vector_components,
 };
 use crate::row::PooledRow;
 use crate::services::Services;
@@ -1108,12 +1110,20 @@ fn evaluate_limits(
         _ => u64::MAX,
     };
     let is_top_k = plan.restrictions.ranking.is_some();
-    if plan.sort.is_some() && page_size < rows && !is_top_k && !plan.sorts_groups() {
-        return Err(Error::invalid(
-            "Cannot page queries with both ORDER BY and a IN restriction on the partition key; you \
+    if plan.sort.is_some() && page_size < u64::MAX && !is_top_k && !plan.sorts_groups() {
+        let error = || {
+            Error::invalid(
+                "Cannot page queries with both ORDER BY and a IN restriction on the partition key; you \
              must either remove the ORDER BY or the IN and sort client side, or disable paging for \
              this query",
-        ));
+            )
+        };
+        if page_size < rows {
+            return Err(error());
+        }
+        if plan.restrictions.dialect == Dialect::Cassandra5 {
+            return Err(cassandra::with_hint(error()));
+        }
     }
     if plan.is_single_page() {
         page_size = u64::MAX;
@@ -1195,12 +1205,13 @@ pub(super) fn new_progress(
     let mut filter = None;
     let ordering = &plan.restrictions.ranking;
     if plan.restrictions.has_filters() || ordering.is_some() {
+        let dialect = plan.restrictions.dialect;
+        let mut bind = |filter: &Filter| filter.bind(environment, dialect, plan.allow_filtering);
         let mut predicates = Vec::new();
         for filter in &plan.restrictions.filters {
-            predicates.append(&mut filter.bind(environment, plan.allow_filtering)?);
+            predicates.append(&mut bind(filter)?);
         }
         let mut bound = BoundFilter::new(predicates);
-        let mut bind = |filter: &Filter| filter.bind(environment, plan.allow_filtering);
         for disjunction in &plan.restrictions.disjunctions {
             bound.add_disjunction(disjunction.try_flat_map(&mut bind)?);
         }
@@ -1313,7 +1324,8 @@ pub(super) fn read_command(
     let restrictions = &plan.restrictions;
     let mut partitions = match &restrictions.partition {
         PartitionRestriction::Keys(components) => {
-            let mut keys = partition_keys(&plan.table, components, environment)?;
+            let mut keys =
+                read_partition_keys(&plan.table, components, restrictions.dialect, environment)?;
             if let Some(bounds) = &restrictions.key_token_bounds {
                 retain_within(&mut keys, bounds, environment)?;
             }
@@ -1332,6 +1344,9 @@ pub(super) fn read_command(
     };
     let slices = if restrictions.clustering.is_empty() {
         vec![PositionRange::full()]
+    } else if restrictions.dialect == Dialect::ScyllaDb {
+        let clustering = scylla::without_nulls(&restrictions.clustering, environment)?;
+        slices(&clustering, &plan.table.clustering, environment)?
     } else {
         slices(&restrictions.clustering, &plan.table.clustering, environment)?
     };

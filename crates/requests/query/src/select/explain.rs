@@ -73,7 +73,7 @@ pub(crate) fn explain(
     let mut indexed = Vec::new();
     let mut unindexed = Vec::new();
     for filter in &plan.restrictions.filters {
-        match filter.searched_index(&environment)? {
+        match filter.searched_index(&environment, plan.restrictions.dialect)? {
             Some(index) if is_pushed_down => indexed.push((filter, index)),
             _ => unindexed.push(filter),
         }

@@ -192,6 +192,7 @@ fn compile_restrictions(
         .keyspace(&table.keyspace)
         .is_some_and(|keyspace| keyspace.kind == KeyspaceKind::Virtual);
     let mut restrictions = builder.finish(only_static, implicit_filtering)?;
+    restrictions.dialect = compiler.dialect;
     restrictions.include_indexes(statement.included_indexes.as_deref().unwrap_or_default())?;
     Ok(restrictions)
 }

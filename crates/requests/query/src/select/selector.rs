@@ -9,9 +9,11 @@ use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::functions::{Argument, ArgumentKind};
 use cql_lite::types::text::infer_constant_type;
 use helenus_platform::collections::SortedSet;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
+use crate::dialect::cassandra;
 use crate::function::{Call, cast_function, format_argument, native_name};
 use crate::restriction::{ColumnRef, TextIndex, find_column};
 use crate::term::{Receiver, Term, TermCompiler};
@@ -71,7 +73,7 @@ pub(crate) enum Selector {
         /// The field's type.
         ty: CqlType,
     },
-    /// A map value by key, or a set element if present.
+    /// A map value by key, a list element by index, or a set element if present.
     Element {
         /// The collection.
         base: Box<Selector>,
@@ -506,7 +508,15 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                 Ok(Selector::Field { base, index, ty: ty.clone().frozen() })
             }
             PathStep::Element(key) => {
-                let (receiver, result) = key_receiver_and_element_type(&ty, "Element", syntax)?;
+                if self.terms.dialect == Dialect::Cassandra5 {
+                    cassandra::values::check_element_selection(&ty)?;
+                }
+                let (receiver, result) = match ty.unfrozen() {
+                    CqlType::List(element) => {
+                        (Receiver::new(format!("idx({syntax})"), CqlType::Int), (**element).clone())
+                    }
+                    _ => key_receiver_and_element_type(&ty, "Element", syntax)?,
+                };
                 let key = self.terms.compile(key, &receiver)?;
                 Ok(Selector::Element { base, key, ty: result.frozen() })
             }

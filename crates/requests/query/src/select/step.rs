@@ -17,6 +17,7 @@ use helenus_platform::meter::{Meter, WorkClass};
 use helenus_platform::pool::ClientId;
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{BoundFilter, decode_filter};
 use helenus_storage::model::{KeyspaceId, LogPosition};
@@ -342,7 +343,8 @@ impl AggregateStep {
             return Err(Error::server("the schema has changed"));
         }
         let meter = Meter::new(WorkClass::Inline, None);
-        let Plan::Select(plan) = prepare(&schema, Some(keyspace), statement, None, &meter)?.plan
+        let Plan::Select(plan) =
+            prepare(&schema, Some(keyspace), statement, Dialect::Helenus, None, &meter)?.plan
         else {
             return Err(not_an_aggregate());
         };

@@ -9,11 +9,13 @@ use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::ColumnSpec;
 use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::Meter;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Schema, Table};
 
 use super::Term;
 use super::evaluate::serialize_components;
+use crate::dialect::cassandra;
 use crate::transaction::Variables;
 use crate::{function, type_name};
 
@@ -115,6 +117,8 @@ pub(crate) struct TermCompiler<'a> {
     pub(crate) keyspace: &'a str,
     /// The statement's table.
     pub(crate) table: &'a str,
+    /// The rules of the statement.
+    pub(crate) dialect: Dialect,
     /// The bind markers compiled so far.
     pub(crate) markers: Markers,
     /// Bounds the planning.
@@ -133,12 +137,14 @@ impl<'a> TermCompiler<'a> {
         schema: &'a Schema,
         keyspace: &'a str,
         table: &'a str,
+        dialect: Dialect,
         meter: &'a Meter,
     ) -> TermCompiler<'a> {
         TermCompiler {
             schema,
             keyspace,
             table,
+            dialect,
             markers: Markers::default(),
             meter,
             size: TermSize::default(),
@@ -245,6 +251,9 @@ impl<'a> TermCompiler<'a> {
             self.meter.charge(cost::arithmetic(length))?;
         }
         let bytes = encode_constant(literal.kind, &literal.text, ty)?;
+        if self.dialect == Dialect::Cassandra5 {
+            cassandra::values::check_literal(ty, &literal.text)?;
+        }
         if matches!(ty, CqlType::Legacy(_)) {
             // Its constant may be a blob.
             cql_lite::types::validate(ty, &bytes)?;
@@ -255,6 +264,9 @@ impl<'a> TermCompiler<'a> {
     /// Builds a composite term, folding it to a constant if all components are constant.
     fn build_composite(&self, ty: &CqlType, components: Vec<Term>) -> Result<Term> {
         if !components.iter().all(Term::is_constant) {
+            if self.dialect == Dialect::Cassandra5 {
+                cassandra::values::check_composite(ty, &components)?;
+            }
             return Ok(Term::Composite { ty: ty.clone(), components });
         }
         let values: Vec<Option<&[u8]>> = components

@@ -11,11 +11,13 @@ use cql_lite::wire::BoundValue;
 use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::PartitionKey;
 
 use super::{JsonColumn, JsonSource, Term};
 use crate::bindings::Bindings;
+use crate::dialect::cassandra;
 
 /// Validating a simple value of this size takes no longer than charging for it.
 const FREE_BYTES: usize = 128;
@@ -176,6 +178,9 @@ fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<Term
     };
     let value = try_from_json(&column.ty, json, environment.meter);
     environment.meter.check()?;
+    if column.source.dialect == Dialect::Cassandra5 && value.is_ok() {
+        cassandra::values::check_json(&column.ty, json)?;
+    }
     match value {
         Ok(Some(bytes)) => Ok(TermValue::Bytes(Cow::Owned(bytes))),
         Ok(None) => Ok(TermValue::Null),

@@ -27,6 +27,7 @@ use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::SimRuntime;
 use helenus_replica::{Workers, WriteWaitQueue, storage_error};
 use helenus_request::context::RequestContext;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_request::guardrails::{GuardrailConfig, Guardrails, Threshold};
 use helenus_schema::{Change, Schema, Table};
@@ -259,7 +260,8 @@ impl TestNode {
     pub(super) fn prepare(&self, cql: &str) -> Result<Arc<Prepared>> {
         let keyspace = self.keyspace.lock().clone();
         let schema = self.services.metadata.schema();
-        prepare(&schema, keyspace.as_deref(), cql, None, &Default::default()).map(Arc::new)
+        prepare(&schema, keyspace.as_deref(), cql, Dialect::Helenus, None, &Default::default())
+            .map(Arc::new)
     }
 
     pub(super) fn run(&self, cql: &str) -> Result<QueryResult> {

@@ -5,6 +5,7 @@ use cql_lite::wire::{
     BoundValue, Consistency, ProtocolVersion, QueryOptions, Values, ValuesBuilder,
 };
 use helenus_platform::codec::Put;
+use helenus_request::dialect::Dialect;
 
 use super::harness::TestNode;
 use crate::statement_id;
@@ -104,8 +105,11 @@ fn marker_names_and_types_match_cassandra() {
 #[test]
 fn statement_id_hashes_keyspace_and_text() {
     let prepared = node().prepare("SELECT * FROM one").unwrap();
-    assert_eq!(prepared.id, statement_id(Some("ks"), "SELECT * FROM one"));
-    assert_ne!(prepared.id, statement_id(None, "SELECT * FROM one"));
+    let id = |keyspace, dialect| statement_id(keyspace, "SELECT * FROM one", dialect);
+    assert_eq!(prepared.id, id(Some("ks"), Dialect::Helenus));
+    assert_eq!(prepared.id, id(Some("ks"), Dialect::Cassandra5));
+    assert_ne!(prepared.id, id(Some("ks"), Dialect::ScyllaDb));
+    assert_ne!(prepared.id, id(None, Dialect::Helenus));
     // md5("ksSELECT * FROM one")
     let hex: String = prepared.id.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex.len(), 32);

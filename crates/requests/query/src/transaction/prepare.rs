@@ -9,6 +9,7 @@ use cql_lite::types::CqlType;
 use cql_lite::wire::ColumnSpec;
 use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::Meter;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource};
 
@@ -17,7 +18,8 @@ use super::reference::{Access, Reference, Variables, first_reference};
 use super::{Branch, Output, OutputValue, ReadPlan, TransactionPlan, WritePlan};
 use crate::names::table_name as qualified_name;
 use crate::prepared::{
-    Signature, find_table, has_udt, new_compiler, plan_modification, table_name,
+    Signature, find_selected_table, find_table, has_udt, new_compiler, plan_modification,
+    table_name,
 };
 use crate::select;
 use crate::term::{Markers, Term, TermCompiler};
@@ -31,6 +33,7 @@ pub(crate) fn prepare(
     schema: &Schema,
     keyspace: Option<&str>,
     text: &Arc<str>,
+    dialect: Dialect,
     meter: &Meter,
     transaction: &ast::Transaction,
     marker_count: usize,
@@ -40,6 +43,7 @@ pub(crate) fn prepare(
         schema,
         keyspace,
         text,
+        dialect,
         meter,
         markers: Markers::default(),
         variables: Box::new(Variables::new(marker_count)),
@@ -151,6 +155,7 @@ struct Planner<'a> {
     schema: &'a Schema,
     keyspace: Option<&'a str>,
     text: &'a Arc<str>,
+    dialect: Dialect,
     meter: &'a Meter,
     markers: Markers,
     variables: Box<Variables>,
@@ -165,7 +170,7 @@ impl Planner<'_> {
         table: &Table,
         compile: impl FnOnce(&mut TermCompiler<'_>) -> Result<T>,
     ) -> Result<T> {
-        let mut compiler = new_compiler(self.schema, table, self.meter)?;
+        let mut compiler = new_compiler(self.schema, table, self.dialect, self.meter)?;
         compiler.markers = std::mem::take(&mut self.markers);
         compiler.markers.clear_partition_key();
         compiler.variables = Some(std::mem::take(&mut self.variables));
@@ -189,7 +194,7 @@ impl Planner<'_> {
                 return Err(Error::invalid(message));
             }
         }
-        let table = find_table(self.schema, self.keyspace, &statement.table)?;
+        let table = find_selected_table(self.schema, self.keyspace, statement, self.dialect)?;
         check_table(&table)?;
         let text = self.text;
         let select =
@@ -294,7 +299,7 @@ impl Planner<'_> {
     }
 
     fn plan_write(&mut self, statement: &Modification) -> Result<WritePlan> {
-        let table = find_table(self.schema, self.keyspace, table_name(statement))?;
+        let table = find_table(self.schema, self.keyspace, table_name(statement), self.dialect)?;
         check_table(&table)?;
         check_inserted_key(&table, statement)?;
         let reference_count = self.variables.references.len();

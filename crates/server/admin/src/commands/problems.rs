@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use helenus_client::terminal::printable;
 use helenus_cluster::health::Condition;
 use helenus_jobs::task::TaskState;
+use helenus_node::config::Dialect;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::runtime::BoxFuture;
@@ -185,6 +186,7 @@ impl Checks {
         let members = self.local(Status { keyspace: None }).await?;
         let is_up = |member: &NodeStatus| member.status.starts_with('U');
         let mut problems = Vec::new();
+        let mut dialects = SortedMap::<String, Vec<String>>::new();
         for member in &members {
             let name = node_name(&self.node, &member.address, member.port);
             let response = responses.iter().find(|response| response.host_id == member.host_id);
@@ -200,8 +202,21 @@ impl Checks {
                 }
             }
             if let Some(info) = response.and_then(|response| response.result.as_ref()) {
-                problems.extend(storage_problems(&name, NodeInfo::deserialize(info)?));
+                let mut info = NodeInfo::deserialize(info)?;
+                let dialect = info.dialect.take();
+                let dialect = dialect.unwrap_or_else(|| Dialect::Helenus.name().to_owned());
+                problems.extend(storage_problems(&name, info));
+                dialects.entry(dialect).or_default().push(name);
             }
+        }
+        if dialects.len() > 1 {
+            let mut detail = String::new();
+            for (dialect, names) in dialects {
+                detail += &format!("{dialect}: {}. ", names.join(", "));
+            }
+            detail += "The result of a statement depends on its coordinator. Give every node the \
+                       same value, and restart it.";
+            problems.push(Problem::warning("Nodes disagree on cql.dialect".to_owned(), detail));
         }
         let voters = members.iter().filter(|member| member.votes).count();
         let voters_up = members.iter().filter(|member| member.votes && is_up(member)).count();

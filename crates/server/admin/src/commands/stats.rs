@@ -82,6 +82,9 @@ pub struct NodeInfo {
     /// The bytes sent to peers since the start.
     #[serde(default)]
     pub traffic: Vec<RackTraffic>,
+    /// The value of `cql.dialect`. Older releases have only the default.
+    #[serde(default)]
+    pub dialect: Option<String>,
 }
 
 /// An SSTable known to be corrupt.
@@ -358,6 +361,7 @@ fn info(node: &ManagedServices) -> NodeInfo {
             .map_or(identity.tokens, |member| member.tokens.clone()),
         data_dir: config.data_dir.display().to_string(),
         commit_log_mode: config.commit_log.sync.to_string(),
+        dialect: Some(config.cql.dialect.name().to_owned()),
         pending_compactions: pending_compactions(engine),
         failure: engine.failure().map(|error| error.to_string()),
         disk_full: engine.disk_full().map(|error| error.to_string()),

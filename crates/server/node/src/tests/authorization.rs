@@ -50,9 +50,7 @@ impl SecuredNode {
     }
 
     fn prepare(&self, cql: &str) -> Arc<helenus_query::Prepared> {
-        Arc::new(
-            prepare(&self.node.metadata().schema(), None, cql, None, &Default::default()).unwrap(),
-        )
+        prepare_on(&self.node, None, cql).unwrap()
     }
 
     fn run(&self, cql: &str) -> Result<ResultBody> {

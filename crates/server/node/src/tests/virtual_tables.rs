@@ -52,8 +52,7 @@ fn running_requests_track_queue_time() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
     let cql = "SELECT key FROM system.local";
-    let statement =
-        Arc::new(prepare(&node.metadata().schema(), None, cql, None, &Default::default()).unwrap());
+    let statement = prepare_on(&node, None, cql).unwrap();
     let running: Arc<RunningRequests> = Arc::default();
     let client: SocketAddr = ([10, 0, 0, 1], 40_000).into();
     let ms = Duration::from_millis;

@@ -36,8 +36,8 @@ pub(super) enum Shape {
     ByColumn,
     /// Swaps the base key, omits the rows with `c = 0`, and does not select `k`.
     Permuted,
-    /// Like `ByColumn`, without `k = 1` and the rows whose `v` is null. A write of `v` thus adds a
-    /// row without writing its pointer.
+    /// Like `ByColumn`, without `k = 1`. It has the rows with `c = 2` while `v` is null, and the
+    /// others while it is not. A write or an expiry of `v` thus adds a row without its pointer.
     Filtered,
 }
 
@@ -51,7 +51,8 @@ impl Shape {
                  WHERE k IS NOT NULL AND p IS NOT NULL AND c IS NOT NULL PRIMARY KEY (k, p, c)"
             }
             Shape::Filtered => {
-                "SELECT v FROM sim.items WHERE k != 1 AND v > '' AND c IS NOT NULL \
+                "SELECT v FROM sim.items WHERE k != 1 \
+                 AND (c < 2 AND v > '' OR c = 2 AND v IS NULL) \
                  PRIMARY KEY (k, p, c) WITH CLUSTERING ORDER BY (c DESC)"
             }
             Shape::Permuted => {
@@ -85,10 +86,15 @@ impl Shape {
         }
     }
 
+    /// Tests the restrictions that only reads apply.
+    fn accepts(self, (_, c): RowId, v: Option<u64>) -> bool {
+        self != Shape::Filtered || (c == 2) == v.is_none()
+    }
+
     /// Returns the view of `base`.
     pub(super) fn project(self, base: &BaseRows) -> ViewRows {
         let mut rows = self.pointers(base);
-        rows.retain(|_, v| self != Shape::Filtered || v.is_some());
+        rows.retain(|(_, row), v| self.accepts(*row, *v));
         rows
     }
 
@@ -327,7 +333,7 @@ impl ViewModel {
                     }
                     Shape::Filtered if partition != 1 => {
                         let is_match = |(_, key): &Candidate| *key == Some(partition);
-                        let has_value = promised_values.iter().all(|(_, value)| value.is_some());
+                        let has_value = promised_values.iter().all(|(_, v)| shape.accepts(row, *v));
                         (keys.iter().any(is_match), has_value && promised_keys.iter().all(is_match))
                     }
                     Shape::Permuted | Shape::Filtered => (false, false),
@@ -336,7 +342,7 @@ impl ViewModel {
                 let problem = match unexplained.remove(&(partition, row)) {
                     None if is_required => "missing view row",
                     Some(_) if !is_allowed => "superseded view row",
-                    Some(None) if shape == Shape::Filtered => "unfiltered view row",
+                    Some(v) if !shape.accepts(row, v) => "unfiltered view row",
                     Some(v) if values.iter().all(|(_, value)| *value != v) => "stale view row",
                     _ => continue,
                 };
