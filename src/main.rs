@@ -92,7 +92,7 @@ enum Command {
     /// Run a load test against a node and report throughput and latency
     #[command(after_help = BENCH_HELP)]
     Bench(bench::BenchOptions),
-    /// Copy schema and data from a running Cassandra or ScyllaDB cluster
+    /// Copy schema and data from Cassandra or ScyllaDB, or back to Cassandra
     #[command(after_help = helenus_migrate::HELP)]
     Migrate(Box<helenus_migrate::MigrateOptions>),
     /// Read a table's changes, publish them to Kafka, and manage their consumers

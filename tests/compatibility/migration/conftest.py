@@ -66,8 +66,14 @@ def source(source_directory):
 
 
 @pytest.fixture(scope="session")
-def target(tmp_path_factory):
-    with Node(BINARY, tmp_path_factory.mktemp("helenus") / "data", TARGET), connect(TARGET) as session:
+def target_node(tmp_path_factory):
+    with Node(BINARY, tmp_path_factory.mktemp("helenus") / "data", TARGET) as node:
+        yield node
+
+
+@pytest.fixture(scope="session")
+def target(target_node):
+    with connect(TARGET) as session:
         yield session
 
 

@@ -416,9 +416,11 @@ def test_source_has_its_own_credentials_and_tls(target, migrate, tmp_path):
 
 def test_mistaken_hosts_and_a_stale_checkpoint_are_rejected(source, target, migrate):
     execute(source, f"CREATE KEYSPACE rehearsed {REPLICATION}; CREATE TABLE rehearsed.t (k int PRIMARY KEY)")
+    source.execute("INSERT INTO rehearsed.t (k) VALUES (1)")
     migrate("rehearsed")
     assert "records a complete copy" in migrate("rehearsed", code=1)
-    assert "not a Helenus node" in migrate("rehearsed", "--schema", source=TARGET, target=SOURCE, code=1)
+    assert "are swapped" in migrate("rehearsed", "--schema", source=TARGET, target=SOURCE, code=1)
+    assert "hold older rows in the target: rehearsed.t" in migrate("rehearsed", "--schema", code=1)
     assert "same cluster" in migrate("rehearsed", "--verify", source=TARGET, code=1)
     query = "SELECT gc_grace_seconds FROM system_schema.tables WHERE keyspace_name = 'rehearsed'"
     assert rows(source, query) == [(864000,)]

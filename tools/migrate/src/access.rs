@@ -103,6 +103,7 @@ impl SchemaPlan {
                 match error.rejection() {
                     // Cassandra has no service levels.
                     Some(ErrorKind::Syntax) => {}
+                    Some(ErrorKind::Unauthorized) if self.is_to_cassandra => {}
                     Some(ErrorKind::Unauthorized | ErrorKind::Invalid) => self.notes.push(format!(
                         "service levels are not copied ({error}); if the source has any, pass a \
                          superuser as --from-username"
@@ -118,6 +119,14 @@ impl SchemaPlan {
                 .push(format!("service level {DRIVER_LEVEL} is skipped: it is ScyllaDB's own"));
         }
         if levels.options.is_empty() {
+            return Ok(());
+        }
+        if self.is_to_cassandra {
+            let list =
+                if options.names.is_empty() { &mut self.unsupported } else { &mut self.notes };
+            for name in levels.options.keys() {
+                list.push(format!("service level {name}: Cassandra has no service levels"));
+            }
             return Ok(());
         }
         if !options.names.is_empty() {

@@ -28,6 +28,7 @@ pub(super) const SCYLLA_KEYSPACES: [&str; 3] =
     ["system_auth_v2", "system_distributed_everywhere", "system_replicated_keys"];
 
 /// A row of `DESCRIBE KEYSPACE`.
+#[derive(Clone)]
 pub(super) struct Object {
     pub(super) kind: String,
     pub(super) name: String,
@@ -35,6 +36,19 @@ pub(super) struct Object {
 }
 
 impl Object {
+    /// Returns the name in messages.
+    pub(super) fn label(&self, keyspace: &str) -> String {
+        match self.kind.as_str() {
+            "keyspace" => format!("keyspace {keyspace}"),
+            kind => format!("{} {keyspace}.{}", kind.replace('_', " "), self.name),
+        }
+    }
+
+    /// Returns whether the object belongs to the table that precedes it.
+    pub(super) fn follows_table(&self) -> bool {
+        self.kind == "index" || self.kind == VIEW_KIND
+    }
+
     /// Returns `None` if the row creates nothing: ScyllaDB describes its internal tables in a
     /// comment, or with an `ALTER TABLE`.
     fn from_row([_, mut kind, name, mut statement]: [String; 4]) -> Option<Object> {

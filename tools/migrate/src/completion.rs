@@ -82,13 +82,16 @@ impl Migration<'_> {
             }
         }
         for view in &plan.views {
-            had_work |= self.await_build(&view.source).await?;
+            had_work |= self.await_build(plan, &view.source).await?;
         }
         Ok(had_work)
     }
 
     /// Waits until the target has built `view`. Returns whether it had to wait.
-    async fn await_build(&self, view: &Table) -> Result<bool> {
+    async fn await_build(&self, plan: &SchemaPlan, view: &Table) -> Result<bool> {
+        if plan.is_to_cassandra {
+            return self.await_cassandra_build(view).await;
+        }
         let name = qualified_name(view);
         let query = "SELECT keyspace_name, view_name, CAST(keys_built AS text) \
                      FROM system.view_builds_in_progress";
@@ -113,9 +116,40 @@ impl Migration<'_> {
         Ok(last_line.is_some())
     }
 
+    /// Each node of Cassandra builds its own part, and starts some time after `CREATE` returns.
+    async fn await_cassandra_build(&self, view: &Table) -> Result<bool> {
+        let target = &self.sessions.target;
+        let name = qualified_name(view);
+        // These names have only letters, digits and underscores.
+        let key = format!("keyspace_name = '{}' AND view_name = '{}'", view.keyspace, view.name);
+        let definition = format!("SELECT view_name FROM system_schema.views WHERE {key}");
+        let builds =
+            format!("SELECT host_id, status FROM system_distributed.view_build_status WHERE {key}");
+        let mut last_line = None;
+        loop {
+            if target.query_text::<1>(&definition).await?.is_empty() {
+                return Err(MigrateError::Dropped { table: name });
+            }
+            let mut hosts = target.query_text("SELECT host_id FROM system.peers").await?;
+            hosts.extend(target.query_text("SELECT host_id FROM system.local").await?);
+            let statuses = target.query_text(&builds).await?;
+            hosts.retain(|[host]| !statuses.contains(&[host.clone(), "SUCCESS".to_owned()]));
+            if hosts.is_empty() {
+                outln!("{name}: built");
+                return Ok(last_line.is_some());
+            }
+            let now = self.clock.monotonic();
+            if last_line.is_none_or(|last| now >= last + PROGRESS_LINE_INTERVAL) {
+                last_line = Some(now);
+                errln!("{name}: building; see `nodetool viewbuildstatus`");
+            }
+            self.runtime.sleep(BUILD_POLL_INTERVAL).await;
+        }
+    }
+
     /// Fails if the target lacks a constraint or a view, and compares the views' numbers of rows.
     ///
-    /// A difference in those is not an error: the target's view follows from its base table, which
+    /// A difference in those is not an error: a view of Helenus follows from its base table, which
     /// has been compared, whereas Cassandra's views drift from theirs.
     pub(super) fn verify_derived(&self, plan: &SchemaPlan) -> Result<()> {
         if let Some(table) = plan.tables.iter().find(|table| table.lacks_constraints) {
@@ -126,12 +160,13 @@ impl Migration<'_> {
             if view.missing.is_some() {
                 return Err(MigrateError::NotMigrated { table: name });
             }
-            self.runtime.block_on(self.await_build(&view.source))?;
+            self.runtime.block_on(self.await_build(plan, &view.source))?;
             let (source_rows, target_rows) = self.count_rows(&view.source)?;
             if source_rows != target_rows {
+                let side = if plan.is_to_cassandra { "target" } else { "source" };
                 outln!(
                     "note: {name} has {target_rows} rows in the target and {source_rows} in the \
-                     source. Unless its base table differs or is being written, the source's view \
+                     source. Unless its base table differs or is being written, the {side}'s view \
                      has drifted from it"
                 );
             }

@@ -18,7 +18,8 @@ use helenus_schema::MAX_TTL_SECONDS;
 
 use super::checkpoint::{Checkpoint, Position};
 use super::layout::{
-    Cell, Layout, NEVER, Record, SlotKind, UNKNOWN_EXPIRY, UNKNOWN_TIMESTAMP, fixed, key_values,
+    Cell, Layout, NEVER, Record, Slot, SlotKind, UNKNOWN_EXPIRY, UNKNOWN_TIMESTAMP, fixed,
+    key_values,
 };
 use super::scan::{Page, RecordScanner, lookup};
 use super::{Job, MigrateError, Result, Sessions};
@@ -28,7 +29,7 @@ use super::{Job, MigrateError, Result, Sessions};
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(5);
 const RECONCILE_ROUNDS_MAX: u32 = 12;
 /// A row with more data, or with more distinct write times, is split over several requests.
-const BATCH_BYTES_MAX: usize = 256 << 10;
+pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_STATEMENTS_MAX: usize = 100;
 
 /// Copies the part of `range` that the checkpoint does not cover.
@@ -103,7 +104,9 @@ fn bind_update<'a>(
     cells: &[&Cell],
     now: i32,
 ) -> Result<BoundStatement<'a>> {
-    let mut values = vec![None; layout.slots.len()];
+    // Cassandra 5.0 fails to append an unset list.
+    let no_cells = |slot: &Slot| (slot.kind == SlotKind::List).then(|| serialize(layout, &[]));
+    let mut values: Vec<_> = layout.slots.iter().map(no_cells).collect();
     for cells in cells.chunk_by(|a, b| a.slot == b.slot) {
         values[cells[0].slot] = Some(serialize(layout, cells));
     }
@@ -121,7 +124,7 @@ fn or_unset(value: &Option<Vec<u8>>) -> BoundValue<'_> {
     value.as_deref().map_or(BoundValue::Unset, BoundValue::Bytes)
 }
 
-/// Serializes one or more cells of the same slot.
+/// Serializes cells of the same slot. No cells are an empty collection.
 fn serialize(layout: &Layout, cells: &[&Cell]) -> Vec<u8> {
     let mut collection = CollectionBuilder::new();
     for cell in cells {

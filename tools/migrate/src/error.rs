@@ -27,8 +27,10 @@ pub enum MigrateError {
     Partitioner { partitioner: String },
     #[error("--from and --to are the same cluster")]
     SameCluster,
-    #[error("--to is not a Helenus node; are --from and --to swapped?")]
-    TargetIsNotHelenus,
+    #[error("neither --from nor --to is a Helenus node")]
+    NoHelenus,
+    #[error("--to reports version {0}; the target must be Helenus, or Cassandra 5.0 or later")]
+    OldTarget(String),
     #[error(
         "{0}; DESCRIBE needs Cassandra 4.0 or ScyllaDB 5.2, so upgrade the source, or load its \
          snapshots with `helenus import`"
@@ -48,6 +50,13 @@ pub enum MigrateError {
     Unsupported(#[from] Unsupported),
     #[error("unsupported objects: {0}; resolve them, or leave them out with --skip-unsupported")]
     UnsupportedObjects(usize),
+    #[error(
+        "rows that the target cannot hold: {0}; change them or the target's settings, or name only \
+         the other tables"
+    )]
+    UnsupportedRows(u64),
+    #[error("cannot drop the temporary keyspace {scratch}: {cause}; drop it yourself")]
+    DropScratch { scratch: String, cause: Box<MigrateError> },
     #[error("cannot create {object}: {cause}")]
     Create { object: String, cause: Box<MigrateError> },
     #[error("cannot alter {table}: {cause}")]
@@ -58,6 +67,15 @@ pub enum MigrateError {
     NotMigrated { table: String },
     #[error("{table} lacks constraints in the target; complete its copy, which sets them")]
     LacksConstraints { table: String },
+    #[error(
+        "these tables hold older rows in the target: {}. A copy only adds rows, so it could \
+         resurrect deleted data there. Unless --from and --to are swapped, use a new cluster, or \
+         take a snapshot and drop these tables. Then run --schema before dual writes begin",
+        .0.join(", ")
+    )]
+    OldTables(Vec<String>),
+    #[error("cannot check on all replicas that {table} is empty: {cause}")]
+    UnknownContents { table: String, cause: Box<MigrateError> },
     #[error(
         "{table} purges tombstones in the target, so a copy could resurrect deleted data; run \
          --schema before dual writes begin"
@@ -194,8 +212,15 @@ pub enum Unsupported {
     Schema(#[from] SchemaError),
     #[error("{0}; create it in the target first")]
     Keyspace(Box<Unsupported>),
-    #[error("it has other columns in the target; alter or drop it there")]
+    #[error("it has other columns in the target; drop it there")]
     OtherColumns,
+    #[error(
+        "its LIKE pattern would match other rows; cql.dialect must be scylladb in the target \
+         exactly if the source follows ScyllaDB"
+    )]
+    OtherWildcards,
+    #[error("it has another default_time_to_live in the target; drop it there")]
+    OtherDefaultTtl,
     #[error("it has constraints in the target that the source lacks; drop them until the cutover")]
     OtherConstraints,
     #[error("it has another definition in the target; drop it there")]

@@ -20,6 +20,8 @@ pub(super) const UNKNOWN_EXPIRY: i64 = NEVER - 1;
 /// Replaces a write time that the source does not expose, such as that of any row marker. With this
 /// one, every write and deletion by the application takes precedence.
 pub(super) const UNKNOWN_TIMESTAMP: i64 = 0;
+/// A longer value of a key is abbreviated in messages.
+const LITERAL_CHARS_MAX: usize = 500;
 
 /// The times in a table that the source does not expose. They are not read from the target either,
 /// so that the records of both clusters are comparable.
@@ -54,6 +56,8 @@ pub(super) struct Slot {
     /// The quoted name.
     pub(super) name: String,
     pub(super) kind: SlotKind,
+    /// The type of [`Cell::key`] in a map.
+    key_ty: Option<CqlType>,
     /// The type of [`Cell::value`].
     ty: CqlType,
 }
@@ -147,6 +151,7 @@ fn slots_of(column: &Column) -> Vec<Slot> {
             let slot = |(field, ty): &(String, CqlType)| Slot {
                 name: format!("{name}.{}", maybe_quote(field)),
                 kind: SlotKind::Single,
+                key_ty: None,
                 ty: ty.clone(),
             };
             return udt.fields.iter().map(slot).collect();
@@ -157,7 +162,11 @@ fn slots_of(column: &Column) -> Vec<Slot> {
         CqlType::Counter => (SlotKind::Counter, &column.ty),
         ty => (SlotKind::Single, ty),
     };
-    vec![Slot { name, kind, ty: ty.clone() }]
+    let key_ty = match &column.ty {
+        CqlType::Map(key, _) => Some(CqlType::clone(key)),
+        _ => None,
+    };
+    vec![Slot { name, kind, key_ty, ty: ty.clone() }]
 }
 
 impl Layout {
@@ -324,24 +333,34 @@ impl Layout {
         a.token.cmp(&b.token).then_with(|| orders.find(|o| o.is_ne()).unwrap_or(length_order))
     }
 
-    /// Returns whether two cells have the same position and value. Helenus sorts the nested sets
-    /// and maps that Cassandra stores as the client sent them.
+    /// Returns whether two cells have the same position and value.
     pub(super) fn has_same_value(&self, a: &Cell, b: &Cell) -> bool {
-        let normalized = |value| normalize(&self.slots[a.slot].ty, value).ok();
-        (a.slot, &a.key) == (b.slot, &b.key)
-            && (a.value == b.value
-                || normalized(&a.value).is_some_and(|value| Some(value) == normalized(&b.value)))
+        let Slot { key_ty, ty, .. } = &self.slots[a.slot];
+        a.slot == b.slot
+            && key_ty.as_ref().is_none_or(|key_ty| is_same_value(key_ty, &a.key, &b.key))
+            && is_same_value(ty, &a.value, &b.value)
     }
 
     /// Formats a key as a `WHERE` clause.
     pub(super) fn format_key(&self, key: &[Vec<u8>]) -> String {
         let relations = self.key.iter().zip(key).map(|(column, value)| {
             let literal = to_literal(&column.ty, Some(value));
-            let literal = literal.unwrap_or_else(|_| format!("0x{}", hex(value)));
+            let mut literal = literal.unwrap_or_else(|_| format!("0x{}", hex(value)));
+            if let Some((end, _)) = literal.char_indices().nth(LITERAL_CHARS_MAX) {
+                literal.replace_range(end.., "…");
+            }
             format!("{} = {literal}", maybe_quote(&column.name))
         });
         join(relations, " AND ")
     }
+}
+
+/// Returns whether two encodings stand for the same value. Helenus sorts the nested sets and maps
+/// that Cassandra stores as the client sent them. Cassandra encodes the elements of a bound
+/// collection again, which removes the padding of a `varint`.
+fn is_same_value(ty: &CqlType, a: &[u8], b: &[u8]) -> bool {
+    let literal = |value| to_literal(ty, Some(&normalize(ty, value).ok()?)).ok();
+    a == b || literal(a).is_some_and(|text| Some(text) == literal(b))
 }
 
 pub(super) fn fixed<const N: usize>(bytes: Option<&[u8]>) -> Result<[u8; N], ValueError> {

@@ -1,4 +1,5 @@
-//! `helenus migrate`: copies schema and data from a Cassandra or ScyllaDB cluster over CQL.
+//! `helenus migrate`: copies schema and data over CQL, from Cassandra or ScyllaDB to Helenus, or
+//! from Helenus back to Cassandra.
 //!
 //! The command is a client of both clusters. Every cell keeps its write time and expiry, and the
 //! copy writes no tombstone that could shadow another write, so it commutes with the application's
@@ -12,6 +13,8 @@ mod completion;
 mod copy;
 mod error;
 mod layout;
+mod limits;
+mod rehearsal;
 mod scan;
 mod schema;
 mod session;
@@ -50,7 +53,8 @@ pub const HELP: &str = "Without a step option, creates the missing schema, copie
     helenus migrate --from cassandra1 --to helenus1 --schema\n  \
     helenus migrate --from cassandra1 --to helenus1 --rate 20000 shop\n  \
     helenus migrate --from cassandra1 --to helenus1 --verify\n  \
-    helenus migrate --from cassandra1 --to helenus1 --finish";
+    helenus migrate --from cassandra1 --to helenus1 --finish\n  \
+    helenus migrate --from helenus1 --to cassandra1 --check";
 
 const STEPS: &str = "Steps";
 const SOURCE: &str = "Source connection options";
@@ -66,10 +70,10 @@ pub struct MigrateOptions {
     /// Keyspaces or tables to migrate, case-sensitive [default: all but the system keyspaces]
     #[arg(value_name = "KEYSPACE[.TABLE]")]
     names: Vec<String>,
-    /// A node of the source cluster (Cassandra 4.0, ScyllaDB 5.2 or later)
+    /// A node of the source cluster (Helenus, or Cassandra 4.0, ScyllaDB 5.2 or later)
     #[arg(long, value_name = "HOST[:PORT]")]
     from: Host,
-    /// A node of the target cluster
+    /// A node of the target cluster (Helenus, or Cassandra 5.0 if the source is Helenus)
     #[arg(long, value_name = "HOST[:PORT]", default_value = "127.0.0.1:9042")]
     to: Host,
     /// Number of token ranges to process in parallel
@@ -92,7 +96,7 @@ pub struct MigrateOptions {
     /// Copy the selected tables again from the beginning
     #[arg(long, conflicts_with = "step")]
     restart: bool,
-    /// Leave out the objects that --check reports as unsupported, instead of failing
+    /// Leave out the objects and options that --check reports as unsupported, instead of failing
     #[arg(long)]
     skip_unsupported: bool,
     /// Use write time 0 and the table's default TTL where the source does not expose the real ones
@@ -101,7 +105,7 @@ pub struct MigrateOptions {
     /// Confirm that both roles have the UNMASK permission on tables with masked columns
     #[arg(long)]
     unmasked: bool,
-    /// Report what cannot be migrated, and change nothing
+    /// Report what cannot be migrated; in a Cassandra target, this uses a temporary keyspace
     #[arg(long, group = "step", help_heading = STEPS)]
     check: bool,
     /// Create the schema without views and suspend tombstone purging; run this before dual writes begin
@@ -300,13 +304,14 @@ impl Migration<'_> {
             // Writes of an interrupted run may still be queued in the target.
             self.runtime.block_on(async { self.runtime.sleep(copy::SETTLE_TIME).await });
         }
-        for table in &plan.tables {
-            if !table.layouts.iter().all(|layout| is_copied(&layout)) {
-                self.runtime.block_on(completion::suspend_constraints(
-                    &self.sessions.target,
-                    &table.source,
-                ))?;
-            }
+        let mut tables: Vec<_> = plan.tables.iter().collect();
+        tables.retain(|table| !table.layouts.iter().all(|layout| is_copied(&layout)));
+        if plan.is_to_cassandra {
+            self.check_rows(&tables)?;
+        }
+        for table in tables {
+            let target = &self.sessions.target;
+            self.runtime.block_on(completion::suspend_constraints(target, &table.source))?;
         }
         for layout in remaining {
             let result = self.for_each_range(layout, "copied", async |job, sessions, range| {
@@ -379,6 +384,28 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
             outln!("note: {note}");
         }
     }
+    let clock = RealClock::new();
+    let clock_offset_micros =
+        runtime.block_on(sessions.source.wall_micros())? - clock.wall_micros();
+    let limiter = RateLimiter::default();
+    limiter.set_rate(options.rate.map_or(0, u64::from));
+    let migration = Migration {
+        options,
+        sessions,
+        runtime: runtime.clone(),
+        clock,
+        clock_offset_micros,
+        limiter,
+    };
+    // One check names both the objects and the rows.
+    let mut checked_rows = Ok(());
+    if options.check && plan.is_to_cassandra {
+        checked_rows = migration.check_rows(&plan.tables.iter().collect::<Vec<_>>());
+    }
+    if options.check || options.schema || is_copy {
+        runtime.block_on(plan.require_new_tables(&sessions.target, !options.schema))?;
+    }
+    checked_rows?;
     if !plan.unsupported.is_empty() && !options.skip_unsupported {
         return Err(MigrateError::UnsupportedObjects(plan.unsupported.len()));
     }
@@ -394,19 +421,6 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
         return runtime.block_on(plan.suspend_purging(&sessions.target));
     }
 
-    let clock = RealClock::new();
-    let clock_offset_micros =
-        runtime.block_on(sessions.source.wall_micros())? - clock.wall_micros();
-    let limiter = RateLimiter::default();
-    limiter.set_rate(options.rate.map_or(0, u64::from));
-    let migration = Migration {
-        options,
-        sessions,
-        runtime: runtime.clone(),
-        clock,
-        clock_offset_micros,
-        limiter,
-    };
     if options.verify {
         plan.require_tables()?;
         return migration.verify(&plan);
@@ -424,5 +438,10 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
     runtime.block_on(plan.load_identities(sessions))?;
     migration.copy(&plan)?;
     outln!("The copy is complete. Tombstone purging is suspended until you run --finish.");
+    if plan.is_to_cassandra {
+        outln!(
+            "Before that, run `nodetool repair`: Cassandra purges tombstones that a replica lacks."
+        );
+    }
     Ok(())
 }

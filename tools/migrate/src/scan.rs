@@ -15,7 +15,7 @@ const PAGE_ROWS_INITIAL: usize = 32;
 const PAGE_ROWS_MAX: usize = 1000;
 const PAGE_BYTES: usize = 2 << 20;
 /// The latest time that `now_in_seconds` can express, in January 2038.
-const HORIZON: i32 = i32::MAX - 1;
+pub(super) const HORIZON: i32 = i32::MAX - 1;
 
 /// Records as of `now`, in Unix seconds.
 pub(super) struct Page {

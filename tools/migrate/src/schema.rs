@@ -11,25 +11,34 @@ use helenus_client::terminal::outln;
 use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::SeededRandom;
 use helenus_query::ddl::{self, DdlContext};
+use helenus_request::dialect::Dialect;
 use helenus_request::guardrails::GuardrailConfig;
-use helenus_schema::{ColumnKind, Schema, Table, TableOptions, TombstoneGc};
+use helenus_schema::{
+    ColumnKind, MAX_TTL_SECONDS, Schema, Table, TableOptions, TombstoneGc, ViewOperator,
+};
 
 use super::catalog::{Catalog, Object, SCYLLA_KEYSPACES, VIEW_KIND, describe, user_keyspaces};
 use super::completion::{ViewPlan, check_clauses};
 use super::error::Unsupported;
 use super::layout::{HiddenTimes, Layout, qualified_name};
+use super::rehearsal::rehearse;
 use super::session::Session;
 use super::{MigrateError, MigrateOptions, Result, Sessions};
 
 /// The `gc_grace_seconds` of a target table until the cutover. If a dual-written tombstone were
 /// purged, the copy could resurrect the data that it deleted.
 const SUSPENDED_GC_GRACE: i32 = i32::MAX;
+/// The same in Cassandra: 385 days. It uses the value as the TTL of Paxos state, so the maximum
+/// would fail every conditional write. No table is likely to have this value by chance.
+const CASSANDRA_SUSPENDED_GC_GRACE: i32 = 33_333_333;
 /// The kinds of objects in the target whose definitions are compared with the source's.
 const PLANNED_KINDS: [&str; 3] = ["type", "table", VIEW_KIND];
 
 /// Applies DDL to a schema in memory.
+#[derive(Clone)]
 struct Planner<'a> {
     schema: Schema,
+    dialect: Dialect,
     datacenters: &'a SortedMap<String, usize>,
     /// Whether the last script asks for encryption, which the schema does not record.
     requires_encryption: bool,
@@ -37,7 +46,12 @@ struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     fn new(datacenters: &'a SortedMap<String, usize>) -> Self {
-        Planner { schema: Schema::new(), datacenters, requires_encryption: false }
+        Planner {
+            schema: Schema::new(),
+            dialect: Dialect::Helenus,
+            datacenters,
+            requires_encryption: false,
+        }
     }
 
     /// Starts with an empty keyspace, so that its contents are checked whatever its replication.
@@ -47,6 +61,35 @@ impl<'a> Planner<'a> {
         let name = maybe_quote(name);
         planner.apply(&format!("CREATE KEYSPACE {name} WITH replication = {replication}"))?;
         Ok(planner)
+    }
+
+    /// Returns a planner that also has the `existing` objects of the target.
+    fn with_objects(&self, existing: &[Object]) -> Result<Self> {
+        let mut planner = self.clone();
+        for object in existing.iter().filter(|object| PLANNED_KINDS.contains(&&*object.kind)) {
+            planner.apply(&object.statement)?;
+        }
+        for object in existing.iter().filter(|object| object.kind == "index") {
+            // An index that Helenus rejects differs from any that can be migrated.
+            let _ = planner.apply(&object.statement);
+        }
+        Ok(planner)
+    }
+
+    /// Returns the definition of an index.
+    fn index(&self, keyspace: &str, name: &str) -> Option<String> {
+        let (table, index) = self.schema.keyspace(keyspace)?.index(name)?;
+        Some(index.create_statement(table))
+    }
+
+    /// Returns whether `script` creates a view whose `LIKE` means something else to ScyllaDB.
+    fn has_wildcards(&self, keyspace: &str, name: &str, script: &str) -> bool {
+        let mut planner = Planner { dialect: Dialect::ScyllaDb, ..self.clone() };
+        let table = planner.apply(script).ok().and_then(|_| planner.schema.table(keyspace, name));
+        let view = table.and_then(|table| table.view.as_ref());
+        view.is_some_and(|view| {
+            view.restrictions.iter().any(|part| part.operator == ViewOperator::Wildcards)
+        })
     }
 
     /// Applies all statements of `script` or none, and returns their warnings.
@@ -63,7 +106,7 @@ impl<'a> Planner<'a> {
                 datacenters: self.datacenters,
                 is_single_copy: false,
                 limits: &GuardrailConfig::default(),
-                dialect: Default::default(),
+                dialect: self.dialect,
                 meter: &helenus_platform::meter::Meter::unlimited(),
             };
             let plan = ddl::plan(&schema, &context, &parsed.statement)
@@ -95,6 +138,11 @@ pub(super) struct TablePlan {
 /// The selected part of the source's schema, compared with the target's.
 #[derive(Default)]
 pub(super) struct SchemaPlan {
+    /// Whether the target is Cassandra. If so, the source is Helenus.
+    pub(super) is_to_cassandra: bool,
+    target_dialect: Dialect,
+    /// Whether exactly one of the clusters has ScyllaDB's wildcards.
+    does_like_differ: bool,
     pub(super) tables: Vec<TablePlan>,
     pub(super) views: Vec<ViewPlan>,
     /// The other objects that the target lacks and their statements, in dependency order.
@@ -126,11 +174,9 @@ impl SchemaPlan {
         if target_hosts.contains(&[source_host]) {
             return Err(MigrateError::SameCluster);
         }
-        let tables = "SELECT table_name FROM system_virtual_schema.tables";
-        if !target.has_now_in_seconds
-            || !target.query_text(tables).await?.contains(&["helenus".to_owned()])
-        {
-            return Err(MigrateError::TargetIsNotHelenus);
+        let is_to_cassandra = !target.is_helenus().await?;
+        if is_to_cassandra {
+            check_way_back(sessions).await?;
         }
         let mut datacenters = SortedMap::from([(datacenter, 1)]);
         for [name] in target.query_text("SELECT data_center FROM system.peers").await? {
@@ -147,7 +193,11 @@ impl SchemaPlan {
         let whole = whole.chain(keyspaces.iter().filter(|_| options.names.is_empty()));
         selection.extend(whole.map(|name| (name.clone(), SortedSet::new())));
 
-        let mut plan = SchemaPlan::default();
+        let target_dialect = target.dialect().await?;
+        let does_like_differ =
+            (source.dialect().await? == Dialect::ScyllaDb) != (target_dialect == Dialect::ScyllaDb);
+        let mut plan =
+            SchemaPlan { is_to_cassandra, target_dialect, does_like_differ, ..Default::default() };
         for (keyspace, tables) in &selection {
             if !keyspaces.contains(keyspace) {
                 return Err(MigrateError::UnknownKeyspace { keyspace: keyspace.clone() });
@@ -212,7 +262,12 @@ impl SchemaPlan {
             .await?;
         for name in catalog.undescribed.iter().filter(|name| is_selected(name)) {
             // The planner derives the CDC tables of a Helenus source from their base table.
-            if planner.schema.table(keyspace, name).is_none() {
+            if self.is_to_cassandra {
+                self.notes.push(format!(
+                    "table {keyspace}.{name} is skipped: Cassandra has no change log in tables; \
+                     let its consumers catch up before the cutover"
+                ));
+            } else if planner.schema.table(keyspace, name).is_none() {
                 let reason = Unsupported::Undescribed;
                 self.unsupported.push(format!("table or view {keyspace}.{name}: {reason}"));
             }
@@ -231,7 +286,7 @@ impl SchemaPlan {
         planner: &mut Planner<'_>,
         keyspace: &str,
         tables: &SortedSet<&str>,
-        objects: Vec<Object>,
+        mut objects: Vec<Object>,
     ) -> Result<()> {
         let datacenters = planner.datacenters;
         let existing = if user_keyspaces(target).await?.contains(keyspace) {
@@ -239,31 +294,50 @@ impl SchemaPlan {
         } else {
             Vec::new()
         };
-        let mut target_planner = Planner::with_keyspace(keyspace, datacenters)?;
-        for object in existing.iter().filter(|object| PLANNED_KINDS.contains(&&*object.kind)) {
-            target_planner.apply(&object.statement)?;
+        planner.dialect = self.target_dialect;
+        let target_planner = planner.with_objects(&existing)?;
+        if self.target_dialect == Dialect::Cassandra5 || self.is_to_cassandra {
+            let mut is_selected = true;
+            objects.retain(|object| {
+                if object.kind == "table" {
+                    is_selected = tables.is_empty() || tables.contains(object.name.as_str());
+                }
+                is_selected
+            });
+            objects = rehearse(target, keyspace, objects, &existing, &mut self.unsupported).await?;
         }
 
         // Indexes and views follow their table.
         let mut is_table_included = tables.is_empty();
-        for Object { kind, name, mut statement } in objects {
+        for object in objects {
+            let label = object.label(keyspace);
+            let Object { kind, name, mut statement } = object;
             if kind == "table" {
                 is_table_included = tables.is_empty() || tables.contains(name.as_str());
             }
             let exists = existing.iter().any(|other| other.kind == kind && other.name == name);
-            let mut label = format!("{} {keyspace}.{name}", kind.replace('_', " "));
             let mut result = match kind.as_str() {
                 "keyspace" if exists => continue,
                 "keyspace" => {
-                    label = format!("keyspace {keyspace}");
                     let result = Planner::new(datacenters).apply(&statement);
                     result.map_err(|error| Unsupported::Keyspace(Box::new(error)))
                 }
                 // Only Cassandra 6 describes these. The caller reports them.
                 "trigger" => continue,
+                VIEW_KIND
+                    if is_table_included
+                        && self.does_like_differ
+                        && planner.has_wildcards(keyspace, &name, &statement) =>
+                {
+                    Err(Unsupported::OtherWildcards)
+                }
                 _ if kind == "type" || is_table_included => planner.apply(&statement),
                 _ => continue,
             };
+            // The planner's warnings are about Helenus.
+            if self.is_to_cassandra {
+                result = result.map(|_| Vec::new());
+            }
             let planned = planner.schema.table(keyspace, &name).filter(|_| result.is_ok());
             let copy = target_planner.schema.table(keyspace, &name).map(Arc::as_ref);
             if let Some(view) = planned.filter(|_| kind == VIEW_KIND) {
@@ -287,6 +361,13 @@ impl SchemaPlan {
                     self.encrypted.push(qualified_name(table));
                 }
             }
+            if kind == "index"
+                && exists
+                && result.is_ok()
+                && planner.index(keyspace, &name) != target_planner.index(keyspace, &name)
+            {
+                result = Err(Unsupported::OtherDefinition);
+            }
             match result {
                 Ok(_) if exists => {}
                 Ok(warnings) => {
@@ -300,6 +381,12 @@ impl SchemaPlan {
                         return Ok(());
                     }
                 }
+            }
+        }
+        // The tables have gained their indexes.
+        for TablePlan { source, .. } in &mut self.tables {
+            if let Some(indexed) = planner.schema.table(&source.keyspace, &source.name) {
+                *source = Arc::clone(indexed);
             }
         }
         Ok(())
@@ -353,6 +440,13 @@ impl SchemaPlan {
                 qualified_name(table)
             ));
         }
+        if self.is_to_cassandra && table.options.gc_grace_seconds > MAX_TTL_SECONDS {
+            self.notes.push(format!(
+                "table {} has a gc_grace_seconds with which conditional writes fail in Cassandra; \
+                 lower it in the source before --finish",
+                qualified_name(table)
+            ));
+        }
         let layouts = Layout::of(table, hidden);
         if layouts.iter().any(Layout::needs_reconciliation) {
             self.notes.push(format!(
@@ -369,7 +463,7 @@ impl SchemaPlan {
             identity: String::new(),
         });
         let mut suspended = Table::clone(table);
-        suspended.options.gc_grace_seconds = SUSPENDED_GC_GRACE;
+        suspended.options.gc_grace_seconds = self.suspended_gc_grace();
         suspended.options.transactional_mode = None;
         suspended.options.per_partition_rate_limit = None;
         if table.options.tombstone_gc == TombstoneGc::Immediate {
@@ -427,12 +521,40 @@ impl SchemaPlan {
         }
     }
 
+    fn suspended_gc_grace(&self) -> i32 {
+        if self.is_to_cassandra { CASSANDRA_SUSPENDED_GC_GRACE } else { SUSPENDED_GC_GRACE }
+    }
+
     fn purging_tables(&self) -> impl Iterator<Item = &Table> {
-        let is_purging = |table: &&TablePlan| {
+        let suspended = self.suspended_gc_grace();
+        let is_purging = move |table: &&TablePlan| {
             let options = table.target_options.as_ref();
-            options.is_some_and(|options| options.assured_grace_seconds() != SUSPENDED_GC_GRACE)
+            options.is_some_and(|options| options.assured_grace_seconds() != suspended)
         };
         self.tables.iter().filter(is_purging).map(|table| &*table.source)
+    }
+
+    /// Fails if the target has rows from before this migration. The source may have deleted them,
+    /// and the copy would not.
+    ///
+    /// Once the migration `has_begun`, the rows of a suspended table are taken to be its own.
+    pub(super) async fn require_new_tables(&self, target: &Session, has_begun: bool) -> Result<()> {
+        let mut old = Vec::new();
+        for TablePlan { source, target_options, .. } in &self.tables {
+            let Some(current) = target_options else { continue };
+            if has_begun && current.gc_grace_seconds == self.suspended_gc_grace() {
+                continue;
+            }
+            let table = qualified_name(source);
+            match target.has_rows(&table).await {
+                Ok(true) => old.push(table),
+                Ok(false) => {}
+                Err(cause) => {
+                    return Err(MigrateError::UnknownContents { table, cause: Box::new(cause) });
+                }
+            }
+        }
+        if old.is_empty() { Ok(()) } else { Err(MigrateError::OldTables(old)) }
     }
 
     /// Fails if a table exists in the target and may purge tombstones.
@@ -467,7 +589,7 @@ impl SchemaPlan {
     /// Suspends tombstone purging and rate limits in the tables that already existed in the target.
     pub(super) async fn suspend_purging(&self, target: &Session) -> Result<()> {
         for table in self.purging_tables() {
-            set_gc_grace(target, table, SUSPENDED_GC_GRACE).await?;
+            set_gc_grace(target, table, self.suspended_gc_grace()).await?;
         }
         for TablePlan { source, target_options, .. } in &self.tables {
             let Some(current) = target_options else { continue };
@@ -488,7 +610,7 @@ impl SchemaPlan {
     pub(super) async fn resume_purging(&self, target: &Session) -> Result<()> {
         for TablePlan { source, target_options, .. } in &self.tables {
             if let Some(current) = target_options
-                && current.gc_grace_seconds == SUSPENDED_GC_GRACE
+                && current.gc_grace_seconds == self.suspended_gc_grace()
             {
                 restore_options(target, source, current).await?;
             }
@@ -502,6 +624,20 @@ impl SchemaPlan {
         outln!("Tombstone purging has resumed.");
         Ok(())
     }
+}
+
+/// Fails unless the source is Helenus, and the target a Cassandra whose copy can be verified.
+async fn check_way_back(Sessions { source, target }: &Sessions) -> Result<()> {
+    if !source.is_helenus().await? {
+        return Err(MigrateError::NoHelenus);
+    }
+    let query = "SELECT release_version FROM system.local";
+    let [version] = target.query_text(query).await?.pop().unwrap_or_default();
+    let major = version.split_once('.').and_then(|(major, _)| major.parse::<u32>().ok());
+    if !target.has_now_in_seconds || major.is_none_or(|major| major < 5) {
+        return Err(MigrateError::OldTarget(version));
+    }
+    Ok(())
 }
 
 /// Runs the statements that create an object and set its comments and security labels.
@@ -569,6 +705,10 @@ async fn table_problem(
 ) -> Result<Option<Unsupported>> {
     if copy.is_some_and(|copy| shape(copy) != shape(table) || copy.compact != table.compact) {
         return Ok(Some(Unsupported::OtherColumns));
+    }
+    let default_ttl = table.options.default_time_to_live;
+    if copy.is_some_and(|copy| copy.options.default_time_to_live != default_ttl) {
+        return Ok(Some(Unsupported::OtherDefaultTtl));
     }
     if copy.is_some_and(|copy| !includes_constraints(table, copy)) {
         return Ok(Some(Unsupported::OtherConstraints));

@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::types::text::cast_text;
-use cql_lite::wire::{ColumnSpec, Consistency, Prepared, ProtocolVersion, QueryOptions, Rows};
+use cql_lite::wire::{
+    ColumnSpec, Consistency, ErrorKind, Prepared, ProtocolVersion, QueryOptions, Rows,
+};
 use helenus_client::terminal::{ConnectionArgs, Host, errln};
 use helenus_client::{Call, Pool, PoolError, PoolOptions, RangeScanner};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Runtime;
+use helenus_request::dialect::Dialect;
 
 use super::error::ClusterError;
 use super::{MigrateError, Result};
@@ -143,6 +146,42 @@ impl Session {
                 }
                 result.push(texts);
             }
+        }
+    }
+
+    /// Returns whether any replica has a row of `table`, without retries.
+    pub(super) async fn has_rows(&self, table: &str) -> Result<bool> {
+        let query = format!("SELECT * FROM {table} LIMIT 1");
+        let mut scanner = RangeScanner::new(&query, None);
+        let options = QueryOptions {
+            consistency: Consistency::All,
+            page_size: Some(SYSTEM_PAGE_ROWS),
+            ..QueryOptions::default()
+        };
+        loop {
+            match scanner.next_page(&self.pool, options).await {
+                Ok(Some(page)) if page.is_empty() => {}
+                Ok(page) => return Ok(page.is_some()),
+                Err(error) => return Err(self.error(error)),
+            }
+        }
+    }
+
+    /// Returns whether the node is Helenus.
+    pub(super) async fn is_helenus(&self) -> Result<bool> {
+        let query = "SELECT table_name FROM system_virtual_schema.tables";
+        Ok(self.has_now_in_seconds && self.query_text(query).await?.contains(&["helenus".into()]))
+    }
+
+    /// Returns the dialect that the node follows. Unlike reading its settings, this needs no
+    /// permission, and works on Cassandra and ScyllaDB too.
+    pub(super) async fn dialect(&self) -> Result<Dialect> {
+        let query = "SELECT key FROM system.local WHERE partitioner LIKE 'org_%' ALLOW FILTERING";
+        match self.query_text::<1>(query).await {
+            Ok(rows) if rows.is_empty() => Ok(Dialect::Helenus),
+            Ok(_) => Ok(Dialect::ScyllaDb),
+            Err(error) if error.rejection() == Some(&ErrorKind::Invalid) => Ok(Dialect::Cassandra5),
+            Err(error) => Err(error),
         }
     }
 

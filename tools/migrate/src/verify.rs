@@ -16,7 +16,7 @@ use super::{Job, Result, Sessions};
 /// The two clusters compute the expiry of a dual write independently.
 const EXPIRY_TOLERANCE_SECONDS: u64 = 2;
 /// Further differences of a table are counted, but neither read again nor printed.
-const REPORTED_MAX: u64 = 20;
+pub(super) const REPORTED_MAX: u64 = 20;
 /// Time for a dual write that has reached one cluster to reach the other.
 const RECHECK_DELAY: Duration = Duration::from_millis(200);
 
