@@ -1,5 +1,6 @@
 # docs/operate/kubernetes.md explains these values. `helm upgrade --reuse-values` ignores the defaults in
-# this file, so the templates repeat those that release 0.9.0 did not have.
+# this file, so the templates repeat those that release 0.9.0 did not have. values.schema.json rejects
+# any other key.
 
 image:
   # Required: where the image built from the Dockerfile was pushed.
@@ -18,9 +19,10 @@ dataCenter: datacenter1
 # never creates one.
 extraSeeds: []
 
-# Other keys of `helenus config`, with quoted values: {"cluster.num_tokens": "8"}
+# Other keys of `helenus config`: {"cluster.num_tokens": 8}. They are readable in the manifests, so
+# secrets are rejected.
 settings: {}
-# Additional variables, in the format of a container's `env`.
+# Additional variables, in the format of a container's `env`. Take secrets from a `secretKeyRef`.
 env: []
 # CQL scripts by file name, which must end in .cql. They run once, when the cluster is created.
 initScripts: {}
@@ -44,7 +46,15 @@ tls:
   # `helenus cert node` uses.
   nodeIdentities: []
 
+# Encryption at rest, which cannot be turned off again.
+encryption:
+  # A Secret whose key `key` holds the master key, as 64 hexadecimal digits.
+  existingSecret: ""
+  # The same for the former master key during a rotation, or for that of another cluster's backup.
+  previousSecret: ""
+
 persistence:
+  # The guide shows how to grow it. The class cannot change.
   size: 20Gi
   storageClass: ""
 
@@ -55,7 +65,7 @@ backup:
   url: ""
   # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   existingSecret: ""
-  # A ReadWriteMany volume, which all pods mount at /backups. User 999 must be able to write it.
+  # A ReadWriteMany volume, which all pods mount at /backups. The pods' user must be able to write it.
   volume:
     # Creates a claim of this class, which remains after `helm uninstall`.
     storageClass: ""
@@ -76,7 +86,27 @@ requireZoneSpread: false
 affinity: {}
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+
+# For everything that the chart creates, except the claims of the nodes.
+commonLabels: {}
+# For the StatefulSet and the services.
+annotations: {}
+podLabels: {}
 podAnnotations: {}
+
+# The nodes need no access to Kubernetes, but an account can give them a cloud role for backups.
+serviceAccount:
+  create: false
+  # Defaults to the StatefulSet's name with `create`, and otherwise to the namespace's default.
+  name: ""
+  annotations: {}
+
+# If true, the pods leave their user and group to the platform. Otherwise both are 999.
+openShift: false
+# Fields that replace or add to the chart's, which meet the Pod Security Standard `restricted`.
+podSecurityContext: {}
+securityContext: {}
 
 # Both lists have the format of a NetworkPolicy's `from`.
 networkPolicy:

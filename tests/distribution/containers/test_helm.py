@@ -42,7 +42,7 @@ def write_volumes(tmp_path, objects):
         "tls": {name: (tmp_path / "ca" / source).read_text() for name, source in names.items()},
         "superuser": decode(objects["db-helenus-superuser"]),
         "cluster": decode(objects["db-helenus-cluster"]),
-        "init": objects["db-helenus-init"]["data"],
+        "init": decode(objects["db-helenus-init"]),
     }.items():
         (tmp_path / volume).mkdir()
         for name, text in files.items():

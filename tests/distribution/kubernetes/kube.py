@@ -66,9 +66,10 @@ class Release:
     def kubectl(self, *arguments, via=run, **options):
         return via("kubectl", "--namespace", self.namespace, *arguments, **options)
 
-    def helm(self, verb, *arguments, via=run):
+    def helm(self, verb, *arguments, via=run, **options):
         start = time.monotonic()
-        result = via("helm", verb, f"--namespace={self.namespace}", f"--timeout={DEADLINE_SECONDS}s", self.name, *arguments)
+        common = [f"--namespace={self.namespace}", f"--timeout={DEADLINE_SECONDS}s"]
+        result = via("helm", verb, *common, self.name, *arguments, **options)
         report(f"helm {verb} took {time.monotonic() - start:.0f} s")
         return result
 
@@ -77,6 +78,10 @@ class Release:
 
     def upgrade(self, *options, **keywords):
         return self.helm("upgrade", CHART, "--reuse-values", *options, **keywords)
+
+    def uninstall(self):
+        self.helm("uninstall")
+        wait_until("no pod or Job remains", lambda: not self.get("pods,jobs")["items"], seconds=120)
 
     def scale(self, replicas, *options):
         self.upgrade(f"--set=replicas={replicas}", *options)
@@ -143,9 +148,9 @@ class Release:
         addresses = self.addresses()
         wait_until("the service resolves", lambda: addresses & set(attempt("getent", "ahostsv4", self.service).stdout.split()))
 
-    def wait_rolled_out(self):
+    def wait_rolled_out(self, replicas=3):
         self.kubectl("rollout", "status", f"statefulset/{self.name}", f"--timeout={DEADLINE_SECONDS}s")
-        self.wait_healthy()
+        self.wait_healthy(replicas)
 
     def signal(self, number, *ordinals):
         containers = self.containers()

@@ -17,11 +17,6 @@ def assert_empty_pods_wait(release):
         assert "allow_initialization" in release.admin(ordinal, "ready", via=refusal)
 
 
-def uninstall(release):
-    release.helm("uninstall")
-    wait_until("the pods are gone", lambda: not release.pods(), seconds=120)
-
-
 def test_three_lost_volumes_form_no_second_cluster(cluster):
     for ordinal in range(3):
         assert "does not resolve" not in cluster.logs(ordinal), "the first start asked DNS too early"
@@ -31,7 +26,7 @@ def test_three_lost_volumes_form_no_second_cluster(cluster):
     cluster.helm("rollback", "1")
     assert_empty_pods_wait(cluster)
 
-    uninstall(cluster)
+    cluster.uninstall()
     cluster.kubectl("delete", "pvc", "--all")
     cluster.install()
     cluster.wait_healthy()
@@ -63,7 +58,7 @@ def test_reinstall_keeps_the_data(cluster):
     with Load(cluster, expects_outage=True):
         # The other pods cannot be spared, which must not delay the uninstall.
         bring_back = cluster.keep_down(2)
-        uninstall(cluster)
+        cluster.uninstall()
         cluster.install()
         wait_until("the pods exist", lambda: len(cluster.pods()) == 3)
         bring_back()

@@ -7,6 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 from kube import CHART, VALUES, attempt, refusal, wait_until
 from load import Load
 
+# The hooks accept this request above the limit, and then Kubernetes rejects the StatefulSet.
+INVALID_POD = "resources.requests.memory=3Gi"
+INVALID_POD_ERROR = "must be less than or equal to memory limit"
+
 
 def test_scaling_restarts_no_pod(release):
     release.install("--set=replicas=1")
@@ -37,7 +41,8 @@ def test_harmful_changes_are_refused(cluster):
             "clusterName=other": "clusterName cannot change",
             "dataCenter=other": "dataCenter cannot change",
             "tls.existingSecret=tls": "would split the cluster",
-            "persistence.size=1Gi": "Forbidden",
+            "persistence.size=1Gi": "cannot shrink",
+            "persistence.storageClass=shared": "storageClass cannot change",
             "replicas=2": "shop",
         }.items():
             assert reason in cluster.upgrade(f"--set={change}", via=refusal)
@@ -80,8 +85,7 @@ def test_decommissioned_pod_keeps_running(release):
 def test_pod_that_restarts_during_a_scale_down_does_not_join_again(release):
     release.install("--set=replicas=2")
     release.wait_healthy(2)
-    # The hooks succeed, and then Kubernetes rejects the StatefulSet, so the pod remains.
-    assert "Forbidden" in release.upgrade("--set=replicas=1,persistence.size=1Gi", via=refusal)
+    assert INVALID_POD_ERROR in release.upgrade(f"--set=replicas=1,{INVALID_POD}", via=refusal)
     release.delete(1)
     wait_until("it has started", lambda: "does not join as a new member" in release.logs(1))
     time.sleep(40)
@@ -115,13 +119,13 @@ def test_starting_pod_does_not_join_after_a_scale_down(release):
     resume = add_paused_pod(release)
     with ThreadPoolExecutor() as executor:
         # Kubernetes rejects the StatefulSet, which prolongs the moment before the pod's removal.
-        change = "--set=replicas=1,persistence.size=1Gi"
+        change = f"--set=replicas=1,{INVALID_POD}"
         upgrade = executor.submit(release.upgrade, change, via=refusal)
         wait_until("the Job ends or waits", lambda: upgrade.done() or is_job_waiting())
         time.sleep(5)
         resume()
     wait_until("it has joined", lambda: "registered with the cluster" in release.logs(1))
-    if "Forbidden" in upgrade.result():
+    if INVALID_POD_ERROR in upgrade.result():
         assert len(release.members()) == 1, "the Job has allowed the removal of a member"
     else:
         assert "joining" in job_log()

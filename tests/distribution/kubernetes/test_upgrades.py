@@ -9,7 +9,9 @@ from load import Load
 
 def test_upgrade_from_0_10_0_and_rollback(release):
     load_image("0.10.0")
-    release.helm("install", f"{os.environ['PREVIOUS_SOURCE']}/config/helm/helenus", f"--set={VALUES},image.tag=0.10.0")
+    chart = f"{os.environ['PREVIOUS_SOURCE']}/config/helm/helenus"
+    script = r"--set=initScripts.roles\.cql=CREATE ROLE app;"
+    release.helm("install", chart, f"--set={VALUES},image.tag=0.10.0", script)
     release.wait_healthy()
     with Load(release):
         release.upgrade("--set=image.tag=test")

@@ -1,4 +1,7 @@
 # Arguments: SERVICE ARGUMENTS... Starts the node, and limits what it may do if it is no member.
+# Makes ready.sh wait for the peers again. The file outlasts a container.
+rm -f /dev/shm/peer-deadline
+
 is_installing() {
   for _ in 1 2 3; do
     if has_address "$1-init"; then return 0; fi

@@ -12,6 +12,37 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ include "helenus.selector" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- with .Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+
+{{/* Takes the root context and the chart's own labels for a pod. */}}
+{{- define "helenus.podLabels" -}}
+{{- $values := (first .).Values -}}
+{{- merge (dict) ($values.podLabels | default dict) (last . | fromYaml) ($values.commonLabels | default dict) | toYaml -}}
+{{- end }}
+
+{{/* A string, number or boolean as text. Helm itself would print 1000000 as 1e+06. */}}
+{{- define "helenus.text" -}}
+{{- if kindIs "string" . }}{{ . }}{{ else }}{{ toJson . }}{{ end -}}
+{{- end }}
+
+{{/* The bytes of a quantity such as 20Gi, which Kubernetes may have rewritten in another unit. */}}
+{{- define "helenus.bytes" -}}
+{{- $bytes := regexFind "^[0-9.]+" . | float64 -}}
+{{- $powers := dict "" 0 "k" 1 "K" 1 "M" 2 "G" 3 "T" 4 "P" 5 -}}
+{{- $base := ternary 1024 1000 (hasSuffix "i" .) -}}
+{{- range until (regexFind "[kKMGTP]" . | get $powers | int) -}}
+{{- $bytes = mulf $bytes $base -}}
+{{- end -}}
+{{- if hasSuffix "m" . }}{{ $bytes = divf $bytes 1000 }}{{ end -}}
+{{- int64 $bytes -}}
+{{- end }}
+
+{{- define "helenus.serviceAccount" -}}
+{{- $account := .Values.serviceAccount | default dict -}}
+{{- if $account.name }}{{ $account.name }}{{ else if $account.create }}{{ include "helenus.name" . }}{{ end -}}
 {{- end }}
 
 {{- define "helenus.clusterName" -}}

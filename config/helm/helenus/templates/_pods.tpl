@@ -1,14 +1,25 @@
+{{/* Takes the chart's fields and the user's, each of which replaces the chart's as a whole. */}}
+{{- define "helenus.override" -}}
+{{- $fields := first . -}}
+{{- range $key, $value := last . -}}
+{{- $_ := set $fields $key $value -}}
+{{- end -}}
+{{- toYaml $fields -}}
+{{- end }}
+
 {{/* The fields that the pods of nodes and of Jobs share. */}}
 {{- define "helenus.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if not .Values.openShift }}
+{{- $context = merge $context (dict "runAsUser" 999 "runAsGroup" 999 "fsGroup" 999) }}
+{{- end }}
 securityContext:
-  runAsNonRoot: true
-  runAsUser: 999
-  runAsGroup: 999
-  fsGroup: 999
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: { type: RuntimeDefault }
+  {{- include "helenus.override" (list $context .Values.podSecurityContext) | nindent 2 }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- toYaml . | nindent 2 }}
@@ -24,12 +35,11 @@ tolerations:
 {{- end }}
 
 {{- define "helenus.container" -}}
-image: "{{ required "set image.repository" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+image: "{{ required "set image.repository" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "helenus.text" }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
 securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: { drop: [ALL] }
+  {{- include "helenus.override" (list $context .Values.securityContext) | nindent 2 }}
 {{- end }}
 
 {{/*
@@ -70,11 +80,42 @@ Comments are left out, so that editing one restarts no pod.
 - { name: HELENUS_TLS_NODE_IDENTITIES, value: {{ join "," . | quote }} }
 {{- end }}
 {{- end }}
+{{- if (.Values.encryption).existingSecret }}
+- { name: HELENUS_ENCRYPTION_KEY_FILE, value: /etc/helenus/master-key/key }
+{{- end }}
+{{- if (.Values.encryption).previousSecret }}
+- { name: HELENUS_ENCRYPTION_PREVIOUS_KEY_FILE, value: /etc/helenus/previous-key/key }
+{{- end }}
 {{- with include "helenus.backupUrl" . }}
 - { name: HELENUS_BACKUP_URL, value: {{ . | quote }} }
 {{- end }}
 {{- with .Values.env }}
 {{ toYaml . }}
+{{- end }}
+{{- end }}
+
+{{- define "helenus.nodeEnv" -}}
+- name: POD_NAME
+  valueFrom: { fieldRef: { fieldPath: metadata.name } }
+- name: HELENUS_NODE_NAME
+  value: {{ printf "%s$(POD_NAME)" (include "helenus.nodeNamePrefix" .) | quote }}
+- name: HELENUS_ZONE
+  valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+{{- if .Values.auth.enabled }}
+- name: HELENUS_AUTH_AUTHENTICATOR
+  value: password
+- name: HELENUS_AUTH_SUPERUSER_PASSWORD_FILE
+  value: /etc/helenus/superuser/password
+{{- end }}
+{{ include "helenus.env" . }}
+{{- end }}
+
+{{/* The value `settings` as a list of options. */}}
+{{- define "helenus.settings" -}}
+{{- range $key, $value := .Values.settings }}
+{{- if not (kindIs "invalid" $value) }}
+- {{ printf "--set=%s=%s" $key (include "helenus.text" $value) | quote }}
+{{- end }}
 {{- end }}
 {{- end }}
 
@@ -94,13 +135,17 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- define "helenus.jobTemplate" -}}
 metadata:
   labels:
-    {{- include "helenus.jobSelector" . | nindent 4 }}
+    {{- include "helenus.podLabels" (list . (include "helenus.jobSelector" .)) | nindent 4 }}
   {{- with .Values.podAnnotations }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
   {{- include "helenus.pod" . | nindent 2 }}
+  {{- /* A hook may run before the chart has created its own account. */}}
+  {{- if and (.Values.serviceAccount).name (not .Values.serviceAccount.create) }}
+  serviceAccountName: {{ quote .Values.serviceAccount.name }}
+  {{- end }}
   restartPolicy: Never
   terminationGracePeriodSeconds: 1
   containers:

@@ -61,9 +61,7 @@ spec:
             - scaledown
             - {{ printf "--prefix=%s%s-" (include "helenus.nodeNamePrefix" .) $name | quote }}
             - --replicas={{ $replicas }}
-            {{- range $key, $value := .Values.settings }}
-            - {{ printf "--set=%s=%v" $key $value | quote }}
-            {{- end }}
+            {{- include "helenus.settings" . | nindent 12 }}
           env:
             - name: HELENUS_CLUSTER_SEEDS
               value: {{ include "helenus.seeds" . | quote }}

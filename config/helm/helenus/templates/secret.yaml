@@ -6,5 +6,5 @@ metadata:
   labels:
     {{- include "helenus.labels" . | nindent 4 }}
 data:
-  password: {{ required "set auth.existingSecret or auth.password, or auth.enabled=false" .Values.auth.password | toString | b64enc | quote }}
+  password: {{ required "set auth.existingSecret or auth.password, or auth.enabled=false" .Values.auth.password | include "helenus.text" | b64enc | quote }}
 {{- end }}

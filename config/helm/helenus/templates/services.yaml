@@ -6,6 +6,10 @@ metadata:
   labels:
     {{- include "helenus.labels" . | nindent 4 }}
     app.kubernetes.io/component: nodes
+  {{- with .Values.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -23,6 +27,10 @@ metadata:
   name: {{ include "helenus.name" . }}
   labels:
     {{- include "helenus.labels" . | nindent 4 }}
+  {{- with .Values.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   clusterIP: None
   selector:

@@ -1,12 +1,19 @@
 {{- $name := include "helenus.name" . }}
 {{- $backupClaim := include "helenus.backupClaim" . }}
 {{- $stopDelay := dig "maxStopDelaySeconds" 600 .Values.AsMap | int }}
+{{- $keys := dict }}
+{{- with (.Values.encryption).existingSecret }}{{ $_ := set $keys "master-key" . }}{{ end }}
+{{- with (.Values.encryption).previousSecret }}{{ $_ := set $keys "previous-key" . }}{{ end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels:
     {{- include "helenus.labels" . | nindent 4 }}
+  {{- with .Values.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ int .Values.replicas }}
@@ -21,7 +28,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "helenus.labels" . | nindent 8 }}
+        {{- include "helenus.podLabels" (list . (include "helenus.labels" .)) | nindent 8 }}
       annotations:
         kubectl.kubernetes.io/default-container: helenus
         {{- with .Values.podAnnotations }}
@@ -29,6 +36,9 @@ spec:
         {{- end }}
     spec:
       {{- include "helenus.pod" . | nindent 6 }}
+      {{- with include "helenus.serviceAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       terminationGracePeriodSeconds: {{ add $stopDelay 120 }}
       # Lets the preStop hook kill a hung node, which it could not do to process 1.
       shareProcessNamespace: true
@@ -72,23 +82,9 @@ spec:
             - {{ $name }}
           args:
             - serve
-            {{- range $key, $value := .Values.settings }}
-            - {{ printf "--set=%s=%v" $key $value | quote }}
-            {{- end }}
+            {{- include "helenus.settings" . | nindent 12 }}
           env:
-            - name: POD_NAME
-              valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            - name: HELENUS_NODE_NAME
-              value: {{ printf "%s$(POD_NAME)" (include "helenus.nodeNamePrefix" .) | quote }}
-            - name: HELENUS_ZONE
-              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
-            {{- if .Values.auth.enabled }}
-            - name: HELENUS_AUTH_AUTHENTICATOR
-              value: password
-            - name: HELENUS_AUTH_SUPERUSER_PASSWORD_FILE
-              value: /etc/helenus/superuser/password
-            {{- end }}
-            {{- include "helenus.env" . | nindent 12 }}
+            {{- include "helenus.nodeEnv" . | nindent 12 }}
           envFrom:
             {{- with .Values.backup.existingSecret }}
             - secretRef: { name: {{ . | quote }} }
@@ -101,7 +97,9 @@ spec:
             - { name: scaledown, containerPort: 7001 }
             - { name: http, containerPort: 9180 }
           readinessProbe:
-            exec: { command: [helenus, ready] }
+            exec:
+              command:
+                {{- include "helenus.script" (list . "ready") | nindent 16 }}
             periodSeconds: 5
             timeoutSeconds: 5
           # A node also answers while it replays its commit log, streams or waits for its peers.
@@ -133,10 +131,13 @@ spec:
             {{- if .Values.tls.existingSecret }}
             - { name: tls, mountPath: /etc/helenus/tls, readOnly: true }
             {{- end }}
+            {{- range $volume, $_ := $keys }}
+            - { name: {{ $volume }}, mountPath: /etc/helenus/{{ $volume }}, readOnly: true }
+            {{- end }}
             {{- if .Values.initScripts }}
             - { name: init, mountPath: /docker-entrypoint-initdb.d, readOnly: true }
             {{- end }}
-      {{- if or .Values.auth.enabled .Values.tls.existingSecret .Values.initScripts $backupClaim }}
+      {{- if or .Values.auth.enabled .Values.tls.existingSecret .Values.initScripts $backupClaim $keys }}
       volumes:
         {{- with $backupClaim }}
         - name: backups
@@ -158,9 +159,17 @@ spec:
             secretName: {{ . }}
             defaultMode: 288 # 0440
         {{- end }}
+        {{- range $volume, $secret := $keys }}
+        - name: {{ $volume }}
+          secret:
+            secretName: {{ quote $secret }}
+            defaultMode: 288 # 0440
+        {{- end }}
         {{- if .Values.initScripts }}
         - name: init
-          configMap: { name: {{ $name }}-init }
+          secret:
+            secretName: {{ $name }}-init
+            defaultMode: 288 # 0440
         {{- end }}
       {{- end }}
   volumeClaimTemplates:
