@@ -16,18 +16,23 @@ from cassandra import ConsistencyLevel, InvalidRequest
 from cassandra.protocol import ConfigurationException, SyntaxException
 from cassandra.query import SimpleStatement
 from cluster import BINARY, Nodes
-from launcher import DEADLINE_SECONDS, Node, seeds, wait_for
+from launcher import DEADLINE_SECONDS, Node, retry, seeds, wait_for
 
 PREVIOUS_BINARY = os.environ.get("PREVIOUS_BINARY")
 LEGACY_BINARY = os.environ.get("LEGACY_BINARY")
 # Acknowledged rounds through each running node, before the upgrade takes its next step.
 ROUNDS_PER_STEP = 10
 SERIES_ROWS = 1000
+POINTS = 20
 ENABLE_CDC = "ALTER TABLE k.t WITH cdc = true"
 REPLICATION = "replication = {'class': 'SimpleStrategy', 'replication_factor': 3}"
 # The statements that each feature level introduces. None depends on another.
 NEW_STATEMENTS = {
-    4: [],
+    4: [
+        "CREATE CUSTOM INDEX ON k.other (name) USING 'fulltext_index'",
+        "CREATE MATERIALIZED VIEW k.either AS SELECT * FROM k.other WHERE b IS NOT NULL AND (n = 1 OR n = 2) "
+        "PRIMARY KEY (b, a)",
+    ],
 }
 
 
@@ -64,10 +69,16 @@ class Client:
         ]
         self.session.execute(quorum(statements[key % len(statements)]))
         self.load.acknowledged.append(key)
-        assert self.session.execute(quorum(f"SELECT b FROM k.t WHERE a = {key}")).one() == (key,)
+        # The table, its index and its view.
+        for source in ("t WHERE a", "t WHERE b", "by_b WHERE b"):
+            assert self.session.execute(quorum(f"SELECT a, b FROM k.{source} = {key}")).all() == [(key, key)]
         if key % 10 == 0:
             at_least = len(self.load.acknowledged)
             assert self.session.execute(quorum("SELECT count(*) FROM k.t")).one()[0] >= at_least
+            check_series(lambda cql: self.session.execute(quorum(cql)), "k.old_series")
+            point = key // 10 % POINTS
+            search = f"SELECT a FROM k.points ORDER BY e ANN OF [{point}, 1] LIMIT 1"
+            assert self.session.execute(search).one() == (point,)
 
     def close(self):
         self.stop.set()
@@ -103,16 +114,41 @@ def table_stats(member, table):
     return json.loads(member.command("tablestats", table, "--json"))[0]
 
 
-def write_series(execute):
+def write_series(execute, table):
     """Writes rows that are much smaller in column blocks."""
     for first in range(0, SERIES_ROWS, 50):
-        inserts = (f"INSERT INTO k.series (a, b, n) VALUES (0, {b}, {b})" for b in range(first, first + 50))
+        inserts = (f"INSERT INTO {table} (a, b, n) VALUES (0, {b}, {b})" for b in range(first, first + 50))
         execute(f"BEGIN UNLOGGED BATCH {'; '.join(inserts)} APPLY BATCH")
 
 
-def check_series(execute):
-    total = execute("SELECT sum(n) FROM k.series WHERE n >= 10 ALLOW FILTERING").one()[0]
+def check_series(execute, table="k.series"):
+    total = execute(f"SELECT sum(n) FROM {table} WHERE n >= 10 ALLOW FILTERING").one()[0]
     assert total == sum(range(10, SERIES_ROWS))
+
+
+def create_tables(session):
+    """Creates the schema, and fills the tables that the load only reads."""
+
+    def execute(cql):
+        return session.execute(SimpleStatement(cql, consistency_level=ConsistencyLevel.ALL))
+
+    for cql in (
+        f"CREATE KEYSPACE k WITH {REPLICATION}",
+        "CREATE TABLE k.t (a int PRIMARY KEY, b int)",
+        "CREATE INDEX ON k.t (b) USING 'sai'",
+        "CREATE MATERIALIZED VIEW k.by_b AS SELECT * FROM k.t WHERE b IS NOT NULL PRIMARY KEY (b, a)",
+        "CREATE TABLE k.copy (a int PRIMARY KEY)",
+        "CREATE TABLE k.series (a int, b int, n int, PRIMARY KEY (a, b))",
+        "CREATE TABLE k.old_series (a int, b int, n int, PRIMARY KEY (a, b))",
+        "CREATE TABLE k.other (a int, b int, n int, name text, m map<int, int>, PRIMARY KEY (a, b))",
+        "CREATE TABLE k.points (a int PRIMARY KEY, e vector<float, 2>)",
+        "CREATE INDEX ON k.points (e) USING 'sai' WITH OPTIONS = {'similarity_function': 'euclidean'}",
+    ):
+        execute(cql)
+    for point in range(POINTS):
+        execute(f"INSERT INTO k.points (a, e) VALUES ({point}, [{point}, 1])")
+    write_series(execute, "k.old_series")
+    retry(lambda: execute("SELECT a FROM k.by_b"), Exception)
 
 
 def current_level(directory, nodes):
@@ -169,11 +205,12 @@ def test_rolling_upgrade_and_rollback(tmp_path, imitated_level):
         assert old_level < new_level or PREVIOUS_BINARY
         with nodes.session(first).cluster as setup:
             session = setup.connect()
-            session.execute(f"CREATE KEYSPACE k WITH {REPLICATION}")
-            session.execute("CREATE TABLE k.t (a int PRIMARY KEY, b int)")
-            session.execute("CREATE TABLE k.copy (a int PRIMARY KEY)")
-            session.execute("CREATE TABLE k.series (a int, b int, n int, PRIMARY KEY (a, b))")
-            session.execute("CREATE TABLE k.other (a int, b int, n int, name text, m map<int, int>, PRIMARY KEY (a, b))")
+            create_tables(session)
+        for member in nodes.members:
+            member.command("flush")
+            member.command("compact", "k", "old_series")
+            # Only the real binary writes the column blocks of its level.
+            assert table_stats(member, "k.old_series")["largest_columns"] or not PREVIOUS_BINARY
         load = Load(nodes)
         cleanup.callback(load.close)
         load.await_progress()
@@ -193,16 +230,16 @@ def test_rolling_upgrade_and_rollback(tmp_path, imitated_level):
         assert describe(first)["feature_level"] == old_level
         assert ("not finalized" in first.command("describecluster")) == (old_level < new_level)
         for cql in new_statements:
-            with pytest.raises(InvalidRequest, match="until the upgrade is finalized.*helenus finalizeupgrade"):
+            with pytest.raises(InvalidRequest, match="needs feature level.*helenus finalizeupgrade"):
                 execute(cql)
         execute("ALTER TABLE k.other WITH comment = 'an option' AND read_repair_chance = 0")
 
         # The older binary must read the metadata and the SSTables that the new one writes.
         execute("ALTER TABLE k.copy ADD c int")
-        write_series(execute)
+        write_series(execute, "k.series")
         for member in nodes.members:
             member.command("flush")
-            member.command("compact", "k", "series")
+            member.command("compact", "k")
         install([third, second, first], is_new=False)
         check_series(execute)
 
