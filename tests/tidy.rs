@@ -1,6 +1,5 @@
 //! Repository conventions: module docs, line lengths, import directions between crates and
 //! modules, and links in the documentation.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![expect(clippy::disallowed_methods, reason = "reads the source tree, not the database's files")]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -190,7 +190,7 @@ impl Memtable {
         let mut rows = rows.iter_mut();
         for keys in keys.chunk_by(|a, b| shard_of(a) == shard_of(b)) {
             let state = self.shard(keys[0].partition.token).lock();
-            let slots: SmallVec<[_; 32]> =
+            let slots: SmallVec<_, 32> =
                 keys.iter().map(|key| state.partitions.get(key.partition.token)).collect();
             for slot in slots.iter().flatten() {
                 slot.prefetch();

@@ -25,8 +25,7 @@ impl Sharding {
         let base_shards = self.base_shards.max(1);
         let min_size_files = density / self.min_bytes as f64;
         if self.min_bytes > 0 && min_size_files < f64::from(base_shards) {
-            let lowest_bit = base_shards & base_shards.wrapping_neg();
-            return prev_power_of_two(min_size_files).min(lowest_bit);
+            return prev_power_of_two(min_size_files).min(base_shards.isolate_lowest_one());
         }
         // Round the exponent, so that files are between 1/√2 and √2 of the target size. `growth` is
         // the fraction of each doubling that goes into file size instead of shard count.

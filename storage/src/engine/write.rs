@@ -30,7 +30,7 @@ pub enum WriteOutcome {
 }
 
 /// A list with one entry per table or update. A Paxos commit and a captured write have two.
-type PerTable<T> = SmallVec<[T; 2]>;
+type PerTable<T> = SmallVec<T, 2>;
 
 /// One table's update from a mutation.
 struct PreparedUpdate<'a> {

@@ -176,7 +176,7 @@ pub(crate) struct GroupHeader {
 
 /// Encoding buffer that holds a group header or a typical record prefix without allocating.
 #[derive(Default)]
-struct HeaderBuffer(SmallVec<[u8; 64]>);
+struct HeaderBuffer(SmallVec<u8, 64>);
 
 impl Put for HeaderBuffer {
     #[inline]

@@ -9,10 +9,10 @@ use crate::model::ColumnId;
 const LINEAR_SEARCH_MAX: usize = 8;
 
 /// Each request copies the list, because its threads would all write to a shared reference count.
-type ColumnIds = smallvec::SmallVec<[ColumnId; 6]>;
+type ColumnIds = smallvec::SmallVec<ColumnId, 6>;
 
 /// The columns selected by a read.
-#[derive(Debug, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum ColumnSet {
     /// Every column.
     #[default]
@@ -77,19 +77,6 @@ impl PathBoundaries {
     fn start_at(&mut self, start: Vec<u8>) {
         if self.paths.pop_if(|stop| start <= *stop).is_none() {
             self.paths.push(start);
-        }
-    }
-}
-
-impl Clone for ColumnSet {
-    #[inline]
-    fn clone(&self) -> ColumnSet {
-        match self {
-            ColumnSet::All => ColumnSet::All,
-            // Unlike `clone`, this copies all ids at once.
-            ColumnSet::Some(ids, elements) => {
-                ColumnSet::Some(ColumnIds::from_slice(ids), elements.clone())
-            }
         }
     }
 }

@@ -87,7 +87,7 @@ impl ColumnVector {
     ) -> ColumnVector {
         let total: usize = vectors.iter().map(|vector| vector.bytes.len()).sum();
         let mut bytes = Vec::with_capacity(total + PADDING_BYTES);
-        let mut parts = SmallVec::<[(&[ValueSpan], u32); 8]>::new();
+        let mut parts = SmallVec::<(&[ValueSpan], u32), 8>::new();
         for vector in vectors {
             parts.push((&vector.spans, bytes.len() as u32));
             bytes.extend_from_slice(&vector.bytes);

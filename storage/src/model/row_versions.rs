@@ -16,7 +16,7 @@ pub struct RowKeyRef<'a> {
 /// What the memtables and SSTables hold for one row.
 #[derive(Default)]
 pub(crate) struct RowVersions {
-    pub(crate) versions: SmallVec<[Slice; 2]>,
+    pub(crate) versions: SmallVec<Slice, 2>,
     /// The newest range or partition deletion that covers the row.
     pub(crate) covering: Deletion,
 }

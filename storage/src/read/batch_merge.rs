@@ -209,9 +209,9 @@ impl<'a> BatchMerge<'a> {
         lanes: &mut [PartitionLane<'_>],
         slice: Option<&PositionRange>,
     ) -> Result<()> {
-        let mut open: SmallVec<[_; 8]> =
+        let mut open: SmallVec<_, 8> =
             lanes.iter_mut().filter(|lane| !lane.partitions.is_empty()).collect();
-        let mut tokens = SmallVec::<[Token; 8]>::new();
+        let mut tokens = SmallVec::<Token, 8>::new();
         for lane in &open {
             // A single lane needs no tokens.
             tokens.push(if open.len() > 1 {
@@ -232,7 +232,7 @@ impl<'a> BatchMerge<'a> {
                     continue;
                 }
             }
-            let mut group = SmallVec::<[usize; 4]>::from_slice(&[first]);
+            let mut group = SmallVec::<usize, 4>::from([first]);
             if open.len() > 1 && tokens[first] == second {
                 group = lowest_keys(&open, &tokens, second)?;
             }
@@ -355,7 +355,7 @@ impl<'a> BatchMerge<'a> {
         lanes: impl Iterator<Item = &'b PartitionLane<'b>>,
         slice: Option<&PositionRange>,
     ) -> Result<bool> {
-        let mut row_lanes = SmallVec::<[RowLane<'_>; 4]>::new();
+        let mut row_lanes = SmallVec::<RowLane<'_>, 4>::new();
         let mut scope = None;
         for &PartitionLane { lane, input, ref partitions, .. } in lanes {
             let opened = match input {
@@ -427,9 +427,8 @@ impl<'a> BatchMerge<'a> {
         scope: PartitionScope<'_>,
         end: Option<&[u8]>,
     ) -> Result<bool> {
-        let mut open: SmallVec<[_; 8]> =
-            lanes.iter_mut().filter(|lane| !lane.is_at_end()).collect();
-        let mut prefixes = SmallVec::<[u128; 8]>::new();
+        let mut open: SmallVec<_, 8> = lanes.iter_mut().filter(|lane| !lane.is_at_end()).collect();
+        let mut prefixes = SmallVec::<u128, 8>::new();
         for lane in &open {
             // A single lane needs no positions.
             prefixes.push(if open.len() > 1 { lane.prefix()?.unwrap_or(0) } else { 0 });
@@ -461,7 +460,7 @@ impl<'a> BatchMerge<'a> {
                     continue;
                 }
             }
-            let mut group = SmallVec::<[usize; 4]>::from_slice(&[first]);
+            let mut group = SmallVec::<usize, 4>::from([first]);
             if open.len() > 1 && prefixes[first] == second {
                 group = lowest_positions(&open, &prefixes, second)?;
             }
@@ -623,7 +622,7 @@ impl<'a> BatchMerge<'a> {
         let mut assembled = std::mem::take(&mut self.rows.versions);
         let mut merged = std::mem::take(&mut self.rows.merged);
         assembled.clear();
-        let mut ends = SmallVec::<[usize; 4]>::new();
+        let mut ends = SmallVec::<usize, 4>::new();
         let mut is_stored_as_row = true;
         for lane in lanes.clone() {
             match lane {
@@ -641,7 +640,7 @@ impl<'a> BatchMerge<'a> {
             }
             ends.push(assembled.len());
         }
-        let mut versions = SmallVec::<[RowRef<'_>; 4]>::new();
+        let mut versions = SmallVec::<RowRef<'_>, 4>::new();
         let mut start = 0;
         for (lane, end) in lanes.zip(ends) {
             versions.push(RowRef::parse(match lane {
@@ -742,7 +741,7 @@ fn open_block<'a>(
 fn lowest_of<'a>(
     tied: impl Iterator<Item = usize>,
     key: impl Fn(usize) -> Result<&'a [u8]>,
-) -> Result<SmallVec<[usize; 4]>> {
+) -> Result<SmallVec<usize, 4>> {
     let mut group = SmallVec::new();
     let mut lowest = None;
     for index in tied {
@@ -763,7 +762,7 @@ fn lowest_keys(
     lanes: &[&mut PartitionLane<'_>],
     tokens: &[Token],
     token: Token,
-) -> Result<SmallVec<[usize; 4]>> {
+) -> Result<SmallVec<usize, 4>> {
     let tied = (0..lanes.len()).filter(|index| tokens[*index] == token);
     lowest_of(tied, |index| lanes[index].input.key_bytes(lanes[index].partitions.start))
 }
@@ -773,7 +772,7 @@ fn lowest_positions(
     lanes: &[&mut RowLane<'_>],
     prefixes: &[u128],
     prefix: u128,
-) -> Result<SmallVec<[usize; 4]>> {
+) -> Result<SmallVec<usize, 4>> {
     let tied = (0..lanes.len()).filter(|index| prefixes[*index] == prefix);
     lowest_of(tied, |index| lanes[index].position())
 }

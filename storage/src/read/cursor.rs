@@ -43,7 +43,7 @@ impl Cursor {
             None => PartitionProgress::Complete,
             Some(position) => {
                 // The first call skips to this row, once it knows the read order.
-                live.last_position.extend_from_slice(&position);
+                live.last_position.extend_from_slice_copy(&position);
                 PartitionProgress::BeforeRows
             }
         };

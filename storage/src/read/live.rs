@@ -35,7 +35,7 @@ pub(crate) struct LiveRowState {
     /// Whether [`Sink::partition`] has been called for the current partition.
     pub(super) is_partition_started: bool,
     /// Position of the last row emitted from an unfinished partition. Empty if there is none.
-    pub(super) last_position: SmallVec<[u8; 32]>,
+    pub(super) last_position: SmallVec<u8, 32>,
     pub(super) rows_emitted: u64,
     pub(super) tombstones: TombstoneCount,
     /// Whether the current partition matches the filter, once a tombstone has raised the question.

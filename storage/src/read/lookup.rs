@@ -243,8 +243,8 @@ impl RowResolver<'_> {
     /// Sets `merged`. Returns `false` if nothing remains.
     fn merge(&mut self, row: &RowVersions, bytes: usize) -> Result<bool> {
         let RowResolver { time, columns, dropped_columns, .. } = *self;
-        let mut projected = SmallVec::<[Vec<u8>; 2]>::new();
-        let mut versions = SmallVec::<[RowRef<'_>; 4]>::new();
+        let mut projected = SmallVec::<Vec<u8>, 2>::new();
+        let mut versions = SmallVec::<RowRef<'_>, 4>::new();
         for version in &row.versions {
             let version = RowRef::parse(version)?;
             if bytes <= SMALL_ROW_BYTES {

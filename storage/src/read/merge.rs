@@ -204,8 +204,8 @@ impl RowMerger {
             return Ok(false);
         }
         // Now `unfilled` has the column cursors. Of the others, only memtables can join them.
-        let mut lanes = SmallVec::<[RowLane<'_>; 4]>::new();
-        let mut lane_sources = SmallVec::<[usize; 8]>::new();
+        let mut lanes = SmallVec::<RowLane<'_>, 4>::new();
+        let mut lane_sources = SmallVec::<usize, 8>::new();
         lane_sources.extend(self.sorted_sources.extract_if(.., |index| {
             let SourceCursor::Memtable(source) = &mut sources[*index].cursor else { return false };
             let head = source.head.take_if(|head| matches!(head, Unfiltered::Row { .. }));
@@ -239,8 +239,7 @@ impl RowMerger {
             RowLane::Block { entries, .. } => (entries.start, None),
             RowLane::Memtable { rows, head } => (0, Some((rows, head))),
         });
-        for (index, progress) in
-            lane_sources.into_iter().zip(progress.collect::<SmallVec<[_; 4]>>())
+        for (index, progress) in lane_sources.into_iter().zip(progress.collect::<SmallVec<_, 4>>())
         {
             match (&mut sources[index].cursor, progress) {
                 (SourceCursor::Columns(cursor), (entry, _)) => cursor.skip_to(entry),
@@ -524,7 +523,7 @@ impl RowMerger {
         if !self.is_merged {
             return Ok(true);
         }
-        let mut versions = SmallVec::<[RowRef<'_>; 2]>::new();
+        let mut versions = SmallVec::<RowRef<'_>, 2>::new();
         let mut bytes = 0;
         for &source in &self.unfilled {
             if let Some(UnfilteredRef::Row { row, .. }) = sources[source].head() {
@@ -554,9 +553,9 @@ pub(super) fn merge_selected(
     access: &SourceAccess<'_>,
     out: &mut Vec<u8>,
 ) -> Result<bool> {
-    let mut copies = SmallVec::<[Vec<u8>; 2]>::new();
-    let mut selected = SmallVec::<[RowRef<'_>; 2]>::new();
-    let mut reductions = SmallVec::<[_; 2]>::new();
+    let mut copies = SmallVec::<Vec<u8>, 2>::new();
+    let mut selected = SmallVec::<RowRef<'_>, 2>::new();
+    let mut reductions = SmallVec::<_, 2>::new();
     for version in versions {
         match version.without_unselected(access.blocks.columns())? {
             Some(reduced) => reductions.push(reduced),

@@ -17,9 +17,9 @@ pub(super) struct MergedBatch<'a> {
     pub(super) rows: &'a BatchRows,
     scan: &'a ColumnScan,
     /// The block of each lane that has one.
-    blocks: SmallVec<[Option<&'a ScanBlock>; 8]>,
+    blocks: SmallVec<Option<&'a ScanBlock>, 8>,
     /// Whether each lane has rows that the filter may select.
-    is_needed: SmallVec<[bool; 8]>,
+    is_needed: SmallVec<bool, 8>,
     columns: Vec<(ColumnId, OnceCell<ColumnVector>)>,
     selection: OnceCell<(Vec<u32>, bool)>,
 }
@@ -117,7 +117,7 @@ impl ColumnValues for MergedBatch<'_> {
         if let Some(values) = gathered.get() {
             return Ok(values);
         }
-        let mut vectors = SmallVec::<[&ColumnVector; 8]>::new();
+        let mut vectors = SmallVec::<&ColumnVector, 8>::new();
         for (lane, is_needed) in self.is_needed.iter().enumerate() {
             vectors.push(if *is_needed {
                 self.lane(lane).values(column)?

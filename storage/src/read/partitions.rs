@@ -381,7 +381,7 @@ impl PartitionScanner {
         }
         let rows = self.batch_rows.get_or_insert_default();
         let mut merge = BatchMerge::new(scan, access, limit, rows);
-        let mut lanes = SmallVec::<[PartitionLane<'_>; 8]>::new();
+        let mut lanes = SmallVec::<PartitionLane<'_>, 8>::new();
         let unopened_key = self.pending_sstables.last().and_then(|table| first_key(table));
         let mut end_key =
             unopened_key.into_iter().chain(scan.end.as_ref().map(|end| &end.partition)).min();
@@ -409,7 +409,7 @@ impl PartitionScanner {
         let is_included = |key: PartitionKeyRef<'_>| {
             end.cmp_key(key).is_gt() && end_key.is_none_or(|end| key < end.as_ref())
         };
-        let mut starts = SmallVec::<[usize; 8]>::new();
+        let mut starts = SmallVec::<usize, 8>::new();
         for PartitionLane { input, partitions, is_bounded, .. } in &mut lanes {
             starts.push(partitions.start);
             *is_bounded = !is_included(input.key(partitions.end - 1)?);
@@ -423,7 +423,7 @@ impl PartitionScanner {
             return Ok(None);
         }
 
-        let ends: SmallVec<[usize; 8]> =
+        let ends: SmallVec<usize, 8> =
             lanes.into_iter().map(|lane| lane.partitions.start).collect();
         for ((&index, start), end) in rows.sources[1..].iter().zip(starts).zip(ends) {
             if start == end {

@@ -175,7 +175,7 @@ impl<'a> PartitionSelector<'a> {
     ) -> Option<usize> {
         let reversed = self.command.reversed;
         // A later probe may lack a block that this one has, so the result is remembered.
-        let mut selected = SmallVec::<[u64; 8]>::new();
+        let mut selected = SmallVec::<u64, 8>::new();
         for table in &order.with_headers {
             if !table.spans(self.key) || !self.may_have_header(table, blocks) {
                 continue;

@@ -498,7 +498,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         }
         let scan = match &command.partitions {
             Partitions::Single(key) if key_index == 0 && !may_batch => {
-                let mut sources = SmallVec::<[MergeSource; 1]>::new();
+                let mut sources = SmallVec::<MergeSource, 1>::new();
                 let add = |source| sources.push(source);
                 let pending_files = self.select_sources(view, key, add)?;
                 if sources.len() <= 1 && pending_files.is_none() {

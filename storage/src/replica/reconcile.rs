@@ -21,7 +21,7 @@ use crate::read::{
 };
 
 /// A list with at most one item per replica.
-type PerReplica<T> = SmallVec<[T; 3]>;
+type PerReplica<T> = SmallVec<T, 3>;
 
 /// The outcome of [`Reconciliation::run`].
 #[derive(Clone, Debug, PartialEq)]

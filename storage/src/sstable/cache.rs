@@ -454,7 +454,7 @@ struct EvictionPolicy {
 
 impl Lifecycle<Key, Arc<Block>> for EvictionPolicy {
     /// The evicted blocks, with the handles of their SSTables.
-    type RequestState = SmallVec<[(u64, Arc<Block>); 4]>;
+    type RequestState = SmallVec<(u64, Arc<Block>), 4>;
 
     fn is_pinned(&self, _: &Key, block: &Arc<Block>) -> bool {
         block.class() != BlockClass::Data

@@ -85,7 +85,11 @@ impl FileCache {
 
     /// Opens a file, after closing others to make room for it.
     pub(super) fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        while self.open_count.load(Ordering::Relaxed) >= self.open_max && self.evict() {}
+        while self.open_count.load(Ordering::Relaxed) >= self.open_max {
+            if !self.evict() {
+                break;
+            }
+        }
         for _ in 0..SHORTAGE_EVICTIONS_MAX {
             match self.disk.open(path) {
                 Err(error) if is_descriptor_shortage(&error) && self.evict() => {}

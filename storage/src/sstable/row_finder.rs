@@ -110,7 +110,7 @@ impl RowFinder {
         self.run_stage(|search, data| search.find_runs(data, &keys[search.rows.start]))?;
         self.searches.retain(|search| search.runs.count() > 0);
         // For each row, the bytes of the only run that can have it.
-        let mut runs = SmallVec::<[Range<usize>; 32]>::from_elem(0..0, keys.len());
+        let mut runs: SmallVec<Range<usize>, 32> = std::iter::repeat_n(0..0, keys.len()).collect();
         self.run_stage(|search, data| {
             for row in search.rows.clone() {
                 runs[row] = search.find_run(data, keys[row].position)?;

@@ -18,7 +18,7 @@ const ARENA_BYTES_MIN: usize = 256;
 #[derive(Default)]
 pub(super) struct Run {
     /// One item is stored inline, so that a single-row read does not allocate.
-    items: SmallVec<[Item; 1]>,
+    items: SmallVec<Item, 1>,
     /// Block content that the positions and rows refer to.
     block: Option<Slice>,
     /// Concatenated positions reconstructed from prefix compression. Reused across runs.

@@ -183,5 +183,5 @@ fn resolve_slices(op: &ReadOp) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut bounds: Vec<Vec<u8>> = bounds.iter().map(bound).collect();
     bounds.sort();
     bounds.dedup();
-    bounds.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
+    bounds.as_chunks().0.iter().map(|[start, end]| (start.clone(), end.clone())).collect()
 }

@@ -223,8 +223,8 @@ fn random_command(random: &SeededRandom, rows: u32, now: i64) -> ReadCommand {
     bounds.sort_unstable();
     bounds.dedup();
     if bounds.len() >= 2 {
-        let slice = |pair: &[Slice]| PositionRange::new(pair[0].clone(), pair[1].clone());
-        command.slices = bounds.chunks_exact(2).map(slice).collect();
+        let slice = |[start, end]: &[Slice; 2]| PositionRange::new(start.clone(), end.clone());
+        command.slices = bounds.as_chunks().0.iter().map(slice).collect();
     }
     command
 }

@@ -1,6 +1,4 @@
 //! Black-box tests of the `helenus` binary, as a process and through real drivers.
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
-#![expect(clippy::print_stderr, reason = "node logs are printed with the failing test")]
 #![expect(clippy::disallowed_methods, reason = "black-box tests bypass the platform traits")]
 
 mod admin;

@@ -11,8 +11,6 @@
 //! `growing`. `--seconds` sets the duration of the last two. Each prints its stats and PASS or FAIL.
 //! The small size checks only properties that are independent of machine speed. The node runs as a
 //! separate process on the same machine as the generator, so timings are comparable only within a run.
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
-#![expect(clippy::print_stdout, reason = "the harness prints its results")]
 #![expect(clippy::disallowed_methods, reason = "the load generator bypasses the platform traits")]
 
 mod generator;

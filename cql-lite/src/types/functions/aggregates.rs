@@ -9,7 +9,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use datasketches::ddsketch::{DdSketch, StoreKind};
+use datasketches::ddsketch::{DatadogDeserializer, DdSketch, StoreKind};
 use datasketches::hll::{HllSketch, HllType, HllUnion};
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::meter::Meter;
@@ -422,7 +422,7 @@ impl Accumulator {
             State::Decimal(sum) => out.put_bytes(&sum.to_bytes()),
             State::Float(sum) => sum.encode(out),
             State::Percentile(_, sketch) => {
-                out.put_bytes(&sketch.serialize_compat().map_err(|_| invalid_state())?);
+                out.put_bytes(&sketch.serialize_datadog_binary().map_err(|_| invalid_state())?);
             }
             State::Distinct(Some(sketch)) => out.put_bytes(&sketch.0.serialize(HllType::Hll8)),
         }
@@ -445,7 +445,8 @@ impl Accumulator {
             State::Float(sum) => *sum = FloatSum::decode(bytes).ok()?,
             State::Percentile(_, sketch) => {
                 // Merging verifies the sketch's accuracy parameters.
-                let decoded = DdSketch::deserialize_compat(bytes, StoreKind::default()).ok()?;
+                let format = DatadogDeserializer::binary(StoreKind::default());
+                let decoded = DdSketch::deserialize_with(bytes, format).ok()?;
                 sketch.merge(&decoded).ok()?;
             }
             State::Distinct(sketch) => {

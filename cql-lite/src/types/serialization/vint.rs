@@ -29,7 +29,7 @@ pub(in crate::types) fn read_signed(reader: &mut Reader<'_>) -> Result<i64, Code
 
 /// Writes an unsigned vint in its shortest form.
 pub(in crate::types) fn write_unsigned(out: &mut Vec<u8>, value: u64) {
-    let bits = 64 - (value | 1).leading_zeros();
+    let bits = (value | 1).bit_width();
     // One byte holds 7 bits and every further byte 7 more, up to the ninth, which holds 8.
     let extra_bytes = if bits > 56 { 8 } else { (bits - 1) / 7 };
     let marker = !(0xffu16 >> extra_bytes) as u8;

@@ -311,7 +311,7 @@ fn zigzag_encode(value: i64) -> u64 {
 #[inline]
 #[must_use]
 pub fn varint_len(value: u64) -> usize {
-    let bits = 64 - (value | 1).leading_zeros() as usize;
+    let bits = (value | 1).bit_width() as usize;
     bits.div_ceil(7)
 }
 

@@ -180,7 +180,7 @@ impl Histogram {
         let halve = |count: u64| (count > 0).then(|| count.checked_shr(times).unwrap_or(0));
         for bucket in self.parts().flatten() {
             // `Err` only means that the bucket was empty.
-            let _ = bucket.fetch_update(Ordering::Relaxed, Ordering::Relaxed, halve);
+            let _ = bucket.try_update(Ordering::Relaxed, Ordering::Relaxed, halve);
         }
     }
 

@@ -102,7 +102,7 @@ impl MemoryPool {
 
     fn try_reserve(&self, bytes: usize) -> bool {
         let add = |reserved: usize| reserved.checked_add(bytes).filter(|sum| *sum <= self.limit);
-        let try_add = || self.reserved.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add);
+        let try_add = || self.reserved.0.try_update(Ordering::SeqCst, Ordering::SeqCst, add);
         if try_add().is_ok() {
             return true;
         }
@@ -163,7 +163,7 @@ impl MemoryPermit {
         let missing = bytes - self.bytes;
         let limit = self.pool.reserve_limit;
         let add = |used: usize| used.checked_add(missing).filter(|sum| *sum <= limit);
-        if self.pool.reserve_used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).is_err() {
+        if self.pool.reserve_used.try_update(Ordering::SeqCst, Ordering::SeqCst, add).is_err() {
             return false;
         }
         self.reserve_bytes += missing;

@@ -338,7 +338,7 @@ impl Shared {
             return;
         }
         let increment = |count| (count < self.workers_allowed()).then_some(count + 1);
-        if self.workers.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment).is_err() {
+        if self.workers.try_update(Ordering::SeqCst, Ordering::SeqCst, increment).is_err() {
             return;
         }
         let mut worker =

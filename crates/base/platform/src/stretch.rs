@@ -221,7 +221,7 @@ impl Progress {
 
     fn try_leave(&mut self, left_max: usize) -> bool {
         let increment = |count| (count < left_max).then_some(count + 1);
-        if !self.has_left && LEFT.fetch_update(Relaxed, Relaxed, increment).is_ok() {
+        if !self.has_left && LEFT.try_update(Relaxed, Relaxed, increment).is_ok() {
             self.has_left = true;
             LEFT_TOTAL.fetch_add(1, Relaxed);
         }

@@ -130,7 +130,7 @@ struct Event<'a> {
     /// A clustering position or bound, and the client's encoding of it.
     position: Option<(&'a [u8], Option<&'a [u8]>)>,
     /// In column order.
-    entries: SmallVec<[Entry<'a>; 8]>,
+    entries: SmallVec<Entry<'a>, 8>,
 }
 
 impl<'a> Event<'a> {
@@ -139,7 +139,7 @@ impl<'a> Event<'a> {
     }
 }
 
-type Events<'a> = SmallVec<[Event<'a>; 1]>;
+type Events<'a> = SmallVec<Event<'a>, 1>;
 
 /// Builds a log row, whose cells all have the same timestamp and expiry.
 struct LogRow {
@@ -346,7 +346,7 @@ fn split_row<'a>(
         }
         _ => None,
     };
-    let mut entries = SmallVec::<[_; 8]>::new();
+    let mut entries = SmallVec::<_, 8>::new();
     for entry in row.entries() {
         entries.push(entry?);
     }
@@ -367,7 +367,7 @@ fn split_row<'a>(
         return Ok(());
     }
     // `None` stands for the row's liveness. The sort is stable, which keeps the column order.
-    let mut items: SmallVec<[_; 8]> = inserted.map(|group| (group, None)).into_iter().collect();
+    let mut items: SmallVec<_, 8> = inserted.map(|group| (group, None)).into_iter().collect();
     items.extend(entries.iter().map(|entry| (group(entry), Some(*entry))));
     items.sort_indirect_by_key(|(group, _)| *group);
     for items in items.chunk_by(|a, b| a.0 == b.0) {

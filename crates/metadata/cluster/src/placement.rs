@@ -33,7 +33,7 @@ pub use crate::replica_node::{ReplicaNode, ReplicationFactors};
 pub type NodeIndex = u16;
 
 /// The nodes involved in one request, stored inline at common replication factors.
-pub type NodeIndexes = SmallVec<[NodeIndex; 8]>;
+pub type NodeIndexes = SmallVec<NodeIndex, 8>;
 
 /// The replicas of one token range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -20,7 +20,7 @@ pub struct SpeculativeRetry<'a, C, S, F> {
     spares: &'a [C],
     start_attempt: S,
     /// In the order of contact.
-    pending: SmallVec<[(&'a C, F); 2]>,
+    pending: SmallVec<(&'a C, F), 2>,
     timer: Option<BoxFuture<'static, ()>>,
 }
 

@@ -475,7 +475,8 @@ impl ViewMapping {
     ) -> Result<PointerTarget> {
         let (partition_sources, clustering_sources) = self.split_sources();
         // The start and end of each base value in `scratch`.
-        let mut ranges = SmallVec::<[(usize, usize); 8]>::from_elem((0, 0), self.sources.len());
+        let mut ranges: SmallVec<(usize, usize), 8> =
+            std::iter::repeat_n((0, 0), self.sources.len()).collect();
         let mut end = 0;
         let mut end_value = |source: &usize, scratch: &[u8]| {
             if let Some(range) = ranges.get_mut(*source) {
@@ -511,7 +512,7 @@ impl ViewMapping {
         } else if let [component] = components {
             out.extend_from_slice(value(component));
         } else {
-            let components: SmallVec<[&[u8]; 4]> = components.iter().map(value).collect();
+            let components: SmallVec<&[u8], 4> = components.iter().map(value).collect();
             out.extend(partition_key::compose(&components).map_err(|_| self.too_long_error())?);
         }
         let partition = start..out.len();

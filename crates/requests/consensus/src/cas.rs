@@ -59,7 +59,7 @@ impl Paxos {
         let access = TransactionAccess::Conditional(serial_consistency);
         let request = TransactionRequest { update, selection, params, access };
         let work = if self.is_only_voter(&partition) {
-            let partitions = SmallVec::from_buf([partition]);
+            let partitions = SmallVec::from([partition]);
             let mut update = SoleReplicaUpdate::new(self, context, request, partitions);
             if update.run_inline(self, context, budget)? {
                 return update.into_outcome().map(UpdateStart::Ready);

@@ -26,11 +26,11 @@ const PROPOSAL_OVERHEAD_BYTES: usize = 256 + 10 * HISTORY_LEN_MAX;
 const LENGTH_BYTES: usize = 5;
 
 /// The mutation of each partition of a transaction, empty if it is only read.
-pub(super) type Writes = SmallVec<[Bytes; 1]>;
+pub(super) type Writes = SmallVec<Bytes, 1>;
 
 /// Returns the mutations that are not empty.
 #[inline]
-pub(super) fn records(writes: &Writes) -> SmallVec<[&[u8]; 1]> {
+pub(super) fn records(writes: &Writes) -> SmallVec<&[u8], 1> {
     let mut records = SmallVec::new();
     for mutation in writes.iter().filter(|mutation| !mutation.is_empty()) {
         records.push(&**mutation);
@@ -98,7 +98,7 @@ impl Paxos {
     ) -> Result<Writes> {
         let mutation = Bytes::from(mutations.pop().unwrap_or_default());
         if mutation.is_empty() {
-            return Ok(Writes::from_buf([mutation]));
+            return Ok(Writes::from([mutation]));
         }
         if !mutations.is_empty() {
             return Err(Error::invalid("Batch with conditions cannot span multiple partitions"));
@@ -114,7 +114,7 @@ impl Paxos {
         }
         self.coordinator.check_capture_size(state, &[&mutation], overhead)?;
         self.coordinator.check_replicas(state, &[&mutation], consistency)?;
-        Ok(Writes::from_buf([mutation]))
+        Ok(Writes::from([mutation]))
     }
 
     /// Splits `mutations` among the sorted `partitions`, and rejects them if they could not be
@@ -133,7 +133,7 @@ impl Paxos {
             }),
             "the partitions are distinct and sorted"
         );
-        let mut writes = Writes::from_elem(Bytes::new(), partitions.len());
+        let mut writes: Writes = std::iter::repeat_n(Bytes::new(), partitions.len()).collect();
         let mut overhead = PROPOSAL_OVERHEAD_BYTES;
         for mutation in mutations {
             let mutation = MutationRef::parse(mutation).map_err(storage_error)?;

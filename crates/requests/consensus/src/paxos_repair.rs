@@ -463,7 +463,7 @@ impl<'a> Session<'a> {
                 || intersects_quorums(factor, nodes.len(), complete.count())
         };
         let range_is_covered = |range: &Replicas| {
-            let current = Some((&placement.factors, &range.natural)).filter(|_| !only_moved);
+            let current = (!only_moved).then_some((&placement.factors, &range.natural));
             let previous =
                 range.previous.as_ref().map(|nodes| (placement.factors_before_transition(), nodes));
             let has_moved = |data_center: &String| {

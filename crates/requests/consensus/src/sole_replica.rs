@@ -31,7 +31,7 @@ use crate::transaction::{TransactionAccess, TransactionRequest};
 pub(super) struct SoleReplicaUpdate<U: Update> {
     request: TransactionRequest<U>,
     /// At least one, in the order of their locks.
-    partitions: SmallVec<[Partition; 1]>,
+    partitions: SmallVec<Partition, 1>,
     /// The metadata epoch before the first read. Data read earlier must not survive a truncation.
     epoch: u64,
     /// Held from the first read until the update is written or has to wait.
@@ -62,7 +62,7 @@ impl<U: Update> SoleReplicaUpdate<U> {
         paxos: &Paxos,
         context: &RequestContext,
         request: TransactionRequest<U>,
-        partitions: SmallVec<[Partition; 1]>,
+        partitions: SmallVec<Partition, 1>,
     ) -> SoleReplicaUpdate<U> {
         SoleReplicaUpdate {
             request,

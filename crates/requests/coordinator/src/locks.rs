@@ -20,7 +20,7 @@ const IDLE_QUEUES_MAX: usize = 16;
 pub type LockKey = (TableId, Token);
 
 /// The ticket numbers of a lock, ascending, with the wakers of the waiters. The first one holds it.
-type Queue = SmallVec<[(u64, Option<Waker>); 1]>;
+type Queue = SmallVec<(u64, Option<Waker>), 1>;
 
 #[derive(Default)]
 struct Shard {
@@ -52,7 +52,7 @@ struct Ticket {
 
 /// Holds one request's partition locks and releases them on drop.
 #[must_use]
-pub struct PartitionGuard(SmallVec<[Ticket; 1]>);
+pub struct PartitionGuard(SmallVec<Ticket, 1>);
 
 impl PartitionLocks {
     /// Creates the set, with no partition locked.
@@ -114,7 +114,7 @@ impl PartitionLocks {
         let place = state.find(key);
         match place {
             Ok(index) => state.queues[index].1.push((number, None)),
-            Err(index) => state.queues.insert(index, (key, Queue::from_buf([(number, None)]))),
+            Err(index) => state.queues.insert(index, (key, Queue::from([(number, None)]))),
         }
         (Ticket { shard: shard.clone(), key, number }, place.is_err())
     }

@@ -38,7 +38,7 @@ impl TimestampGenerator {
         let next_after = |last: i64| earliest.max(last.saturating_add(1));
         let previous = self
             .last
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next_after(last)));
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next_after(last)));
         match previous {
             Ok(last) | Err(last) => next_after(last),
         }

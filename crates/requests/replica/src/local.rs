@@ -154,7 +154,7 @@ impl LocalReplica {
         let capture = outbox.capture(mutations, write.write_epoch, write.sources);
         let capture = capture.map_err(ReplicaError::Write)?;
         let entries = capture.records.iter().map(Vec::as_slice);
-        let records: SmallVec<[&[u8]; 4]> = mutations.iter().copied().chain(entries).collect();
+        let records: SmallVec<&[u8], 4> = mutations.iter().copied().chain(entries).collect();
         self.write(&ReplicaWrite { mutations: &records, ..*write }, requested_at)
     }
 

@@ -69,7 +69,7 @@ impl QueueId {
         QueueId { table, source: None }
     }
 
-    fn encode(self) -> SmallVec<[u8; 20]> {
+    fn encode(self) -> SmallVec<u8, 20> {
         let source = self.source.into_iter().flat_map(|host| host.0);
         self.table.0.to_be_bytes().into_iter().chain(source).collect()
     }
@@ -147,7 +147,7 @@ impl<'a> OutboxEntry<'a> {
 struct QueueState {
     next: Sequence,
     /// The reserved sequence numbers whose write has not returned, in ascending order.
-    in_flight: SmallVec<[Sequence; 8]>,
+    in_flight: SmallVec<Sequence, 8>,
     /// Entries before this one have been processed.
     start: Sequence,
     /// Whether the next completed write must notify [`Outbox::signal`].
@@ -157,8 +157,8 @@ struct QueueState {
 /// Outbox records that are about to be written. Readers stop before them until this is dropped.
 pub(crate) struct Capture<'a> {
     outbox: &'a Outbox,
-    pub(crate) records: SmallVec<[Vec<u8>; 1]>,
-    reserved: SmallVec<[(Arc<Mutex<QueueState>>, Sequence); 1]>,
+    pub(crate) records: SmallVec<Vec<u8>, 1>,
+    reserved: SmallVec<(Arc<Mutex<QueueState>>, Sequence), 1>,
 }
 
 impl Capture<'_> {

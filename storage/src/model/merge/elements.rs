@@ -30,7 +30,7 @@ pub(super) fn merge_elements<'a>(
     if reconciler.pending.is_some_and(|pending| pending.cmp_sort_key(&next).is_ge()) {
         return Ok(());
     }
-    let mut versions = SmallVec::<[_; INLINE_ROWS]>::new();
+    let mut versions = SmallVec::<_, INLINE_ROWS>::new();
     for source in sources {
         let Some(entries) = &source.remaining_entries else { continue };
         if source.current.is_some_and(|entry| entry.column() == column) {
@@ -42,7 +42,7 @@ pub(super) fn merge_elements<'a>(
     }
     reconciler.flush()?;
     let deletion = reconciler.shadow_filter.deletion_of(column);
-    let mut cursors: SmallVec<[_; INLINE_ROWS]> =
+    let mut cursors: SmallVec<_, INLINE_ROWS> =
         versions.iter_mut().map(|(_, cursor)| cursor).collect();
     for index in (0..cursors.len()).rev() {
         sink_first(cursors.get_mut(index..).unwrap_or_default());

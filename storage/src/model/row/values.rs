@@ -22,7 +22,7 @@ const SEARCHED_ENTRIES_MAX: usize = 256;
 pub(crate) struct EditedRow<'r, 'v> {
     original: &'r [u8],
     /// Ascending ranges of `original`, each a value with its length, and their new values.
-    edits: SmallVec<[(Range<usize>, &'v [u8]); 4]>,
+    edits: SmallVec<(Range<usize>, &'v [u8]), 4>,
     len: usize,
 }
 

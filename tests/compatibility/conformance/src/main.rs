@@ -1,6 +1,5 @@
 //! The `conformance` command. `tests/compatibility/conformance/run` starts the servers and invokes it.
 #![expect(clippy::disallowed_methods, reason = "reads and writes case files")]
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool")]
 
 use std::path::PathBuf;
 use std::process::ExitCode;

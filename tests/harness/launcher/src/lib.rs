@@ -1,6 +1,4 @@
 //! Runs a node as a child process of a test or benchmark. Every failure is a panic.
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
-#![expect(clippy::print_stderr, reason = "node logs are printed with the failing test")]
 #![expect(clippy::disallowed_methods, reason = "black-box tests bypass the platform traits")]
 
 use std::io::{BufRead, BufReader};

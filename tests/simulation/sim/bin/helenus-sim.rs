@@ -1,11 +1,6 @@
 //! Replays one seed of the cluster simulation and prints its faults, history and violations. With
 //! `--shrink`, minimizes the fault plan first. With `--seeds N`, runs N consecutive seeds and
 //! prints the failures and the total of their events.
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a command-line tool prints its output"
-)]
 
 use std::process::ExitCode;
 

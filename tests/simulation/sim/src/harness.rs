@@ -17,7 +17,6 @@
 //!     cluster.is_serving(2) && cluster.count_rows(2, "SELECT a FROM k.t", Consistency::One) == 1
 //! });
 //! ```
-#![expect(clippy::panic, reason = "a test harness reports failures by panicking")]
 
 pub(crate) mod client;
 mod files;
@@ -562,7 +561,6 @@ impl SimCluster {
 }
 
 impl Drop for SimCluster {
-    #[expect(clippy::print_stdout, reason = "the test runner shows the output of failed tests")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             let lines = self.log.lines();

@@ -110,7 +110,7 @@ impl ReplicaGroup {
     }
 }
 
-type ReplicaGroups = SmallVec<[ReplicaGroup; 1]>;
+type ReplicaGroups = SmallVec<ReplicaGroup, 1>;
 
 /// Selects the replicas of reads by their placement, liveness and observed latency.
 pub struct ReadPlanner {
@@ -726,7 +726,7 @@ fn sort_candidates(
         ))
     };
     // Ranks change concurrently, so each is read once.
-    let mut ranked = SmallVec::<[_; 4]>::new();
+    let mut ranked = SmallVec::<_, 4>::new();
     for index in nodes.iter() {
         ranked.push((sort_key(index), *index));
     }
@@ -881,7 +881,7 @@ mod tests {
             let contacts = order_candidates(
                 &placement,
                 &placement.block_for(consistency),
-                NodeIndexes::from_slice(&[2, 3, 1, 0]),
+                NodeIndexes::from([2, 3, 1, 0]),
                 0,
                 &rank,
             );

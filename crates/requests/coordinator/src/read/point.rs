@@ -56,7 +56,7 @@ pub(super) struct PointRead {
     page: Option<(Vec<u8>, u128)>,
     suspended_read: Option<Box<ReplicaRead>>,
     /// The tags of the digests that have matched.
-    matched: SmallVec<[u32; 4]>,
+    matched: SmallVec<u32, 4>,
     speculate_at: Option<Duration>,
     /// The time of the latest advance.
     now: Duration,

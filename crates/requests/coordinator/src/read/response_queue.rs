@@ -23,7 +23,7 @@ pub(super) enum ReplicaResponse {
 }
 
 /// Responses with the tags of their requests. A quorum of three replicas usually needs just one.
-pub(super) type TaggedResponses = SmallVec<[(u32, ReplicaResponse); 1]>;
+pub(super) type TaggedResponses = SmallVec<(u32, ReplicaResponse), 1>;
 
 /// Queues the responses to all requests of a read, at most one per request.
 #[derive(Default)]

@@ -14,7 +14,7 @@ use helenus_replica::read_message::ReadResponse;
 use helenus_storage::replica::ScanCounts;
 
 /// Indexes of contacts or of merge inputs.
-pub(super) type Indexes = SmallVec<[usize; 3]>;
+pub(super) type Indexes = SmallVec<usize, 3>;
 
 /// State of one replica request.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ pub(super) struct Round {
     /// Whether all inputs need the same page, so that one returns data and the others digests.
     pub(super) uses_digests: bool,
     pub(super) needed_pages: Vec<PageRequest>,
-    pub(super) requests: SmallVec<[ReplicaPageRequest; 2]>,
+    pub(super) requests: SmallVec<ReplicaPageRequest, 2>,
     /// Whether a response counts whichever input it was requested for.
     pub(super) counts_any_response: bool,
     /// Inputs whose replica failed or was slow when no spare was left.

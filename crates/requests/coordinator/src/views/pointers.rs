@@ -99,7 +99,7 @@ pub(crate) struct PointerLimits {
 /// Pointers that are written together.
 pub(crate) struct Pointers {
     /// One for each partition of a view.
-    pub(crate) mutations: SmallVec<[Vec<u8>; 2]>,
+    pub(crate) mutations: SmallVec<Vec<u8>, 2>,
     /// The number of pointers.
     pub(crate) count: usize,
     /// If a limit was reached, the `start` of the remaining pointers.
@@ -151,7 +151,7 @@ impl PointerSource<'_> {
 
     /// Visits the pairs of a view and a row from the one with index `start`. Returns the index of
     /// the first whose pointer does not fit.
-    fn collect(&self, start: usize, out: &mut SmallVec<[Pointer; 2]>) -> Result<Option<usize>> {
+    fn collect(&self, start: usize, out: &mut SmallVec<Pointer, 2>) -> Result<Option<usize>> {
         let mut indexes = 0..;
         let mut bytes = 0;
         for record in self.records {

@@ -176,7 +176,7 @@ impl ScanReplicas {
 
     /// Returns the replicas to read, primary first. Sick ones are left out if the others suffice.
     pub(crate) fn readers(&self, replicas: &Replicas) -> NodeIndexes {
-        let mut live = NodeIndexes::from_slice(&replicas.natural);
+        let mut live = NodeIndexes::from(&replicas.natural[..]);
         live.retain(|index| !self.down.contains(index) && !self.unresponsive.contains(index));
         let mut healthy = live.clone();
         healthy.retain(|index| !self.sick.contains(index));
@@ -229,7 +229,7 @@ impl ScanReplicas {
         if self.is_replication_changing || nodes.is_empty() {
             return false;
         }
-        let mut lasting = NodeIndexes::from_slice(nodes);
+        let mut lasting = NodeIndexes::from(nodes);
         lasting.retain(|index| !replicas.displaced.contains(index));
         if let Some(previous) = &replicas.previous {
             lasting.retain(|index| previous.contains(index));

@@ -152,9 +152,9 @@ impl WriteAttempt<'_> {
     ) -> std::result::Result<Option<LogPosition>, StartError> {
         let WriteAttempt { coordinator, records, .. } = *self;
         let stamped: PerMutation<Vec<u8>>;
-        let mut combined: SmallVec<[&[u8]; 4]> = SmallVec::new();
+        let mut combined: SmallVec<&[u8], 4> = SmallVec::new();
         combined.extend(pointers.mutations.iter().map(Vec::as_slice));
-        combined.extend_from_slice(records);
+        combined.extend_from_slice_copy(records);
         if coordinator.find_replicated(state, &combined, self.options.consistency)?.is_some() {
             return Ok(None);
         }

@@ -27,7 +27,7 @@ use crate::read::ReadServices;
 pub(super) type RemoteResult = std::result::Result<Bytes, RequestError>;
 
 /// A list with one item per mutation. Most requests have a single mutation.
-pub(super) type PerMutation<T> = SmallVec<[T; 1]>;
+pub(super) type PerMutation<T> = SmallVec<T, 1>;
 
 /// Acknowledgement state of one mutation.
 pub(super) struct MutationState {

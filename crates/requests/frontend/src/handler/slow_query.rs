@@ -19,7 +19,7 @@ use super::{RequestHandler, RequestSummary};
 /// Maximum number of bound values whose size is logged.
 const LOGGED_VALUES_MAX: usize = 32;
 
-type ValueSizes = SmallVec<[i32; 8]>;
+type ValueSizes = SmallVec<i32, 8>;
 
 /// The details to log if a request turns out to be slow.
 pub(super) struct SlowQueryTimer {

@@ -43,7 +43,7 @@ impl RequestHandler {
         statements: &[(LocalArc<Prepared>, Values<'_>)],
         tables: &RequestTables,
     ) -> Option<LocalArc<StatementStats>> {
-        let mut members: SmallVec<[&StripedArc<StatementStats>; 16]> =
+        let mut members: SmallVec<&StripedArc<StatementStats>, 16> =
             statements.iter().filter_map(|(prepared, _)| self.statement_stats(prepared)).collect();
         members.sort_indirect_by_key(|member| member.id);
         members.dedup_by_key(|member| member.id);
@@ -54,7 +54,7 @@ impl RequestHandler {
             BatchKind::Counter => "BEGIN COUNTER BATCH",
         };
         let member_ids = members.iter().flat_map(|member| member.id.to_be_bytes());
-        let id = hash(&begin.bytes().chain(member_ids).collect::<SmallVec<[u8; 64]>>());
+        let id = hash(&begin.bytes().chain(member_ids).collect::<SmallVec<u8, 64>>());
         let stats = self.shared.state.statement_stats.get_or_insert(id, || {
             let mut text = begin.to_owned();
             for member in &members {

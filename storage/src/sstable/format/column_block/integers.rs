@@ -31,11 +31,6 @@ struct ReferenceFrame {
     bits: usize,
 }
 
-#[inline]
-fn bit_length(value: u64) -> u32 {
-    u64::BITS - value.leading_zeros()
-}
-
 /// Returns the cheapest frame around an estimate of the median.
 fn choose_frame(values: &[i64]) -> ReferenceFrame {
     let last = values.len().saturating_sub(1);
@@ -47,7 +42,7 @@ fn choose_frame(values: &[i64]) -> ReferenceFrame {
     let mut counts = [0_u32; 65];
     for value in values {
         if let Some(count) =
-            counts.get_mut(bit_length(distance(value.wrapping_sub(median))) as usize)
+            counts.get_mut(distance(value.wrapping_sub(median)).bit_width() as usize)
         {
             *count += 1;
         }
@@ -73,7 +68,7 @@ fn choose_frame(values: &[i64]) -> ReferenceFrame {
         min = inlier.min(min);
         max = inlier.max(max);
     }
-    let width = bit_length(max.wrapping_sub(min) as u64);
+    let width = (max.wrapping_sub(min) as u64).bit_width();
     let width = if width > PACKED_WIDTH_MAX { u64::BITS } else { width };
     let bits = width as usize * values.len() + outlier_bits;
     ReferenceFrame { base: median.wrapping_add(min), width, bits }

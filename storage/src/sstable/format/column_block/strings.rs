@@ -173,7 +173,7 @@ fn is_scaled(value: &[u8]) -> bool {
 
 #[inline]
 fn shortest_len(number: i64) -> usize {
-    (u64::BITS - (number ^ number >> 63).leading_zeros()) as usize / 8 + 1
+    (number ^ number >> 63).cast_unsigned().bit_width() as usize / 8 + 1
 }
 
 fn encode_text(
@@ -242,8 +242,8 @@ fn to_decimals(numbers: &[i64], len: usize) -> Option<(u8, Vec<i64>)> {
 }
 
 /// Divides the bytes whose bits are set in `varying` into runs of up to 8.
-fn lanes(varying: u64, len: usize) -> SmallVec<[Range<usize>; 4]> {
-    let mut lanes = SmallVec::<[Range<usize>; 4]>::new();
+fn lanes(varying: u64, len: usize) -> SmallVec<Range<usize>, 4> {
+    let mut lanes = SmallVec::<Range<usize>, 4>::new();
     for index in (0..len).filter(|index| varying >> index & 1 == 1) {
         match lanes.last_mut() {
             Some(lane) if lane.end == index && lane.len() < 8 => lane.end += 1,

@@ -1,5 +1,4 @@
 //! The Rust client of `test_routing.py`, which describes its arguments and output.
-#![expect(clippy::print_stdout, reason = "the test reads the coordinators from standard output")]
 
 use std::error::Error;
 use std::sync::Arc;

@@ -379,7 +379,6 @@ impl Mix {
 }
 
 /// Mounts the file system that holds the backups and the master key.
-#[expect(clippy::expect_used, reason = "a disk in memory does not fail")]
 pub(super) fn mount_shared_disk(cluster: &mut SimCluster) {
     let disk = MemoryDisk::new();
     disk.create_dir_all(Path::new("/shared"))

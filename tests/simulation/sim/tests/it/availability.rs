@@ -1,7 +1,6 @@
 //! The availability invariant: from five seconds after a single fault (30 for a pending replica),
 //! every read and uncontended write through a healthy coordinator succeeds, because
 //! each range has two healthy replicas.
-#![expect(clippy::print_stdout, reason = "each run prints its seed")]
 
 use std::io::ErrorKind;
 use std::ops::Range;

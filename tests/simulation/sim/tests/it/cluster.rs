@@ -1,6 +1,5 @@
 //! Cluster scenarios with random fault plans. `docs/testing.md` explains how to select and replay
 //! seeds.
-#![expect(clippy::print_stdout, reason = "failures print their history")]
 
 use std::cell::Cell;
 use std::ops::Range;

@@ -3,7 +3,6 @@
 //!
 //! A scenario holds the vulnerable window open for many requests, so detection does not depend
 //! on a particular schedule.
-#![expect(clippy::print_stdout, reason = "reports detection rates")]
 
 use std::ops::Range;
 use std::time::Duration;

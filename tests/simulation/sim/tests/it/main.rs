@@ -1,6 +1,5 @@
 //! Simulation tests. This file contains the single-node ones: determinism, durability guarantees
 //! and detection of injected bugs.
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod archive;
 mod availability;

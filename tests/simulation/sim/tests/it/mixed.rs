@@ -1,5 +1,4 @@
 //! The mixed scenario, and the proof that its random seeds find bugs without being directed.
-#![expect(clippy::print_stdout, reason = "reports which seed finds each bug")]
 
 use std::ops::Range;
 use std::time::Duration;

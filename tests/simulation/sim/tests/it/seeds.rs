@@ -3,7 +3,6 @@
 use std::io::Write;
 use std::ops::Range;
 
-#[expect(clippy::expect_used, reason = "a mistyped seed must fail the test")]
 pub(crate) fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect(name))
 }

@@ -290,7 +290,7 @@ fn deferred_responses_are_bounded_by_size_estimate() {
     assert_eq!(harness.run(), TurnOutcome::Blocked);
     assert_eq!(harness.deferred.len(), 6, "five 100,000-byte responses fit into 512 KiB, plus one");
     // All complete before any is consumed: responses beyond the connection limit are rejected.
-    let requests: Vec<_> = harness.deferred.drain(..).collect();
+    let requests = std::mem::take(&mut harness.deferred);
     (0..6).for_each(|_| harness.handler.complete_deferred(0));
     let mut context = std::task::Context::from_waker(Waker::noop());
     let completions: Vec<_> = requests

@@ -36,7 +36,7 @@ impl Inputs<'_> {
         let mut key_bits = 0;
         for values in &self.key {
             let value = values.short_value(row)?;
-            let bits = u64::BITS - value.leading_zeros();
+            let bits = value.bit_width();
             key = key << (bits + 6) | u128::from(value << 6 | u64::from(bits));
             key_bits += bits + 6;
         }

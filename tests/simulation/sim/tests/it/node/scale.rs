@@ -32,7 +32,6 @@ fn table_name(number: usize) -> String {
     format!("k{}.t{number}", number % KEYSPACES)
 }
 
-#[expect(clippy::print_stdout, reason = "shows the progress of a long run")]
 fn report(cluster: &SimCluster, step: &str) {
     let state = cluster.node(0).metadata().state();
     let bytes = state.encode().len();

@@ -1,5 +1,4 @@
 //! A single copy with a replication factor of 3 grows into a cluster under quorum requests.
-#![expect(clippy::print_stdout, reason = "a failure shows its seed")]
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Recovery of transactions across partitions whose coordinator did not finish them.
-#![expect(clippy::print_stdout, reason = "reports the time that a recovery takes")]
 
 use std::time::Duration;
 

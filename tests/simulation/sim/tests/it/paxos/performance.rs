@@ -1,5 +1,4 @@
 //! Round trips and contention, in simulated time.
-#![expect(clippy::print_stdout, reason = "reports the share of each client")]
 
 use std::time::Duration;
 

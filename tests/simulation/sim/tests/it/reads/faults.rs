@@ -1,5 +1,4 @@
 //! Replicas that hang, fail or drop writes during a read.
-#![expect(clippy::print_stdout, reason = "a failure shows its seed")]
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Filtered reads on divergent replicas: replica filtering protection.
-#![expect(clippy::print_stdout, reason = "a failure shows its seed")]
 
 use std::ops::Range;
 

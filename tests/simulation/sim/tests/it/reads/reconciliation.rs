@@ -1,5 +1,4 @@
 //! A read returns the reconciled data of its replicas and writes it back to each of them.
-#![expect(clippy::print_stdout, reason = "a failure shows its seed")]
 
 use std::ops::Range;
 use std::time::Duration;

@@ -62,7 +62,6 @@ fn uninterrupted_bytes() -> u64 {
     bytes_read(&cluster)
 }
 
-#[expect(clippy::print_stdout, reason = "it reports a measurement")]
 fn assert_reads_at_most(cluster: &SimCluster, baseline: u64, factor: f64) {
     let ratio = bytes_read(cluster) as f64 / baseline as f64;
     println!("read {ratio:.2} times {baseline} bytes");
