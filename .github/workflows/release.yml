@@ -22,12 +22,15 @@ jobs:
       packages: write
     env:
       ARCH: ${{ matrix.arch }}
-      RUSTUP_TOOLCHAIN: 1.95.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component llvm-tools
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
       - uses: azure/setup-helm@v4
       - run: tests/harness/install-packages --release
       - name: Build and test the artifacts
@@ -51,7 +54,7 @@ jobs:
   macos:
     runs-on: macos-15
     env:
-      RUSTUP_TOOLCHAIN: 1.95.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v4
         with:

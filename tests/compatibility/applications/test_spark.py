@@ -25,7 +25,8 @@ from cassandra.policies import WhiteListRoundRobinPolicy
 from cassandra.query import BatchStatement, BatchType, tuple_factory
 from cluster import BINARY, Nodes
 
-PAGE = (pathlib.Path(__file__).parents[3] / "docs/build/integrations.md").read_text()
+ROOT = pathlib.Path(__file__).parents[3]
+PAGE = (ROOT / "docs/build/integrations.md").read_text()
 GUIDE = PAGE.split("\n## Spark\n")[1].split("\n## ")[0]
 SCHEMA, BUILD, PROPERTIES, SUBMIT = re.findall(r"```\w+\n(.*?)```", GUIDE, re.DOTALL)
 # Maven provides Spark's jars, but not its launch scripts.
@@ -102,6 +103,8 @@ def orders(nodes, session):
 def submit(nodes, sources, orders):
     """A context manager that runs the guide's job, or `program`, and yields its process."""
     environment = {**os.environ, "SPARK_HOME": str(sources), "SPARK_LOCAL_IP": "127.0.0.1"}
+    java_home = subprocess.check_output([ROOT / "tests/harness/java-17"], text=True).strip()
+    environment["PATH"] = f"{java_home}/bin:{environment['PATH']}"
     launcher = sources / "bin/spark-submit"
     launcher.parent.mkdir()
     launcher.write_text(SPARK_SUBMIT)

@@ -41,7 +41,7 @@ class Machine:
         self.process_groups = []
         self.environment = {
             **os.environ,
-            "PATH": f"{ROOT}/tests/distribution/site/bin:{os.environ['PATH']}",
+            "PATH": f"{ROOT}/tests/distribution/site/bin:{sys.prefix}/bin:{os.environ['PATH']}",
             "MACHINE_ADDRESS": address,
             "REPOSITORY": str(ROOT),
         }
@@ -211,7 +211,7 @@ class Reader:
         if re.fullmatch(r"helenus demo( --no-repair)?\n", commands):
             self.current.start_demo(commands)
             return ""
-        if commands.startswith("python3 -m venv") and not self.installs_packages:
+        if commands.startswith("python3.14 -m venv") and not self.installs_packages:
             (self.current.directory / ".venv").symlink_to(sys.prefix)
             return ""
         is_shell = len(lines) == 1 and commands.startswith("helenus shell")

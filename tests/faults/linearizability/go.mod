@@ -1,10 +1,10 @@
 module linearizability
 
-go 1.19
+go 1.27
 
 require (
 	github.com/anishathalye/porcupine v1.3.1
-	github.com/apache/cassandra-gocql-driver/v2 v2.1.2
+	github.com/apache/cassandra-gocql-driver/v2 v2.2.0
 )
 
 require gopkg.in/inf.v0 v0.9.1 // indirect

@@ -7,7 +7,7 @@
     <dependency>
       <groupId>com.ing.data</groupId>
       <artifactId>cassandra-jdbc-wrapper</artifactId>
-      <version>4.16.1</version>
+      <version>4.16.3</version>
       <exclusions>
         <!-- A second, older copy of the driver, which the wrapper's AWS plugin requires. -->
         <exclusion>

@@ -12,12 +12,12 @@
     <dependency>
       <groupId>at.yawk.lz4</groupId>
       <artifactId>lz4-java</artifactId>
-      <version>1.14.1</version>
+      <version>1.17.1</version>
     </dependency>
     <dependency>
       <groupId>com.ing.data</groupId>
       <artifactId>cassandra-jdbc-wrapper</artifactId>
-      <version>4.16.1</version>
+      <version>4.16.3</version>
       <exclusions>
         <!-- An older driver with the same class names, which would hide the one above. -->
         <exclusion>
