@@ -51,10 +51,9 @@ pub struct Node {
     log_output: Arc<Mutex<String>>,
 }
 
-/// Returns the `helenus` binary that Cargo built for the running test, which is in `deps/` beside it.
+/// Returns the `helenus` binary that Cargo built for the running test.
 pub fn binary() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.parent().unwrap().with_file_name("helenus")
+    std::env::var_os("CARGO_BIN_EXE_helenus").expect("Cargo runs this test").into()
 }
 
 /// Returns the command that runs a node without HTTP and internode ports, unless `settings` has them.
