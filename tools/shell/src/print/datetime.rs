@@ -78,7 +78,9 @@ pub(crate) fn parse(format: &str, text: &str) -> Option<i64> {
     })?;
     if let Some(timestamp) = time.timestamp() {
         let millis = time.subsec_nanosecond().unwrap_or(0) / 1_000_000;
-        return Some(timestamp.as_millisecond() + i64::from(millis));
+        // The timestamp includes the fraction only if the format has no `%S`.
+        let seconds = i64::try_from(timestamp.as_nanosecond().div_euclid(1_000_000_000)).ok()?;
+        return Some(seconds * 1_000 + i64::from(millis));
     }
     if time.day_of_year().is_none() {
         time.set_month(time.month().or(Some(1))).ok()?;
@@ -123,10 +125,11 @@ mod tests {
             "%Y-%m-%dT%H:%M:%S.%f%z",
             "%d %B %Y %I:%M:%S %p %f",
             "%s.%f",
+            "%s %T.%f",
             "%F %T,%f",
         ];
         for format in formats {
-            for millis in [0, 1_709_209_800_123, 1_709_251_199_999] {
+            for millis in [-1_500, 0, 1_709_209_800_123, 1_709_251_199_999] {
                 let text = format_to_string(format, millis, true);
                 assert_eq!(parse(format, &text), Some(millis), "{text} in {format}");
             }
