@@ -181,7 +181,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// Held while the file is open. The kernel releases it when the process dies.
+/// Held until it is dropped. The kernel releases it when the process dies.
 struct RealLock {
     path: PathBuf,
     file: fs::File,
@@ -202,6 +202,9 @@ impl RealLock {
 impl Drop for RealLock {
     fn drop(&mut self) {
         self.set_text(&self.previous_text);
+        // Closing is not enough: a child process shares the descriptor from its fork to its exec.
+        #[cfg(unix)]
+        let _ = self.file.unlock();
     }
 }
 
@@ -358,4 +361,20 @@ impl File for RealFile {
 
 fn grow(file: &fs::File, len: u64) -> io::Result<()> {
     if file.metadata()?.len() < len { file.set_len(len) } else { Ok(()) }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_is_released_while_a_child_process_shares_its_descriptor() {
+        let path = std::env::temp_dir().join(format!("helenus-shared-lock-{}", std::process::id()));
+        let file = system::open_locked(&path).unwrap();
+        let _inherited = file.try_clone().unwrap();
+        drop(RealLock { path: path.clone(), file, previous_text: Vec::new() });
+        let second = system::open_locked(&path);
+        fs::remove_file(&path).unwrap();
+        second.unwrap();
+    }
 }
