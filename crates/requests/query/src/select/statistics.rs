@@ -1,7 +1,7 @@
 //! Gathers the statistics by which BM25 weighs the terms of a query, before its read starts.
 //!
 //! All replicas then rank by the same weights, and so does the coordinator. A node that does not
-//! answer in time is left out: tokens are random, so the others are a sample of the table.
+//! respond in time is left out: tokens are random, so the others are a sample of the table.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::services::Services;
 
 /// The failure code of a node that has no statistics.
 const STATISTICS_FAILED: u16 = Failure::FIRST_VERB_CODE;
-/// How long the other nodes are awaited once one has answered.
+/// How long the other nodes are awaited once one has responded.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
 /// The work of one attempt on a request's thread, and on a worker.
 const INLINE_UNITS: u64 = 512;
@@ -60,8 +60,8 @@ impl TextStatisticsRequest {
         TextStatisticsRequest { client: context.client.0, table, index: search.index.0, terms }
     }
 
-    /// Answers from this node's data.
-    async fn answer(self, services: &Services, deadline: Duration) -> Result<TextStatistics> {
+    /// Responds from this node's data.
+    async fn respond(self, services: &Services, deadline: Duration) -> Result<TextStatistics> {
         let TextStatisticsRequest { client, table, index, terms } = self;
         if terms.len() > QUERY_WORDS_MAX {
             return Err(Error::server("too many terms"));
@@ -139,7 +139,7 @@ pub(super) fn try_weigh(
     Ok(true)
 }
 
-/// Weighs `searches` by the statistics of all nodes that answer. If none does, the terms of a search
+/// Weighs `searches` by the statistics of all nodes that respond. If none does, the terms of a search
 /// weigh the same, and the result is `false`.
 pub(super) async fn weigh(
     services: &Services,
@@ -151,8 +151,8 @@ pub(super) async fn weigh(
     // The read needs time too.
     let timeout = context.timeout_or(services.coordinator.timeouts().range) / 2;
     let first_deadline = services.clock.monotonic() + timeout;
-    let ask = async |peer: Option<ReadReplica>, request: TextStatisticsRequest| {
-        let Some(peer) = peer else { return request.answer(services, first_deadline).await };
+    let call = async |peer: Option<ReadReplica>, request: TextStatisticsRequest| {
+        let Some(peer) = peer else { return request.respond(services, first_deadline).await };
         let peers = services.coordinator.peers().ok_or(CoordinatorError::Standalone)?;
         let deadline = peers.internode.deadline(timeout);
         let response =
@@ -164,20 +164,27 @@ pub(super) async fn weigh(
         let request = TextStatisticsRequest::new(context, table, search);
         let texts_with_term = vec![0; request.terms.len()];
         let mut total = TextStatistics { texts_with_term, ..TextStatistics::default() };
-        let mut answers = FuturesUnordered::new();
+        let mut responses = FuturesUnordered::new();
         for (peer, share) in &sources {
-            let answer = ask(peer.clone(), request.clone());
-            answers.push(async move { (answer.await, *share) });
+            let response = call(peer.clone(), request.clone());
+            responses.push(async move { (response.await, *share) });
         }
         let mut copies = 0.0;
         let mut deadline = first_deadline;
         loop {
             let wait = deadline.saturating_sub(services.clock.monotonic());
-            let Some(Some((answer, share))) = services.runtime.timeout(wait, answers.next()).await
+            let Some(Some((response, share))) =
+                services.runtime.timeout(wait, responses.next()).await
             else {
                 break;
             };
-            let Ok(statistics) = answer else { continue };
+            let statistics = match response {
+                Ok(statistics) => statistics,
+                Err(error) => {
+                    context.trace_event(|| format!("A node did not count terms: {error}"));
+                    continue;
+                }
+            };
             total.add(&statistics);
             copies += share;
             deadline = deadline.min(services.clock.monotonic() + STRAGGLER_WAIT);
@@ -197,7 +204,7 @@ pub(super) fn register_verb(services: Weak<Services>, verbs: &VerbRegistry) {
         responder.defer(async move {
             let failure = |message| Failure::new(STATISTICS_FAILED, message);
             let services = services.ok_or_else(|| failure("the node is stopping".to_owned()))?;
-            request.answer(&services, deadline).await.map_err(|error| failure(error.message))
+            request.respond(&services, deadline).await.map_err(|error| failure(error.message))
         })
     });
 }
