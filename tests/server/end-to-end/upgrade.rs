@@ -187,6 +187,26 @@ fn encrypted_backups_of_every_release_are_restored() {
     restore_backups("encrypted.tar.gz");
 }
 
+/// Decodes an index file, without the locations of its blocks. Those depend on the version of the
+/// compression library.
+fn index_content(path: &Path) -> Vec<String> {
+    let mut inspect = Command::new(env!("CARGO_BIN_EXE_helenus"));
+    let output = inspect.args(["inspect", "--rows"]).arg(path).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let mut is_vector_root = false;
+    let without_locations = |line: &str| {
+        if line.starts_with("  partition ") {
+            is_vector_root = line.ends_with("ffffffff");
+        }
+        match line.split_once(':') {
+            Some((name, rest)) if rest.contains(" bytes at ") => name.to_owned(),
+            Some((_, value)) if is_vector_root => format!("a root of length {}", value.len()),
+            _ => line.to_owned(),
+        }
+    };
+    String::from_utf8(output.stdout).unwrap().lines().map(without_locations).collect()
+}
+
 /// A node writes the formats of its cluster's level, so it must reproduce the recorded files.
 #[test]
 fn rebuilt_indexes_equal_the_recorded_ones() {
@@ -195,8 +215,11 @@ fn rebuilt_indexes_equal_the_recorded_ones() {
         if is_legacy_level(directory_level(&home)) {
             continue;
         }
-        let mut indexes = read_files(&home.join("data/engine/tables"));
-        indexes.retain(|path, _| path.parent().unwrap().ends_with("index"));
+        let indexes: BTreeMap<_, _> = read_files(&home.join("data/engine/tables"))
+            .into_keys()
+            .filter(|path| path.parent().unwrap().ends_with("index"))
+            .map(|path| (path.clone(), index_content(&path)))
+            .collect();
         assert!(!indexes.is_empty());
         for path in indexes.keys() {
             std::fs::remove_file(path).unwrap();
@@ -204,12 +227,12 @@ fn rebuilt_indexes_equal_the_recorded_ones() {
         let settings: Vec<&str> = checks.settings.iter().map(String::as_str).collect();
         let _node = Node::spawn_member(&home, free_address(), &settings);
         let deadline = Instant::now() + Duration::from_secs(60);
-        for (path, bytes) in indexes {
+        for (path, content) in indexes {
             while !path.exists() {
                 assert!(Instant::now() < deadline, "{} was not rebuilt", path.display());
                 std::thread::sleep(Duration::from_millis(20));
             }
-            assert_eq!(std::fs::read(&path).unwrap(), bytes, "{}", path.display());
+            assert_eq!(index_content(&path), content, "{}", path.display());
         }
     }
 }
