@@ -113,6 +113,21 @@ INSERT INTO viewed (id, name, price) VALUES (1, 'matches', 20);
 INSERT INTO viewed (id, name, price) VALUES (2, 'matches later', 5);
 INSERT INTO viewed (id, name, price) VALUES (3, 'never matches', 5);
 
+CREATE TABLE texts (id int PRIMARY KEY, about text, price int, embedding vector<float, 2>);
+CREATE CUSTOM INDEX ON texts (about) USING 'fulltext_index' WITH OPTIONS = {'analyzer': 'english'};
+CREATE INDEX ON texts (price) USING 'sai';
+CREATE INDEX ON texts (embedding) USING 'sai';
+CREATE MATERIALIZED VIEW either AS SELECT id, about FROM texts
+    WHERE about IS NOT NULL AND (price IS NULL OR price > 10 AND price < 30) PRIMARY KEY (about, id);
+INSERT INTO texts (id, about, price, embedding) VALUES (1, 'A kettle that boils water', 35, [1, 0]);
+INSERT INTO texts (id, about, price, embedding) VALUES (2, 'A teapot for boiling water', 20, [1, 1]);
+INSERT INTO texts (id, about) VALUES (3, 'A lamp');
+
+-- `record` adds a value that is stored apart from its row. Only one partition has a header.
+CREATE TABLE documents (p int, c int, s int STATIC, title text, body text, PRIMARY KEY (p, c));
+INSERT INTO documents (p, c, s, title) VALUES (1, 1, 1, 'with a static row');
+INSERT INTO documents (p, c, title) VALUES (2, 1, 'large');
+
 CREATE TABLE accounts (id int PRIMARY KEY, balance int) WITH transactional_mode = 'full';
 BEGIN TRANSACTION
     INSERT INTO accounts (id, balance) VALUES (1, 100)

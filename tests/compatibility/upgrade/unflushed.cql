@@ -30,6 +30,7 @@ INSERT INTO transactions (id, v) VALUES (2, 1) IF NOT EXISTS;
 
 INSERT INTO indexed (id, name, price) VALUES (4, 'b', 40);
 UPDATE viewed SET price = 30 WHERE id = 2;
+INSERT INTO texts (id, about, price, embedding) VALUES (4, 'Boiled sweets', 15, [0, 1]);
 
 BEGIN TRANSACTION
     LET payer = (SELECT balance FROM accounts WHERE id = 1)
