@@ -99,6 +99,8 @@ pub struct Machine {
     /// The feature level of the binary for the next start.
     pub binary_level: Cell<u32>,
     pub(crate) number: usize,
+    /// The furthest that its wall clock has been ahead at a start, in microseconds.
+    pub(crate) start_lead_max: Cell<i64>,
     pub(crate) injected_bug: Option<InjectedBug>,
     /// The harness's idle connection to the node.
     pub(crate) client: Cell<Option<Client>>,
@@ -159,6 +161,7 @@ impl Machine {
             group: runtime.group(&name),
             blocking_io: BlockingIoCheck::new(runtime, Some(name)),
             number,
+            start_lead_max: Cell::default(),
             injected_bug: None,
             client: Cell::default(),
             network: network.clone(),
@@ -189,6 +192,8 @@ impl Machine {
             return;
         }
         *locked(&self.status) = NodeStatus::Starting;
+        let lead = self.group.clock().wall_micros() - self.clock.wall_micros();
+        self.start_lead_max.update(|earlier| earlier.max(lead));
         self.disk.heal();
         self.disk_failed.store(false, Ordering::SeqCst);
         // A named node that has left would join again, which the orchestrator has to prevent.

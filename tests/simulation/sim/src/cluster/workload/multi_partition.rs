@@ -315,9 +315,10 @@ impl Simulation {
 
     fn await_paxos_purge(&self) -> Result<(), String> {
         let deadline = self.now() + PURGE_TIMEOUT;
-        // A node that joins during a jump knows no other time, so its rounds have future ballots.
+        // A node that joins during a jump knows no other time. One that restarts takes the jump for
+        // its downtime, and rejects earlier ballots as delayed. Their rounds have future ballots.
         let mut before_micros = i64::MAX;
-        if self.has_joined_during_jump.get() {
+        if self.cluster.machines.iter().any(|machine| machine.start_lead_max.get() > DAY_MICROS) {
             before_micros = self.cluster.clock.wall_micros() + DAY_MICROS;
         }
         loop {
