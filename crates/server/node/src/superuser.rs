@@ -91,6 +91,7 @@ pub(crate) async fn await_roles(services: &Services, tasks: &Supervisor) {
 }
 
 /// Creates the first superuser of a cluster that this node has joined, if it needs one.
+#[cfg(feature = "server")]
 pub(crate) async fn ensure(
     services: &Arc<Services>,
     tasks: &Supervisor,
