@@ -43,7 +43,7 @@ TOGGLES = [
     "<helenus_internode::inbound::InboundConnection as *>::poll",
     "*PartitionSampler*::record",
 ]
-JOB_STEP = "helenus_storage::engine::job::Job::step"
+JOB_STEP = "<helenus_storage::engine::job::Job>::step"
 CALLGRIND = ["valgrind", "--tool=callgrind", "--trace-children=yes", "--fair-sched=yes"]
 # Each table is flushed this many times and then compacted. It is over ten times the block cache.
 FLUSHES, FLUSH_ROWS, SMALL_CACHE = 4, 4 * ROWS, "cache.file_cache_size=256KiB"
