@@ -96,6 +96,12 @@ impl TextSearch {
         Ok(work.map(|work| (work / SCORED_PER_UNIT) as u64))
     }
 
+    fn heap_bytes(&self) -> usize {
+        let postings: usize = self.postings.iter().flatten().map(|bytes| bytes.len()).sum();
+        let scan = self.scan.as_ref().map_or(0, TextScan::heap_bytes);
+        postings + scan + self.rows.as_ref().map_or(0, RowSet::heap_bytes)
+    }
+
     fn results(&self) -> Vec<(f32, u32)> {
         self.best.iter().map(|row| (-row.distance(), row.node())).collect()
     }
@@ -112,6 +118,13 @@ impl Proposals {
             lists: None,
             results: Vec::new(),
         }
+    }
+
+    /// Returns the memory that grows with the rows of the sources, or with the rounds of a search.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let text = self.text.as_ref().map_or(0, |search| search.heap_bytes());
+        let lists = self.lists.as_ref().map_or(0, |(search, _)| search.heap_bytes());
+        text + lists + size_of_val(self.results.as_slice())
     }
 
     /// Returns the rows, and the best approximate score of any other row of `scope`, if one has a

@@ -58,6 +58,10 @@ impl RowSet {
         self.0.get((id / WORD_ROWS) as usize).is_some_and(|word| word >> (id % WORD_ROWS) & 1 != 0)
     }
 
+    pub(super) fn heap_bytes(&self) -> usize {
+        size_of_val(self.0.as_slice())
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.0.iter().map(|word| u64::from(word.count_ones())).sum()
     }

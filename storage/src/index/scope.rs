@@ -152,6 +152,20 @@ impl Scope {
         self.files.iter().any(|keys| keys.file.failure().is_some())
     }
 
+    /// Returns the memory that grows with the rows of the sources.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let mut bytes = size_of_val(self.orphans.as_slice());
+        for sets in self.segments.iter().filter_map(|segment| segment.sets.as_ref()) {
+            let next = sets.next.iter().map(|(_, matches)| matches);
+            let all = [&sets.matching, &sets.admitted, &sets.orphans].into_iter().chain(next);
+            bytes += all.map(RowSet::heap_bytes).sum::<usize>();
+        }
+        for matches in self.memtables.iter().flat_map(|memtable| &memtable.matches) {
+            bytes += matches.capacity() * size_of::<u64>();
+        }
+        bytes
+    }
+
     /// Completes the scope of a search for `count` rows, and returns its orphans.
     pub(crate) fn run(
         &mut self,

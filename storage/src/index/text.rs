@@ -253,6 +253,11 @@ impl TextScan {
         Ok(TextScan { phrases, sums: vec![0.0; window_rows], scored: Vec::new() })
     }
 
+    /// Returns the bytes of the postings, which outlive their eviction from the block cache.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.phrases.iter().flat_map(|(lists, _)| lists).map(|list| list.bytes.len()).sum()
+    }
+
     /// Passes the row ids and scores of the next window to `visit`. Returns the number of postings
     /// that it has read, or `None` at the end.
     pub(super) fn step(

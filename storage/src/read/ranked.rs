@@ -3,11 +3,13 @@
 //! The indexes propose rows by approximate score, among those that pass the filter's lookups. Each is
 //! read, filtered and scored again with its current value. If too few survive, another round proposes
 //! more. Once that would cost more than reading all rows that the filter leaves, or if an index is
-//! not usable, those are read instead.
+//! not usable, those are read instead. That takes constant memory, whereas a search by the indexes
+//! holds a few bits per row, and reserves them whenever it is suspended.
 
 use std::sync::Arc;
 
 use helenus_platform::collections::SortedSet;
+use helenus_platform::memory::{MemoryPermit, MemoryPool};
 
 use super::batch::ColumnValues;
 use super::candidates::Candidates;
@@ -16,7 +18,7 @@ use super::filter::{IndexLookup, RankBy, Ranking, RowFilter, RowKey, RowSelectio
 use super::live::{LiveRowState, LiveRows};
 use super::unfiltered::ScanState;
 use crate::engine::TableView;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::index::{
     Estimate, IndexAccess, IndexKind, IndexOptions, IndexSearch, IndexedRow, Proposals, Scope,
     Suspend, decode_vector, reads_small_partitions,
@@ -53,6 +55,7 @@ pub(super) struct RankedSearch {
     orphans: Vec<RowKey>,
     /// The rows that earlier rounds have read.
     visited: SortedSet<RowKey>,
+    memory: Option<MemoryPermit>,
     /// The newest log position of any row read, including those that were rejected.
     pub(super) newest_log_position: LogPosition,
 }
@@ -130,6 +133,7 @@ impl RankedSearch {
             may_miss_rows: false,
             orphans: Vec::new(),
             visited: SortedSet::new(),
+            memory: None,
             newest_log_position: LogPosition::START,
         };
         // The coordinator's text index has another id if its analyzer has another version.
@@ -141,6 +145,32 @@ impl RankedSearch {
             search.scope = scope.map(Box::new);
         }
         Ok(search)
+    }
+
+    /// Reserves what the suspended search holds. If that exceeds the whole `pool`, the search
+    /// continues by scoring all rows.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Overloaded`] if other reads hold the memory.
+    pub(super) fn reserve(&mut self, pool: &Arc<MemoryPool>) -> Result<()> {
+        let Some(scope) = &self.scope else { return Ok(()) };
+        let keys = self.orphans.len() + self.visited.len();
+        let mut bytes = scope.heap_bytes() + keys * size_of::<RowKey>();
+        if let Stage::Proposing(proposals) = &self.stage {
+            bytes += proposals.heap_bytes();
+        }
+        if bytes > pool.limit() {
+            self.scope = None;
+            self.stage = Stage::Scoping;
+            return Ok(());
+        }
+        if !self.memory.get_or_insert_with(|| pool.empty_permit()).try_grow(bytes) {
+            let message = "other reads hold the memory for searches; retry, run fewer of them at \
+                           once, or raise cache.file_cache_size";
+            return Err(Error::new(ErrorKind::Overloaded, message));
+        }
+        Ok(())
     }
 
     /// Chooses between proposals and reading all rows that the filter leaves.
@@ -174,7 +204,9 @@ impl RankedSearch {
         self.scope = None;
         self.may_miss_rows = false;
         self.best.rows.clear();
-        self.orphans.clear();
+        self.orphans = Vec::new();
+        self.visited = SortedSet::new();
+        self.memory = None;
         if matches!(self.best.query.order, RankBy::Vector(_)) {
             metrics.vector_searches_exhaustive.add(1);
         }

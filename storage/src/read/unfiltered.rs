@@ -328,7 +328,15 @@ impl UnfilteredIterator {
             Ok(ReadStatus::NeedsBlocks(blocks)) => {
                 blocks.set_reader(admission, usual == Admission::Scan)
             }
-            _ => self.pinned.release_memory(),
+            _ => {
+                self.pinned.release_memory();
+                return outcome;
+            }
+        }
+        if let Some(scan) = &mut *self.state.scan
+            && let ScanStage::Ranking(search) = &mut scan.stage
+        {
+            search.reserve(context.cache.large_rows().pool())?;
         }
         outcome
     }

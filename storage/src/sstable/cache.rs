@@ -23,7 +23,7 @@ use super::large_rows::LargeRowMemory;
 use super::page_cache::PageCache;
 use super::table::SsTable;
 use crate::error::Result;
-use crate::options::Options;
+use crate::options::{Options, READ_MEMORY_BYTES_MIN};
 
 /// SSTable handle and block offset.
 type Key = (u64, u64);
@@ -49,9 +49,6 @@ const PROTECTED_ENTRIES_MIN: u64 = 16;
 const RESIDENT_DIVISOR: u64 = 2;
 /// The cache is searched for the blocks of removed SSTables once those could fill this part of it.
 const SWEEP_DIVISOR: u64 = 16;
-
-/// Reads of large rows may hold as much memory as the cache, but at least this much.
-const LARGE_READ_BYTES_MIN: u64 = 128 << 20;
 
 /// The cache policy of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -128,7 +125,7 @@ pub struct BlockCache {
 impl BlockCache {
     /// Creates a cache with a capacity of about `bytes`.
     pub fn new(bytes: u64) -> Arc<BlockCache> {
-        BlockCache::with_limits(bytes, 0, u64::MAX)
+        BlockCache::with_limits(bytes, 0, u64::MAX, READ_MEMORY_BYTES_MIN)
     }
 
     /// Creates a cache for reading each block of a file once. Only its dictionary is read again.
@@ -138,10 +135,20 @@ impl BlockCache {
 
     pub(crate) fn for_engine(options: &Options) -> Arc<BlockCache> {
         let bytes = options.block_cache_bytes as u64;
-        BlockCache::with_limits(bytes, options.block_cache_growth_bytes, options.page_cache_bytes)
+        BlockCache::with_limits(
+            bytes,
+            options.block_cache_growth_bytes,
+            options.page_cache_bytes,
+            options.read_memory_bytes_min,
+        )
     }
 
-    fn with_limits(bytes: u64, growth_bytes_max: u64, page_cache_bytes: u64) -> Arc<BlockCache> {
+    fn with_limits(
+        bytes: u64,
+        growth_bytes_max: u64,
+        page_cache_bytes: u64,
+        read_bytes_min: usize,
+    ) -> Arc<BlockCache> {
         let shards = (bytes / SHARD_BYTES).clamp(1, SHARDS_MAX).next_power_of_two();
         let blocks = bytes / TYPICAL_BLOCK_BYTES + 1;
         let options = OptionsBuilder::new()
@@ -162,9 +169,8 @@ impl BlockCache {
             Ok(options) => Cache::with_options(options, BlockWeighter, hasher, policy),
             Err(_) => Cache::with(blocks as usize, bytes, BlockWeighter, hasher, policy),
         };
-        let large_read_bytes = bytes.max(LARGE_READ_BYTES_MIN);
-        let large_rows =
-            LargeRowMemory::new(usize::try_from(large_read_bytes).unwrap_or(usize::MAX));
+        let read_bytes = usize::try_from(bytes).unwrap_or(usize::MAX).max(read_bytes_min);
+        let large_rows = LargeRowMemory::new(read_bytes);
         Arc::new_cyclic(|this| BlockCache {
             blocks,
             hits: Counter::default(),

@@ -10,10 +10,10 @@ use helenus_storage::model::{
     Cell, ColumnId, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice, Token,
     position,
 };
-use helenus_storage::read::{IndexLookup, RankBy, Ranking};
-use helenus_storage::{ErrorKind, JobKind, Options, Partitions, ReadCommand, TableOptions};
+use helenus_storage::read::{Cursor, IndexLookup, RankBy, Ranking, ReadStatus};
+use helenus_storage::{Budget, ErrorKind, JobKind, Options, Partitions, ReadCommand, TableOptions};
 
-use crate::collect::{Paging, read};
+use crate::collect::{Collector, Paging, read};
 use crate::filter::{Target, TestFilter};
 use crate::harness::{KEYSPACE, TestDb, small_options};
 use crate::legacy;
@@ -112,8 +112,7 @@ impl Fixture {
         self.db.run_jobs(JobKind::IndexBuild).unwrap();
     }
 
-    /// Returns the nearest rows according to the index, ascending.
-    fn search(&self, query: &[f32], scope: Scope, paging: Paging) -> Vec<u32> {
+    fn command(&self, query: &[f32], scope: Scope) -> ReadCommand {
         let mut filter = TestFilter::default();
         let mut partitions =
             Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
@@ -134,8 +133,12 @@ impl Fixture {
         let order = RankBy::Vector(vector);
         filter.ranking =
             Some(Ranking { index: VECTOR.id(), order, limit: LIMIT, tokens: Vec::new() });
-        let command = filter.restrict(ReadCommand::new(WIDE, partitions, self.db.now()));
-        let found = read(self.db.engine(), &command, paging).unwrap();
+        filter.restrict(ReadCommand::new(WIDE, partitions, self.db.now()))
+    }
+
+    /// Returns the nearest rows according to the index, ascending.
+    fn search(&self, query: &[f32], scope: Scope, paging: Paging) -> Vec<u32> {
+        let found = read(self.db.engine(), &self.command(query, scope), paging).unwrap();
         found.iter().map(|partition| partition.key.token.0 as u32).collect()
     }
 
@@ -294,6 +297,53 @@ fn inverted_file_built_in_little_memory_serves_every_filter_without_a_scan() {
         assert!(correct * 100 >= 97 * LIMIT * 3 * scopes.len(), "{correct}");
         assert_eq!(fixture.db.engine().metrics().vector_searches_exhaustive.get(), 0);
     }
+}
+
+/// Returns a table with an inverted file, in an engine whose reads may hold `bytes`.
+fn with_read_memory(bytes: usize) -> Fixture {
+    let mut fixture = Fixture::new(vectors(ROWS, 8), Similarity::Cosine);
+    fixture.db.options.read_memory_bytes_min = bytes;
+    fixture.db.crash_and_reopen();
+    fixture.with_lists()
+}
+
+#[test]
+fn suspended_searches_share_a_memory_limit() {
+    const LIMIT_BYTES: usize = 16 << 10;
+    let fixture = with_read_memory(LIMIT_BYTES);
+    let engine = fixture.db.engine();
+    let query = vector(ROWS, 8);
+    let command = fixture.command(&query, Scope::Numbers(60));
+    let suspend = || -> helenus_storage::Result<Cursor> {
+        let mut cursor = Cursor::new(&command);
+        for _ in 0..10 {
+            let sink = &mut Collector::default();
+            match engine.read(&command, &mut cursor, sink, &mut Budget::new(1))? {
+                ReadStatus::NeedsBlocks(blocks) => engine.fetch(blocks, &mut cursor)?,
+                status => assert!(matches!(status, ReadStatus::Yield)),
+            }
+        }
+        Ok(cursor)
+    };
+    // Each holds more than one bit per row.
+    let attempts: Vec<_> = (0..LIMIT_BYTES * 8 / ROWS as usize).map(|_| suspend()).collect();
+    assert!(attempts[0].is_ok() && attempts[1].is_ok());
+    let error = attempts.last().unwrap().as_ref().err();
+    assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::Overloaded));
+
+    drop(attempts);
+    let found = fixture.search(&query, Scope::Numbers(60), SMALL_STEPS);
+    assert!(fixture.count_correct(&query, Scope::Numbers(60), &found) >= LIMIT - 1);
+    assert_eq!(engine.metrics().vector_searches_exhaustive.get(), 0);
+}
+
+#[test]
+fn search_that_exceeds_the_memory_limit_alone_scores_all_rows() {
+    let fixture = with_read_memory(ROWS as usize / 8);
+    let query = vector(ROWS, 8);
+    let found = fixture.search(&query, Scope::Numbers(60), SMALL_STEPS);
+    assert_eq!(fixture.count_correct(&query, Scope::Numbers(60), &found), LIMIT);
+    assert_eq!(fixture.db.engine().metrics().vector_searches_exhaustive.get(), 1);
 }
 
 #[test]

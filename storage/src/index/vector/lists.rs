@@ -210,6 +210,18 @@ impl ListSearch {
         }
     }
 
+    /// Returns the memory of the filters and of the lists that wait to be scanned.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let mut bytes = size_of_val(self.unsorted.as_slice()) + size_of_val(self.queue.as_slice());
+        for FileSearch { filter, unmapped, .. } in &self.files {
+            if let Filter::Rows(set) | Filter::Nodes(set) = filter {
+                bytes += set.heap_bytes();
+            }
+            bytes += unmapped.as_ref().map_or(0, |(rows, _)| rows.heap_bytes());
+        }
+        bytes
+    }
+
     /// Adds a file, of which the search considers `rows`, or all if there are none.
     pub(in crate::index) fn add_file(
         &mut self,
