@@ -136,7 +136,7 @@ impl Paxos {
             }
             Phase::Propose(ballot, proposal) => {
                 let now = self.clock.wall_micros();
-                if self.is_delayed(partition, *ballot, now) {
+                if !proposal.mutation.is_empty() && self.is_delayed(partition, *ballot, now) {
                     // The next ballot of a repair would be just as old, unless it is told the time.
                     return reject_below(highest.max(Ballot(now)));
                 }

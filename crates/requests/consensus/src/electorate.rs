@@ -36,6 +36,8 @@ use crate::message::{Phase, Report, Request, Response, Vote};
 /// A round contacts the spare voters once it has taken this many times the average.
 const SPECULATION_ROUNDS: u32 = 4;
 const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(5);
+/// Ballots that are at most this far apart were taken from clocks that show the same time.
+pub(super) const RECENT_BALLOT_MICROS: i64 = 10_000_000;
 
 /// Returns whether `present` replicas intersect every quorum of `factor` replicas, or are all of the
 /// `remaining` ones that have not left and are not being removed.
@@ -346,7 +348,9 @@ impl Electorate {
     /// Runs a round and returns the reports of a quorum. Those of a proposal are empty.
     ///
     /// Contacts only a quorum, and the other voters if one of those fails or is slow. Gives up at the
-    /// first rejection, because the remaining voters may be down.
+    /// first rejection, because the remaining voters may be down. The exception is a voter that
+    /// rejects a proposal for a much later time. It may have taken a jump of the clocks for its
+    /// downtime, and ballots never decrease, so the others are tried first.
     pub(super) async fn run_round(
         &self,
         paxos: &Paxos,
@@ -376,13 +380,14 @@ impl Electorate {
         let mut agreed = NodeIndexes::new();
         let mut failures = Vec::new();
         let mut incomplete = Vec::new();
+        let mut later_ballot = None;
         let time_remaining = || context.deadline.saturating_sub(paxos.clock.monotonic());
         let usual_delay = usual_speculation_delay(paxos);
         let speculation_delay = usual_delay.min(context.deadline.saturating_sub(started_at) / 4);
         // A short `USING TIMEOUT` says nothing about the voters, which other requests need too.
         let is_hurried = context.timeout.is_some() && speculation_delay < usual_delay;
         let delay = |has_spare| Some(if has_spare { speculation_delay } else { time_remaining() });
-        loop {
+        'votes: loop {
             let Some((&index, result)) = retry.next_response(delay).await else {
                 if !is_hurried {
                     for index in retry.pending().filter(|index| local != Some(**index)) {
@@ -390,7 +395,7 @@ impl Electorate {
                     }
                 }
                 if retry.contact(self.widen_contacts()).is_empty() {
-                    return Err(RoundError::NoQuorum(self.counts(&agreed), failures));
+                    break;
                 }
                 spares_contacted_at = paxos.clock.monotonic();
                 continue;
@@ -411,6 +416,9 @@ impl Electorate {
                 result.as_ref().is_ok_and(|response| response.is_incomplete).then_some(index),
             );
             match result.map(|response| response.vote) {
+                Ok(Vote::Rejected(ballot)) if is_long_after_proposal(ballot, &request.phase) => {
+                    later_ballot = later_ballot.max(Some(ballot));
+                }
                 Ok(Vote::Rejected(ballot)) => return Err(RoundError::Preempted(ballot)),
                 Ok(Vote::Accepted) if is_proposal => agreed.push(index),
                 Ok(Vote::Report(report)) if !is_proposal => {
@@ -442,11 +450,13 @@ impl Electorate {
                     break;
                 }
                 if retry.contact(self.widen_contacts()).is_empty() {
-                    return Err(RoundError::NoQuorum(self.counts(&agreed), failures));
+                    break 'votes;
                 }
                 spares_contacted_at = now;
             }
         }
+        let no_quorum = || RoundError::NoQuorum(self.counts(&agreed), failures);
+        Err(later_ballot.map_or_else(no_quorum, RoundError::Preempted))
     }
 
     /// Makes later rounds contact all voters at once, and returns their number.
@@ -469,6 +479,11 @@ impl Electorate {
             peers.reads.latencies.record_success(&node.host_id, latency, now);
         }
     }
+}
+
+fn is_long_after_proposal(ballot: Ballot, phase: &Phase) -> bool {
+    let Phase::Propose(proposed, _) = phase else { return false };
+    ballot.0.saturating_sub(proposed.0) > RECENT_BALLOT_MICROS
 }
 
 /// Decodes a remote vote. `None` stands for a voter that this node has no means to contact.

@@ -32,7 +32,7 @@ use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Budget, Downtime, ReadCommand, ReadStatus};
 
 use crate::Paxos;
-use crate::electorate::{Electorate, Reports, RoundError, write_quorum};
+use crate::electorate::{Electorate, RECENT_BALLOT_MICROS, Reports, RoundError, write_quorum};
 use crate::message::{HISTORY_LEN_MAX, History, Phase, Priority, Proposal, Report, Role};
 use crate::recovery::Lock;
 use crate::store::Scope;
@@ -57,8 +57,6 @@ const RESERVATION_MIN: Duration = Duration::from_millis(10);
 const BACKOFFS_PER_TIMEOUT: u32 = 8;
 /// Maximum distance by which a ballot is put ahead of the clock to outrun concurrent plain writes.
 const BALLOT_LEAD_MAX_MICROS: i64 = 10_000;
-/// A ballot of at most this age was taken from the same time as this node's clock shows.
-const RECENT_BALLOT_MICROS: i64 = 10_000_000;
 
 /// The outcome of a probe or prepare. Every chosen value is durably applied on a quorum.
 pub(super) struct Prepared {

@@ -718,6 +718,9 @@ struct Simulation {
     hint_coverage: Cell<Option<HintCoverage>>,
     /// Whether all clocks have jumped ahead, which suspends purging for a day.
     have_clocks_jumped: Cell<bool>,
+    are_clocks_ahead: Cell<bool>,
+    /// Whether an empty node has started while all clocks were ahead.
+    has_joined_during_jump: Cell<bool>,
 }
 
 impl Simulation {
@@ -765,6 +768,8 @@ impl Simulation {
             progress_during_faults: Cell::default(),
             hint_coverage: Cell::default(),
             have_clocks_jumped: Cell::default(),
+            are_clocks_ahead: Cell::default(),
+            has_joined_during_jump: Cell::default(),
         }
     }
 

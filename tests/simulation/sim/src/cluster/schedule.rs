@@ -200,7 +200,11 @@ impl Simulation {
             }
             (FaultKind::Backup(node), true) => self.request_backup(*node),
             (FaultKind::MergingRestore(node, table), true) => self.request_merge(*node, *table),
-            (FaultKind::Join(_), true) => machine.power_on(),
+            (FaultKind::Join(_), true) => {
+                self.has_joined_during_jump
+                    .update(|earlier| earlier || self.are_clocks_ahead.get());
+                machine.power_on();
+            }
             (FaultKind::Decommission(_), true) => self.request_decommission(machine),
             (FaultKind::ScaleDown(remaining), true) => self.request_scale_down(*remaining),
             (FaultKind::SetReplicationFactor(replicas), true) => {
@@ -233,11 +237,13 @@ impl Simulation {
 
     fn begin_clock_jump(&self, micros: i64) {
         self.have_clocks_jumped.set(true);
+        self.are_clocks_ahead.set(true);
         locked(&self.oracle).clients_paused_until = Duration::MAX;
         self.step_all_clocks(micros);
     }
 
     fn end_clock_jump(&self, micros: i64) {
+        self.are_clocks_ahead.set(false);
         self.step_all_clocks(-micros);
         self.resume_clients();
     }

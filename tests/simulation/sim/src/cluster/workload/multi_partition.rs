@@ -315,10 +315,14 @@ impl Simulation {
 
     fn await_paxos_purge(&self) -> Result<(), String> {
         let deadline = self.now() + PURGE_TIMEOUT;
-        // A node that joins during a jump knows no other time. One that restarts takes the jump for
-        // its downtime, and rejects earlier ballots as delayed. Their rounds have future ballots.
+        // A node that joins during a jump knows no other time, and one that restarts takes the jump
+        // for its downtime. A round that has no quorum without the latter needs a future ballot.
+        let machines = self.cluster.machines.iter();
+        let restarted = machines.filter(|machine| machine.start_lead_max.get() > DAY_MICROS);
         let mut before_micros = i64::MAX;
-        if self.cluster.machines.iter().any(|machine| machine.start_lead_max.get() > DAY_MICROS) {
+        if self.has_joined_during_jump.get()
+            || 2 * restarted.count() >= self.options.replication_factor
+        {
             before_micros = self.cluster.clock.wall_micros() + DAY_MICROS;
         }
         loop {

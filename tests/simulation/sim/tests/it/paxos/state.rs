@@ -17,7 +17,7 @@ use helenus_sim::cluster::transaction::{Cell, Outcome, Transaction};
 use helenus_storage::model::{PartitionKey, Slice, Token};
 
 use super::Message::{Commit, PaxosRepair, Prepare, Propose};
-use super::{KEY, MINUTE_MICROS, Script, assert_detects, insert, swap};
+use super::{KEY, MINUTE_MICROS, Message, Script, assert_detects, insert, swap};
 use crate::node::clocks::step_all;
 use crate::node::{compact, flush};
 
@@ -323,6 +323,68 @@ fn unfinished_proposal_does_not_resurrect_deleted_row() {
     script.await_purge(&[0, 1, 2]);
     assert_eq!(tombstones_after_repair_and_compaction(), [0; 3]);
     assert_eq!(script.read(0), Ok(None));
+}
+
+const JUMP_MICROS: i64 = 48 * 60 * MINUTE_MICROS;
+
+/// Leaves a round of node 0 unfinished by dropping `lost`, and sets all clocks ahead. The `restarted`
+/// nodes take that for their downtime, and compact. Only then can a Paxos repair run.
+fn repair_after_restarts_during_a_jump(lost: Message, restarted: &[usize]) -> Script {
+    let script = Script::new();
+    let cluster = &script.cluster;
+    let no_repair = (PaxosRepair, &[0, 1, 2][..]);
+    let delete = format!("DELETE FROM sim.registers WHERE p = {}", KEY + 1);
+    cluster.execute(0, &delete, Consistency::All).unwrap();
+    // That records the time before the jump.
+    for node in cluster.nodes() {
+        flush(cluster, node);
+    }
+    script.drop_messages(&[(lost, &[1, 2]), no_repair]);
+    script.write(0, &insert(1)).unwrap_err();
+    script.drop_messages(&[no_repair]);
+    step_all(cluster, JUMP_MICROS);
+    for node in restarted {
+        cluster.restart(*node);
+        cluster.await_all_up();
+        compact(cluster, *node);
+    }
+    // Every prepare then includes node 0, and finds its value.
+    script.drop_messages(&[(Prepare, &[1, 2])]);
+    script.sleep(Duration::from_secs(20));
+    script.drop_messages(&[]);
+    script.sleep(Duration::from_secs(40));
+    script
+}
+
+#[track_caller]
+fn assert_purged_after_correction(script: &Script) {
+    step_all(&script.cluster, -JUMP_MICROS);
+    script.await_purge(&[0, 1, 2]);
+    let state = script.cluster.node(0).metadata().state();
+    let bound = state.paxos_repaired(state.schema.keyspace("sim").unwrap().id);
+    assert!(bound < script.cluster.clock.wall_micros(), "all later ballots are in the future");
+}
+
+#[test]
+fn restarts_during_a_jump_date_no_open_promise_in_the_future() {
+    assert_purged_after_correction(&repair_after_restarts_during_a_jump(Prepare, &[0, 1, 2]));
+}
+
+#[test]
+fn restart_of_a_minority_during_a_jump_dates_no_value_in_the_future() {
+    for node in [0, 1, 2] {
+        let script = repair_after_restarts_during_a_jump(Propose, &[node]);
+        assert_purged_after_correction(&script);
+        assert_eq!(script.read(1), Ok(Some(1)));
+    }
+}
+
+/// To the nodes, this is the same as a jump during which they all restart.
+#[test]
+fn value_is_completed_after_a_long_outage() {
+    let script = repair_after_restarts_during_a_jump(Propose, &[0, 1, 2]);
+    script.await_purge(&[0, 1, 2]);
+    assert_eq!(script.read(1), Ok(Some(1)));
 }
 
 /// A ballot names no node, so two proposers can choose the same one. Only this keeps them apart.
