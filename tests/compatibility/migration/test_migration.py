@@ -225,6 +225,43 @@ def test_cells_keep_their_times_and_dual_writes_win(source, target, migrate):
     assert "could resurrect deleted data" in migrate("Edge", "--restart", code=1)
 
 
+def test_finish_requires_a_complete_copy(source, target, migrate):
+    execute(source, f"CREATE KEYSPACE early {REPLICATION}")
+    for table in ("a", "b"):
+        execute(source, f"CREATE TABLE early.{table} (k int PRIMARY KEY, v int)")
+        execute(source, f"INSERT INTO early.{table} (k, v) VALUES (1, 1)")
+    grace = "SELECT gc_grace_seconds FROM system_schema.tables WHERE keyspace_name = 'early'"
+
+    def assert_refused(tables):
+        assert f"no complete copy of {tables};" in migrate("early", "--finish", code=1)
+        assert rows(target, grace) == [(SUSPENDED,)] * 2
+
+    migrate("early", "--schema")
+    assert_refused("early.a, early.b")
+    migrate("early.a")
+    assert_refused("early.b")
+
+    # The copy was interrupted before its last range.
+    migrate("early.b")
+    progress = json.loads(migrate.checkpoint.read_text())
+    progress["early.b"]["completed_ranges"].pop()
+    migrate.checkpoint.write_text(json.dumps(progress))
+    assert_refused("early.b")
+    migrate("early")
+
+    # The checkpoint describes an earlier table of the same name.
+    target.execute("DROP TABLE early.a")
+    migrate("early.a", "--schema")
+    assert_refused("early.a")
+    migrate("early.a", "--restart")
+    migrate("early", "--finish")
+    assert rows(target, grace) == [(864000,)] * 2
+
+    # A finished table needs no checkpoint.
+    migrate.checkpoint.unlink()
+    migrate("early", "--finish")
+
+
 def test_rows_without_cells_expire(source, target, migrate):
     execute(source, f"CREATE KEYSPACE markers {REPLICATION}; CREATE TABLE markers.t (k int PRIMARY KEY, v int)")
     execute(source, """

@@ -146,6 +146,7 @@ def test_purging_and_rate_limits_wait_and_encryption_is_required(scylla, source,
     # The second round meets a table that has the options.
     for _ in range(2):
         assert options_after("--schema") == [False, False]
+        assert options_after("--restart") == [False, False]
         assert options_after("--finish") == [True, True]
         target.execute(f"ALTER TABLE limited.t WITH gc_grace_seconds = {SUSPENDED}")
         assert "could resurrect" in migrate("limited", source=scylla.address, code=1)
