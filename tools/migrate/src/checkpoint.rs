@@ -13,7 +13,7 @@ use helenus_platform::disk::{Disk, DiskLock, RealDisk};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::layout::Layout;
+use super::layout::{Layout, qualified_name};
 use super::schema::SchemaPlan;
 use super::{MigrateError, Result};
 
@@ -62,6 +62,26 @@ fn read_entries(disk: &RealDisk, path: &Path) -> io::Result<SortedMap<String, En
         return Ok(SortedMap::new());
     }
     Ok(serde_json::from_slice(&disk.read_file(path, u64::MAX)?)?)
+}
+
+/// Fails unless the file records a complete copy of each table that `--finish` would end copying.
+pub(super) fn require_complete_copy(path: &Path, plan: &SchemaPlan) -> Result<()> {
+    let entries = read_entries(&RealDisk::new(), path)
+        .map_err(|error| MigrateError::ReadCheckpoint(path.to_owned(), error))?;
+    let mut tables = Vec::new();
+    for table in plan.tables.iter().filter(|table| plan.is_suspended(table)) {
+        let is_copied = |layout: &Layout| {
+            let entry = entries.get(&layout.label);
+            entry.is_some_and(|entry| entry.identity == table.identity && entry.is_complete())
+        };
+        if !table.layouts.iter().all(is_copied) {
+            tables.push(qualified_name(&table.source));
+        }
+    }
+    if !tables.is_empty() {
+        return Err(MigrateError::IncompleteCopy { path: path.to_owned(), tables });
+    }
+    Ok(())
 }
 
 impl Checkpoint {

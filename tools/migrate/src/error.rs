@@ -100,6 +100,12 @@ pub enum MigrateError {
     ForeignCheckpoint { path: PathBuf, table: String },
     #[error("{0} records a complete copy; pass --restart to copy again")]
     AlreadyCopied(PathBuf),
+    #[error(
+        "{path} records no complete copy of {}; run the command without --finish to copy the rest, \
+         or pass the --checkpoint of the run that did",
+        .tables.join(", ")
+    )]
+    IncompleteCopy { path: PathBuf, tables: Vec<String> },
 
     #[error("{table}: {cause}")]
     Table { table: String, cause: Box<MigrateError> },

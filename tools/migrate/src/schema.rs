@@ -525,6 +525,12 @@ impl SchemaPlan {
         if self.is_to_cassandra { CASSANDRA_SUSPENDED_GC_GRACE } else { SUSPENDED_GC_GRACE }
     }
 
+    /// Returns whether `table` exists in the target, and its migration has not been finished.
+    pub(super) fn is_suspended(&self, table: &TablePlan) -> bool {
+        let options = table.target_options.as_ref();
+        options.is_some_and(|options| options.gc_grace_seconds == self.suspended_gc_grace())
+    }
+
     fn purging_tables(&self) -> impl Iterator<Item = &Table> {
         let suspended = self.suspended_gc_grace();
         let is_purging = move |table: &&TablePlan| {
