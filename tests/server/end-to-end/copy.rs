@@ -165,6 +165,21 @@ fn export_of_a_view_includes_its_empty_key() {
 }
 
 #[test]
+fn rows_of_select_json_are_encoded_once() {
+    let fixture = Fixture::new(TABLE);
+    fixture.run("INSERT INTO k.t (k, v) VALUES ('a', '\"1\"\n2')");
+    fixture.run("COPY (SELECT JSON * FROM k.t) TO 't.json'");
+    let content = std::fs::read_to_string(fixture.dir.path().join("t.json")).unwrap();
+    assert_eq!(content.trim_end(), r#"{"k": "a", "v": "\"1\"\n2"}"#);
+    fixture.run("TRUNCATE k.t; COPY k.t FROM 't.json'");
+
+    // The name of a column does not make its text JSON.
+    let alias = r#"COPY (SELECT k AS "[json]" FROM k.t) TO STDOUT WITH FORMAT = 'JSON'"#;
+    assert_eq!(fixture.run(alias), "{\"[json]\": \"a\"}\n");
+    assert_eq!(fixture.take_rows(), ["a=\"1\"\n2"]);
+}
+
+#[test]
 fn one_row_is_reported_in_the_singular() {
     let fixture = Fixture::new(TABLE);
     let (_, out, errors) = fixture.shell(&["-e", "COPY k.t FROM STDIN"], b"a,1\nbad\n");
