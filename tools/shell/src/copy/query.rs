@@ -2,8 +2,9 @@
 //!
 //! The session's own connection runs the query, so it has the keyspace of the last `USE`.
 
+use cql_lite::ast::Statement;
 use cql_lite::wire::{
-    ColumnSpec, Query, QueryOptions, Request, Response, ResponseBody, ResultBody,
+    ColumnSpec, Query, QueryOptions, Request, Response, ResponseBody, ResultBody, Rows,
 };
 use helenus_client::terminal::{errln, printable};
 use helenus_platform::backoff::Backoff;
@@ -19,6 +20,8 @@ struct Pages<'a> {
     select: &'a str,
     columns: &'a [ColumnSpec],
     options: &'a CopyOptions,
+    /// Whether the node has already encoded each row in the file's format.
+    is_encoded: bool,
     paging_state: Option<Vec<u8>>,
     is_exhausted: bool,
     /// The warnings that were printed. Every page may repeat them.
@@ -39,15 +42,28 @@ pub(super) fn run(
             return Err(CopyUsageError::DuplicateColumn(column.name.clone()).into());
         }
     }
+    let is_select_json =
+        matches!(cql_lite::parse(select), Ok(Statement::Select(query)) if query.json);
     let mut pages = Pages {
         select,
         columns: &columns,
         options,
+        is_encoded: is_select_json && options.is_json(),
         paging_state: None,
         is_exhausted: false,
         warnings: Vec::new(),
     };
     export::write(session, command, &columns, None, &mut |session| pages.next(session))
+}
+
+/// Returns the objects of a `SELECT JSON`, one per line.
+fn json_lines(rows: &Rows) -> Vec<u8> {
+    let mut lines = Vec::new();
+    for object in rows.iter().flatten().flatten() {
+        lines.extend_from_slice(object);
+        lines.push(b'\n');
+    }
+    lines
 }
 
 impl Pages<'_> {
@@ -71,7 +87,11 @@ impl Pages<'_> {
         }
         self.paging_state = rows.metadata.paging_state.take();
         self.is_exhausted = self.paging_state.is_none();
-        let records = export::format_rows(self.options, &rows)?;
+        let records = if self.is_encoded {
+            json_lines(&rows)
+        } else {
+            export::format_rows(self.options, &rows)?
+        };
         Ok(Some(ExportEvent::Rows(rows.len() as u64, records)))
     }
 
