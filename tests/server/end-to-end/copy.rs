@@ -180,6 +180,21 @@ fn rows_of_select_json_are_encoded_once() {
 }
 
 #[test]
+fn empty_values_round_trip_in_csv() {
+    let fixture = Fixture::new(
+        "(k int PRIMARY KEY, a timestamp, b int, c boolean, d frozen<list<int>>, e text)",
+    );
+    let values = "blobAsTimestamp(0x), blobAsInt(0x), blobAsBoolean(0x), [blobAsInt(0x)], ''";
+    fixture.run(&format!("INSERT INTO k.t (k, a, b, c, d, e) VALUES (1, {values})"));
+    fixture.run("INSERT INTO k.t (k, e) VALUES (2, '0x')");
+    let rows = fixture.run("SELECT * FROM k.t");
+    let line = fixture.run("COPY (SELECT * FROM k.t WHERE k = 1) TO STDOUT");
+    assert_eq!(line, "1,0x,0x,0x,[0x],\"\"\n");
+    fixture.run("COPY k.t TO 't.csv'; TRUNCATE k.t; COPY k.t FROM 't.csv'");
+    assert_eq!(fixture.run("SELECT * FROM k.t"), rows);
+}
+
+#[test]
 fn one_row_is_reported_in_the_singular() {
     let fixture = Fixture::new(TABLE);
     let (_, out, errors) = fixture.shell(&["-e", "COPY k.t FROM STDIN"], b"a,1\nbad\n");
