@@ -8,6 +8,8 @@ use crate::print::value::ValueStyle;
 
 /// Maximum nesting depth of a value.
 const DEPTH_MAX: usize = 64;
+/// A zero-length value of any type but text. `""` cannot be used, because some writers quote null.
+pub(super) const EMPTY_VALUE: &str = "0x";
 
 /// A field that is not a value of its column's type.
 #[derive(Debug, thiserror::Error)]
@@ -70,6 +72,7 @@ fn parse_scalar(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>
     match ty {
         CqlType::Text | CqlType::Ascii => parse_plain(field),
         _ if field.is_empty() => Err(LiteralError::Empty(ty.clone())),
+        _ if field == EMPTY_VALUE && ty.allows_empty() => Ok(Vec::new()),
         CqlType::Boolean => match field {
             field if field == style.booleans.0 => Ok(vec![1]),
             field if field == style.booleans.1 => Ok(vec![0]),

@@ -8,6 +8,7 @@ use cql_lite::lexer::{Lexer, Symbol, TokenKind};
 use super::csv::Dialect;
 use super::error::{CopySyntaxError, CopyUsageError, OptionError, Suggestion};
 use super::format::{Format, extension, is_gzip};
+use super::literal::EMPTY_VALUE;
 use crate::error::ShellError;
 use crate::print::datetime;
 use crate::print::value::ValueStyle;
@@ -129,7 +130,7 @@ impl Default for CopyOptions {
             format: Format::Csv,
             header: false,
             dialect: Dialect { escape: b'\\', ..Dialect::default() },
-            style: ValueStyle::file(),
+            style: ValueStyle { empty: EMPTY_VALUE, ..ValueStyle::file() },
             rows_max: u64::MAX,
             skip_rows: 0,
             skip_columns: Vec::new(),

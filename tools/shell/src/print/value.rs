@@ -32,6 +32,8 @@ pub(crate) struct ValueStyle {
     pub(crate) millis_only: bool,
     /// The text for null.
     pub(crate) null: String,
+    /// The text for a zero-length value of a type such as `int` or `timestamp`.
+    pub(crate) empty: &'static str,
 }
 
 impl ValueStyle {
@@ -48,6 +50,7 @@ impl ValueStyle {
             timestamp_format: datetime::TABLE_FORMAT.to_owned(),
             millis_only: false,
             null: "null".to_owned(),
+            empty: "",
         }
     }
 
@@ -214,7 +217,7 @@ impl ValueStyle {
         }
         let quoted = |text: String| if nested { format!("'{text}'") } else { text };
         match decode(ty, bytes).ok()? {
-            Value::Empty => {}
+            Value::Empty => out.push_str(self.empty),
             Value::Blob(bytes) => self.print_blob(out, &bytes),
             Value::Boolean(value) => {
                 let (true_text, false_text) = &self.booleans;
