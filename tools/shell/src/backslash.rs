@@ -50,7 +50,7 @@ impl ObjectKind {
             }
             ObjectKind::View => keyspace.views.iter().collect(),
             ObjectKind::Index => keyspace.indexes.iter().collect(),
-            ObjectKind::Type => keyspace.types.keys().collect(),
+            ObjectKind::Type => keyspace.types.iter().collect(),
         }
     }
 }

@@ -42,7 +42,7 @@ impl Outcome {
         self.should_exit || (self.code != 0 && session.settings.stop_on_error)
     }
 
-    fn and(self, next: Outcome) -> Outcome {
+    pub(super) fn and(self, next: Outcome) -> Outcome {
         Outcome {
             code: if self.code == 0 { next.code } else { self.code },
             should_exit: next.should_exit,
@@ -81,14 +81,8 @@ pub(super) fn run_script(
     let mut line = 1;
     loop {
         let previous_len = text.len();
-        let read_result = append_line(read_line, &mut text);
-        let error_message = match read_result {
-            Ok(()) if text.len() > STATEMENT_BYTES_MAX => Some("statement is too long".to_owned()),
-            Ok(()) => None,
-            Err(error) => Some(error.to_string()),
-        };
-        if let Some(error_message) = error_message {
-            errln!("{name}: {error_message}");
+        if let Err(error) = append_line(read_line, &mut text) {
+            errln!("{name}: {error}");
             return Outcome { code: 1, should_exit: false };
         }
         let at_end = text.len() == previous_len;
@@ -137,6 +131,9 @@ fn append_line(
         std::str::from_utf8(&bytes).map_err(|_| EncodingError::Invalid)
     };
     text.push_str(line.map_err(std::io::Error::other)?);
+    if text.len() > STATEMENT_BYTES_MAX {
+        return Err(std::io::Error::other("statement is too long"));
+    }
     Ok(())
 }
 
@@ -146,7 +143,7 @@ fn count_newlines(text: &str) -> usize {
 
 /// Runs the script in a file.
 pub(super) fn run_file(session: &mut Session, path: &Path) -> Outcome {
-    if session.sources.len() >= SOURCE_DEPTH_MAX {
+    if session.source_depth >= SOURCE_DEPTH_MAX {
         errln!("{}: SOURCE nesting exceeds {SOURCE_DEPTH_MAX} levels", path.display());
         return Outcome { code: 2, should_exit: false };
     }
@@ -157,11 +154,11 @@ pub(super) fn run_file(session: &mut Session, path: &Path) -> Outcome {
             return Outcome { code: 1, should_exit: false };
         }
     };
-    session.sources.push(path.to_path_buf());
+    session.source_depth += 1;
     let mut file = BufReader::new(file);
     let mut read_line = |line: &mut Vec<u8>| file.read_until(b'\n', line);
     let outcome = run_script(session, &mut read_line, &path.display().to_string());
-    session.sources.pop();
+    session.source_depth -= 1;
     outcome
 }
 

@@ -2,6 +2,7 @@
 
 use cql_lite::types::Value;
 use cql_lite::types::text::parse_uuid;
+use cql_lite::wire::Consistency;
 use helenus_client::terminal::prompt_password;
 
 use super::batch::expand_home;
@@ -19,23 +20,12 @@ const HISTORY_LINES: usize = 50;
 /// Runs a shell command.
 pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result<(), ShellError> {
     let message = match command {
-        Command::Consistency(consistency) => match consistency {
-            Some(consistency) => {
-                session.settings.consistency = consistency;
-                format!("Consistency level set to {consistency}.\n")
-            }
-            None => format!("Current consistency level is {}.\n", session.settings.consistency),
-        },
-        Command::SerialConsistency(consistency) => match consistency {
-            Some(consistency) => {
-                session.settings.serial_consistency = consistency;
-                format!("Serial consistency level set to {consistency}.\n")
-            }
-            None => {
-                let consistency = session.settings.serial_consistency;
-                format!("Current serial consistency level is {consistency}.\n")
-            }
-        },
+        Command::Consistency(requested) => {
+            set_level(&mut session.settings.consistency, requested, "Consistency")
+        }
+        Command::SerialConsistency(requested) => {
+            set_level(&mut session.settings.serial_consistency, requested, "Serial consistency")
+        }
         Command::Tracing(requested) => {
             toggle(&mut session.settings.tracing, requested, "TRACING", "Tracing")
         }
@@ -61,6 +51,14 @@ pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result
         Command::Cql | Command::Describe | Command::Source(_) | Command::Exit => String::new(),
     };
     Sink::print(&message)
+}
+
+fn set_level(setting: &mut Consistency, requested: Option<Consistency>, label: &str) -> String {
+    let Some(level) = requested else {
+        return format!("Current {} level is {setting}.\n", label.to_lowercase());
+    };
+    *setting = level;
+    format!("{label} level set to {level}.\n")
 }
 
 fn toggle(setting: &mut bool, requested: Option<bool>, command: &str, label: &str) -> String {
@@ -115,9 +113,7 @@ fn output_command(session: &mut Session, format: Option<&str>) -> Result<String,
         Some("table") => OutputFormat::Table,
         Some("json") => OutputFormat::Json,
         Some("csv") => OutputFormat::Csv,
-        Some(other) => {
-            return Err(UsageError::UnknownOutputFormat(other.to_owned()).into());
-        }
+        Some(other) => return Err(UsageError::UnknownOutputFormat(other.to_owned()).into()),
         None => session.settings.format,
     };
     let name = match session.settings.format {
@@ -134,10 +130,10 @@ fn capture_command(session: &mut Session, file: Option<&str>) -> Result<String, 
             Some(path) => format!("Currently capturing query output to '{}'.\n", path.display()),
             None => "Currently not capturing query output.\n".to_owned(),
         }),
+        Some("") if session.sink.capture_path().is_none() => {
+            Ok("Not capturing query output.\n".to_owned())
+        }
         Some("") => {
-            if session.sink.capture_path().is_none() {
-                return Ok("Not capturing query output.\n".to_owned());
-            }
             session.sink.stop_capture()?;
             Ok("Stopped capturing query output.\n".to_owned())
         }
@@ -159,9 +155,7 @@ fn login(
     let password = match password {
         Some(password) => password,
         None if session.settings.interactive => prompt_password(&user)?,
-        None => {
-            return Err(UsageError::LoginWithoutPassword.into());
-        }
+        None => return Err(UsageError::LoginWithoutPassword.into()),
     };
     session.login(user, password).map(|()| String::new())
 }

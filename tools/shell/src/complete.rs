@@ -21,8 +21,8 @@ use super::script::split;
 pub(super) struct Candidate {
     /// The text to insert.
     pub(super) text: String,
-    /// A short description, such as `keyword` or a column's type.
-    pub(super) description: String,
+    /// Whether the text follows the case of what has been typed.
+    is_keyword: bool,
 }
 
 /// The candidates at a cursor, and the part of the text that they replace.
@@ -256,7 +256,7 @@ pub(super) fn complete(
         candidates.extend(keywords(TRANSACTION_KEYWORDS));
     }
     for candidate in &mut candidates {
-        if is_lowercase && candidate.description == "keyword" {
+        if is_lowercase && candidate.is_keyword {
             candidate.text.make_ascii_lowercase();
         }
     }
@@ -270,7 +270,7 @@ pub(super) fn complete(
 fn complete_backslash(text: &str, schema: &Schema, keyspace: Option<&str>) -> Completion {
     let Some((command, argument)) = text.split_once(char::is_whitespace) else {
         let commands = backslash::COMMANDS.into_iter().filter(|command| command.starts_with(text));
-        return Completion { start: 0, candidates: with_description(commands, "command") };
+        return Completion { start: 0, candidates: verbatim(commands) };
     };
     // A statement that takes the same argument.
     let statement = match command {
@@ -375,143 +375,129 @@ fn tokenize(text: &str) -> Vec<Word> {
 }
 
 fn keywords<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<Candidate> {
-    with_description(words, "keyword")
+    words.into_iter().map(|word| Candidate { text: word.to_owned(), is_keyword: true }).collect()
 }
 
-fn with_description<'a>(
-    words: impl IntoIterator<Item = &'a str>,
-    description: &str,
-) -> Vec<Candidate> {
-    let candidate =
-        |text: &str| Candidate { text: text.to_owned(), description: description.to_owned() };
-    words.into_iter().map(candidate).collect()
+fn verbatim(texts: impl IntoIterator<Item = impl Into<String>>) -> Vec<Candidate> {
+    texts.into_iter().map(|text| Candidate { text: text.into(), is_keyword: false }).collect()
 }
 
-fn names<'a>(names: impl IntoIterator<Item = &'a String>, description: &str) -> Vec<Candidate> {
-    let candidate =
-        |name: &String| Candidate { text: maybe_quote(name), description: description.to_owned() };
-    names.into_iter().map(candidate).collect()
+fn names<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<Candidate> {
+    verbatim(names.into_iter().map(|name| maybe_quote(name)))
 }
 
 impl CompletionContext<'_> {
+    /// Returns the word at `index` before the cursor, or an empty string.
+    fn word(&self, index: usize) -> &str {
+        self.words.get(index).map_or("", |word| &word.upper)
+    }
+
+    /// Returns the word that is `skipped` words before the last one, or an empty string.
+    fn word_from_end(&self, skipped: usize) -> &str {
+        self.words.iter().nth_back(skipped).map_or("", |word| &word.upper)
+    }
+
+    fn current_keyspace(&self) -> Option<&Keyspace> {
+        self.schema.keyspaces.get(self.keyspace?)
+    }
+
     fn candidates(&self) -> Vec<Candidate> {
         if let Some(keyspace) = &self.qualifier {
             return self.members(keyspace);
         }
-        let word = |distance: usize| {
-            let index = self.words.len().checked_sub(distance)?;
-            self.words.get(index).map(|word| word.upper.as_str())
-        };
-        let first = self.words.first().map(|word| word.upper.as_str());
-        match (first, word(1).unwrap_or_default()) {
-            (None, _) if self.in_transaction => keywords(TRANSACTION_KEYWORDS),
-            (Some("LET"), "=") => keywords(["(SELECT"]),
-            (Some("LET"), "(") => keywords(["SELECT"]),
-            (Some("IF"), _) => keywords(["AND", "IS NOT NULL", "IS NULL", "OR", "THEN"]),
-            (Some("END"), "END") => keywords(["IF"]),
-            (Some("COMMIT"), "COMMIT") => keywords(["TRANSACTION"]),
-            (None, _) => {
+        let first = self.word(0);
+        let last = self.word_from_end(0);
+        match (first, last) {
+            ("", _) if self.in_transaction => keywords(TRANSACTION_KEYWORDS),
+            ("LET", "=") => keywords(["(SELECT"]),
+            ("LET", "(") => keywords(["SELECT"]),
+            ("IF", _) => keywords(["AND", "IS NOT NULL", "IS NULL", "OR", "THEN"]),
+            ("END", "END") => keywords(["IF"]),
+            ("COMMIT", "COMMIT") => keywords(["TRANSACTION"]),
+            ("", _) => {
                 let mut first_words: Vec<_> =
                     STATEMENT_KEYWORDS.into_iter().chain(COMMANDS).collect();
                 first_words.sort_indirect();
                 keywords(first_words)
             }
-            (Some("EXPLAIN"), _) => {
-                keywords(["BEGIN", "DELETE", "INSERT INTO", "SELECT", "UPDATE"])
-            }
-            (Some("USE"), "USE") => self.keyspaces(),
-            (Some("CONSISTENCY"), "CONSISTENCY") => keywords(CONSISTENCY_LEVELS),
-            (Some("SERIAL"), "SERIAL") => keywords(["CONSISTENCY"]),
-            (Some("SERIAL"), "CONSISTENCY") => keywords(["LOCAL_SERIAL", "SERIAL"]),
-            (Some("TRACING" | "TIMING" | "PAGING"), _) => keywords(["OFF", "ON"]),
-            (Some("EXPAND"), _) => keywords(["AUTO", "OFF", "ON"]),
-            (Some("OUTPUT"), _) => keywords(["CSV", "JSON", "TABLE"]),
-            (Some("SHOW"), "SHOW") => keywords(["HOST", "SESSION", "VERSION"]),
-            (Some("CAPTURE"), _) => keywords(["OFF"]),
-            (Some("HELP"), _) => with_description(help::topics(), "topic"),
-            (Some("LOGIN"), "LOGIN") => self.roles(),
-            (Some("SOURCE" | "LOGIN" | "HISTORY" | "CLEAR" | "EXIT" | "QUIT"), _) => Vec::new(),
-            (Some(_), "VIEW" | "EXISTS") if self.names_view() => self.views(),
-            (Some("CREATE"), "FROM" | "LIKE") if !self.has_word("WHERE") => self.tables(),
-            (Some("CREATE"), last) if self.has_word("FROM") && !self.has_word("WITH") => {
+            ("EXPLAIN", _) => keywords(["BEGIN", "DELETE", "INSERT INTO", "SELECT", "UPDATE"]),
+            ("USE", "USE") => self.keyspaces(),
+            ("CONSISTENCY", "CONSISTENCY") => keywords(CONSISTENCY_LEVELS),
+            ("SERIAL", "SERIAL") => keywords(["CONSISTENCY"]),
+            ("SERIAL", "CONSISTENCY") => keywords(["LOCAL_SERIAL", "SERIAL"]),
+            ("TRACING" | "TIMING" | "PAGING", _) => keywords(["OFF", "ON"]),
+            ("EXPAND", _) => keywords(["AUTO", "OFF", "ON"]),
+            ("OUTPUT", _) => keywords(["CSV", "JSON", "TABLE"]),
+            ("SHOW", "SHOW") => keywords(["HOST", "SESSION", "VERSION"]),
+            ("CAPTURE", _) => keywords(["OFF"]),
+            ("HELP", _) => verbatim(help::topics()),
+            ("LOGIN", "LOGIN") => self.roles(),
+            ("SOURCE" | "LOGIN" | "HISTORY" | "CLEAR" | "EXIT" | "QUIT", _) => Vec::new(),
+            (_, "VIEW" | "EXISTS") if self.names_view() => self.views(),
+            ("CREATE", "FROM" | "LIKE") if !self.has_word("WHERE") => self.tables(),
+            ("CREATE", _) if self.has_word("FROM") && !self.has_word("WITH") => {
                 self.view_definition_candidates(last)
             }
-            (Some("DESCRIBE" | "DESC"), last) => self.describe_candidates(last),
-            (Some("COPY"), last) => self.copy_candidates(last),
-            (Some(first), last) if self.names_service_level(first) => {
-                self.service_level_candidates(first, last)
-            }
-            (Some(first @ ("GRANT" | "REVOKE" | "LIST")), last) => {
-                self.permission_candidates(first, last)
-            }
-            (Some(first @ ("CREATE" | "ALTER" | "DROP")), last) if self.names_role() => {
+            ("DESCRIBE" | "DESC", _) => self.describe_candidates(last),
+            ("COPY", _) => self.copy_candidates(last),
+            _ if self.names_service_level(first) => self.service_level_candidates(first, last),
+            ("GRANT" | "REVOKE" | "LIST", _) => self.permission_candidates(first, last),
+            ("CREATE" | "ALTER" | "DROP", _) if self.names_role() => {
                 self.role_candidates(first, last)
             }
-            (Some("DROP"), "INDEX" | "EXISTS") if self.names_index() => self.indexes(),
-            (Some("CREATE"), last) if self.has_word("INDEX") => self.create_index_candidates(last),
-            (Some("CREATE" | "ALTER" | "DROP"), last) => self.ddl_candidates(last, word(2)),
-            (_, last) => self.statement_candidates(last, word(2)),
+            ("DROP", "INDEX" | "EXISTS") if self.names_index() => self.indexes(),
+            ("CREATE", _) if self.has_word("INDEX") => self.create_index_candidates(last),
+            ("CREATE" | "ALTER" | "DROP", _) => self.ddl_candidates(last),
+            _ => self.statement_candidates(first, last),
         }
     }
 
     fn members(&self, keyspace: &str) -> Vec<Candidate> {
         let Some(keyspace) = self.schema.keyspaces.get(keyspace) else { return Vec::new() };
         if self.names_index() {
-            return names(&keyspace.indexes, "index");
+            return names(&keyspace.indexes);
         }
         if self.names_view() {
-            return names(&keyspace.views, "view");
+            return names(&keyspace.views);
         }
-        let mut members = names(keyspace.tables.keys(), "table");
-        members.extend(names(keyspace.types.keys(), "type"));
-        members
+        [names(keyspace.tables.keys()), names(&keyspace.types)].concat()
     }
 
     fn keyspaces(&self) -> Vec<Candidate> {
-        names(self.schema.keyspaces.keys(), "keyspace")
+        names(self.schema.keyspaces.keys())
     }
 
     /// Returns the tables of the current keyspace, followed by all keyspace names.
     fn tables(&self) -> Vec<Candidate> {
-        self.qualifiable(|keyspace| names(keyspace.tables.keys(), "table"))
+        self.qualifiable(|keyspace| names(keyspace.tables.keys()))
     }
 
     fn views(&self) -> Vec<Candidate> {
-        self.qualifiable(|keyspace| names(&keyspace.views, "view"))
+        self.qualifiable(|keyspace| names(&keyspace.views))
     }
 
     /// Returns whether the statement alters, drops or describes a materialized view.
     fn names_view(&self) -> bool {
-        !self.has_word("CREATE")
-            && self.words.get(1).is_some_and(|word| word.upper == "MATERIALIZED")
+        !self.has_word("CREATE") && self.word(1) == "MATERIALIZED"
     }
 
     fn indexes(&self) -> Vec<Candidate> {
-        self.qualifiable(|keyspace| names(&keyspace.indexes, "index"))
+        self.qualifiable(|keyspace| names(&keyspace.indexes))
     }
 
     /// Returns whether the statement is `DROP INDEX` or `DESCRIBE INDEX`.
     fn names_index(&self) -> bool {
-        !self.has_word("CREATE") && self.words.get(1).is_some_and(|word| word.upper == "INDEX")
+        !self.has_word("CREATE") && self.word(1) == "INDEX"
     }
 
-    fn qualifiable(&self, members: impl Fn(&Keyspace) -> Vec<Candidate>) -> Vec<Candidate> {
-        let current = self.keyspace.and_then(|name| self.schema.keyspaces.get(name));
-        let mut candidates = current.map_or_else(Vec::new, members);
-        let keyspace_names = self.schema.keyspaces.keys();
-        candidates.extend(keyspace_names.map(|name| Candidate {
-            text: format!("{}.", maybe_quote(name)),
-            description: "keyspace".to_owned(),
-        }));
-        candidates
+    fn qualifiable(&self, members: fn(&Keyspace) -> Vec<Candidate>) -> Vec<Candidate> {
+        let qualifiers = self.schema.keyspaces.keys().map(|name| format!("{}.", maybe_quote(name)));
+        [self.current_keyspace().map_or_default(members), verbatim(qualifiers)].concat()
     }
 
     fn types(&self) -> Vec<Candidate> {
-        let current = self.keyspace.and_then(|name| self.schema.keyspaces.get(name));
-        let mut types =
-            current.map_or_else(Vec::new, |current| names(current.types.keys(), "type"));
-        types.extend(with_description(TYPES, "type"));
-        types
+        let user_types = self.current_keyspace().map_or_default(|current| names(&current.types));
+        [user_types, verbatim(TYPES)].concat()
     }
 
     /// Returns the columns of the table that the statement refers to.
@@ -530,11 +516,7 @@ impl CompletionContext<'_> {
     }
 
     fn column_names(&self) -> Vec<Candidate> {
-        let candidate = |column: &Column| Candidate {
-            text: maybe_quote(&column.name),
-            description: column.ty.clone(),
-        };
-        self.columns().iter().map(candidate).collect()
+        names(self.columns().iter().map(|column| &column.name))
     }
 
     /// Returns the columns not yet in the parenthesized list.
@@ -552,11 +534,7 @@ impl CompletionContext<'_> {
 
     fn describe_candidates(&self, last: &str) -> Vec<Candidate> {
         match last {
-            "DESCRIBE" | "DESC" => {
-                let mut candidates = keywords(DESCRIBE_TARGETS);
-                candidates.extend(self.tables());
-                candidates
-            }
+            "DESCRIBE" | "DESC" => [keywords(DESCRIBE_TARGETS), self.tables()].concat(),
             "KEYSPACE" | "ONLY" => self.keyspaces(),
             "TABLE" => self.tables(),
             "INDEX" => self.indexes(),
@@ -566,17 +544,15 @@ impl CompletionContext<'_> {
     }
 
     fn copy_candidates(&self, last: &str) -> Vec<Candidate> {
-        let is_query = self.words.get(1).is_some_and(|word| word.upper == "(");
+        let is_query = self.word(1) == "(";
         match last {
             "COPY" => [self.tables(), keywords(["(SELECT"])].concat(),
             "(" if is_query => keywords(["SELECT"]),
             ")" if is_query => keywords(["TO"]),
             "(" | "," => self.unlisted_columns(),
-            "WITH" | "AND" => with_description(OPTION_NAMES, "option"),
+            "WITH" | "AND" => verbatim(OPTION_NAMES),
             "TO" | "FROM" => Vec::new(),
-            "=" if self.words.iter().nth_back(1).is_some_and(|word| word.upper == "FORMAT") => {
-                with_description(FORMAT_NAMES, "format")
-            }
+            "=" if self.word_from_end(1) == "FORMAT" => verbatim(FORMAT_NAMES),
             _ if self.has_word("WITH") => keywords(["AND"]),
             _ if self.has_word("TO") || self.has_word("FROM") => keywords(["WITH"]),
             ")" => keywords(["FROM", "TO"]),
@@ -585,12 +561,12 @@ impl CompletionContext<'_> {
     }
 
     fn roles(&self) -> Vec<Candidate> {
-        names(&self.schema.roles, "role")
+        names(&self.schema.roles)
     }
 
     /// Returns whether the statement creates, alters or drops a role or user.
     fn names_role(&self) -> bool {
-        self.words.get(1).is_some_and(|word| matches!(word.upper.as_str(), "ROLE" | "USER"))
+        matches!(self.word(1), "ROLE" | "USER")
     }
 
     fn role_candidates(&self, first: &str, last: &str) -> Vec<Candidate> {
@@ -660,15 +636,11 @@ impl CompletionContext<'_> {
             "INDEX" => keywords(["IF NOT EXISTS", "ON"]),
             "ON" => self.tables(),
             "(" => {
-                let mut candidates = self.column_names();
-                candidates.extend(keywords(["ENTRIES(", "FULL(", "KEYS(", "VALUES("]));
-                candidates
+                [self.column_names(), keywords(["ENTRIES(", "FULL(", "KEYS(", "VALUES("])].concat()
             }
-            "USING" => {
-                with_description(["'sai'", "'fulltext_index'", "'legacy_local_table'"], "value")
-            }
+            "USING" => verbatim(["'sai'", "'fulltext_index'", "'legacy_local_table'"]),
             "WITH" => keywords(["OPTIONS = {"]),
-            "{" | "," => with_description(SAI_OPTIONS, "option"),
+            "{" | "," => verbatim(SAI_OPTIONS),
             _ if self.has_word("OPTIONS") => Vec::new(),
             _ if self.has_word("USING") => keywords(["WITH OPTIONS = {"]),
             ")" => keywords(["USING"]),
@@ -689,66 +661,49 @@ impl CompletionContext<'_> {
         }
     }
 
-    fn ddl_candidates(&self, last: &str, previous: Option<&str>) -> Vec<Candidate> {
-        let second = self.words.get(1).map(|word| word.upper.as_str());
+    fn ddl_candidates(&self, last: &str) -> Vec<Candidate> {
+        let second = self.word(1);
+        let previous = self.word_from_end(1);
         match (last, second) {
             ("CREATE" | "ALTER" | "DROP", _) if self.words.len() == 1 => {
                 let custom =
-                    if last == "CREATE" { ["CUSTOM INDEX", "OR REPLACE"] } else { ["", ""] };
-                keywords(
-                    SCHEMA_OBJECTS
-                        .into_iter()
-                        .chain(custom)
-                        .chain(["SERVICE LEVEL"])
-                        .filter(|word| !word.is_empty()),
-                )
+                    ["CUSTOM INDEX", "OR REPLACE"].into_iter().filter(|_| last == "CREATE");
+                keywords(SCHEMA_OBJECTS.into_iter().chain(custom).chain(["SERVICE LEVEL"]))
             }
             ("CUSTOM", _) => keywords(["INDEX"]),
             ("MATERIALIZED", _) => keywords(["VIEW"]),
             ("KEYSPACE", _) if !self.has_word("CREATE") => self.keyspaces(),
             ("TABLE" | "ON", _) if !self.has_word("CREATE") || last == "ON" => self.tables(),
             ("TYPE", _) if !self.has_word("CREATE") => self.types(),
-            ("KEYSPACE" | "TABLE" | "TYPE", _) if self.has_word("CREATE") => {
-                keywords(["IF NOT EXISTS"])
+            ("KEYSPACE" | "TABLE" | "TYPE", _) => keywords(["IF NOT EXISTS"]),
+            ("MASKED", _) if previous != "DROP" => keywords(["WITH"]),
+            ("WITH", _) if previous == "MASKED" => {
+                [keywords(["DEFAULT"]), verbatim(MASKS)].concat()
             }
-            ("MASKED", _) if previous != Some("DROP") => keywords(["WITH"]),
-            ("WITH", _) if previous == Some("MASKED") => {
-                [keywords(["DEFAULT"]), with_description(MASKS, "function")].concat()
-            }
-            ("ALTER", Some("TABLE")) => self.column_names(),
-            (_, Some("TABLE")) if previous == Some("ALTER") && self.words.len() > 3 => {
+            ("ALTER", "TABLE") => self.column_names(),
+            (_, "TABLE") if previous == "ALTER" && self.words.len() > 3 => {
                 keywords(["CHECK", "DROP CHECK", "DROP MASKED", "MASKED WITH"])
             }
-            ("WITH" | "AND", Some("KEYSPACE")) => {
-                with_description(["durable_writes", "replication"], "option")
-            }
+            ("WITH" | "AND", "KEYSPACE") => verbatim(["durable_writes", "replication"]),
             ("WITH" | "AND", _) => {
-                let mut options = with_description(TableOptions::NAMES, "option");
-                options.extend(keywords(["CLUSTERING ORDER BY", "COMPACT STORAGE"]));
-                options
+                let clauses = keywords(["CLUSTERING ORDER BY", "COMPACT STORAGE"]);
+                [verbatim(TableOptions::NAMES), clauses].concat()
             }
-            ("DROP", Some("TABLE")) => {
-                [self.column_names(), keywords(["COMPACT STORAGE"])].concat()
-            }
-            ("RENAME", Some("TABLE")) => self.column_names(),
+            ("DROP", "TABLE") => [self.column_names(), keywords(["COMPACT STORAGE"])].concat(),
+            ("RENAME", "TABLE") => self.column_names(),
             ("REPLICATION" | "COMPACTION" | "COMPRESSION" | "CACHING", _) => keywords(["= {"]),
-            ("TRANSACTIONAL_MODE", _) => {
-                with_description(["= 'full'", "= 'mixed_reads'", "= 'off'"], "value")
+            ("TRANSACTIONAL_MODE", _) => verbatim(["= 'full'", "= 'mixed_reads'", "= 'off'"]),
+            ("=", _) if previous == "TRANSACTIONAL_MODE" => {
+                verbatim(["'full'", "'mixed_reads'", "'off'"])
             }
-            ("=", _) if previous == Some("TRANSACTIONAL_MODE") => {
-                with_description(["'full'", "'mixed_reads'", "'off'"], "value")
-            }
-            ("TOMBSTONE_GC", _) => with_description(
-                [
-                    "= {'mode': 'repair'}",
-                    "= {'mode': 'timeout'}",
-                    "= {'mode': 'immediate'}",
-                    "= {'mode': 'disabled'}",
-                ],
-                "value",
-            ),
-            ("(", Some("TABLE")) if previous == Some("KEY") => Vec::new(),
-            (",", Some("TABLE")) => keywords(["PRIMARY KEY"]),
+            ("TOMBSTONE_GC", _) => verbatim([
+                "= {'mode': 'repair'}",
+                "= {'mode': 'timeout'}",
+                "= {'mode': 'immediate'}",
+                "= {'mode': 'disabled'}",
+            ]),
+            ("(", "TABLE") if previous == "KEY" => Vec::new(),
+            (",", "TABLE") => keywords(["PRIMARY KEY"]),
             ("<", _) => self.types(),
             _ if self.in_parentheses() && self.words.last().is_some_and(|word| word.is_name) => {
                 self.types()
@@ -763,21 +718,19 @@ impl CompletionContext<'_> {
         count("(") > count(")")
     }
 
-    fn ddl_clause_keywords(&self, second: Option<&str>) -> Vec<Candidate> {
-        let is_alter = self.words.first().is_some_and(|word| word.upper == "ALTER");
+    fn ddl_clause_keywords(&self, second: &str) -> Vec<Candidate> {
+        let is_alter = self.word(0) == "ALTER";
         match second {
-            Some("TABLE") if is_alter => {
-                keywords(["ADD", "ALTER", "DROP", "RENAME", "WITH", "AND"])
-            }
-            Some("TYPE") if is_alter => keywords(["ADD", "RENAME", "TO", "AND"]),
-            Some("MATERIALIZED") if is_alter => keywords(["WITH", "AND"]),
-            Some("MATERIALIZED") => keywords(["AS SELECT", "FROM", "AND"]),
+            "TABLE" if is_alter => keywords(["ADD", "ALTER", "DROP", "RENAME", "WITH", "AND"]),
+            "TYPE" if is_alter => keywords(["ADD", "RENAME", "TO", "AND"]),
+            "MATERIALIZED" if is_alter => keywords(["WITH", "AND"]),
+            "MATERIALIZED" => keywords(["AS SELECT", "FROM", "AND"]),
             _ => keywords(["WITH", "AND", "IF EXISTS", "PRIMARY KEY", "STATIC"]),
         }
     }
 
-    fn statement_candidates(&self, last: &str, previous: Option<&str>) -> Vec<Candidate> {
-        let first = self.words.first().map_or("", |word| word.upper.as_str());
+    fn statement_candidates(&self, first: &str, last: &str) -> Vec<Candidate> {
+        let previous = self.word_from_end(1);
         match (first, last) {
             (_, "FROM" | "INTO" | "UPDATE" | "TRUNCATE" | "TABLE") => self.tables(),
             ("COMMENT" | "SECURITY", "ON") => {
@@ -785,12 +738,10 @@ impl CompletionContext<'_> {
             }
             ("COMMENT" | "SECURITY", "KEYSPACE") => self.keyspaces(),
             ("SELECT", "IS") => keywords(["NOT NULL", "NULL"]),
-            ("SELECT", "NOT") if previous == Some("IS") => keywords(["NULL"]),
+            ("SELECT", "NOT") if previous == "IS" => keywords(["NULL"]),
             ("SELECT", "OR") => self.column_names(),
             ("SELECT", "HAVING") if !self.is_column(last) => {
-                let mut candidates = self.column_names();
-                candidates.extend(with_description(FUNCTIONS, "function"));
-                candidates
+                [self.column_names(), verbatim(FUNCTIONS)].concat()
             }
             ("SELECT", "NOT") => keywords(["CONTAINS", "CONTAINS KEY", "IN ("]),
             (_, "ORDER" | "GROUP") => keywords(["BY"]),
@@ -800,37 +751,27 @@ impl CompletionContext<'_> {
             ("BEGIN", "BATCH" | ";") => {
                 keywords(["APPLY BATCH", "DELETE", "INSERT INTO", "UPDATE"])
             }
-            (_, "WHERE" | "AND" | "SET" | "BY" | "IF") => {
-                let mut candidates = self.column_names();
-                match last {
-                    "WHERE" | "AND" => candidates.extend(with_description(["token("], "function")),
-                    "IF" => candidates.extend(keywords(["EXISTS", "NOT EXISTS"])),
-                    _ => {}
-                }
-                candidates
-            }
+            (_, "WHERE" | "AND") => [self.column_names(), verbatim(["token("])].concat(),
+            (_, "IF") => [self.column_names(), keywords(["EXISTS", "NOT EXISTS"])].concat(),
+            (_, "SET" | "BY") => self.column_names(),
             ("INSERT", "(" | ",") if !self.has_word("VALUES") => self.unlisted_columns(),
             ("INSERT", ")") if !self.has_word("VALUES") => keywords(["VALUES ("]),
             ("INSERT", ")") => keywords(["IF NOT EXISTS", "USING TIMESTAMP", "USING TTL"]),
             ("SELECT", _) if !self.has_word("FROM") => {
-                let mut candidates = self.column_names();
-                if last == "SELECT" {
-                    candidates.extend(keywords(["*", "DISTINCT", "JSON"]));
-                } else {
-                    candidates.extend(keywords(["AS", "FROM"]));
-                }
-                candidates.extend(with_description(FUNCTIONS.into_iter().chain(MASKS), "function"));
-                candidates
+                let words: &[&str] =
+                    if last == "SELECT" { &["*", "DISTINCT", "JSON"] } else { &["AS", "FROM"] };
+                let functions = verbatim(FUNCTIONS.into_iter().chain(MASKS));
+                [self.column_names(), keywords(words.iter().copied()), functions].concat()
             }
             ("SELECT", "FILTERING") => {
                 keywords(["BYPASS CACHE", "USING SAMPLE", "USING TIME LIMIT", "USING TIMEOUT"])
             }
             ("SELECT", "USING") => keywords(["SAMPLE", "TIME LIMIT", "TIMEOUT"]),
             (_, "USING") => keywords(["TIMEOUT", "TIMESTAMP", "TTL"]),
-            _ if self.is_column(last) && previous == Some("BY") && self.has_word("ORDER") => {
+            _ if self.is_column(last) && previous == "BY" && self.has_word("ORDER") => {
                 keywords(["ANN OF", "ASC", "DESC", "LIMIT"])
             }
-            _ if self.is_column(last) && previous != Some("BY") && self.has_word("WHERE") => {
+            _ if self.is_column(last) && previous != "BY" && self.has_word("WHERE") => {
                 let mut candidates = keywords(OPERATORS);
                 if first == "SELECT" {
                     candidates.extend(keywords(["IS NOT NULL", "IS NULL"]));
@@ -891,7 +832,7 @@ mod tests {
         ];
         let mut keyspace = Keyspace::default();
         keyspace.tables.insert("users".to_owned(), columns);
-        keyspace.types.insert("address".to_owned(), vec!["street".to_owned()]);
+        keyspace.types.insert("address".to_owned());
         keyspace.indexes.push("by_name".to_owned());
         keyspace.views.insert("by_email".to_owned());
         let mut schema = Schema { roles: vec!["ann".to_owned()], ..Schema::default() };

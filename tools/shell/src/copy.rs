@@ -27,6 +27,7 @@ mod record;
 
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{Prepare, Prepared, Request, Response, ResultBody};
+use helenus_advice::Catalog;
 use helenus_client::terminal::errln;
 use helenus_schema::ColumnKind;
 
@@ -37,7 +38,7 @@ use error::{CopyUsageError, Suggestion};
 use options::{CopyCommand, CopySubject};
 
 /// The table and columns that a COPY operates on.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 struct CopyTable {
     keyspace: String,
     name: String,
@@ -64,7 +65,7 @@ pub(super) fn run(session: &mut Session, text: &str) -> Result<(), ShellError> {
         }
     };
     if command.is_export {
-        export::run(session, &command, &table)
+        export::run(session, &command, table)
     } else {
         import::run(session, &command, table)
     }
@@ -79,18 +80,12 @@ impl CopyTable {
     ) -> Result<Self, ShellError> {
         session.invalidate_schema();
         let schema = session.schema()?;
-        let columns = schema.columns(Some(&keyspace), &name).ok_or_else(|| {
-            let tables = schema.keyspaces.get(&keyspace).map(|metadata| metadata.tables.keys());
-            let suggestion =
-                Suggestion::new(&name, tables.into_iter().flatten().map(String::as_str));
-            CopyUsageError::UnknownTable {
-                keyspace: keyspace.clone(),
-                table: name.clone(),
-                suggestion,
-            }
-        })?;
-        let columns = columns.to_vec();
         let metadata = schema.keyspaces.get(&keyspace);
+        let Some(columns) = metadata.and_then(|metadata| metadata.tables.get(&name)).cloned()
+        else {
+            let suggestion = Suggestion::new(&name, schema.table_names(&keyspace));
+            return Err(CopyUsageError::UnknownTable { keyspace, table: name, suggestion }.into());
+        };
         let is_dense = metadata.is_some_and(|metadata| metadata.dense_tables.contains(&name));
         let mut table = CopyTable { keyspace, name, columns, is_dense, selected: Vec::new() };
         table.selected = if command.columns.is_empty() {
@@ -111,7 +106,7 @@ impl CopyTable {
     /// Rejects selected columns that are not in the table.
     fn validate_columns(&self) -> Result<(), CopyUsageError> {
         for name in &self.selected {
-            if !self.columns.iter().any(|column| column.name == *name) {
+            if self.column(name).is_none() {
                 let column_names = self.columns.iter().map(|column| column.name.as_str());
                 return Err(CopyUsageError::UnknownColumn {
                     table: self.qualified_name(),

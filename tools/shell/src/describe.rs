@@ -2,12 +2,12 @@
 
 use cql_lite::ast::Statement;
 use cql_lite::types::serialization::{list_elements, map_entries};
+use cql_lite::types::text::cast_text;
 use cql_lite::wire::Rows;
 use helenus_platform::collections::SortedMap;
 
 use super::default_options::omit_default_options;
 use super::error::ShellError;
-use super::execute::plain_text;
 use super::print::table::{Page, columnize};
 use super::session::Session;
 
@@ -67,8 +67,9 @@ impl Page {
         self.names = columns.iter().map(|column| column.name.clone()).collect();
         for row in page.iter() {
             let column_values = columns.iter().zip(row).map(|(column, bytes)| {
+                let text = || cast_text(&column.ty, bytes?).ok();
                 let ranges = bytes.filter(|_| column.name == "range_ownership");
-                ranges.and_then(range_lines).unwrap_or_else(|| plain_text(&column.ty, bytes))
+                ranges.and_then(range_lines).or_else(text).unwrap_or_default()
             });
             self.rows.push(column_values.collect());
         }
@@ -84,14 +85,10 @@ impl Page {
     }
 
     fn format_cluster(&self) -> String {
-        let mut out = String::new();
         let first_value = |column| self.column_values(column).next().unwrap_or_default();
-        out.push_str(&format!("\nCluster: {}\n", first_value("cluster")));
-        out.push_str(&format!(
-            "Partitioner: {}\nSnitch: {}\n",
-            first_value("partitioner"),
-            first_value("snitch")
-        ));
+        let [cluster, partitioner, snitch] = ["cluster", "partitioner", "snitch"].map(first_value);
+        let mut out =
+            format!("\nCluster: {cluster}\nPartitioner: {partitioner}\nSnitch: {snitch}\n");
         if self.has_column("range_ownership") {
             out.push_str("\nRange ownership:\n");
             out.push_str(&first_value("range_ownership"));
@@ -112,10 +109,8 @@ impl Page {
         for (keyspace_name, names) in lists {
             out.push('\n');
             if keyspace.is_none() {
-                out.push_str(&format!(
-                    "Keyspace {keyspace_name}\n---------{}\n",
-                    "-".repeat(keyspace_name.len())
-                ));
+                let underline = "-".repeat(keyspace_name.len());
+                out.push_str(&format!("Keyspace {keyspace_name}\n---------{underline}\n"));
             }
             out.push_str(&columnize(&names, terminal_width));
         }

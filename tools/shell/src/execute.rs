@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cql_lite::types::text::{cast_text, json};
+use cql_lite::types::text::json;
 use cql_lite::types::{CqlType, ValueError};
 use cql_lite::wire::{ColumnSpec, Query, Request, Response, ResultBody, Rows};
 use helenus_client::terminal::{errln, printable};
@@ -72,8 +72,11 @@ pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), ShellErro
             break;
         }
     }
-    if let Some(printer) = printer {
-        printer.print_footer(session, rows_printed)?;
+    if let Some(printer) = printer
+        && session.settings.format == OutputFormat::Table
+    {
+        let gap = if printer.is_expanded && rows_printed > 0 { "" } else { "\n" };
+        session.sink.write_result(&format!("{gap}({rows_printed} rows)\n"))?;
     }
     print_warnings(session, &warnings)?;
     for id in traces {
@@ -159,7 +162,7 @@ impl ResultPrinter {
                 let mut text = String::new();
                 if is_first_page {
                     let names = self.columns.iter().map(|column| column.name.as_str());
-                    csv::write_header(&mut text, names);
+                    csv::Dialect::default().write_record(&mut text, names);
                 }
                 let style = ValueStyle::file();
                 for row in rows.iter() {
@@ -186,13 +189,8 @@ impl ResultPrinter {
             self.style.print(&mut cell, &column.ty, bytes);
             cell
         };
-        let page = Page {
-            names: self.names.clone(),
-            rows: rows
-                .iter()
-                .map(|row| self.columns.iter().zip(row).map(print).collect())
-                .collect(),
-        };
+        let cells = rows.iter().map(|row| self.columns.iter().zip(row).map(print).collect());
+        let page = Page { names: self.names.clone(), rows: cells.collect() };
         let mut text = if is_first_page { "\n".to_owned() } else { String::new() };
         let wants_table = !self.is_expanded || rows.is_empty();
         match session.row_width() {
@@ -207,16 +205,6 @@ impl ResultPrinter {
             None => text.push_str(&page.expanded(row_offset)),
         }
         session.sink.write_colored(&text)
-    }
-
-    fn print_footer(&self, session: &mut Session, rows_printed: usize) -> Result<(), ShellError> {
-        match session.settings.format {
-            OutputFormat::Table => {
-                let gap = if self.is_expanded && rows_printed > 0 { "" } else { "\n" };
-                session.sink.write_result(&format!("{gap}({rows_printed} rows)\n"))
-            }
-            OutputFormat::Json | OutputFormat::Csv => Ok(()),
-        }
     }
 }
 
@@ -253,9 +241,4 @@ pub(super) fn json_line(
     }
     out.push_str("}\n");
     Ok(())
-}
-
-/// Formats a value as unquoted text.
-pub(super) fn plain_text(ty: &CqlType, bytes: Option<&[u8]>) -> String {
-    bytes.and_then(|bytes| cast_text(ty, bytes).ok()).unwrap_or_default()
 }

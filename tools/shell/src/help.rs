@@ -1,5 +1,7 @@
 //! The HELP command, backed by `help.txt`.
 
+use helenus_config::suggest::closest_match;
+
 /// Help topics, each introduced by a `== TOPIC` line.
 const TEXT: &str = include_str!("help.txt");
 
@@ -35,12 +37,9 @@ pub(super) fn text(requested: &[String]) -> String {
         match topic(name) {
             Some(text) => out.push_str(&format!("\n{text}\n\n")),
             None => {
-                let suggestion = helenus_config::suggest::closest_match(name, topics());
-                let suggestion = suggestion
-                    .map_or(String::new(), |suggestion| format!(" Did you mean {suggestion}?"));
-                out.push_str(&format!(
-                    "No help on '{name}'.{suggestion} Use HELP to list the topics.\n"
-                ));
+                let suggestion = closest_match(name, topics());
+                let hint = suggestion.map_or_default(|topic| format!(" Did you mean {topic}?"));
+                out += &format!("No help on '{name}'.{hint} Use HELP to list the topics.\n");
             }
         }
     }

@@ -47,7 +47,7 @@ use batch::Outcome;
 pub use embedded::{EmbeddedNode, OpenEmbedded};
 pub use error::ShellError;
 use error::UsageError;
-use session::{OutputFormat, Session, Settings};
+use session::{OutputFormat, PAGE_SIZE_PIPE, PAGE_SIZE_TERMINAL, Session, Settings};
 
 /// Worker threads for connections and, with `--embedded`, for the node.
 const THREADS: usize = 2;
@@ -159,15 +159,15 @@ impl ShellOptions {
         let color_disabled =
             self.no_color || std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
         let is_dumb_terminal = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-        let colors =
-            self.color || (std::io::stdout().is_terminal() && !color_disabled && !is_dumb_terminal);
+        let is_terminal = std::io::stdout().is_terminal();
+        let colors = self.color || (is_terminal && !color_disabled && !is_dumb_terminal);
         // In `helenus shell | tee log`, a typo must not end the session.
         let is_typed_script = self.reads_terminal() && !self.is_interactive();
         Settings {
             consistency: self.consistency_level,
             serial_consistency: self.serial_consistency_level,
             tracing: false,
-            page_size: 0,
+            page_size: if is_terminal { PAGE_SIZE_TERMINAL } else { PAGE_SIZE_PIPE },
             paging: true,
             expand: command::Expand::Auto,
             timing: false,
@@ -234,9 +234,7 @@ pub fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), ShellError>
 }
 
 fn start(options: &ShellOptions, open_embedded: OpenEmbedded) -> Result<Outcome, ShellError> {
-    let runtime = TokioRuntime::new(THREADS);
-    let runtime = runtime.map_err(ShellError::Threads)?;
-    let runtime = Arc::new(runtime);
+    let runtime = Arc::new(TokioRuntime::new(THREADS).map_err(ShellError::Threads)?);
     let connect_options = options.connect_options()?;
     let embedded = match &options.embedded {
         Some(dir) => Some(EmbeddedNode::open(open_embedded, &runtime, dir)?),
@@ -268,19 +266,18 @@ fn run_session(session: &mut Session, options: &ShellOptions) -> Result<Outcome,
         execute::execute(session, &format!("USE {}", maybe_quote(keyspace)))?;
     }
     if !options.execute.is_empty() || options.file.is_some() {
-        let mut code = 0;
+        let mut outcome = Outcome::SUCCESS;
         for text in &options.execute {
-            let outcome = batch::run_text(session, text);
-            code = if code == 0 { outcome.code } else { code };
-            if outcome.ends_script(session) {
-                return Ok(Outcome { code, should_exit: true });
+            let next = batch::run_text(session, text);
+            outcome = outcome.and(next);
+            if next.ends_script(session) {
+                return Ok(outcome);
             }
         }
         if let Some(file) = &options.file {
-            let outcome = batch::run_file(session, file);
-            code = if code == 0 { outcome.code } else { code };
+            outcome = outcome.and(batch::run_file(session, file));
         }
-        return Ok(Outcome { code, should_exit: true });
+        return Ok(outcome);
     }
     if session.settings.interactive {
         interactive::run(session)?;

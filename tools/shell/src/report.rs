@@ -32,11 +32,8 @@ pub(super) fn report(
     // A statement with a password is not echoed.
     match span.filter(|_| cql_lite::redact_passwords(statement) == statement) {
         Some(span) => push_caret_line(&mut out, statement, span, suggestion.as_deref(), colors),
-        None => {
-            if let Some(suggestion) = suggestion {
-                out.push_str(&format!("  did you mean {suggestion}?\n"));
-            }
-        }
+        None if let Some(name) = suggestion => out.push_str(&format!("  did you mean {name}?\n")),
+        None => {}
     }
     if let Some(advice) = advice {
         for line in advice.lines() {

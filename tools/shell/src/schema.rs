@@ -32,8 +32,8 @@ pub(super) struct Keyspace {
     /// The names of the compact tables with clustering columns, whose rows may have only a prefix
     /// of the clustering values.
     pub(super) dense_tables: SortedSet<String>,
-    /// User-defined types, with the names of their fields.
-    pub(super) types: SortedMap<String, Vec<String>>,
+    /// The names of the user-defined types.
+    pub(super) types: SortedSet<String>,
     /// The names of the secondary indexes.
     pub(super) indexes: Vec<String>,
 }
@@ -69,42 +69,27 @@ impl Schema {
     /// Loads the schema from the node's system tables.
     pub(super) fn load(session: &mut Session) -> Result<Self, ShellError> {
         let mut schema = Schema::default();
-        for name in
-            query_text_rows(session, "SELECT keyspace_name FROM system_schema.keyspaces", 1)?
+        for [name] in query_text_rows(session, "SELECT keyspace_name FROM system_schema.keyspaces")?
         {
-            let Some(name) = name.into_iter().next() else { continue };
             schema.keyspaces.insert(name, Keyspace::default());
         }
         let select = "SELECT keyspace_name, table_name, column_name, kind, position, type FROM";
         for table in ["system_schema.columns", "system_virtual_schema.columns"] {
-            for row in query_text_rows(session, &format!("{select} {table}"), 6)? {
+            for row in query_text_rows(session, &format!("{select} {table}"))? {
                 schema.add_column(row);
             }
         }
-        let select = "SELECT keyspace_name, type_name, field_names FROM system_schema.types";
-        for row in session.query_all(select)? {
-            if let [
-                Some(Value::Text(keyspace)),
-                Some(Value::Text(name)),
-                Some(Value::List(fields)),
-            ] = row.as_slice()
-            {
-                let fields = fields.iter().filter_map(value_as_text).collect();
-                let keyspace = schema.keyspaces.entry(keyspace.clone()).or_default();
-                keyspace.types.insert(name.clone(), fields);
-            }
+        let select = "SELECT keyspace_name, type_name FROM system_schema.types";
+        for [keyspace, name] in query_text_rows(session, select)? {
+            schema.keyspaces.entry(keyspace).or_default().types.insert(name);
         }
         let select = "SELECT keyspace_name, index_name FROM system_schema.indexes";
-        for row in query_text_rows(session, select, 2)? {
-            if let Ok([keyspace, name]) = <[String; 2]>::try_from(row) {
-                schema.keyspaces.entry(keyspace).or_default().indexes.push(name);
-            }
+        for [keyspace, name] in query_text_rows(session, select)? {
+            schema.keyspaces.entry(keyspace).or_default().indexes.push(name);
         }
         let select = "SELECT keyspace_name, view_name FROM system_schema.views";
-        for row in query_text_rows(session, select, 2)? {
-            if let Ok([keyspace, name]) = <[String; 2]>::try_from(row) {
-                schema.keyspaces.entry(keyspace).or_default().views.insert(name);
-            }
+        for [keyspace, name] in query_text_rows(session, select)? {
+            schema.keyspaces.entry(keyspace).or_default().views.insert(name);
         }
         let select = "SELECT keyspace_name, table_name, flags FROM system_schema.tables";
         for row in session.query_all(select)? {
@@ -131,10 +116,7 @@ impl Schema {
         Ok(schema)
     }
 
-    fn add_column(&mut self, row: Vec<String>) {
-        let Ok([keyspace, table, name, kind, position, ty]) = <[String; 6]>::try_from(row) else {
-            return;
-        };
+    fn add_column(&mut self, [keyspace, table, name, kind, position, ty]: [String; 6]) {
         let kind = match kind.as_str() {
             "partition_key" => ColumnKind::PartitionKey,
             "clustering" => ColumnKind::Clustering,
@@ -172,7 +154,7 @@ impl Catalog for Schema {
 
     fn type_names(&self, keyspace: &str) -> Names<'_> {
         let keyspace = self.keyspaces.get(keyspace).into_iter();
-        Box::new(keyspace.flat_map(|keyspace| keyspace.types.keys()).map(String::as_str))
+        Box::new(keyspace.flat_map(|keyspace| &keyspace.types).map(String::as_str))
     }
 
     fn column_names(&self, keyspace: &str, table: &str) -> Option<Names<'_>> {
@@ -189,15 +171,14 @@ pub(super) fn value_as_text(value: &Value) -> Option<String> {
     }
 }
 
-fn query_text_rows(
+fn query_text_rows<const N: usize>(
     session: &mut Session,
     query: &str,
-    columns: usize,
-) -> Result<Vec<Vec<String>>, ShellError> {
+) -> Result<Vec<[String; N]>, ShellError> {
     let rows = session.query_all(query)?;
     let texts =
         rows.iter().map(|row| row.iter().flatten().filter_map(value_as_text).collect::<Vec<_>>());
-    Ok(texts.filter(|row| row.len() == columns).collect())
+    Ok(texts.filter_map(|row| row.try_into().ok()).collect())
 }
 
 /// Decodes every value in `rows`.

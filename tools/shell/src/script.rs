@@ -61,58 +61,34 @@ pub(super) fn is_line_command(text: &str) -> bool {
 /// Splits `input` into statements.
 pub(super) fn split(input: &str) -> SplitInput<'_> {
     let mut complete = Vec::new();
-    let mut from = 0;
+    let mut rest = input;
     loop {
-        match scan_statement(input, from) {
-            ScanResult::Empty => return SplitInput { complete, rest: None },
-            ScanResult::Incomplete(start) => {
-                let text = input.get(start..).unwrap_or_default().trim_end();
-                return SplitInput { complete, rest: Some(RawStatement { text, offset: start }) };
+        let mut lexer = Lexer::new(rest);
+        let (start, has_open_comment) = loop {
+            let offset = lexer.offset();
+            match lexer.skip_trivia() {
+                Ok(true) => {}
+                result => break (offset, result.is_err()),
             }
-            ScanResult::Complete { start, end, next } => {
-                let text = input.get(start..end).unwrap_or_default().trim_end();
-                if !text.is_empty() {
-                    complete.push(RawStatement { text, offset: start });
-                }
-                from = next;
-            }
-        }
-    }
-}
-
-enum ScanResult {
-    Empty,
-    Incomplete(usize),
-    Complete { start: usize, end: usize, next: usize },
-}
-
-fn scan_statement(input: &str, from: usize) -> ScanResult {
-    let rest = input.get(from..).unwrap_or_default();
-    let mut lexer = Lexer::new(rest);
-    let start = loop {
-        let offset = lexer.offset();
-        match lexer.skip_trivia() {
-            Ok(true) => {}
-            Ok(false) => break from + offset,
-            // An unterminated comment.
-            Err(_) => return ScanResult::Incomplete(from + offset),
-        }
-    };
-    let rest = input.get(start..).unwrap_or_default();
-    if rest.is_empty() {
-        return ScanResult::Empty;
-    }
-    if is_line_command(rest) {
-        let end = line_end(rest);
-        return ScanResult::Complete {
-            start,
-            end: start + end,
-            next: (start + end + 1).min(input.len()),
         };
-    }
-    match statement_end(rest) {
-        Some(end) => ScanResult::Complete { start, end: start + end, next: start + end + 1 },
-        None => ScanResult::Incomplete(start),
+        rest = rest.get(start..).unwrap_or_default();
+        let offset = input.len() - rest.len();
+        let end = if rest.is_empty() || has_open_comment {
+            None
+        } else if is_line_command(rest) {
+            Some(line_end(rest))
+        } else {
+            statement_end(rest)
+        };
+        let Some(end) = end else {
+            let statement = RawStatement { text: rest.trim_end(), offset };
+            return SplitInput { complete, rest: (!rest.is_empty()).then_some(statement) };
+        };
+        let text = rest.get(..end).unwrap_or_default().trim_end();
+        if !text.is_empty() {
+            complete.push(RawStatement { text, offset });
+        }
+        rest = rest.get(end + 1..).unwrap_or_default();
     }
 }
 

@@ -19,8 +19,8 @@ use super::sink::Sink;
 use super::wait::interruptible;
 
 /// Default page sizes for a terminal and for piped output.
-const PAGE_SIZE_TERMINAL: i32 = 100;
-const PAGE_SIZE_PIPE: i32 = 1000;
+pub(super) const PAGE_SIZE_TERMINAL: i32 = 100;
+pub(super) const PAGE_SIZE_PIPE: i32 = 1000;
 
 /// The output format for result rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -83,8 +83,8 @@ pub(super) struct Session {
     /// `None` after a connection failure or an abandoned request.
     connection: Option<Connection>,
     pub(super) interrupts: Interrupts,
-    /// The stack of files being executed by SOURCE, innermost last.
-    pub(super) sources: Vec<std::path::PathBuf>,
+    /// The number of nested files being executed by SOURCE.
+    pub(super) source_depth: usize,
 }
 
 impl Session {
@@ -97,27 +97,19 @@ impl Session {
     ) -> Result<Self, ShellError> {
         let interrupts = runtime.block_on(async { Interrupts::new() });
         let interrupts = interrupts.map_err(ShellError::Signals)?;
-        let sink = Sink::new();
-        let clock = RealClock::new();
-        let mut session = Session {
+        Ok(Session {
             runtime,
             endpoint,
             connect_options,
             settings,
-            sink,
-            clock,
+            sink: Sink::new(),
+            clock: RealClock::new(),
             keyspace: None,
             schema: None,
             connection: None,
             interrupts,
-            sources: Vec::new(),
-        };
-        if session.settings.page_size == 0 {
-            let is_terminal = session.sink.is_terminal() || session.settings.interactive;
-            session.settings.page_size =
-                if is_terminal { PAGE_SIZE_TERMINAL } else { PAGE_SIZE_PIPE };
-        }
-        Ok(session)
+            source_depth: 0,
+        })
     }
 
     /// Returns a new pool for the session's node, with its current credentials.
@@ -145,9 +137,7 @@ impl Session {
                 Ok::<_, ShellError>(connection)
             };
             let timeout = self.settings.connect_timeout * 2;
-            let connect_future =
-                interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, connect);
-            let outcome = self.runtime.block_on(connect_future)?;
+            let outcome = interruptible(&self.runtime, &mut self.interrupts, timeout, connect)?;
             self.connection = Some(outcome.ok_or(ShellError::ReconnectTimeout)??);
         }
         self.connection.as_mut().ok_or(ShellError::Interrupted)
@@ -208,10 +198,8 @@ impl Session {
             debug_assert!(false, "`connect` has succeeded");
             return Err(ShellError::Interrupted);
         };
-        let response_future = connection.call(request, tracing);
-        let interruptible_response =
-            interruptible(self.runtime.as_ref(), &mut self.interrupts, timeout, response_future);
-        let failure = match self.runtime.block_on(interruptible_response) {
+        let response = connection.call(request, tracing);
+        let failure = match interruptible(&self.runtime, &mut self.interrupts, timeout, response) {
             Ok(Some(Ok(body))) => return Ok(body),
             Ok(Some(Err(ClientError::Server(error)))) => return Err(ShellError::Server(error)),
             Ok(Some(Err(error))) => error.into(),
@@ -280,6 +268,12 @@ impl Session {
     /// Discards the cached schema.
     pub(super) fn invalidate_schema(&mut self) {
         self.schema = None;
+    }
+
+    /// Sleeps for `duration`, unless the user presses Ctrl-C.
+    pub(super) fn pause(&mut self, duration: Duration) -> Result<(), ShellError> {
+        let never = std::future::pending::<()>();
+        interruptible(&self.runtime, &mut self.interrupts, duration, never).map(drop)
     }
 
     /// Returns the monotonic time.

@@ -90,11 +90,13 @@ impl Sink {
 
 /// Prompts for the next page. Returns `false` for `q`, Escape, Ctrl-C and Ctrl-D.
 pub(super) fn prompt_more() -> Result<bool, ShellError> {
-    let _raw = RawModeGuard::enable()?;
+    terminal::enable_raw_mode().map_err(ShellError::RawMode)?;
+    let _raw = RawModeGuard;
     Sink::print("---MORE---")?;
     let proceed = loop {
-        let Some(key) = read_key()? else { continue };
-        match key {
+        let Event::Key(key) = read().map_err(ShellError::Terminal)? else { continue };
+        match (key.code, key.modifiers) {
+            _ if key.kind == KeyEventKind::Release => {}
             (KeyCode::Char('q' | 'Q'), _) | (KeyCode::Esc, _) => break false,
             (KeyCode::Char('c' | 'd'), KeyModifiers::CONTROL) => break false,
             (KeyCode::Enter | KeyCode::Char(_) | KeyCode::PageDown | KeyCode::Down, _) => {
@@ -107,24 +109,8 @@ pub(super) fn prompt_more() -> Result<bool, ShellError> {
     Ok(proceed)
 }
 
-fn read_key() -> Result<Option<(KeyCode, KeyModifiers)>, ShellError> {
-    let event = read().map_err(ShellError::Terminal)?;
-    Ok(match event {
-        Event::Key(key) if key.kind != KeyEventKind::Release => Some((key.code, key.modifiers)),
-        _ => None,
-    })
-}
-
 /// Keeps the terminal in raw mode until dropped.
 struct RawModeGuard;
-
-impl RawModeGuard {
-    fn enable() -> Result<Self, ShellError> {
-        let result = terminal::enable_raw_mode();
-        result.map_err(ShellError::RawMode)?;
-        Ok(RawModeGuard)
-    }
-}
 
 impl Drop for RawModeGuard {
     fn drop(&mut self) {

@@ -24,8 +24,7 @@ pub(super) fn print_session(session: &mut Session, id: &[u8; 16]) -> Result<(), 
     let mut session_row = Vec::new();
     for attempt in 0..POLL_ATTEMPTS_MAX {
         if attempt > 0 {
-            let runtime = session.runtime.clone();
-            runtime.block_on(runtime.sleep(POLL_INTERVAL));
+            session.runtime.block_on(session.runtime.sleep(POLL_INTERVAL));
         }
         session_row = session.query_all(&query)?.into_iter().next().unwrap_or_default();
         if matches!(session_row.get(3), Some(Some(_))) {
@@ -39,44 +38,27 @@ pub(super) fn print_session(session: &mut Session, id: &[u8; 16]) -> Result<(), 
         "SELECT activity, event_id, source, source_elapsed FROM system_traces.events \
          WHERE session_id = {id}"
     ))?;
-    let client = format_value(client.as_ref());
-    let coordinator = format_value(coordinator.as_ref());
     let start_micros = match started {
         Some(Value::Timestamp(millis)) => millis.saturating_mul(1_000),
         _ => 0,
     };
-    let elapsed =
-        |value: Option<&Value>| value.map_or("--".to_owned(), |value| format_value(Some(value)));
-    let mut rows = vec![vec![
-        format_value(request.as_ref()),
-        format_micros(start_micros),
-        coordinator.clone(),
-        "0".to_owned(),
-        client.clone(),
-    ]];
+    let row = |activity, micros, source, elapsed| {
+        vec![activity, format_micros(micros), format_value(source), elapsed, format_value(client)]
+    };
+    let mut rows = vec![row(format_value(request), start_micros, coordinator, "0".to_owned())];
     for event in &events {
         let [activity, event_id, source, source_elapsed] = event.as_slice() else { continue };
         let event_micros = match event_id {
             Some(Value::Timeuuid(id)) => timeuuid_micros(id),
             _ => start_micros,
         };
-        rows.push(vec![
-            format_value(activity.as_ref()),
-            format_micros(event_micros),
-            format_value(source.as_ref()),
-            elapsed(source_elapsed.as_ref()),
-            client.clone(),
-        ]);
+        let elapsed =
+            if source_elapsed.is_some() { format_value(source_elapsed) } else { "--".to_owned() };
+        rows.push(row(format_value(activity), event_micros, source, elapsed));
     }
     if let Some(Value::Int(duration)) = duration {
         let end = start_micros.saturating_add(i64::from(*duration));
-        rows.push(vec![
-            "Request complete".to_owned(),
-            format_micros(end),
-            coordinator,
-            duration.to_string(),
-            client,
-        ]);
+        rows.push(row("Request complete".to_owned(), end, coordinator, duration.to_string()));
     }
     let names = ["activity", "timestamp", "source", "source_elapsed", "client"];
     let page = Page { names: names.map(str::to_owned).to_vec(), rows };
@@ -87,7 +69,7 @@ pub(super) fn print_session(session: &mut Session, id: &[u8; 16]) -> Result<(), 
     session.sink.write_result(&format!("\nTracing session: {id}\n\n{events}\n"))
 }
 
-fn format_value(value: Option<&Value>) -> String {
+fn format_value(value: &Option<Value>) -> String {
     match value {
         Some(Value::Text(text) | Value::Ascii(text)) => text.clone(),
         Some(Value::Inet(address)) => address.to_string(),

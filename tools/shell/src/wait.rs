@@ -5,20 +5,21 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use helenus_platform::runtime::{Interrupts, Runtime};
+use helenus_platform::runtime::{Interrupts, Runtime, TokioRuntime};
 
 use super::error::ShellError;
 
-/// Awaits `future`. Returns `None` if `timeout` elapses first, and fails with
+/// Blocks on `future`. Returns `None` if `timeout` elapses first, and fails with
 /// [`ShellError::Interrupted`] if the user presses Ctrl-C.
-pub(super) async fn interruptible<F: Future>(
-    runtime: &(dyn Runtime + 'static),
+pub(super) fn interruptible<F: Future>(
+    runtime: &TokioRuntime,
     interrupts: &mut Interrupts,
     timeout: Duration,
     future: F,
 ) -> Result<Option<F::Output>, ShellError> {
     let interrupt = poll_fn(|context| interrupts.poll_next(context));
-    match select(pin!(runtime.timeout(timeout, future)), interrupt).await {
+    let timed = pin!(<dyn Runtime>::timeout(runtime, timeout, future));
+    match runtime.block_on(select(timed, interrupt)) {
         Either::Left((output, _)) => Ok(output),
         Either::Right(_) => Err(ShellError::Interrupted),
     }

@@ -68,11 +68,6 @@ pub(crate) enum ScanState {
     Escaped { in_quotes: bool },
 }
 
-/// Appends a header line of column names.
-pub(crate) fn write_header<'a>(out: &mut String, names: impl Iterator<Item = &'a str>) {
-    Dialect::default().write_record(out, names);
-}
-
 impl Dialect {
     /// Appends a record of text fields.
     pub(crate) fn write_record<'a>(&self, out: &mut String, texts: impl Iterator<Item = &'a str>) {

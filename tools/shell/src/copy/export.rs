@@ -54,9 +54,8 @@ struct ExportPlan {
 pub(super) fn run(
     session: &mut Session,
     command: &CopyCommand,
-    table: &CopyTable,
+    mut table: CopyTable,
 ) -> Result<(), ShellError> {
-    let mut table = table.clone();
     table.selected.retain(|name| !command.options.skip_columns.contains(name));
     let columns = super::prepare(session, &select_all(&table))?.columns.unwrap_or_default();
     let (mut events, ranges) = spawn_workers(session, &table, &command.options);
@@ -144,11 +143,10 @@ fn next_event(
     if let Poll::Ready(event) = events.try_recv() {
         return Ok(event);
     }
-    let runtime = session.runtime.clone();
     let stall_timeout = Duration::from_secs(86_400);
-    let receive =
-        interruptible(runtime.as_ref(), &mut session.interrupts, stall_timeout, events.recv());
-    runtime.block_on(receive)?.ok_or(CopyError::Stalled.into())
+    let event =
+        interruptible(&session.runtime, &mut session.interrupts, stall_timeout, events.recv())?;
+    event.ok_or(CopyError::Stalled.into())
 }
 
 /// Returns the length of the first `count` records, which have `columns` values each.

@@ -12,7 +12,6 @@ use flate2::read::MultiGzDecoder;
 use super::error::{CopyError, InputError};
 use crate::error::ShellError;
 use crate::session::Session;
-use crate::wait::interruptible;
 
 /// Decompressed bytes between two checks for Ctrl-C.
 const VERIFY_STEP_BYTES: u64 = 16 << 20;
@@ -49,9 +48,6 @@ pub(super) fn verify(
         if length < VERIFY_STEP_BYTES {
             return file.rewind().map_err(|error| ShellError::file(path, error));
         }
-        let runtime = session.runtime.clone();
-        let never = std::future::pending::<()>();
-        let pause = Duration::from_millis(1);
-        runtime.block_on(interruptible(runtime.as_ref(), &mut session.interrupts, pause, never))?;
+        session.pause(Duration::from_millis(1))?;
     }
 }

@@ -35,9 +35,9 @@ use super::record::RECORD_BYTES_MAX;
 use super::{CopyTable, quoted_list};
 use crate::batch::expand_home;
 use crate::error::ShellError;
+use crate::schema::Column;
 use crate::session::Session;
 use crate::sink::Sink;
-use crate::wait::interruptible;
 
 /// Size of one read from the input.
 pub(super) const READ_BYTES: usize = 1 << 20;
@@ -70,26 +70,6 @@ pub(super) trait RecordSource {
     }
 }
 
-/// CSV or JSON Lines.
-struct TextSource<'a> {
-    files: InputFiles,
-    splitter: RecordSplitter<'a>,
-}
-
-impl RecordSource for TextSource<'_> {
-    fn next(&mut self, max_records: usize) -> Result<Option<(Chunk, u64)>, ShellError> {
-        self.splitter.next(&mut self.files, max_records)
-    }
-
-    fn progress(&self) -> (u64, Option<u64>) {
-        (self.files.bytes_read.get(), self.files.total_bytes)
-    }
-
-    fn locate(&self, line: u64) -> String {
-        self.files.locate(line)
-    }
-}
-
 /// Opens the input. If it names its columns and the command does not, selects them in `table`.
 fn open_source<'a>(
     session: &mut Session,
@@ -101,18 +81,15 @@ fn open_source<'a>(
     if options.format == Format::Parquet {
         return Ok(Box::new(super::parquet::ParquetSource::open(command, table)?));
     }
-    let mut files = InputFiles::open(session, command)?;
-    let mut splitter = RecordSplitter {
-        options,
-        buffer: Vec::new(),
-        state: ScanState::default(),
-        scan_offset: 0,
-        line: 0,
-    };
-    if options.header && !options.is_json() {
-        let names = splitter.read_header(&mut files)?;
+    let files = InputFiles::open(session, command)?;
+    let state = ScanState::default();
+    let mut source =
+        TextSource { files, options, buffer: Vec::new(), state, scan_offset: 0, line: 0 };
+    if let Some(dialect) = source.files.header {
+        let line = source.next(1)?.map_or_default(|(chunk, _)| chunk.bytes);
+        let (_, names) = parse_header(dialect, &line);
         if command.columns.is_empty() {
-            files.expected_header = Some(names.clone());
+            source.files.expected_header = Some(names.clone());
             table.selected = names;
             table.validate_columns()?;
         } else if names != table.selected && names.iter().all(|n| table.selected.contains(n)) {
@@ -123,7 +100,7 @@ fn open_source<'a>(
             );
         }
     }
-    Ok(Box::new(TextSource { files, splitter }))
+    Ok(Box::new(source))
 }
 
 /// Opens the files that the command names.
@@ -242,16 +219,15 @@ fn build_plan(
     let is_skipped = |name: &String| options.skip_columns.contains(name);
     let mut names: Vec<String> =
         table.selected.iter().filter(|name| !is_skipped(name)).cloned().collect();
-    for column in &table.columns {
-        let is_key = matches!(column.kind, ColumnKind::PartitionKey | ColumnKind::Clustering);
-        if is_key && !names.contains(&column.name) {
-            return Err(CopyUsageError::MissingKeyColumn(column.name.clone()).into());
-        }
-    }
     let is_key = |name: &String| {
         let kind = table.column(name).map(|column| column.kind);
         matches!(kind, Some(ColumnKind::PartitionKey | ColumnKind::Clustering))
     };
+    for Column { name, .. } in &table.columns {
+        if is_key(name) && !names.contains(name) {
+            return Err(CopyUsageError::MissingKeyColumn(name.clone()).into());
+        }
+    }
     let is_counter_table = table.columns.iter().any(|column| column.ty == "counter");
     if is_counter_table && options.ttl.is_some() {
         return Err(CopyUsageError::CounterTtl.into());
@@ -263,8 +239,8 @@ fn build_plan(
     let ttl = options.ttl.map_or(String::new(), |ttl| format!(" USING TTL {ttl}"));
     let statement_for = |names: &[String]| {
         if is_counter_table {
-            let key: Vec<bool> = names.iter().map(is_key).collect();
-            return counter_update(table, names, &key);
+            let (counters, key) = names.split_at(names.partition_point(|name| !is_key(name)));
+            return counter_update(table, counters, key);
         }
         let markers = vec!["?"; names.len()].join(", ");
         let columns = quoted_list(names);
@@ -305,14 +281,15 @@ fn build_plan(
 }
 
 /// Builds the UPDATE that increments a counter table's columns.
-fn counter_update(table: &CopyTable, names: &[String], key: &[bool]) -> String {
-    let format_columns = |select_keys: bool, format_column: &dyn Fn(&str) -> String| {
-        let columns = names.iter().zip(key).filter(|(_, key)| **key == select_keys);
-        columns.map(|(name, _)| format_column(&maybe_quote(name))).collect::<Vec<_>>()
-    };
-    let assignments = format_columns(false, &|name| format!("{name} = {name} + ?")).join(", ");
-    let predicates = format_columns(true, &|name| format!("{name} = ?")).join(" AND ");
-    format!("UPDATE {} SET {assignments} WHERE {predicates}", table.qualified_name())
+fn counter_update(table: &CopyTable, counters: &[String], key: &[String]) -> String {
+    let assignments = counters.iter().map(|name| format!("{0} = {0} + ?", maybe_quote(name)));
+    let assignments = assignments.collect::<Vec<_>>().join(", ");
+    let predicates: Vec<_> = key.iter().map(|name| format!("{} = ?", maybe_quote(name))).collect();
+    format!(
+        "UPDATE {} SET {assignments} WHERE {}",
+        table.qualified_name(),
+        predicates.join(" AND ")
+    )
 }
 
 struct Importer<'a> {
@@ -377,11 +354,7 @@ impl Importer<'_> {
             source.progress().0,
         );
         self.errors.write_failed(self.stats, source)?;
-        let runtime = self.session.runtime.clone();
-        let never = std::future::pending::<()>();
-        let sleep =
-            interruptible(runtime.as_ref(), &mut self.session.interrupts, POLL_INTERVAL, never);
-        runtime.block_on(sleep).map(drop)
+        self.session.pause(POLL_INTERVAL)
     }
 
     /// Waits for the workers to finish.
@@ -404,9 +377,9 @@ impl Importer<'_> {
     fn summary(self) -> String {
         let inserted = self.stats.inserted.load(Ordering::Relaxed);
         let mut summary = self.progress.finish(self.session.now(), inserted, "imported");
-        if let Some((_, path)) = &self.errors.file {
+        if self.errors.file.is_some() {
             let rows_were = counted(self.errors.rows_written, "failed row was", "failed rows were");
-            summary.push_str(&format!("{rows_were} written to {}\n", path.display()));
+            summary.push_str(&format!("{rows_were} written to {}\n", self.errors.path.display()));
         }
         summary
     }
@@ -420,15 +393,10 @@ fn rotate_existing_file(path: &Path) -> Result<(), ShellError> {
         return Ok(());
     }
     let mut number = 1;
-    let backup_path = loop {
-        let mut name = path.as_os_str().to_owned();
-        name.push(format!(".{number}"));
-        let name = PathBuf::from(name);
-        if name.symlink_metadata().is_err() {
-            break name;
-        }
+    while path.with_added_extension(number.to_string()).symlink_metadata().is_ok() {
         number += 1;
-    };
+    }
+    let backup_path = path.with_added_extension(number.to_string());
     std::fs::rename(path, &backup_path).map_err(|error| ShellError::file(path, error))?;
     errln!("renamed existing file {} to {}", path.display(), backup_path.display());
     Ok(())
@@ -437,7 +405,7 @@ fn rotate_existing_file(path: &Path) -> Result<(), ShellError> {
 /// The file that receives failed rows. It is created on the first failure.
 struct ErrorFile {
     path: PathBuf,
-    file: Option<(File, PathBuf)>,
+    file: Option<File>,
     rows_written: u64,
 }
 
@@ -453,26 +421,26 @@ impl ErrorFile {
         stats: &ImportStats,
         source: &dyn RecordSource,
     ) -> Result<(), ShellError> {
-        for FailedRow { record, line, error } in stats.take_failed() {
+        let failed = std::mem::take(&mut *stats.failed.lock());
+        for FailedRow { record, line, error } in failed {
             let mut record = source.failed_record(record)?;
-            if self.file.is_none() {
-                rotate_existing_file(&self.path)?;
-                let file = OpenOptions::new().create(true).append(true).open(&self.path);
-                let file = file.map_err(|error| ShellError::file(&self.path, error))?;
-                self.file = Some((file, self.path.clone()));
-            }
+            let failure = |error| ShellError::file(&self.path, error);
+            let file = match &mut self.file {
+                Some(file) => file,
+                None => {
+                    rotate_existing_file(&self.path)?;
+                    let file = OpenOptions::new().create(true).append(true).open(&self.path);
+                    self.file.insert(file.map_err(failure)?)
+                }
+            };
             if self.rows_written < PRINTED_ERRORS_MAX {
                 errln!("Failed to import a row: {}: {error}", source.locate(line));
             }
             self.rows_written += 1;
-            let Some((file, path)) = &mut self.file else {
-                debug_assert!(false, "the file was opened above");
-                continue;
-            };
             if record.last() != Some(&b'\n') {
                 record.push(b'\n');
             }
-            file.write_all(&record).map_err(|error| ShellError::file(path, error))?;
+            file.write_all(&record).map_err(failure)?;
         }
         Ok(())
     }
@@ -553,15 +521,6 @@ impl InputFiles {
         self.inputs.push_back(Input { name, reader, is_started: false });
     }
 
-    /// Formats a zero-based line of the concatenated input as `file:line`.
-    fn locate(&self, line: u64) -> String {
-        let Some(start) = self.starts.iter().rfind(|start| start.line <= line) else {
-            debug_assert!(false, "the first file starts at line 0");
-            return String::new();
-        };
-        format!("{}:{}", start.name, line - start.line + start.omitted_lines + 1)
-    }
-
     /// Appends more input to `buffer`. Returns `false` at the end of the last file.
     fn read(&mut self, buffer: &mut Vec<u8>) -> Result<bool, ShellError> {
         while let Some(mut input) = self.inputs.pop_front() {
@@ -626,8 +585,9 @@ fn parse_header(dialect: Dialect, bytes: &[u8]) -> (usize, Vec<String>) {
     (length, names.collect())
 }
 
-/// Splits the input at record boundaries.
-struct RecordSplitter<'a> {
+/// Splits CSV or JSON Lines at record boundaries.
+struct TextSource<'a> {
+    files: InputFiles,
     options: &'a CopyOptions,
     buffer: Vec<u8>,
     state: ScanState,
@@ -636,13 +596,8 @@ struct RecordSplitter<'a> {
     line: u64,
 }
 
-impl RecordSplitter<'_> {
-    /// Returns up to `max_records` records and their count, or `None` at the end of the input.
-    fn next(
-        &mut self,
-        source: &mut InputFiles,
-        max_records: usize,
-    ) -> Result<Option<(Chunk, u64)>, ShellError> {
+impl RecordSource for TextSource<'_> {
+    fn next(&mut self, max_records: usize) -> Result<Option<(Chunk, u64)>, ShellError> {
         let mut end = 0;
         let mut rows = 0;
         loop {
@@ -664,7 +619,7 @@ impl RecordSplitter<'_> {
             if self.buffer.len() > RECORD_BYTES_MAX {
                 return Err(CopyError::RecordTooLong.into());
             }
-            if !source.read(&mut self.buffer)? {
+            if !self.files.read(&mut self.buffer)? {
                 // The remainder is an unterminated record.
                 if end < self.buffer.len() {
                     (end, rows) = (self.buffer.len(), rows + 1);
@@ -683,9 +638,16 @@ impl RecordSplitter<'_> {
         Ok(Some((chunk, rows as u64)))
     }
 
-    /// Reads the column names from the header line.
-    fn read_header(&mut self, source: &mut InputFiles) -> Result<Vec<String>, ShellError> {
-        let line = self.next(source, 1)?.map(|(chunk, _)| chunk.bytes).unwrap_or_default();
-        Ok(parse_header(self.options.dialect, &line).1)
+    fn progress(&self) -> (u64, Option<u64>) {
+        (self.files.bytes_read.get(), self.files.total_bytes)
+    }
+
+    /// Formats a zero-based line of the concatenated input as `file:line`.
+    fn locate(&self, line: u64) -> String {
+        let Some(start) = self.files.starts.iter().rfind(|start| start.line <= line) else {
+            debug_assert!(false, "the first file starts at line 0");
+            return String::new();
+        };
+        format!("{}:{}", start.name, line - start.line + start.omitted_lines + 1)
     }
 }

@@ -113,15 +113,9 @@ impl ImportStats {
         self.failed.lock().push(FailedRow { record, line: location.line, error });
     }
 
-    /// Takes the records that failed since the last call.
-    pub(super) fn take_failed(&self) -> Vec<FailedRow> {
-        std::mem::take(&mut *self.failed.lock())
-    }
-
     fn abort(&self, failure: ShellError) {
         self.stop.store(true, Ordering::SeqCst);
-        let mut fatal = self.fatal.lock();
-        fatal.get_or_insert(failure);
+        self.fatal.lock().get_or_insert(failure);
     }
 }
 
@@ -194,8 +188,6 @@ impl<'a> Worker<'a> {
         for prefix in &plan.prefixes {
             prepared_prefixes.push(connection.prepare(&prefix.statement).await?);
         }
-        let in_flight = HashMap::new();
-        let fields = Vec::new();
         Ok(Worker {
             plan,
             pool,
@@ -203,9 +195,9 @@ impl<'a> Worker<'a> {
             connection,
             prepared,
             prepared_prefixes,
-            in_flight,
+            in_flight: HashMap::new(),
             retries: Vec::new(),
-            fields,
+            fields: Vec::new(),
         })
     }
 
@@ -269,10 +261,8 @@ impl<'a> Worker<'a> {
             let end =
                 bytes.iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |end| end + 1);
             let line = strip_byte_order_mark(bytes.get(..end).unwrap_or_default()).trim_ascii();
-            return (
-                end,
-                if line.is_empty() { Ok(None) } else { self.parse_json_row(line).map(Some) },
-            );
+            let row = if line.is_empty() { Ok(None) } else { self.parse_json_row(line).map(Some) };
+            return (end, row);
         }
         let mut fields = std::mem::take(&mut self.fields);
         let (length, count) = self.plan.options.dialect.read(bytes, &mut fields);
@@ -309,14 +299,12 @@ impl<'a> Worker<'a> {
             if field.text == null && (!field.quoted || is_empty) {
                 continue;
             }
-            let column = || self.column_name(bind_index).to_owned();
+            let column = || self.plan.names[bind_index].clone();
             let text = std::str::from_utf8(&field.text);
             let text = text.map_err(|_| RowError::FieldNotUtf8 { column: column() })?;
             let parsed = literal::parse(&self.plan.options.style, ty, text);
-            let parsed = parsed.map_err(|cause| RowError::Field { column: column(), cause })?;
-            if let Some(value) = values.get_mut(bind_index) {
-                *value = Some(parsed);
-            }
+            values[bind_index] =
+                Some(parsed.map_err(|cause| RowError::Field { column: column(), cause })?);
         }
         self.bind_row(&values)
     }
@@ -337,19 +325,12 @@ impl<'a> Worker<'a> {
                 return Err(RowError::UnknownColumn(name.clone()));
             };
             let value = from_json(self.column_type(bind_index)?, json);
-            let value = value.map_err(|error| RowError::Field {
+            values[bind_index] = value.map_err(|error| RowError::Field {
                 column: name.clone(),
                 cause: literal::LiteralError::Value(error),
             })?;
-            if let Some(slot) = values.get_mut(bind_index) {
-                *slot = value;
-            }
         }
         self.bind_row(&values)
-    }
-
-    fn column_name(&self, bind_index: usize) -> &str {
-        self.plan.names.get(bind_index).map_or("?", String::as_str)
     }
 
     fn column_type(&self, bind_index: usize) -> Result<&CqlType, RowError> {
@@ -368,12 +349,12 @@ impl<'a> Worker<'a> {
             }
             let bound = match value {
                 Some(bytes) => BoundValue::Bytes(bytes.as_ref()),
-                None if self.plan.is_key.get(bind_index) == Some(&true) => {
-                    return Err(RowError::NullKey(self.column_name(bind_index).to_owned()));
+                None if self.plan.is_key[bind_index] => {
+                    return Err(RowError::NullKey(self.plan.names[bind_index].clone()));
                 }
                 // As in Cassandra, the server does not check an unset value.
-                None if self.plan.is_not_null.get(bind_index) == Some(&true) => {
-                    return Err(RowError::NullValue(self.column_name(bind_index).to_owned()));
+                None if self.plan.is_not_null[bind_index] => {
+                    return Err(RowError::NullValue(self.plan.names[bind_index].clone()));
                 }
                 // Unlike null, an unset value does not write a tombstone.
                 None if self.connection.version() >= ProtocolVersion::V4 => BoundValue::Unset,
@@ -392,13 +373,8 @@ impl<'a> Worker<'a> {
         }
         let bytes = values.iter().flatten().map(|value| value.as_ref().len()).sum();
         let prefix = prefix.map(|(index, _)| index);
-        Ok(PendingRow {
-            values: builder,
-            prefix,
-            partition,
-            bytes,
-            record: RecordLocation::default(),
-        })
+        let record = RecordLocation::default();
+        Ok(PendingRow { values: builder, prefix, partition, bytes, record })
     }
 
     /// Sends a group of rows as one batch if it is large enough, or individually otherwise.
@@ -423,11 +399,16 @@ impl<'a> Worker<'a> {
         if self.in_flight.len() >= self.plan.options.in_flight_max {
             self.drain_to(self.plan.options.in_flight_max / 2).await?;
         }
-        let stream = self.encode(&request)?;
-        self.in_flight.insert(stream, request);
+        self.start_request(request)?;
         if self.connection.queued_bytes() >= FLUSH_THRESHOLD_BYTES {
             self.connection.flush().await?;
         }
+        Ok(())
+    }
+
+    fn start_request(&mut self, request: InFlight) -> Result<(), ShellError> {
+        let stream = self.encode(&request)?;
+        self.in_flight.insert(stream, request);
         Ok(())
     }
 
@@ -463,8 +444,7 @@ impl<'a> Worker<'a> {
             self.receive_responses(0).await?;
             self.pool.runtime().sleep(backoff.next_delay()).await;
             for request in std::mem::take(&mut self.retries) {
-                let stream = self.encode(&request)?;
-                self.in_flight.insert(stream, request);
+                self.start_request(request)?;
             }
             self.receive_responses(0).await?;
         }
@@ -479,30 +459,22 @@ impl<'a> Worker<'a> {
             let received = self.pool.runtime().timeout(timeout, self.connection.receive()).await;
             let (stream, body) = received.ok_or(CopyError::InsertTimeout(timeout))??;
             let Some(request) = self.in_flight.remove(&stream) else { continue };
-            match body.response {
-                Response::Error(error) => {
-                    let retryable = is_retryable(&error.kind) && !self.plan.is_counter_table;
-                    if request.rows.len() > 1 && !retryable {
-                        // Resend the rows individually to isolate the invalid one.
-                        for row in request.rows {
-                            let request = InFlight {
-                                chunk: request.chunk.clone(),
-                                rows: vec![row],
-                                attempts: 1,
-                            };
-                            let stream = self.encode(&request)?;
-                            self.in_flight.insert(stream, request);
-                        }
-                        self.connection.flush().await?;
-                    } else if retryable && request.attempts < self.plan.options.attempts_max {
-                        self.retries.push(InFlight { attempts: request.attempts + 1, ..request });
-                    } else {
-                        self.record_rejection(&request, &error)?;
-                    }
+            let Response::Error(error) = body.response else {
+                self.stats.inserted.fetch_add(request.rows.len() as u64, Ordering::Relaxed);
+                continue;
+            };
+            let retryable = is_retryable(&error.kind) && !self.plan.is_counter_table;
+            if request.rows.len() > 1 && !retryable {
+                // Resend the rows individually to isolate the invalid one.
+                for row in request.rows {
+                    let chunk = request.chunk.clone();
+                    self.start_request(InFlight { chunk, rows: vec![row], attempts: 1 })?;
                 }
-                _ => {
-                    self.stats.inserted.fetch_add(request.rows.len() as u64, Ordering::Relaxed);
-                }
+                self.connection.flush().await?;
+            } else if retryable && request.attempts < self.plan.options.attempts_max {
+                self.retries.push(InFlight { attempts: request.attempts + 1, ..request });
+            } else {
+                self.record_rejection(&request, &error)?;
             }
         }
         Ok(())
@@ -510,11 +482,8 @@ impl<'a> Worker<'a> {
 
     fn record_rejection(&self, request: &InFlight, error: &ErrorBody) -> Result<(), ShellError> {
         for row in &request.rows {
-            self.stats.record_failure(
-                &request.chunk,
-                &row.record,
-                RowError::Rejected(error.clone()),
-            );
+            let error = RowError::Rejected(error.clone());
+            self.stats.record_failure(&request.chunk, &row.record, error);
         }
         let rows = request.rows.len() as u64;
         let errors = self.stats.insert_errors.fetch_add(rows, Ordering::Relaxed) + rows;

@@ -119,13 +119,9 @@ impl<'a> LiteralParser<'a> {
 
     fn eat(&mut self, token: char) -> bool {
         self.skip_whitespace();
-        match self.rest.strip_prefix(token) {
-            Some(rest) => {
-                self.rest = rest;
-                true
-            }
-            None => false,
-        }
+        let Some(rest) = self.rest.strip_prefix(token) else { return false };
+        self.rest = rest;
+        true
     }
 
     fn expect(&mut self, token: char) -> Result<(), LiteralError> {
@@ -160,11 +156,8 @@ impl<'a> LiteralParser<'a> {
                 let mut bytes = Vec::new();
                 let mut count = 0;
                 self.delimited_list('[', ']', |parser| {
-                    put_vector_element(
-                        &mut bytes,
-                        element,
-                        &parser.non_null_value(element, depth)?,
-                    );
+                    let value = parser.non_null_value(element, depth)?;
+                    put_vector_element(&mut bytes, element, &value);
                     count += 1;
                     Ok(())
                 })?;
@@ -188,15 +181,13 @@ impl<'a> LiteralParser<'a> {
                 self.delimited_list('{', '}', |parser| {
                     let name = parser.field_name()?;
                     parser.expect(':')?;
-                    let unknown_field = || LiteralError::UnknownField {
-                        udt: udt.name.clone(),
-                        field: name.clone(),
+                    let Some((index, ty)) = udt.field(&name) else {
+                        return Err(LiteralError::UnknownField {
+                            udt: udt.name.clone(),
+                            field: name,
+                        });
                     };
-                    let (index, ty) = udt.field(&name).ok_or_else(unknown_field)?;
-                    let value = parser.value(ty, depth)?;
-                    if let Some(slot) = values.get_mut(index) {
-                        *slot = value;
-                    }
+                    values[index] = parser.value(ty, depth)?;
                     Ok(())
                 })?;
                 let mut bytes = Vec::new();
@@ -281,16 +272,12 @@ impl<'a> LiteralParser<'a> {
 
     fn quoted(&mut self, mut rest: &'a str, quote: char) -> String {
         let mut text = String::new();
-        while let Some(end) = rest.find(quote) {
-            text.push_str(rest.get(..end).unwrap_or_default());
-            rest = rest.get(end + quote.len_utf8()..).unwrap_or_default();
-            match rest.strip_prefix(quote) {
-                Some(after_quote) => {
-                    text.push(quote);
-                    rest = after_quote;
-                }
-                None => break,
-            }
+        while let Some((part, after)) = rest.split_once(quote) {
+            text.push_str(part);
+            rest = after;
+            let Some(after_second) = rest.strip_prefix(quote) else { break };
+            text.push(quote);
+            rest = after_second;
         }
         self.rest = rest;
         text

@@ -169,25 +169,23 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
             }
         }
         if !parser.eat_symbol(Symbol::CloseParen) {
-            return Err(usage(CopySyntaxError::Expected("')' after the column list")));
+            return Err(CopySyntaxError::Expected("')' after the column list").into());
         }
     }
     let is_export = match parser.word().as_str() {
         "TO" => true,
-        _ if is_query => return Err(usage(CopySyntaxError::Expected("TO after the query"))),
+        _ if is_query => return Err(CopySyntaxError::Expected("TO after the query").into()),
         "FROM" => false,
-        _ => return Err(usage(CopySyntaxError::Expected("TO or FROM after the table name"))),
+        _ => return Err(CopySyntaxError::Expected("TO or FROM after the table name").into()),
     };
-    let (kind, file) =
-        parser.next_token().ok_or_else(|| usage(CopySyntaxError::Missing("file name")))?;
+    let (kind, file) = parser.next_token().ok_or(CopySyntaxError::Missing("file name"))?;
     let file = match (kind, file.to_ascii_uppercase().as_str()) {
         (TokenKind::String | TokenKind::QuotedName, _) => Some(file),
         (_, "STDIN") if !is_export => None,
         (_, "STDOUT") if is_export => None,
         _ => {
-            return Err(usage(CopySyntaxError::Expected(
-                "a file name in single quotes, STDIN or STDOUT",
-            )));
+            let expected = "a file name in single quotes, STDIN or STDOUT";
+            return Err(CopySyntaxError::Expected(expected).into());
         }
     };
     let mut options = CopyOptions::default();
@@ -199,7 +197,7 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
             options.format = Format::from_path(path, is_export)?;
         }
         if is_export && extension(path) == "tsv" && !is_specified("DELIMITER") {
-            return Err(usage(CopySyntaxError::TsvWithoutDelimiter));
+            return Err(CopySyntaxError::TsvWithoutDelimiter.into());
         }
     }
     if options.format == Format::Parquet {
@@ -208,7 +206,7 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
     let mut warnings = Vec::new();
     for name in &names {
         if is_query && TABLE_ONLY_OPTIONS.contains(&name.as_str()) {
-            return Err(usage(CopySyntaxError::NotForQuery(name.clone())));
+            return Err(CopySyntaxError::NotForQuery(name.clone()).into());
         }
         if is_query && name == "NUMPROCESSES" {
             warnings.push(format!("{name} has no effect on a query"));
@@ -224,9 +222,9 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
 }
 
 fn check_parquet_file(file: Option<&str>) -> Result<(), ShellError> {
-    let Some(file) = file else { return Err(usage(CopySyntaxError::ParquetStream)) };
+    let Some(file) = file else { return Err(CopySyntaxError::ParquetStream.into()) };
     if is_gzip(Path::new(file)) {
-        return Err(usage(CopySyntaxError::ParquetWithGzip));
+        return Err(CopySyntaxError::ParquetWithGzip.into());
     }
     if !cfg!(feature = "parquet") {
         return Err(CopyUsageError::ParquetDisabled.into());
@@ -234,8 +232,10 @@ fn check_parquet_file(file: Option<&str>) -> Result<(), ShellError> {
     Ok(())
 }
 
-fn usage(error: CopySyntaxError) -> ShellError {
-    CopyUsageError::Syntax(error).into()
+impl From<CopySyntaxError> for ShellError {
+    fn from(error: CopySyntaxError) -> Self {
+        CopyUsageError::Syntax(error).into()
+    }
 }
 
 struct CopyParser<'a> {
@@ -263,17 +263,17 @@ impl CopyParser<'_> {
         found
     }
 
-    fn name(&mut self, description: &'static str) -> Result<String, ShellError> {
+    fn name(&mut self, description: &'static str) -> Result<String, CopySyntaxError> {
         match self.next_token() {
             Some((TokenKind::QuotedName, text)) => Ok(text),
             Some((TokenKind::Identifier | TokenKind::Keyword(_), text)) => {
                 Ok(text.to_ascii_lowercase())
             }
-            _ => Err(usage(CopySyntaxError::Missing(description))),
+            _ => Err(CopySyntaxError::Missing(description)),
         }
     }
 
-    fn subject(&mut self) -> Result<CopySubject, ShellError> {
+    fn subject(&mut self) -> Result<CopySubject, CopySyntaxError> {
         if self.eat_symbol(Symbol::OpenParen) {
             return Ok(CopySubject::Query(self.query()?));
         }
@@ -285,18 +285,18 @@ impl CopyParser<'_> {
     }
 
     /// Returns the SELECT after an opening parenthesis, and consumes the closing one.
-    fn query(&mut self) -> Result<String, ShellError> {
+    fn query(&mut self) -> Result<String, CopySyntaxError> {
         let start = self.lexer.offset();
         // Another statement could write, and would be repeated after a timeout.
         if self.word() != "SELECT" {
-            return Err(usage(CopySyntaxError::Expected("SELECT after '('")));
+            return Err(CopySyntaxError::Expected("SELECT after '('"));
         }
         let mut depth = 1;
         let mut end = start;
         while depth > 0 {
             end = self.lexer.offset();
             let Some((kind, _)) = self.next_token() else {
-                return Err(usage(CopySyntaxError::Expected("')' after the query")));
+                return Err(CopySyntaxError::Expected("')' after the query"));
             };
             depth += usize::from(kind == Symbol::OpenParen.into());
             depth -= usize::from(kind == Symbol::CloseParen.into());
@@ -305,42 +305,42 @@ impl CopyParser<'_> {
     }
 
     /// Parses the WITH clause into `options`, and returns the names that it specifies.
-    fn options(&mut self, options: &mut CopyOptions) -> Result<Vec<String>, ShellError> {
+    fn options(&mut self, options: &mut CopyOptions) -> Result<Vec<String>, CopySyntaxError> {
         let mut names = Vec::new();
         let mut expected = "WITH";
         while let Some((_, word)) = self.next_token() {
             if !word.eq_ignore_ascii_case(expected) {
-                return Err(usage(CopySyntaxError::Unexpected { expected, found: word }));
+                return Err(CopySyntaxError::Unexpected { expected, found: word });
             }
             expected = "AND";
             let name = self.word();
             if !self.eat_symbol(Symbol::Equal) {
-                return Err(usage(CopySyntaxError::MissingEquals(name)));
+                return Err(CopySyntaxError::MissingEquals(name));
             }
             let Some((_, value)) = self.next_token() else {
-                return Err(usage(CopySyntaxError::MissingValue(name)));
+                return Err(CopySyntaxError::MissingValue(name));
             };
             if let Err(cause) = options.set(&name, &value) {
-                return Err(usage(CopySyntaxError::InvalidOption { name, cause }));
+                return Err(CopySyntaxError::InvalidOption { name, cause });
             }
             names.push(name);
         }
         if options.format == Format::Rfc4180 {
             if names.iter().any(|name| name == "ESCAPE") {
-                return Err(usage(CopySyntaxError::Rfc4180WithEscape));
+                return Err(CopySyntaxError::Rfc4180WithEscape);
             }
             options.dialect.escape = options.dialect.quote;
             options.dialect.line_ending = "\r\n";
         }
         if options.begin_token > options.end_token {
-            return Err(usage(CopySyntaxError::InvertedTokens));
+            return Err(CopySyntaxError::InvertedTokens);
         }
         let dialect = options.dialect;
         if dialect.delimiter == dialect.quote || dialect.delimiter == dialect.escape {
-            return Err(usage(CopySyntaxError::AmbiguousDelimiter));
+            return Err(CopySyntaxError::AmbiguousDelimiter);
         }
         if !dialect.can_write_null(&options.style.null) {
-            return Err(usage(CopySyntaxError::UnwritableNull));
+            return Err(CopySyntaxError::UnwritableNull);
         }
         Ok(names)
     }
@@ -356,21 +356,15 @@ fn parse_limit(value: &str) -> Result<u64, OptionError> {
 }
 
 fn parse_ascii_byte(value: &str) -> Result<u8, OptionError> {
-    match value {
-        "\\t" => Ok(b'\t'),
-        _ => match value.as_bytes() {
-            [byte] if byte.is_ascii() && *byte != b'\n' => Ok(*byte),
-            _ => Err(OptionError::NotAscii(value.to_owned())),
-        },
+    match value.as_bytes() {
+        br"\t" => Ok(b'\t'),
+        [byte] if byte.is_ascii() && *byte != b'\n' => Ok(*byte),
+        _ => Err(OptionError::NotAscii(value.to_owned())),
     }
 }
 
 fn parse_bool(value: &str) -> Result<bool, OptionError> {
-    match value.to_ascii_lowercase().as_str() {
-        "true" => Ok(true),
-        "false" => Ok(false),
-        _ => Err(OptionError::NotBoolean(value.to_owned())),
-    }
+    value.to_ascii_lowercase().parse().map_err(|_| OptionError::NotBoolean(value.to_owned()))
 }
 
 fn parse_optional_char(value: &str) -> Result<Option<char>, OptionError> {
@@ -421,14 +415,6 @@ impl CopyOptions {
             }
             "FLOATPRECISION" => self.style.float_precision = Some(parse_number(value)?),
             "DOUBLEPRECISION" => self.style.double_precision = Some(parse_number(value)?),
-            _ => return self.set_transfer_option(name, value),
-        }
-        Ok(())
-    }
-
-    /// Sets a row selection, throughput or error limit option.
-    fn set_transfer_option(&mut self, name: &str, value: &str) -> Result<(), OptionError> {
-        match name {
             "MAXROWS" => self.rows_max = parse_limit(value)?,
             "PREPAREDSTATEMENTS" if parse_bool(value)? => {}
             "PREPAREDSTATEMENTS" => return Err(OptionError::Unprepared),
@@ -466,9 +452,7 @@ impl CopyOptions {
                 self.report_interval = Duration::try_from_secs_f64(seconds)
                     .map_err(|_| OptionError::NotANumber(value.to_owned()))?;
             }
-            "CONFIGFILE" => {
-                return Err(OptionError::ConfigFile);
-            }
+            "CONFIGFILE" => return Err(OptionError::ConfigFile),
             _ => return Err(OptionError::Unknown(Suggestion::new(name, OPTION_NAMES.into_iter()))),
         }
         Ok(())

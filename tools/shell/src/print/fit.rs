@@ -4,7 +4,7 @@ use unicode_segmentation::UnicodeSegmentation;
 use unicode_width::UnicodeWidthStr;
 
 use super::color::{self, RESET};
-use super::table::{Page, pad, push_separator};
+use super::table::{Page, pad, push_line, push_separator};
 
 /// The widest column that a table never wraps: that of a UUID.
 const SHORT_COLUMN_WIDTH: usize = 36;
@@ -114,11 +114,9 @@ fn wrap(text: &str, limit: usize, indent: usize) -> Vec<String> {
 /// Narrows the long columns until all fit into `available`. Returns `None` if they cannot.
 fn narrow(natural: &[usize], available: usize) -> Option<Vec<usize>> {
     let limited = |limit: usize| {
-        natural.iter().map(
-            move |&width| {
-                if width > SHORT_COLUMN_WIDTH { width.min(limit) } else { width }
-            },
-        )
+        let limited =
+            move |&width: &usize| if width > SHORT_COLUMN_WIDTH { width.min(limit) } else { width };
+        natural.iter().map(limited)
     };
     let mut limits = (WRAPPED_WIDTH_MIN..=available.max(WRAPPED_WIDTH_MIN)).rev();
     let limit = limits.find(|limit| limited(*limit).sum::<usize>() <= available)?;
@@ -136,19 +134,9 @@ fn push_row(
     let wrapped: Vec<_> =
         cells.iter().zip(widths).map(|(cell, width)| wrap(cell, *width, indent)).collect();
     for line in 0..wrapped.iter().map(Vec::len).max().unwrap_or(0) {
-        for (index, (lines, column_width)) in wrapped.iter().zip(widths).enumerate() {
-            out.push_str(if index == 0 { " " } else { " | " });
-            let text = lines.get(line).map_or("", String::as_str);
-            let padding = column_width.saturating_sub(width(text));
-            if !is_left_aligned(index) {
-                pad(out, padding);
-            }
-            out.push_str(text);
-            if is_left_aligned(index) && index + 1 < widths.len() {
-                pad(out, padding);
-            }
-        }
-        out.push('\n');
+        let texts: Vec<_> =
+            wrapped.iter().map(|lines| lines.get(line).map_or("", String::as_str)).collect();
+        push_line(out, &texts, widths, width, &is_left_aligned);
     }
 }
 
@@ -156,12 +144,7 @@ impl Page {
     /// Renders the page as a table within `line_width` columns, or returns `None` if its rows need
     /// the expanded layout. Long columns are aligned left, and wrap if necessary.
     pub(crate) fn fitted_table(&self, line_width: usize) -> Option<String> {
-        let mut natural: Vec<_> = self.names.iter().map(|name| width(name)).collect();
-        for row in &self.rows {
-            for (max_width, cell) in natural.iter_mut().zip(row) {
-                *max_width = (*max_width).max(width(cell));
-            }
-        }
+        let natural = self.column_widths(width);
         let available = (line_width + 1).saturating_sub(natural.len() * DELIMITER_WIDTH);
         let mut out = String::new();
         let Some(widths) = narrow(&natural, available) else {

@@ -1,5 +1,7 @@
 //! Floating-point formatting like C's `%g`, with cqlsh's choice of precision.
 
+use std::fmt::{Display, LowerExp};
+
 /// A `double` has at most 17 significant decimal digits.
 const DIGITS_MAX: usize = 17;
 
@@ -20,26 +22,13 @@ pub(super) fn print_float(value: f64, precision: usize) -> String {
     format_general(value, digits.clamp(1, DIGITS_MAX))
 }
 
-/// Returns the shortest text that round-trips as a `double`.
-pub(super) fn shortest_double(value: f64) -> String {
-    if value.is_finite() {
-        choose_notation(&value.to_string(), &format!("{value:e}"))
-    } else {
-        non_finite_name(value).to_owned()
+/// Returns the shortest text that round-trips as a `float` or `double`.
+pub(super) fn shortest<T: Copy + Display + LowerExp + Into<f64>>(value: T) -> String {
+    if !value.into().is_finite() {
+        return non_finite_name(value.into()).to_owned();
     }
-}
-
-/// Returns the shortest text that round-trips as a `float`.
-pub(super) fn shortest_float(value: f32) -> String {
-    if value.is_finite() {
-        choose_notation(&value.to_string(), &format!("{value:e}"))
-    } else {
-        non_finite_name(f64::from(value)).to_owned()
-    }
-}
-
-fn choose_notation(plain: &str, scientific: &str) -> String {
-    if plain.len() <= 20 { plain.to_owned() } else { scientific.to_owned() }
+    let plain = value.to_string();
+    if plain.len() <= 20 { plain } else { format!("{value:e}") }
 }
 
 fn non_finite_name(value: f64) -> &'static str {
@@ -95,9 +84,9 @@ mod tests {
     #[test]
     fn shortest_form_round_trips() {
         for value in [0.1, 1e300, -5e-324, 123456789.123456, f64::MAX] {
-            assert_eq!(shortest_double(value).parse::<f64>(), Ok(value));
+            assert_eq!(shortest(value).parse::<f64>(), Ok(value));
         }
-        assert_eq!(shortest_float(0.1), "0.1");
-        assert_eq!(shortest_double(f64::MAX), "1.7976931348623157e308");
+        assert_eq!(shortest(0.1), "0.1");
+        assert_eq!(shortest(f64::MAX), "1.7976931348623157e308");
     }
 }

@@ -26,40 +26,53 @@ pub(super) fn push_separator(out: &mut String, widths: &[usize]) {
     out.push_str("-\n");
 }
 
+/// Appends one line of cells. `is_left_aligned` tells the alignment of the column with an index.
+pub(super) fn push_line(
+    out: &mut String,
+    cells: &[impl AsRef<str>],
+    widths: &[usize],
+    width: fn(&str) -> usize,
+    is_left_aligned: &dyn Fn(usize) -> bool,
+) {
+    out.push(' ');
+    for (index, (cell, column_width)) in cells.iter().zip(widths).enumerate() {
+        if index > 0 {
+            out.push_str(" | ");
+        }
+        let padding = column_width.saturating_sub(width(cell.as_ref()));
+        if !is_left_aligned(index) {
+            pad(out, padding);
+        }
+        out.push_str(cell.as_ref());
+        if is_left_aligned(index) && index + 1 < widths.len() {
+            pad(out, padding);
+        }
+    }
+    out.push('\n');
+}
+
 impl Page {
-    /// Renders the page as a table, with a header row if `header` is set.
-    pub(crate) fn table(&self, header: bool) -> String {
+    /// Returns the width of the widest name or cell of each column.
+    pub(super) fn column_widths(&self, width: fn(&str) -> usize) -> Vec<usize> {
         let mut widths: Vec<_> = self.names.iter().map(|name| width(name)).collect();
         for row in &self.rows {
             for (max_width, cell) in widths.iter_mut().zip(row) {
                 *max_width = (*max_width).max(width(cell));
             }
         }
+        widths
+    }
+
+    /// Renders the page as a table, with a header row if `header` is set.
+    pub(crate) fn table(&self, header: bool) -> String {
+        let widths = self.column_widths(width);
         let mut out = String::new();
         if header {
-            out.push(' ');
-            for (index, (name, max_width)) in self.names.iter().zip(&widths).enumerate() {
-                if index > 0 {
-                    out.push_str(" | ");
-                }
-                out.push_str(name);
-                if index + 1 < self.names.len() {
-                    pad(&mut out, max_width.saturating_sub(width(name)));
-                }
-            }
-            out.push('\n');
+            push_line(&mut out, &self.names, &widths, width, &|_| true);
             push_separator(&mut out, &widths);
         }
         for row in &self.rows {
-            out.push(' ');
-            for (index, (cell, max_width)) in row.iter().zip(&widths).enumerate() {
-                if index > 0 {
-                    out.push_str(" | ");
-                }
-                pad(&mut out, max_width.saturating_sub(width(cell)));
-                out.push_str(cell);
-            }
-            out.push('\n');
+            push_line(&mut out, row, &widths, width, &|_| false);
         }
         out
     }
@@ -75,12 +88,7 @@ impl Page {
             out.push_str(&format!("@ Row {}\n", row_offset + index + 1));
             push_separator(&mut out, &[name_width, value_width]);
             for (name, cell) in self.names.iter().zip(row) {
-                out.push(' ');
-                out.push_str(name);
-                pad(&mut out, name_width.saturating_sub(width(name)));
-                out.push_str(" | ");
-                out.push_str(cell);
-                out.push('\n');
+                push_line(&mut out, &[name, cell], &[name_width, value_width], width, &|_| true);
             }
             out.push('\n');
         }

@@ -1,13 +1,16 @@
 //! Formats CQL values as cqlsh does.
 
+use std::iter::repeat;
+
 use cql_lite::types::duration::Duration;
-use cql_lite::types::text::{print_date, print_time, print_uuid};
+
+use cql_lite::types::text::{hex, print_date, print_time, print_uuid};
 use cql_lite::types::{CqlType, Value, decode, serialization};
 use helenus_client::terminal::printable;
 
 use super::color::{Highlight, push_colored};
 use super::datetime;
-use super::float::{print_float, shortest_double, shortest_float};
+use super::float::{print_float, shortest};
 
 /// Value formatting options.
 #[derive(Debug, Clone)]
@@ -70,7 +73,7 @@ impl ValueStyle {
     pub(crate) fn print(&self, out: &mut String, ty: &CqlType, bytes: Option<&[u8]>) {
         match bytes {
             Some(bytes) => self.print_value(out, ty, bytes, false),
-            None => push_colored(out, self.colors, Highlight::Error, &self.null),
+            None => self.push_highlighted(out, Highlight::Error, &self.null),
         }
     }
 
@@ -80,22 +83,15 @@ impl ValueStyle {
 
     fn print_value(&self, out: &mut String, ty: &CqlType, bytes: &[u8], nested: bool) {
         let length = out.len();
-        if self
-            .print_composite(out, ty, bytes)
-            .or_else(|| self.print_scalar(out, ty, bytes, nested))
-            .is_none()
-        {
+        let printed = self.print_composite(out, ty, bytes);
+        if printed.or_else(|| self.print_scalar(out, ty, bytes, nested)).is_none() {
             out.truncate(length);
             self.print_blob(out, bytes);
         }
     }
 
     fn print_blob(&self, out: &mut String, bytes: &[u8]) {
-        self.push_highlighted(
-            out,
-            Highlight::Blob,
-            &format!("0x{}", cql_lite::types::text::hex(bytes)),
-        );
+        self.push_highlighted(out, Highlight::Blob, &format!("0x{}", hex(bytes)));
     }
 
     /// Appends a collection, tuple, UDT or vector. Returns `None` for other types and malformed
@@ -105,15 +101,16 @@ impl ValueStyle {
             CqlType::Frozen(inner) => self.print_value(out, inner, bytes, false),
             CqlType::List(element) => {
                 let elements = serialization::list_elements(bytes).ok()?.collect_nullable().ok()?;
-                self.print_sequence(out, ["[", "]"], element, elements);
+                self.print_sequence(out, ["[", "]"], repeat(&**element).zip(elements));
             }
             CqlType::Set(element) => {
                 let elements = serialization::set_elements(bytes).ok()?.collect_nullable().ok()?;
-                self.print_sequence(out, ["{", "}"], element, elements);
+                self.print_sequence(out, ["{", "}"], repeat(&**element).zip(elements));
             }
             CqlType::Vector(element, dimension) => {
                 let elements = serialization::vector_elements(bytes, element, *dimension).ok()?;
-                self.print_sequence(out, ["[", "]"], element, elements.into_iter().map(Some));
+                let elements = elements.into_iter().map(|bytes| (&**element, Some(bytes)));
+                self.print_sequence(out, ["[", "]"], elements);
             }
             CqlType::Map(key, value) => {
                 let elements = serialization::map_elements(bytes).ok()?.collect_nullable().ok()?;
@@ -125,28 +122,17 @@ impl ValueStyle {
             }
             CqlType::Tuple(types) => {
                 let components = serialization::tuple_components(bytes, types.len()).ok()?;
-                self.print_delimited(
-                    out,
-                    ["(", ")"],
-                    types.iter().zip(components),
-                    |out, (ty, component)| {
-                        self.print_nullable(out, ty, component);
-                    },
-                );
+                self.print_sequence(out, ["(", ")"], types.iter().zip(components));
             }
             CqlType::Udt(udt) => {
                 let values = serialization::udt_fields(bytes, udt).ok()?;
-                self.print_delimited(
-                    out,
-                    ["{", "}"],
-                    udt.fields.iter().zip(values),
-                    |out, ((name, ty), value)| {
-                        let name = if self.escape { printable(name) } else { name.as_str().into() };
-                        self.push_highlighted(out, Highlight::Text, &name);
-                        self.push_highlighted(out, Highlight::Bracket, ": ");
-                        self.print_nullable(out, ty, value);
-                    },
-                );
+                let fields = udt.fields.iter().zip(values);
+                self.print_delimited(out, ["{", "}"], fields, |out, ((name, ty), value)| {
+                    let name = if self.escape { printable(name) } else { name.as_str().into() };
+                    self.push_highlighted(out, Highlight::Text, &name);
+                    self.push_highlighted(out, Highlight::Bracket, ": ");
+                    self.print_nullable(out, ty, value);
+                });
             }
             _ => return None,
         }
@@ -157,11 +143,8 @@ impl ValueStyle {
         match bytes {
             Some(bytes) => self.print_value(out, ty, bytes, true),
             // A nested null must be spelled out: empty text is not a valid literal.
-            None => self.push_highlighted(
-                out,
-                Highlight::Error,
-                if self.null.is_empty() { "null" } else { &self.null },
-            ),
+            None if self.null.is_empty() => self.push_highlighted(out, Highlight::Error, "null"),
+            None => self.push_highlighted(out, Highlight::Error, &self.null),
         }
     }
 
@@ -169,10 +152,9 @@ impl ValueStyle {
         &self,
         out: &mut String,
         brackets: [&str; 2],
-        ty: &CqlType,
-        elements: impl IntoIterator<Item = Option<&'a [u8]>>,
+        elements: impl Iterator<Item = (&'a CqlType, Option<&'a [u8]>)>,
     ) {
-        self.print_delimited(out, brackets, elements, |out, bytes| {
+        self.print_delimited(out, brackets, elements, |out, (ty, bytes)| {
             self.print_nullable(out, ty, bytes)
         });
     }
@@ -216,39 +198,24 @@ impl ValueStyle {
             return Some(());
         }
         let quoted = |text: String| if nested { format!("'{text}'") } else { text };
-        match decode(ty, bytes).ok()? {
-            Value::Empty => out.push_str(self.empty),
-            Value::Blob(bytes) => self.print_blob(out, &bytes),
+        let text = match decode(ty, bytes).ok()? {
+            Value::Empty => {
+                out.push_str(self.empty);
+                return Some(());
+            }
             Value::Boolean(value) => {
-                let (true_text, false_text) = &self.booleans;
-                self.push_highlighted(
-                    out,
-                    Highlight::Constant,
-                    if value { true_text } else { false_text },
-                );
+                let text = if value { &self.booleans.0 } else { &self.booleans.1 };
+                self.push_highlighted(out, Highlight::Constant, text);
+                return Some(());
             }
             Value::Timestamp(millis) => {
                 let mut text = String::new();
                 datetime::print(&mut text, &self.timestamp_format, millis, self.millis_only);
-                self.push_highlighted(out, Highlight::Constant, &quoted(text));
+                quoted(text)
             }
-            Value::Date(value) => {
-                self.push_highlighted(out, Highlight::Constant, &quoted(print_date(value)))
-            }
-            Value::Time(value) => {
-                self.push_highlighted(out, Highlight::Constant, &quoted(print_time(value)))
-            }
-            Value::Inet(value) => {
-                self.push_highlighted(out, Highlight::Constant, &quoted(value.to_string()))
-            }
-            value => self.push_highlighted(out, Highlight::Constant, &self.format_number(&value)?),
-        }
-        Some(())
-    }
-
-    /// Formats a number, UUID or duration.
-    fn format_number(&self, value: &Value) -> Option<String> {
-        Some(match value {
+            Value::Date(value) => quoted(print_date(value)),
+            Value::Time(value) => quoted(print_time(value)),
+            Value::Inet(value) => quoted(value.to_string()),
             Value::Tinyint(value) => self.format_integer(value.to_string()),
             Value::Smallint(value) => self.format_integer(value.to_string()),
             Value::Int(value) => self.format_integer(value.to_string()),
@@ -256,17 +223,20 @@ impl ValueStyle {
             Value::Varint(value) => self.format_integer(value.to_string()),
             Value::Decimal(value) => self.format_decimal(value.to_string()),
             Value::Float(value) => self.format_decimal(match self.float_precision {
-                Some(precision) => print_float(f64::from(*value), precision),
-                None => shortest_float(*value),
+                Some(precision) => print_float(f64::from(value), precision),
+                None => shortest(value),
             }),
             Value::Double(value) => self.format_decimal(match self.double_precision {
-                Some(precision) => print_float(*value, precision),
-                None => shortest_double(*value),
+                Some(precision) => print_float(value, precision),
+                None => shortest(value),
             }),
-            Value::Uuid(value) | Value::Timeuuid(value) => print_uuid(value),
-            Value::Duration(value) => print_duration(*value),
+            Value::Uuid(value) | Value::Timeuuid(value) => print_uuid(&value),
+            Value::Duration(value) => print_duration(value),
+            // The caller prints a blob.
             _ => return None,
-        })
+        };
+        self.push_highlighted(out, Highlight::Constant, &text);
+        Some(())
     }
 
     fn format_integer(&self, digits: String) -> String {
