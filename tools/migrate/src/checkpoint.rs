@@ -42,7 +42,6 @@ struct Entry {
 /// An open checkpoint file, locked against other runs.
 pub(super) struct Checkpoint {
     path: PathBuf,
-    disk: RealDisk,
     /// Entries by [`Layout::label`].
     entries: Mutex<SortedMap<String, Entry>>,
     /// The monotonic time of the last periodic save.
@@ -57,17 +56,18 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-fn read_entries(disk: &RealDisk, path: &Path) -> io::Result<SortedMap<String, Entry>> {
-    if !disk.exists(path)? {
+fn read_entries(path: &Path) -> Result<SortedMap<String, Entry>> {
+    let failure = |error| MigrateError::ReadCheckpoint(path.to_owned(), error);
+    if !RealDisk.exists(path).map_err(failure)? {
         return Ok(SortedMap::new());
     }
-    Ok(serde_json::from_slice(&disk.read_file(path, u64::MAX)?)?)
+    let bytes = RealDisk.read_file(path, u64::MAX).map_err(failure)?;
+    serde_json::from_slice(&bytes).map_err(|error| failure(error.into()))
 }
 
 /// Fails unless the file records a complete copy of each table that `--finish` would end copying.
 pub(super) fn require_complete_copy(path: &Path, plan: &SchemaPlan) -> Result<()> {
-    let entries = read_entries(&RealDisk::new(), path)
-        .map_err(|error| MigrateError::ReadCheckpoint(path.to_owned(), error))?;
+    let entries = read_entries(path)?;
     let mut tables = Vec::new();
     for table in plan.tables.iter().filter(|table| plan.is_suspended(table)) {
         let is_copied = |layout: &Layout| {
@@ -91,12 +91,11 @@ impl Checkpoint {
     ///
     /// Fails if the file is in use or corrupt, or if it describes other clusters or tables.
     pub(super) fn open(path: &Path, plan: &SchemaPlan, restart: bool) -> Result<Self> {
-        let disk = RealDisk::new();
         let owner = format!("process {}", std::process::id());
-        let lock =
-            disk.lock(&with_suffix(path, ".lock"), &owner).map_err(MigrateError::LockCheckpoint)?;
-        let mut entries = read_entries(&disk, path)
-            .map_err(|error| MigrateError::ReadCheckpoint(path.to_owned(), error))?;
+        let lock = RealDisk
+            .lock(&with_suffix(path, ".lock"), &owner)
+            .map_err(MigrateError::LockCheckpoint)?;
+        let mut entries = read_entries(path)?;
         let mut is_resumed = false;
         for table in &plan.tables {
             for layout in &table.layouts {
@@ -122,7 +121,7 @@ impl Checkpoint {
         let path = path.to_owned();
         let entries = Mutex::new(entries);
         let saved_at = Mutex::default();
-        let checkpoint = Checkpoint { path, disk, entries, saved_at, is_resumed, _lock: lock };
+        let checkpoint = Checkpoint { path, entries, saved_at, is_resumed, _lock: lock };
         checkpoint.save()?;
         Ok(checkpoint)
     }
@@ -178,7 +177,7 @@ impl Checkpoint {
     fn replace_file(&self) -> io::Result<()> {
         let bytes = serde_json::to_vec(&*self.entries.lock())?;
         // Paging states contain primary keys, so the disk must keep the file private.
-        self.disk.replace_file(&self.path, &bytes)
+        RealDisk.replace_file(&self.path, &bytes)
     }
 }
 

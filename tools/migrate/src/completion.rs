@@ -15,7 +15,7 @@ use helenus_schema::{Column, Table};
 
 use super::layout::{HiddenTimes, Layout, qualified_name};
 use super::scan::RecordScanner;
-use super::schema::{SchemaPlan, create_object};
+use super::schema::{SchemaPlan, alter_table, create_object};
 use super::session::Session;
 use super::{MigrateError, Migration, PROGRESS_LINE_INTERVAL, Result};
 
@@ -41,11 +41,8 @@ async fn alter_column(
     column: &Column,
     clause: &str,
 ) -> Result<()> {
-    let name = qualified_name(table);
-    let statement = format!("ALTER TABLE {name} ALTER {} {clause}", maybe_quote(&column.name));
-    let result = target.query(&statement).await;
-    result.map_err(|cause| MigrateError::Alter { table: name, cause: Box::new(cause) })?;
-    Ok(())
+    let change = format!("ALTER {} {clause}", maybe_quote(&column.name));
+    alter_table(target, &qualified_name(table), &change).await
 }
 
 /// Removes the constraints of `table` from the target, until [`Migration::complete_schema`].
@@ -89,62 +86,61 @@ impl Migration<'_> {
 
     /// Waits until the target has built `view`. Returns whether it had to wait.
     async fn await_build(&self, plan: &SchemaPlan, view: &Table) -> Result<bool> {
-        if plan.is_to_cassandra {
-            return self.await_cassandra_build(view).await;
-        }
         let name = qualified_name(view);
-        let query = "SELECT keyspace_name, view_name, CAST(keys_built AS text) \
-                     FROM system.view_builds_in_progress";
         let mut last_line = None;
         loop {
-            let builds = self.sessions.target.query_text::<3>(query).await?;
-            let build = builds.iter().find(|row| row[0] == view.keyspace && row[1] == view.name);
-            let Some([.., rows]) = build else { break };
+            let progress = if plan.is_to_cassandra {
+                self.cassandra_build_progress(view).await?
+            } else {
+                self.build_progress(view).await?
+            };
+            let Some(progress) = progress else { break };
             let now = self.clock.monotonic();
             if last_line.is_none_or(|last| now >= last + PROGRESS_LINE_INTERVAL) {
                 last_line = Some(now);
-                errln!("{name}: building, {rows} rows so far; see `helenus viewbuildstatus`");
+                errln!("{name}: {progress}");
             }
             self.runtime.sleep(BUILD_POLL_INTERVAL).await;
-        }
-        let query = "SELECT keyspace_name, view_name FROM system.built_views";
-        let built = self.sessions.target.query_text(query).await?;
-        if !built.contains(&[view.keyspace.clone(), view.name.clone()]) {
-            return Err(MigrateError::Dropped { table: name });
         }
         outln!("{name}: built");
         Ok(last_line.is_some())
     }
 
+    /// Describes the build of `view` in Helenus, or returns `None` if it is complete.
+    async fn build_progress(&self, view: &Table) -> Result<Option<String>> {
+        let query = "SELECT keyspace_name, view_name, CAST(keys_built AS text) \
+                     FROM system.view_builds_in_progress";
+        let builds = self.sessions.target.query_text::<3>(query).await?;
+        let build = builds.iter().find(|row| row[0] == view.keyspace && row[1] == view.name);
+        if let Some([.., rows]) = build {
+            return Ok(Some(format!(
+                "building, {rows} rows so far; see `helenus viewbuildstatus`"
+            )));
+        }
+        let query = "SELECT keyspace_name, view_name FROM system.built_views";
+        let built = self.sessions.target.query_text(query).await?;
+        if !built.contains(&[view.keyspace.clone(), view.name.clone()]) {
+            return Err(MigrateError::Dropped { table: qualified_name(view) });
+        }
+        Ok(None)
+    }
+
     /// Each node of Cassandra builds its own part, and starts some time after `CREATE` returns.
-    async fn await_cassandra_build(&self, view: &Table) -> Result<bool> {
+    async fn cassandra_build_progress(&self, view: &Table) -> Result<Option<String>> {
         let target = &self.sessions.target;
-        let name = qualified_name(view);
         // These names have only letters, digits and underscores.
         let key = format!("keyspace_name = '{}' AND view_name = '{}'", view.keyspace, view.name);
         let definition = format!("SELECT view_name FROM system_schema.views WHERE {key}");
         let builds =
             format!("SELECT host_id, status FROM system_distributed.view_build_status WHERE {key}");
-        let mut last_line = None;
-        loop {
-            if target.query_text::<1>(&definition).await?.is_empty() {
-                return Err(MigrateError::Dropped { table: name });
-            }
-            let mut hosts = target.query_text("SELECT host_id FROM system.peers").await?;
-            hosts.extend(target.query_text("SELECT host_id FROM system.local").await?);
-            let statuses = target.query_text(&builds).await?;
-            hosts.retain(|[host]| !statuses.contains(&[host.clone(), "SUCCESS".to_owned()]));
-            if hosts.is_empty() {
-                outln!("{name}: built");
-                return Ok(last_line.is_some());
-            }
-            let now = self.clock.monotonic();
-            if last_line.is_none_or(|last| now >= last + PROGRESS_LINE_INTERVAL) {
-                last_line = Some(now);
-                errln!("{name}: building; see `nodetool viewbuildstatus`");
-            }
-            self.runtime.sleep(BUILD_POLL_INTERVAL).await;
+        if target.query_text::<1>(&definition).await?.is_empty() {
+            return Err(MigrateError::Dropped { table: qualified_name(view) });
         }
+        let mut hosts = target.query_text("SELECT host_id FROM system.peers").await?;
+        hosts.extend(target.query_text("SELECT host_id FROM system.local").await?);
+        let statuses = target.query_text(&builds).await?;
+        hosts.retain(|[host]| !statuses.contains(&[host.clone(), "SUCCESS".to_owned()]));
+        Ok((!hosts.is_empty()).then(|| "building; see `nodetool viewbuildstatus`".to_owned()))
     }
 
     /// Fails if the target lacks a constraint or a view, and compares the views' numbers of rows.
@@ -182,7 +178,8 @@ impl Migration<'_> {
         let page_rows = self.options.rate.map_or(KEY_PAGE_ROWS, |rate| rate.min(KEY_PAGE_ROWS));
         let page_size = i32::try_from(page_rows).ok();
         for layout in Layout::of(&keys, &HiddenTimes::default()) {
-            self.for_each_range(&layout, "counted", async |job, sessions, range| {
+            self.for_each_range(&layout, "counted", async |job, range| {
+                let sessions = self.sessions;
                 let clock = || job.migration.now();
                 let mut scan = RecordScanner::new(job.layout, range).rows;
                 while let Some((page, _)) =

@@ -33,13 +33,9 @@ pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_STATEMENTS_MAX: usize = 100;
 
 /// Copies the part of `range` that the checkpoint does not cover.
-pub(super) async fn copy_range(
-    job: &Job<'_>,
-    sessions: &Sessions,
-    range: u16,
-    checkpoint: &Checkpoint,
-) -> Result<()> {
+pub(super) async fn copy_range(job: &Job<'_>, range: u16, checkpoint: &Checkpoint) -> Result<()> {
     let layout = job.layout;
+    let sessions = job.migration.sessions;
     let mut scanner = RecordScanner::new(layout, range);
     match checkpoint.position(layout, range) {
         Position::Start => {}
@@ -50,7 +46,7 @@ pub(super) async fn copy_range(
         let calls = idempotent_writes(layout, &page, sessions.target.options(page.now))?;
         sessions.target.execute(&calls).await?;
         if layout.needs_reconciliation() {
-            reconcile(job, sessions, &page).await?;
+            reconcile(job, &page).await?;
         }
         let unknown = page.records.iter().filter(|row| row.marker_expiry == Some(UNKNOWN_EXPIRY));
         job.unknown_markers.fetch_add(unknown.count() as u64, Ordering::Relaxed);
@@ -111,8 +107,7 @@ fn bind_update<'a>(
         values[cells[0].slot] = Some(serialize(layout, cells));
     }
     let timestamp = cells[0].timestamp.to_be_bytes();
-    let ttl = ttl(layout, cells[0].expiry, now);
-    let ttl = ttl.to_be_bytes();
+    let ttl = ttl(layout, cells[0].expiry, now).to_be_bytes();
     let using = [BoundValue::Bytes(&timestamp), BoundValue::Bytes(&ttl)];
     let using = using.into_iter().filter(|_| !layout.is_counter);
     let values = using.chain(values.iter().map(or_unset)).chain(key_values(&record.key));
@@ -173,9 +168,9 @@ fn idempotent_writes<'a>(
 }
 
 /// Makes the counters and lists of the page's records equal in the target.
-async fn reconcile(job: &Job<'_>, sessions: &Sessions, page: &Page) -> Result<()> {
+async fn reconcile(job: &Job<'_>, page: &Page) -> Result<()> {
     let layout = job.layout;
-    let Sessions { source, target } = sessions;
+    let Sessions { source, target } = job.migration.sessions;
     // A write that failed may have reached any one replica, and would spread from there.
     let options = QueryOptions { consistency: Consistency::All, ..target.options(page.now) };
     let mut pending: Vec<&Record> = page.records.iter().collect();

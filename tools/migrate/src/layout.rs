@@ -146,7 +146,7 @@ pub(super) fn qualified_name(table: &Table) -> String {
 
 fn slots_of(column: &Column) -> Vec<Slot> {
     let name = maybe_quote(&column.name);
-    let (kind, ty) = match &column.ty {
+    let (kind, key_ty, ty) = match &column.ty {
         CqlType::Udt(udt) => {
             let slot = |(field, ty): &(String, CqlType)| Slot {
                 name: format!("{name}.{}", maybe_quote(field)),
@@ -156,15 +156,11 @@ fn slots_of(column: &Column) -> Vec<Slot> {
             };
             return udt.fields.iter().map(slot).collect();
         }
-        CqlType::Set(element) => (SlotKind::Set, &**element),
-        CqlType::Map(_, value) => (SlotKind::Map, &**value),
-        CqlType::List(element) => (SlotKind::List, &**element),
-        CqlType::Counter => (SlotKind::Counter, &column.ty),
-        ty => (SlotKind::Single, ty),
-    };
-    let key_ty = match &column.ty {
-        CqlType::Map(key, _) => Some(CqlType::clone(key)),
-        _ => None,
+        CqlType::Set(element) => (SlotKind::Set, None, &**element),
+        CqlType::Map(key, value) => (SlotKind::Map, Some(CqlType::clone(key)), &**value),
+        CqlType::List(element) => (SlotKind::List, None, &**element),
+        CqlType::Counter => (SlotKind::Counter, None, &column.ty),
+        ty => (SlotKind::Single, None, ty),
     };
     vec![Slot { name, kind, key_ty, ty: ty.clone() }]
 }

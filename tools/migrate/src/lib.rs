@@ -213,7 +213,7 @@ impl Job<'_> {
 struct Migration<'a> {
     options: &'a MigrateOptions,
     sessions: &'a Sessions,
-    runtime: Arc<TokioRuntime>,
+    runtime: &'a TokioRuntime,
     clock: RealClock,
     /// The source's wall clock minus the local one.
     clock_offset_micros: i64,
@@ -233,7 +233,7 @@ impl Migration<'_> {
         &self,
         layout: &Layout,
         verb: &str,
-        process: impl AsyncFn(&Job<'_>, &Sessions, u16) -> Result<()> + Sync,
+        process: impl AsyncFn(&Job<'_>, u16) -> Result<()> + Sync,
     ) -> Result<()> {
         let start = self.clock.monotonic();
         let is_visible = io::stderr().is_terminal();
@@ -255,7 +255,7 @@ impl Migration<'_> {
                 if range >= RANGES {
                     break;
                 }
-                if let Err(error) = self.runtime.block_on(process(&job, self.sessions, range)) {
+                if let Err(error) = self.runtime.block_on(process(&job, range)) {
                     first_error.lock().get_or_insert(error);
                     job.has_failed.store(true, Ordering::Relaxed);
                 }
@@ -270,10 +270,8 @@ impl Migration<'_> {
         let (bar, _) = job.progress.into_inner();
         let summary = bar.finish(self.clock.monotonic(), job.rows.into_inner(), verb);
         if let Some(error) = first_error.into_inner() {
-            return Err(MigrateError::Table {
-                table: layout.label.clone(),
-                cause: Box::new(error),
-            });
+            let table = layout.label.clone();
+            return Err(MigrateError::Table { table, cause: Box::new(error) });
         }
         outln!("{}: {}", layout.label, summary.trim_end());
         let unknown = job.unknown_markers.into_inner();
@@ -314,8 +312,8 @@ impl Migration<'_> {
             self.runtime.block_on(completion::suspend_constraints(target, &table.source))?;
         }
         for layout in remaining {
-            let result = self.for_each_range(layout, "copied", async |job, sessions, range| {
-                copy::copy_range(job, sessions, range, &checkpoint).await
+            let result = self.for_each_range(layout, "copied", async |job, range| {
+                copy::copy_range(job, range, &checkpoint).await
             });
             let saved = checkpoint.save();
             result.map_err(|error| MigrateError::Resumable(Box::new(error)))?;
@@ -330,8 +328,8 @@ impl Migration<'_> {
         let mut total = 0;
         for layout in plan.layouts() {
             let differences = AtomicU64::new(0);
-            self.for_each_range(layout, "compared", async |job, sessions, range| {
-                verify::verify_range(job, sessions, range, &differences).await
+            self.for_each_range(layout, "compared", async |job, range| {
+                verify::verify_range(job, range, &differences).await
             })?;
             let differences = differences.into_inner();
             if differences > 0 {
@@ -354,24 +352,14 @@ impl Migration<'_> {
 ///
 /// Fails if a cluster is unreachable, an object is unsupported, or `--verify` finds a difference.
 pub fn run(options: &MigrateOptions) -> Result<()> {
-    let runtime = TokioRuntime::new(1);
-    let runtime = Arc::new(runtime.map_err(MigrateError::Threads)?);
+    let runtime = Arc::new(TokioRuntime::new(1).map_err(MigrateError::Threads)?);
+    let connect = |side, host, args, consistency| {
+        runtime.block_on(Session::connect(side, host, args, consistency, runtime.clone()))
+    };
     let source_args = options.source.to_connection_args();
     let sessions = &Sessions {
-        source: runtime.block_on(Session::connect(
-            Side::Source,
-            &options.from,
-            &source_args,
-            options.from_consistency,
-            runtime.clone(),
-        ))?,
-        target: runtime.block_on(Session::connect(
-            Side::Target,
-            &options.to,
-            &options.target,
-            options.consistency,
-            runtime.clone(),
-        ))?,
+        source: connect(Side::Source, &options.from, &source_args, options.from_consistency)?,
+        target: connect(Side::Target, &options.to, &options.target, options.consistency)?,
     };
     let mut plan = runtime.block_on(SchemaPlan::load(sessions, options))?;
     let is_copy = !(options.check || options.schema || options.verify || options.finish);
@@ -389,14 +377,8 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
         runtime.block_on(sessions.source.wall_micros())? - clock.wall_micros();
     let limiter = RateLimiter::default();
     limiter.set_rate(options.rate.map_or(0, u64::from));
-    let migration = Migration {
-        options,
-        sessions,
-        runtime: runtime.clone(),
-        clock,
-        clock_offset_micros,
-        limiter,
-    };
+    let migration =
+        Migration { options, sessions, runtime: &runtime, clock, clock_offset_micros, limiter };
     // One check names both the objects and the rows.
     let mut checked_rows = Ok(());
     if options.check && plan.is_to_cassandra {

@@ -149,9 +149,9 @@ impl Migration<'_> {
         for TablePlan { source: table, .. } in tables {
             let count = AtomicU64::new(0);
             for layout in Layout::of(table, &hidden) {
-                self.for_each_range(&layout, "checked", async |job, sessions, range| {
+                self.for_each_range(&layout, "checked", async |job, range| {
                     let mut scanner = RecordScanner::new(&layout, range);
-                    while let Some(page) = scanner.next(job, &sessions.source).await? {
+                    while let Some(page) = scanner.next(job, &self.sessions.source).await? {
                         for record in &page.records {
                             if let Some(problem) = settings.problem(table, &layout, record)
                                 && count.fetch_add(1, Ordering::Relaxed) < REPORTED_MAX

@@ -421,38 +421,29 @@ impl SchemaPlan {
         copy: Option<&Table>,
         hidden: &HiddenTimes,
     ) -> String {
+        let mut note =
+            |text: &str| self.notes.push(format!("table {}{text}", qualified_name(table)));
         if let Some(times) = approximated_times(table, hidden) {
-            self.notes.push(format!(
-                "table {}: write time 0 and the default TTL replace {times}",
-                qualified_name(table)
-            ));
+            note(&format!(": write time 0 and the default TTL replace {times}"));
         }
         if table.options.cdc && copy.is_none() {
-            self.notes.push(format!(
-                "table {} has cdc = true: every copied row is also written to its change log",
-                qualified_name(table)
-            ));
+            note(" has cdc = true: every copied row is also written to its change log");
         }
         if table.is_transactional() {
-            self.notes.push(format!(
-                "table {} is transactional: its mode stays off in the target until --finish, \
-                 because the copy needs its own write timestamps",
-                qualified_name(table)
-            ));
+            note(
+                " is transactional: its mode stays off in the target until --finish, because the \
+                 copy needs its own write timestamps",
+            );
         }
         if self.is_to_cassandra && table.options.gc_grace_seconds > MAX_TTL_SECONDS {
-            self.notes.push(format!(
-                "table {} has a gc_grace_seconds with which conditional writes fail in Cassandra; \
-                 lower it in the source before --finish",
-                qualified_name(table)
-            ));
+            note(
+                " has a gc_grace_seconds with which conditional writes fail in Cassandra; lower it \
+                 in the source before --finish",
+            );
         }
         let layouts = Layout::of(table, hidden);
         if layouts.iter().any(Layout::needs_reconciliation) {
-            self.notes.push(format!(
-                "table {} has counters or non-frozen lists: pause its writers for its final copy",
-                qualified_name(table)
-            ));
+            note(" has counters or non-frozen lists: pause its writers for its final copy");
         }
         self.tables.push(TablePlan {
             source: table.clone(),
@@ -484,7 +475,7 @@ impl SchemaPlan {
         }
         for table in &self.encrypted {
             // This changes nothing, but a target without encryption rejects it.
-            alter_table(target, table, "scylla_encryption_options = {}").await?;
+            alter_table(target, table, "WITH scylla_encryption_options = {}").await?;
         }
         Ok(())
     }
@@ -546,12 +537,11 @@ impl SchemaPlan {
     /// Once the migration `has_begun`, the rows of a suspended table are taken to be its own.
     pub(super) async fn require_new_tables(&self, target: &Session, has_begun: bool) -> Result<()> {
         let mut old = Vec::new();
-        for TablePlan { source, target_options, .. } in &self.tables {
-            let Some(current) = target_options else { continue };
-            if has_begun && current.gc_grace_seconds == self.suspended_gc_grace() {
+        for table in &self.tables {
+            if table.target_options.is_none() || (has_begun && self.is_suspended(table)) {
                 continue;
             }
-            let table = qualified_name(source);
+            let table = qualified_name(&table.source);
             match target.has_rows(&table).await {
                 Ok(true) => old.push(table),
                 Ok(false) => {}
@@ -685,8 +675,8 @@ async fn restore_options(target: &Session, source: &Table, current: &TableOption
     set_gc_grace(target, source, source.options.gc_grace_seconds).await
 }
 
-async fn alter_table(target: &Session, name: &str, option: &str) -> Result<()> {
-    let result = target.query(&format!("ALTER TABLE {name} WITH {option}")).await;
+pub(super) async fn alter_table(target: &Session, name: &str, change: &str) -> Result<()> {
+    let result = target.query(&format!("ALTER TABLE {name} {change}")).await;
     result.map_err(|cause| MigrateError::Alter { table: name.to_owned(), cause: Box::new(cause) })
 }
 
@@ -696,7 +686,7 @@ async fn set_gc_grace(target: &Session, table: &Table, seconds: i32) -> Result<(
 
 async fn set_option(target: &Session, table: &Table, option: &str, value: &str) -> Result<()> {
     let name = qualified_name(table);
-    alter_table(target, &name, &format!("{option} = {value}")).await?;
+    alter_table(target, &name, &format!("WITH {option} = {value}")).await?;
     outln!("Set {option} of {name} to {value}.");
     Ok(())
 }

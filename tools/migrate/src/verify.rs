@@ -11,7 +11,7 @@ use helenus_platform::runtime::Runtime;
 use super::layout::{Cell, Layout, Record};
 use super::scan::{RecordScanner, find_row_markers, lookup};
 use super::session::Session;
-use super::{Job, Result, Sessions};
+use super::{Job, Result};
 
 /// The two clusters compute the expiry of a dual write independently.
 const EXPIRY_TOLERANCE_SECONDS: u64 = 2;
@@ -21,13 +21,9 @@ pub(super) const REPORTED_MAX: u64 = 20;
 const RECHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// Adds the number of rows that differ in `range` to `differences`, and prints the first ones.
-pub(super) async fn verify_range(
-    job: &Job<'_>,
-    sessions: &Sessions,
-    range: u16,
-    differences: &AtomicU64,
-) -> Result<()> {
+pub(super) async fn verify_range(job: &Job<'_>, range: u16, differences: &AtomicU64) -> Result<()> {
     let layout = job.layout;
+    let sessions = job.migration.sessions;
     let mut source_scan = RecordScanner::new(layout, range);
     let mut target_scan = RecordScanner::new(layout, range);
     let mut originals = VecDeque::new();
