@@ -92,17 +92,6 @@ impl RawClient {
         Self::try_connect(address, ClientCodec::new(version, lz4)).unwrap()
     }
 
-    /// Connects and completes `STARTUP`.
-    pub fn try_open(
-        address: impl ToSocketAddrs,
-        version: ProtocolVersion,
-        lz4: bool,
-    ) -> Result<Self> {
-        let mut client = Self::try_connect(address, ClientCodec::new(version, lz4))?;
-        block_on(client.connection.handshake(&ConnectOptions::default()))?;
-        Ok(client)
-    }
-
     /// Connects and completes `STARTUP` with `options`, logging in if the node requires it.
     pub fn try_open_with(address: impl ToSocketAddrs, options: &ConnectOptions) -> Result<Self> {
         let version = options.version.unwrap_or(ProtocolVersion::V5);
@@ -113,16 +102,17 @@ impl RawClient {
 
     /// Connects and completes `STARTUP`.
     pub fn open(address: SocketAddr, version: ProtocolVersion, lz4: bool) -> Self {
-        Self::try_open(address, version, lz4).unwrap()
+        let mut client = Self::connect(address, version, lz4);
+        block_on(client.connection.handshake(&ConnectOptions::default())).unwrap();
+        client
     }
 
     /// Opens a protocol v4 connection that reports `driver` as its `DRIVER_NAME`.
     pub fn open_as(address: SocketAddr, driver: Option<&'static str>) -> Self {
-        let mut client = Self::connect(address, ProtocolVersion::V4, false);
         let startup = Vec::from_iter(driver.map(|name| ("DRIVER_NAME", name)));
-        let options = ConnectOptions { startup, ..ConnectOptions::default() };
-        block_on(client.connection.handshake(&options)).unwrap();
-        client
+        let options =
+            ConnectOptions { version: Some(ProtocolVersion::V4), startup, ..Default::default() };
+        Self::try_open_with(address, &options).unwrap()
     }
 
     /// Returns the socket, to change its options or to write from another thread.
