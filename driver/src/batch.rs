@@ -100,5 +100,5 @@ impl Batch {
         self.items.is_empty()
     }
 
-    option_methods!(options);
+    option_methods!();
 }

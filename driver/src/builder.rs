@@ -44,7 +44,7 @@ impl SessionBuilder {
         self
     }
 
-    option_methods!(options);
+    option_methods!();
 
     async fn apply_keyspace(self, session: Session) -> Result<Session> {
         if let Some(keyspace) = &self.keyspace {

@@ -209,7 +209,7 @@ impl Embedded {
         let reply = match reply {
             // The node evicted the statement from its cache: prepare it again and retry.
             Err(error) if error.code() == Some(UNPREPARED) => {
-                self.prepare_in(prepared.text(), prepared.keyspace(), resolved).await?;
+                self.prepare_in(&prepared.text, prepared.keyspace.clone(), resolved).await?;
                 self.try_execute(prepared, values, resolved, state).await?
             }
             reply => reply?,
@@ -227,11 +227,11 @@ impl Embedded {
         resolved: &ResolvedOptions,
         state: Option<&PagingState>,
     ) -> Result<(Reply, Arc<ResultColumns>)> {
-        let result = prepared.result_columns();
+        let result = prepared.result_columns.load_full();
         let skip_metadata = result.columns.is_some();
         let options = QueryOptions { values, skip_metadata, ..query_options(resolved, state) };
         let execute =
-            Execute { id: prepared.id(), result_metadata_id: Some(&result.metadata_id), options };
+            Execute { id: &prepared.id, result_metadata_id: Some(&result.metadata_id), options };
         let reply = self
             .send(resolved.timeout, |handler, context, out| handler.execute(context, &execute, out))
             .await?;
@@ -243,7 +243,8 @@ impl Embedded {
             Err(error) if error.code() == Some(UNPREPARED) => {
                 for item in &batch.items {
                     if let BatchItem::Prepared(PreparedInner::Embedded(prepared), _) = item {
-                        self.prepare_in(prepared.text(), prepared.keyspace(), resolved).await?;
+                        self.prepare_in(&prepared.text, prepared.keyspace.clone(), resolved)
+                            .await?;
                     }
                 }
                 self.try_batch(batch, resolved).await?
@@ -261,7 +262,7 @@ impl Embedded {
                     BatchStatement { source: StatementSource::Text(text), values: Values::EMPTY }
                 }
                 BatchItem::Prepared(PreparedInner::Embedded(prepared), bound) => BatchStatement {
-                    source: StatementSource::Prepared(prepared.id()),
+                    source: StatementSource::Prepared(&prepared.id),
                     values: bound.values()?,
                 },
                 #[cfg(feature = "cluster")]
@@ -322,8 +323,6 @@ fn query_options<'a>(
     }
 }
 
-/// Converts a response to a page. If the response has no column metadata, uses the cached metadata
-/// whose id was sent with the request.
 #[doc(hidden)]
 impl From<cql_lite::wire::ErrorBody> for Error {
     fn from(error: cql_lite::wire::ErrorBody) -> Self {
@@ -341,6 +340,8 @@ impl TryFrom<ResultBody> for Rows {
     }
 }
 
+/// Converts a response to a page. If the response has no column metadata, uses the cached metadata
+/// whose id was sent with the request.
 fn into_page(reply: Reply, prepared: Option<(&EmbeddedPrepared, &ResultColumns)>) -> Result<Page> {
     let warnings = reply.warnings;
     let Response::Result(ResultBody::Rows(rows)) = reply.response else {

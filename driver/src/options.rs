@@ -76,15 +76,11 @@ impl Options {
     pub(crate) fn resolve(&self, session: &Options) -> ResolvedOptions {
         let timeout = self.timeout.or(session.timeout).unwrap_or(Some(DEFAULT_TIMEOUT));
         let page_size = self.page_size.or(session.page_size).unwrap_or(DEFAULT_PAGE_SIZE);
+        let consistency = self.consistency.or(session.consistency);
+        let serial_consistency = self.serial_consistency.or(session.serial_consistency);
         ResolvedOptions {
-            consistency: self
-                .consistency
-                .or(session.consistency)
-                .unwrap_or(Consistency::LocalQuorum),
-            serial_consistency: self
-                .serial_consistency
-                .or(session.serial_consistency)
-                .unwrap_or(SerialConsistency::LocalSerial),
+            consistency: consistency.unwrap_or(Consistency::LocalQuorum),
+            serial_consistency: serial_consistency.unwrap_or(SerialConsistency::LocalSerial),
             timeout,
             page_size: i32::try_from(page_size).unwrap_or(i32::MAX).max(1),
             timestamp: self.timestamp.or(session.timestamp),
@@ -93,15 +89,15 @@ impl Options {
     }
 }
 
-/// Defines the option setters shared by statements, batches and the session builder. `$options` is
-/// the path of the [`Options`] field.
+/// Defines the option setters shared by statements, batches and the session builder. Each has its
+/// [`Options`] in the field `options`.
 macro_rules! option_methods {
-    ($($options:ident).+) => {
+    () => {
         /// Sets the consistency level. The default is
         /// [`LocalQuorum`](crate::Consistency::LocalQuorum).
         #[must_use]
         pub fn consistency(mut self, level: $crate::Consistency) -> Self {
-            self.$($options).+.consistency = Some(level);
+            self.options.consistency = Some(level);
             self
         }
 
@@ -109,7 +105,7 @@ macro_rules! option_methods {
         /// [`SerialConsistency::LocalSerial`](crate::SerialConsistency::LocalSerial).
         #[must_use]
         pub fn serial_consistency(mut self, level: $crate::SerialConsistency) -> Self {
-            self.$($options).+.serial_consistency = Some(level);
+            self.options.serial_consistency = Some(level);
             self
         }
 
@@ -117,14 +113,14 @@ macro_rules! option_methods {
         /// [`ErrorKind::Timeout`](crate::ErrorKind::Timeout), a write may still have been applied.
         #[must_use]
         pub fn timeout(mut self, timeout: impl Into<Option<std::time::Duration>>) -> Self {
-            self.$($options).+.timeout = Some(timeout.into());
+            self.options.timeout = Some(timeout.into());
             self
         }
 
         /// Sets the maximum number of rows per page (at least 1). The default is 5000.
         #[must_use]
         pub fn page_size(mut self, rows: u32) -> Self {
-            self.$($options).+.page_size = Some(rows.max(1));
+            self.options.page_size = Some(rows.max(1));
             self
         }
 
@@ -133,7 +129,7 @@ macro_rules! option_methods {
         /// clock is used.
         #[must_use]
         pub fn timestamp(mut self, micros: i64) -> Self {
-            self.$($options).+.timestamp = Some(micros);
+            self.options.timestamp = Some(micros);
             self
         }
 
@@ -143,7 +139,7 @@ macro_rules! option_methods {
         /// and is never retried after an unknown outcome.
         #[must_use]
         pub fn idempotent(mut self, idempotent: bool) -> Self {
-            self.$($options).+.idempotent = idempotent;
+            self.options.idempotent = idempotent;
             self
         }
     };

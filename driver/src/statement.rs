@@ -33,7 +33,7 @@ impl Statement {
         &self.text
     }
 
-    option_methods!(options);
+    option_methods!();
 }
 
 impl From<&str> for Statement {
@@ -86,7 +86,7 @@ impl Prepared {
     pub fn text(&self) -> &str {
         match &self.inner {
             #[cfg(feature = "embedded")]
-            PreparedInner::Embedded(prepared) => prepared.text(),
+            PreparedInner::Embedded(prepared) => &prepared.text,
             #[cfg(feature = "cluster")]
             PreparedInner::Cluster(prepared) => prepared.statement.get_statement(),
         }
@@ -97,11 +97,11 @@ impl Prepared {
     pub fn markers(&self) -> &[ColumnSpec] {
         match &self.inner {
             #[cfg(feature = "embedded")]
-            PreparedInner::Embedded(prepared) => prepared.markers(),
+            PreparedInner::Embedded(prepared) => &prepared.markers,
             #[cfg(feature = "cluster")]
             PreparedInner::Cluster(prepared) => &prepared.markers,
         }
     }
 
-    option_methods!(options);
+    option_methods!();
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::vec;
 
 use futures_core::Stream;
@@ -77,9 +77,7 @@ impl Stream for Pages {
                     self.state = State::Fetching(Box::pin(page));
                 }
                 State::Fetching(page) => {
-                    let Poll::Ready(page) = page.as_mut().poll(context) else {
-                        return Poll::Pending;
-                    };
+                    let page = ready!(page.as_mut().poll(context));
                     self.state = State::Done;
                     let rows = page.map(|mut page| {
                         if let Some(next) = page.paging_state.take() {
@@ -124,10 +122,8 @@ impl<R: for<'a> DeserializeRow<'a>> Stream for RowStream<R> {
             if let Some(row) = self.rows.next() {
                 return Poll::Ready(Some(Ok(row)));
             }
-            let page = match Pin::new(&mut self.pages).poll_next(context) {
-                Poll::Ready(Some(page)) => page,
-                Poll::Ready(None) => return Poll::Ready(None),
-                Poll::Pending => return Poll::Pending,
+            let Some(page) = ready!(Pin::new(&mut self.pages).poll_next(context)) else {
+                return Poll::Ready(None);
             };
             match page.and_then(|page| page.to_vec()) {
                 Ok(rows) => self.rows = rows.into_iter(),

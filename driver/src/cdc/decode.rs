@@ -175,13 +175,8 @@ impl Layout {
         let generation = self.get(row, self.generation)?;
         let timestamp = self.get::<Option<i64>>(row, self.timestamp)?.unwrap_or_default();
         let entry = |rows: i64, event| {
-            Ok(Entry {
-                stream,
-                next_offset: offset + rows,
-                generation,
-                timestamp,
-                content: Content::Event(event),
-            })
+            let content = Content::Event(event);
+            Ok(Entry { stream, next_offset: offset + rows, generation, timestamp, content })
         };
         let unexpected = || {
             let message = format!(

@@ -76,13 +76,8 @@ impl Reader {
 
     async fn attempt(&self, limit: i64) -> Result<Option<Batch>> {
         let Checkpoint { log, position, .. } = &self.checkpoint;
-        let log_id = match position.log_id {
-            Some(log_id) => log_id,
-            None => match log.id().await? {
-                Some(log_id) => log_id,
-                None => return Ok(None),
-            },
-        };
+        let log_id = if position.log_id.is_some() { position.log_id } else { log.id().await? };
+        let Some(log_id) = log_id else { return Ok(None) };
         let result = match self.read_streams(log_id, limit).await {
             Err(error) if is_transient(&error) => return Err(error),
             result => result,

@@ -76,31 +76,38 @@ pub(super) fn from_new_session(error: NewSessionError, nodes: &[String]) -> Erro
         let message = format!("cannot connect to {nodes}: rejected the TLS certificate: {cause}");
         return Error::with_source(ErrorKind::Authentication, message, error);
     }
-    let (kind, code) = match &error {
-        NewSessionError::EmptyKnownNodesList | NewSessionError::IllegalConfig(_) => {
-            (ErrorKind::Invalid, None)
+    let message = format!("cannot connect to {}: {error}", nodes.join(", "));
+    let kind = match (&error, last_connection_error(&error)) {
+        (NewSessionError::EmptyKnownNodesList | NewSessionError::IllegalConfig(_), _) => {
+            ErrorKind::Invalid
         }
+        (_, Some(ConnectionError::ConnectionSetupRequestError(setup))) => match setup.get_error() {
+            ConnectionSetupRequestErrorKind::DbError(error, _)
+                if !matches!(error, DbError::RateLimitReached { .. }) =>
+            {
+                return from_db_error(error, message);
+            }
+            ConnectionSetupRequestErrorKind::MissingAuthentication => ErrorKind::Authentication,
+            _ => ErrorKind::Unavailable,
+        },
+        _ => ErrorKind::Unavailable,
+    };
+    Error::with_source(kind, message, error)
+}
+
+fn last_connection_error(error: &NewSessionError) -> Option<&ConnectionError> {
+    match error {
         NewSessionError::MetadataError(MetadataError::ConnectionPoolError(
             ConnectionPoolError::Broken { last_connection_error },
-        )) => classify_setup_error(last_connection_error),
-        _ => (ErrorKind::Unavailable, None),
-    };
-    let message = format!("cannot connect to {}: {error}", nodes.join(", "));
-    match code {
-        Some(code) => Error::from_server(code, message),
-        None => Error::with_source(kind, message, error),
+        )) => Some(last_connection_error),
+        _ => None,
     }
 }
 
 /// Returns the cause and the remedy if this client rejected the certificate of a node.
 #[cfg(feature = "tls")]
 fn explain_certificate_error(error: &NewSessionError, nodes: &[String]) -> Option<String> {
-    let NewSessionError::MetadataError(MetadataError::ConnectionPoolError(
-        ConnectionPoolError::Broken { last_connection_error: ConnectionError::IoError(error) },
-    )) = error
-    else {
-        return None;
-    };
+    let ConnectionError::IoError(error) = last_connection_error(error)? else { return None };
     let rustls::Error::InvalidCertificate(error) = error.get_ref()?.downcast_ref()? else {
         return None;
     };
@@ -109,20 +116,4 @@ fn explain_certificate_error(error: &NewSessionError, nodes: &[String]) -> Optio
     let ip = node.parse::<std::net::SocketAddr>().map(|address| address.ip());
     let host = ip.or_else(|_| node.parse()).map_or("ADDRESS".to_owned(), |ip| ip.to_string());
     Some(helenus_tls::explain_server_certificate_error(error, &host))
-}
-
-/// Returns the error kind and server code of the last connection attempt.
-fn classify_setup_error(error: &ConnectionError) -> (ErrorKind, Option<i32>) {
-    let ConnectionError::ConnectionSetupRequestError(error) = error else {
-        return (ErrorKind::Unavailable, None);
-    };
-    match error.get_error() {
-        ConnectionSetupRequestErrorKind::DbError(error, _)
-            if !matches!(error, DbError::RateLimitReached { .. }) =>
-        {
-            (ErrorKind::Unavailable, Some(error.code(&ProtocolFeatures::default())))
-        }
-        ConnectionSetupRequestErrorKind::MissingAuthentication => (ErrorKind::Authentication, None),
-        _ => (ErrorKind::Unavailable, None),
-    }
 }

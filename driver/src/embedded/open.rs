@@ -55,12 +55,8 @@ pub(crate) async fn open(mut config: Config) -> Result<Embedded> {
         drop(sender.try_send(result));
     };
     runtime.spawn_worker("helenus-open", Box::pin(open_task));
-    receiver.recv().await.unwrap_or_else(|| {
-        Err(Error::new(
-            ErrorKind::Failed,
-            "the thread opening the data directory exited unexpectedly",
-        ))
-    })
+    let message = "the thread opening the data directory exited unexpectedly";
+    receiver.recv().await.unwrap_or_else(|| Err(Error::new(ErrorKind::Failed, message)))
 }
 
 /// Opens an in-memory node on the calling thread. This is fast and starts no threads.
@@ -98,19 +94,17 @@ fn open_blocking(
     node_runtime: Arc<dyn Runtime>,
     runtime: Arc<TokioRuntime>,
 ) -> Result<Embedded> {
-    let config = Config { starts_small: true, ..config };
+    let config = Config { starts_small: true, create_single_copy: true, ..config };
     let dir = config.data_dir.clone();
     let supervisor = Supervisor::new(node_runtime);
+    let random =
+        RealRandom::new().map_err(|error| os_error("seed the random number generator", error))?;
     let platform = Platform {
         disk: Arc::new(disk),
         clock: Arc::new(RealClock::new()),
-        random: Arc::new(
-            RealRandom::new()
-                .map_err(|error| os_error("seed the random number generator", error))?,
-        ),
+        random: Arc::new(random),
         runtime: supervisor.supervised_runtime(),
     };
-    let config = Config { create_single_copy: true, ..config };
     let node = Node::open(platform, config).map_err(storage_error)?;
     // A panic is reported by the first request.
     if node.metadata().needs_upgrade()

@@ -10,12 +10,12 @@ use crate::ColumnSpec;
 
 /// The result of a PREPARE request to the embedded node.
 pub(crate) struct EmbeddedPrepared {
-    text: Box<str>,
-    keyspace: Option<Arc<str>>,
-    id: Vec<u8>,
-    markers: Vec<ColumnSpec>,
+    pub(crate) text: Box<str>,
+    pub(super) keyspace: Option<Arc<str>>,
+    pub(super) id: Vec<u8>,
+    pub(crate) markers: Vec<ColumnSpec>,
     /// Replaced when a schema change alters the result metadata.
-    result_columns: ArcSwap<ResultColumns>,
+    pub(super) result_columns: ArcSwap<ResultColumns>,
 }
 
 /// The statement's most recent result metadata.
@@ -46,26 +46,6 @@ impl EmbeddedPrepared {
             markers: prepared.bindings.into_iter().map(column).collect(),
             result_columns: ArcSwap::from_pointee(result),
         }
-    }
-
-    pub(crate) fn text(&self) -> &str {
-        &self.text
-    }
-
-    pub(super) fn keyspace(&self) -> Option<Arc<str>> {
-        self.keyspace.clone()
-    }
-
-    pub(super) fn id(&self) -> &[u8] {
-        &self.id
-    }
-
-    pub(crate) fn markers(&self) -> &[ColumnSpec] {
-        &self.markers
-    }
-
-    pub(super) fn result_columns(&self) -> Arc<ResultColumns> {
-        self.result_columns.load_full()
     }
 
     pub(super) fn replace_result_columns(&self, metadata_id: Vec<u8>, columns: Arc<[ColumnSpec]>) {
