@@ -293,50 +293,19 @@ impl<'a> Lexer<'a> {
     }
 
     fn symbol(&mut self) -> Result<TokenKind, Box<LexError>> {
-        let (symbol, length) = match self.rest() {
-            [b'!', b'=', ..] => (Symbol::NotEqual, 2),
-            [b'<', b'=', ..] => (Symbol::LessOrEqual, 2),
-            [b'>', b'=', ..] => (Symbol::GreaterOrEqual, 2),
-            [b'+', b'=', ..] => (Symbol::PlusEqual, 2),
-            [b'.', b'.', ..] => (Symbol::Range, 2),
-            [b'!', ..] => {
-                self.advance(1);
-                return Err(self.mismatch_error("="));
+        for length in [2, 1] {
+            if let Some(symbol) = self.rest().get(..length).and_then(Symbol::from_bytes) {
+                self.offset += length;
+                return Ok(symbol.into());
             }
-            [byte, ..] => (self.single_symbol(*byte)?, 1),
-            [] => return Ok(TokenKind::End),
-        };
-        self.offset += length;
-        Ok(symbol.into())
-    }
-
-    fn single_symbol(&self, byte: u8) -> Result<Symbol, Box<LexError>> {
-        Ok(match byte {
-            b'(' => Symbol::OpenParen,
-            b')' => Symbol::CloseParen,
-            b'[' => Symbol::OpenBracket,
-            b']' => Symbol::CloseBracket,
-            b'{' => Symbol::OpenBrace,
-            b'}' => Symbol::CloseBrace,
-            b',' => Symbol::Comma,
-            b';' => Symbol::Semicolon,
-            b':' => Symbol::Colon,
-            b'.' => Symbol::Dot,
-            b'?' => Symbol::Question,
-            b'=' => Symbol::Equal,
-            b'<' => Symbol::Less,
-            b'>' => Symbol::Greater,
-            b'+' => Symbol::Plus,
-            b'*' => Symbol::Star,
-            b'/' => Symbol::Slash,
-            b'%' => Symbol::Percent,
-            _ => {
-                let found = self.current_char();
-                let message = format!("no viable alternative at character {}", format_char(found));
-                let position = self.position();
-                return Err(Box::new(LexError { position, found, expected: None, message }));
-            }
-        })
+        }
+        let found = self.current_char();
+        if found == Some('!') {
+            self.advance(1);
+            return Err(self.mismatch_error("="));
+        }
+        let message = format!("no viable alternative at character {}", format_char(found));
+        Err(Box::new(LexError { position: self.position(), found, expected: None, message }))
     }
 }
 

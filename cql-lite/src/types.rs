@@ -251,8 +251,29 @@ impl CqlType {
     }
 
     /// Returns whether `predicate` holds for this type or any nested type, including UDT fields.
-    pub fn any(&self, predicate: &dyn Fn(&CqlType) -> bool) -> bool {
-        predicate(self) || self.children().iter().any(|child| child.any(predicate))
+    pub fn any(&self, predicate: &impl Fn(&CqlType) -> bool) -> bool {
+        if predicate(self) {
+            return true;
+        }
+        // Every bound value is checked, and `children` would allocate.
+        match self {
+            CqlType::List(inner)
+            | CqlType::Set(inner)
+            | CqlType::Vector(inner, _)
+            | CqlType::Frozen(inner) => inner.any(predicate),
+            CqlType::Map(key, value) => key.any(predicate) || value.any(predicate),
+            _ => self.component_types().any(|ty| ty.any(predicate)),
+        }
+    }
+
+    /// Iterates over the types of a tuple's components or a UDT's fields. Other types have none.
+    fn component_types(&self) -> impl Iterator<Item = &CqlType> {
+        let (components, fields): (&[_], &[_]) = match self {
+            CqlType::Tuple(components) => (components, &[]),
+            CqlType::Udt(udt) => (&[], &udt.fields),
+            _ => (&[], &[]),
+        };
+        components.iter().chain(fields.iter().map(|(_, ty)| ty))
     }
 
     /// Returns whether this type is defined in terms of other types.
@@ -273,9 +294,7 @@ impl CqlType {
             }
             CqlType::Frozen(inner) => vec![inner],
             CqlType::Map(key, value) => vec![key, value],
-            CqlType::Tuple(components) => components.iter().collect(),
-            CqlType::Udt(udt) => udt.fields.iter().map(|(_, ty)| ty).collect(),
-            _ => Vec::new(),
+            _ => self.component_types().collect(),
         }
     }
 

@@ -20,12 +20,6 @@ impl Position {
     pub const START: Position = Position { line: 1, column: 0 };
 }
 
-impl Default for Position {
-    fn default() -> Self {
-        Position::START
-    }
-}
-
 impl PartialEq for Position {
     fn eq(&self, _: &Self) -> bool {
         true

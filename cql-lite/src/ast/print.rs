@@ -13,7 +13,7 @@ mod table;
 mod term;
 mod transaction;
 
-use std::fmt::{Display, Formatter, Result, Write};
+use std::fmt::{Display, Formatter, Result, Write, from_fn};
 
 use super::{Identifier, QualifiedName, Quoting, RoleName, Statement, TypeKind, TypeName};
 
@@ -43,6 +43,42 @@ fn write_if(f: &mut Formatter<'_>, condition: bool, text: &str) -> Result {
     if condition { f.write_str(text) } else { Ok(()) }
 }
 
+/// Writes `prefix` and `value`, if there is one.
+fn write_optional(f: &mut Formatter<'_>, prefix: &str, value: &Option<impl Display>) -> Result {
+    value.as_ref().map_or(Ok(()), |value| write!(f, "{prefix}{value}"))
+}
+
+/// Writes `prefix` and a list with `separator` between its elements, unless the list is empty.
+fn write_clause(
+    f: &mut Formatter<'_>,
+    prefix: &str,
+    list: &[impl Display],
+    separator: &str,
+) -> Result {
+    write_if(f, !list.is_empty(), prefix)?;
+    write_separated(f, list, separator)
+}
+
+/// Writes `<verb> [IF EXISTS] object`.
+fn write_existing(
+    f: &mut Formatter<'_>,
+    verb: &str,
+    if_exists: bool,
+    object: &dyn Display,
+) -> Result {
+    write!(f, "{verb} {}{object}", if if_exists { "IF EXISTS " } else { "" })
+}
+
+/// Writes `<verb> [IF NOT EXISTS] object`.
+fn write_new(
+    f: &mut Formatter<'_>,
+    verb: &str,
+    if_not_exists: bool,
+    object: &dyn Display,
+) -> Result {
+    write!(f, "{verb} {}{object}", if if_not_exists { "IF NOT EXISTS " } else { "" })
+}
+
 /// Writes `text` in quotes, doubling any embedded quotes.
 fn write_quoted(f: &mut Formatter<'_>, text: &str, quote: char) -> Result {
     f.write_char(quote)?;
@@ -56,9 +92,9 @@ fn write_quoted(f: &mut Formatter<'_>, text: &str, quote: char) -> Result {
     f.write_char(quote)
 }
 
-/// Writes a string literal.
-fn write_string_literal(f: &mut Formatter<'_>, text: &str) -> Result {
-    write_quoted(f, text, '\'')
+/// Formats a string literal.
+fn string_literal(text: &str) -> impl Display {
+    from_fn(|f| write_quoted(f, text, '\''))
 }
 
 impl Display for Identifier {
@@ -81,7 +117,7 @@ impl Display for RoleName {
         match self.quoting {
             Quoting::Bare => f.write_str(&self.name),
             Quoting::Identifier => write_quoted(f, &self.name, '"'),
-            Quoting::String => write_string_literal(f, &self.name),
+            Quoting::String => string_literal(&self.name).fmt(f),
         }
     }
 }
@@ -93,16 +129,12 @@ impl Display for TypeName {
             TypeKind::List(element) => write!(f, "list<{element}>"),
             TypeKind::Set(element) => write!(f, "set<{element}>"),
             TypeKind::Map(key, value) => write!(f, "map<{key}, {value}>"),
-            TypeKind::Tuple(components) => {
-                f.write_str("tuple<")?;
-                write_separated(f, components, ", ")?;
-                f.write_str(">")
-            }
+            TypeKind::Tuple(components) => term::write_enclosed(f, "tuple<", components, ">"),
             TypeKind::Vector(element, dimension) => write!(f, "vector<{element}, {dimension}>"),
             TypeKind::Frozen(inner) => write!(f, "frozen<{inner}>"),
             TypeKind::User { keyspace: Some(keyspace), name } => write!(f, "{keyspace}.{name}"),
             TypeKind::User { keyspace: None, name } => name.fmt(f),
-            TypeKind::Custom(class) => write_string_literal(f, class),
+            TypeKind::Custom(class) => string_literal(class).fmt(f),
         }
     }
 }
@@ -148,8 +180,10 @@ impl Display for Statement {
             Statement::DropUser(drop) => schema::write_drop(f, "USER", drop),
             Statement::AddIdentity(add) => add.fmt(f),
             Statement::DropIdentity(drop) => schema::write_drop(f, "IDENTITY", drop),
-            Statement::GrantRole(grant) => auth::write_role_grant(f, "GRANT", "TO", grant),
-            Statement::RevokeRole(grant) => auth::write_role_grant(f, "REVOKE", "FROM", grant),
+            Statement::GrantRole(grant) => write!(f, "GRANT {} TO {}", grant.role, grant.grantee),
+            Statement::RevokeRole(grant) => {
+                write!(f, "REVOKE {} FROM {}", grant.role, grant.grantee)
+            }
             Statement::Grant(grant) => auth::write_permission_grant(f, "GRANT", "TO", grant),
             Statement::Revoke(grant) => auth::write_permission_grant(f, "REVOKE", "FROM", grant),
             Statement::ListPermissions(list) => list.fmt(f),

@@ -6,7 +6,7 @@ use super::{
 };
 
 /// `SELECT … FROM …`
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Select {
     /// `SELECT JSON`
     pub json: bool,
@@ -70,9 +70,10 @@ impl ScanLimit {
 }
 
 /// The selection list of a SELECT.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Selection {
     /// `*`
+    #[default]
     All,
     /// One or more selectors.
     List(Vec<AliasedSelector>),

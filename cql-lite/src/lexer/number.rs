@@ -21,24 +21,18 @@ pub(super) fn uuid(bytes: &[u8]) -> UuidMatch {
     let mut offset = 0;
     for (group, digits) in UUID_GROUPS.into_iter().enumerate() {
         if group > 0 {
-            if bytes.get(offset) != Some(&b'-') {
-                return if group == 1 {
-                    UuidMatch::NoMatch
-                } else {
-                    UuidMatch::Malformed(offset, true)
-                };
+            match bytes.get(offset) {
+                Some(b'-') => offset += 1,
+                _ if group == 1 => return UuidMatch::NoMatch,
+                _ => return UuidMatch::Malformed(offset, true),
             }
-            offset += 1;
         }
         for _ in 0..digits {
-            if !bytes.get(offset).is_some_and(u8::is_ascii_hexdigit) {
-                return if group == 0 {
-                    UuidMatch::NoMatch
-                } else {
-                    UuidMatch::Malformed(offset, false)
-                };
+            match bytes.get(offset) {
+                Some(byte) if byte.is_ascii_hexdigit() => offset += 1,
+                _ if group == 0 => return UuidMatch::NoMatch,
+                _ => return UuidMatch::Malformed(offset, false),
             }
-            offset += 1;
         }
     }
     UuidMatch::Match(offset)

@@ -97,6 +97,13 @@ macro_rules! symbols {
             fn quoted(self) -> &'static str {
                 match self { $(Symbol::$variant => concat!("'", $text, "'"),)* }
             }
+
+            /// Returns the symbol that is spelled `bytes`.
+            #[inline]
+            pub(super) fn from_bytes(bytes: &[u8]) -> Option<Symbol> {
+                $(if bytes == $text.as_bytes() { return Some(Symbol::$variant); })*
+                None
+            }
         }
     };
 }

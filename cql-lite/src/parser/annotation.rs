@@ -2,7 +2,7 @@
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{Annotate, AnnotationKind, AnnotationTarget, Identifier, QualifiedName};
-use crate::lexer::{Keyword, Symbol, TokenKind};
+use crate::lexer::{Keyword, Symbol};
 
 impl Parser<'_> {
     /// Returns whether the next tokens start `COMMENT ON` or `SECURITY LABEL`.
@@ -17,8 +17,7 @@ impl Parser<'_> {
         let mut provider = None;
         if !self.eat_word("comment") {
             kind = AnnotationKind::SecurityLabel;
-            self.advance();
-            self.advance();
+            self.skip(2);
             if self.eat_word("for") {
                 provider = Some(self.identifier()?);
             }
@@ -26,11 +25,8 @@ impl Parser<'_> {
         self.expect(Keyword::On)?;
         let target = self.annotation_target()?;
         self.expect(Keyword::Is)?;
-        if self.eat(Keyword::Null) {
-            return Ok(Annotate { kind, provider, target, text: None });
-        }
-        let text = self.expect(TokenKind::String)?.text(self.input());
-        Ok(Annotate { kind, provider, target, text: Some(text) })
+        let text = if self.eat(Keyword::Null) { None } else { Some(self.string()?) };
+        Ok(Annotate { kind, provider, target, text })
     }
 
     fn annotation_target(&mut self) -> ParseResult<AnnotationTarget> {

@@ -4,14 +4,11 @@ use helenus_platform::collections::SortedSet;
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, Drop, ListPermissions, ListRoles,
-    Permission, PermissionGrant, Permissions, Resource, RoleGrant, RoleName, RoleOption, Statement,
+    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, ListPermissions, ListRoles,
+    Permission, PermissionGrant, Permissions, Resource, RoleGrant, RoleOption, Statement,
     UserPassword,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
-
-/// The subject of Cassandra's error for a double-quoted user name.
-const QUOTED_USER_NAME_ERROR_SUBJECT: &str = "user names and USER is deprecated, please use ROLE";
 
 impl Parser<'_> {
     /// Parses the rest of `CREATE ROLE`.
@@ -26,12 +23,6 @@ impl Parser<'_> {
         let if_exists = self.if_exists()?;
         let name = self.role_name()?;
         Ok(AlterRole { if_exists, name, options: self.role_options()? })
-    }
-
-    /// Parses the rest of `DROP ROLE`.
-    pub(super) fn drop_role(&mut self) -> ParseResult<Drop<RoleName>> {
-        let if_exists = self.if_exists()?;
-        Ok(Drop { if_exists, name: self.role_name()? })
     }
 
     fn role_options(&mut self) -> ParseResult<Vec<RoleOption>> {
@@ -51,10 +42,7 @@ impl Parser<'_> {
             }
             Ok(option)
         })?;
-        let has_password = options.iter().any(|option| matches!(option, RoleOption::Password(_)));
-        let has_hashed_password =
-            options.iter().any(|option| matches!(option, RoleOption::HashedPassword(_)));
-        if has_password && has_hashed_password {
+        if seen.contains("PASSWORD") && seen.contains("HASHED_PASSWORD") {
             let message =
                 "Options 'password' and 'hashed password' are mutually exclusive".to_owned();
             return self.semantic_error(position, message);
@@ -65,77 +53,60 @@ impl Parser<'_> {
     fn role_option(&mut self) -> ParseResult<RoleOption> {
         let next = self.peek();
         let TokenKind::Keyword(keyword) = next.kind else { return self.no_viable_alternative() };
-        match keyword {
-            Keyword::Password => {
-                self.advance();
-                self.expect(Symbol::Equal)?;
-                Ok(RoleOption::Password(self.string()?))
-            }
-            Keyword::Hashed => {
-                self.expect_all(&[Keyword::Hashed, Keyword::Password])?;
-                self.expect(Symbol::Equal)?;
-                Ok(RoleOption::HashedPassword(self.string()?))
-            }
-            Keyword::Options => {
-                self.advance();
-                self.expect(Symbol::Equal)?;
-                Ok(RoleOption::Options(self.property_map()?))
-            }
-            Keyword::Superuser => {
-                self.advance();
-                self.boolean().map(RoleOption::Superuser)
-            }
-            Keyword::Login => {
-                self.advance();
-                self.boolean().map(RoleOption::Login)
-            }
-            Keyword::Access => self.role_access(),
-            _ => self.no_viable_alternative(),
+        let value: fn(&mut Self) -> ParseResult<RoleOption> = match keyword {
+            Keyword::Password => |parser| parser.string().map(RoleOption::Password),
+            Keyword::Hashed => |parser| parser.string().map(RoleOption::HashedPassword),
+            Keyword::Options => |parser| parser.property_map().map(RoleOption::Options),
+            Keyword::Superuser => |parser| parser.boolean().map(RoleOption::Superuser),
+            Keyword::Login => |parser| parser.boolean().map(RoleOption::Login),
+            Keyword::Access => return self.role_access(),
+            _ => return self.no_viable_alternative(),
+        };
+        self.advance();
+        if keyword == Keyword::Hashed {
+            self.expect(Keyword::Password)?;
         }
+        self.expect(Symbol::Equal)?;
+        value(self)
     }
 
-    /// Parses `= true` or `= false`.
+    /// Parses `true` or `false`.
     fn boolean(&mut self) -> ParseResult<bool> {
-        self.expect(Symbol::Equal)?;
         let token = self.expect(TokenKind::Boolean)?;
         Ok(token.source(self.input()).eq_ignore_ascii_case("true"))
     }
 
     fn role_access(&mut self) -> ParseResult<RoleOption> {
         self.advance();
-        let is_datacenters = match self.peek().kind {
-            TokenKind::Keyword(Keyword::To) => true,
-            TokenKind::Keyword(Keyword::From) => false,
-            _ => return self.no_viable_alternative(),
-        };
-        self.advance();
-        let keyword = if is_datacenters { Keyword::Datacenters } else { Keyword::Cidrs };
-        if self.eat(Keyword::All) {
-            self.expect(keyword)?;
-            let unrestricted = if is_datacenters {
-                RoleOption::AccessToAllDatacenters
-            } else {
-                RoleOption::AccessFromAllCidrs
-            };
-            return Ok(unrestricted);
+        if self.eat(Keyword::To) {
+            let names = self.accessible_names(Keyword::Datacenters)?;
+            return Ok(
+                names.map_or(RoleOption::AccessToAllDatacenters, RoleOption::AccessToDatacenters)
+            );
+        }
+        if self.eat(Keyword::From) {
+            let names = self.accessible_names(Keyword::Cidrs)?;
+            return Ok(names.map_or(RoleOption::AccessFromAllCidrs, RoleOption::AccessFromCidrs));
+        }
+        self.no_viable_alternative()
+    }
+
+    /// Parses `keyword {'…', …}`, or returns `None` for `ALL keyword`.
+    fn accessible_names(&mut self, keyword: Keyword) -> ParseResult<Option<Vec<String>>> {
+        if self.eat_keywords(&[Keyword::All, keyword])? {
+            return Ok(None);
         }
         if !self.eat(keyword) {
             return self.no_viable_alternative();
         }
         self.expect(Symbol::OpenBrace)?;
-        let names = self.comma_separated(Self::string)?;
-        self.expect(Symbol::CloseBrace)?;
-        Ok(if is_datacenters {
-            RoleOption::AccessToDatacenters(names)
-        } else {
-            RoleOption::AccessFromCidrs(names)
-        })
+        self.list_until(Symbol::CloseBrace, Self::string).map(Some)
     }
 
     /// Parses the rest of `CREATE USER`.
     pub(super) fn create_user(&mut self) -> ParseResult<CreateUser> {
         let if_not_exists = self.if_not_exists()?;
-        let name = self.user_name(QUOTED_USER_NAME_ERROR_SUBJECT)?;
+        let name = self.user_name()?;
         let password = self.user_password()?;
         Ok(CreateUser { if_not_exists, name, password, superuser: self.superuser() })
     }
@@ -143,15 +114,9 @@ impl Parser<'_> {
     /// Parses the rest of `ALTER USER`.
     pub(super) fn alter_user(&mut self) -> ParseResult<AlterUser> {
         let if_exists = self.if_exists()?;
-        let name = self.user_name(QUOTED_USER_NAME_ERROR_SUBJECT)?;
+        let name = self.user_name()?;
         let password = self.user_password()?;
         Ok(AlterUser { if_exists, name, password, superuser: self.superuser() })
-    }
-
-    /// Parses the rest of `DROP USER`.
-    pub(super) fn drop_user(&mut self) -> ParseResult<Drop<RoleName>> {
-        let if_exists = self.if_exists()?;
-        Ok(Drop { if_exists, name: self.user_name(QUOTED_USER_NAME_ERROR_SUBJECT)? })
     }
 
     fn user_password(&mut self) -> ParseResult<Option<UserPassword>> {
@@ -177,15 +142,9 @@ impl Parser<'_> {
     /// Parses the rest of `ADD IDENTITY`.
     pub(super) fn add_identity(&mut self) -> ParseResult<AddIdentity> {
         let if_not_exists = self.if_not_exists()?;
-        let identity = self.user_name("identity")?;
+        let identity = self.identity_name()?;
         self.expect_all(&[Keyword::To, Keyword::Role])?;
-        Ok(AddIdentity { if_not_exists, identity, role: self.user_name("identity")? })
-    }
-
-    /// Parses the rest of `DROP IDENTITY`.
-    pub(super) fn drop_identity(&mut self) -> ParseResult<Drop<RoleName>> {
-        let if_exists = self.if_exists()?;
-        Ok(Drop { if_exists, name: self.user_name("identity")? })
+        Ok(AddIdentity { if_not_exists, identity, role: self.identity_name()? })
     }
 
     /// Parses `GRANT …` or `REVOKE …`, starting at the keyword.
@@ -237,35 +196,27 @@ impl Parser<'_> {
     }
 
     fn resource(&mut self) -> ParseResult<Resource> {
-        match self.peek().kind {
-            TokenKind::Keyword(Keyword::All) if self.at_all_resources() => self.all_resources(),
-            TokenKind::Keyword(Keyword::Keyspace | Keyword::Schema) => {
-                self.advance();
-                self.keyspace_name().map(Resource::Keyspace)
+        let TokenKind::Keyword(keyword) = self.peek().kind else {
+            return self.table_name().map(Resource::Table);
+        };
+        let rule: fn(&mut Self) -> ParseResult<Resource> = match keyword {
+            Keyword::All if self.at_all_resources() => Self::all_resources,
+            Keyword::Keyspace | Keyword::Schema => |p| p.keyspace_name().map(Resource::Keyspace),
+            Keyword::Table | Keyword::ColumnFamily => |p| p.table_name().map(Resource::Table),
+            Keyword::Role if self.name_follows() => |p| p.role_name().map(Resource::Role),
+            Keyword::Function if self.name_follows() => |p| {
+                Ok(Resource::Function { name: p.function_name()?, arguments: p.argument_types()? })
+            },
+            Keyword::Mbean if self.nth_at(1, TokenKind::String) => {
+                |p| p.string().map(Resource::Mbean)
             }
-            TokenKind::Keyword(Keyword::Table | Keyword::ColumnFamily) => {
-                self.advance();
-                self.table_name().map(Resource::Table)
+            Keyword::Mbeans if self.nth_at(1, TokenKind::String) => {
+                |p| p.string().map(Resource::Mbeans)
             }
-            TokenKind::Keyword(Keyword::Role) if self.name_follows() => {
-                self.advance();
-                self.role_name().map(Resource::Role)
-            }
-            TokenKind::Keyword(Keyword::Function) if self.name_follows() => {
-                self.advance();
-                let name = self.function_name()?;
-                Ok(Resource::Function { name, arguments: self.argument_types()? })
-            }
-            TokenKind::Keyword(Keyword::Mbean) if self.nth_at(1, TokenKind::String) => {
-                self.advance();
-                self.string().map(Resource::Mbean)
-            }
-            TokenKind::Keyword(Keyword::Mbeans) if self.nth_at(1, TokenKind::String) => {
-                self.advance();
-                self.string().map(Resource::Mbeans)
-            }
-            _ => self.table_name().map(Resource::Table),
-        }
+            _ => return self.table_name().map(Resource::Table),
+        };
+        self.advance();
+        rule(self)
     }
 
     /// Returns whether a name follows the next token, which is then a keyword and not a table name.
@@ -288,8 +239,8 @@ impl Parser<'_> {
         )
     }
 
+    /// Parses what follows `ALL`.
     fn all_resources(&mut self) -> ParseResult<Resource> {
-        self.advance();
         match self.advance().kind {
             TokenKind::Keyword(Keyword::Keyspaces) => Ok(Resource::AllKeyspaces),
             TokenKind::Keyword(Keyword::Roles) => Ok(Resource::AllRoles),
@@ -311,19 +262,16 @@ impl Parser<'_> {
     pub(super) fn list(&mut self) -> ParseResult<Statement> {
         match self.peek_at(1).kind {
             TokenKind::Keyword(Keyword::Users) => {
-                self.advance();
-                self.advance();
+                self.skip(2);
                 Ok(Statement::ListUsers)
             }
             TokenKind::Keyword(Keyword::Superusers) => {
-                self.advance();
-                self.advance();
+                self.skip(2);
                 Ok(Statement::ListSuperusers)
             }
             TokenKind::Keyword(Keyword::Roles) => {
-                self.advance();
-                self.advance();
-                let grantee = self.of_clause()?;
+                self.skip(2);
+                let grantee = self.optional(Keyword::Of, Self::role_name)?;
                 let no_recursive = self.eat(Keyword::NoRecursive);
                 Ok(Statement::ListRoles(ListRoles { grantee, no_recursive }))
             }
@@ -332,18 +280,14 @@ impl Parser<'_> {
             {
                 self.advance();
                 let permissions = self.permissions()?;
-                let resource = if self.eat(Keyword::On) { Some(self.resource()?) } else { None };
-                let grantee = self.of_clause()?;
+                let resource = self.optional(Keyword::On, Self::resource)?;
+                let grantee = self.optional(Keyword::Of, Self::role_name)?;
                 let no_recursive = self.eat(Keyword::NoRecursive);
                 let list = ListPermissions { permissions, resource, grantee, no_recursive };
                 Ok(Statement::ListPermissions(Box::new(list)))
             }
             _ => self.no_viable_alternative_at(1),
         }
-    }
-
-    fn of_clause(&mut self) -> ParseResult<Option<RoleName>> {
-        if self.eat(Keyword::Of) { self.role_name().map(Some) } else { Ok(None) }
     }
 }
 
@@ -360,17 +304,6 @@ fn unique_option_name(option: &RoleOption) -> Option<&'static str> {
 }
 
 fn permission(keyword: Keyword) -> Option<Permission> {
-    match keyword {
-        Keyword::Create => Some(Permission::Create),
-        Keyword::Alter => Some(Permission::Alter),
-        Keyword::Drop => Some(Permission::Drop),
-        Keyword::Select => Some(Permission::Select),
-        Keyword::Modify => Some(Permission::Modify),
-        Keyword::Authorize => Some(Permission::Authorize),
-        Keyword::Describe => Some(Permission::Describe),
-        Keyword::Execute => Some(Permission::Execute),
-        Keyword::Unmask => Some(Permission::Unmask),
-        Keyword::SelectMasked => Some(Permission::SelectMasked),
-        _ => None,
-    }
+    let is_named = |permission: &Permission| permission.name().eq_ignore_ascii_case(keyword.word());
+    Permission::ALL.iter().copied().find(is_named)
 }

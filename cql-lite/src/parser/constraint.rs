@@ -1,6 +1,6 @@
 //! The `CHECK` clause of a column.
 
-use super::cursor::{ParseResult, Parser};
+use super::cursor::{PARENTHESES, ParseResult, Parser};
 use crate::ast::{ColumnConstraint, CompareOperator, Literal, Term};
 use crate::lexer::{Keyword, Symbol};
 
@@ -22,9 +22,8 @@ impl Parser<'_> {
             return Ok(ColumnConstraint::Compare { column: name, operator, value });
         }
         let mut arguments = Vec::new();
-        if self.eat(Symbol::OpenParen) && !self.eat(Symbol::CloseParen) {
-            arguments = self.comma_separated(Self::constraint_argument)?;
-            self.expect(Symbol::CloseParen)?;
+        if self.at(Symbol::OpenParen) {
+            arguments = self.bracketed(PARENTHESES, Self::constraint_argument)?;
         }
         let comparison = self.constraint_comparison()?;
         Ok(ColumnConstraint::Function { name, arguments, comparison })

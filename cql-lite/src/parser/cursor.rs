@@ -19,40 +19,42 @@ pub const TOKENS_MAX: usize = 1 << 19;
 /// Maximum lookahead, in tokens.
 const LOOKAHEAD_MAX: usize = 5;
 
+/// An opening and a closing symbol.
+type Brackets = (Symbol, Symbol);
+pub(super) const PARENTHESES: Brackets = (Symbol::OpenParen, Symbol::CloseParen);
+pub(super) const SQUARE_BRACKETS: Brackets = (Symbol::OpenBracket, Symbol::CloseBracket);
+pub(super) const BRACES: Brackets = (Symbol::OpenBrace, Symbol::CloseBrace);
+
 /// A token cursor with bounded lookahead.
 pub(super) struct Parser<'a> {
-    lexer: Lexer<'a>,
-    lookahead: [Token; LOOKAHEAD_MAX],
-    lookahead_len: usize,
-    /// End offset of the last consumed token, in bytes.
-    last_end: usize,
+    state: Checkpoint<'a>,
     /// The first lexical error, once the lookahead has reached it.
     lex_error: Option<Box<LexError>>,
-    marker_count: usize,
     /// Tokens lexed for this statement, including those lexed again after restoring a
     /// [`Checkpoint`].
     token_count: usize,
     /// The number of nesting levels that enclose the current position.
     depth: usize,
-    /// The maximum nesting height of the input parsed so far at this level.
-    height: usize,
     /// The first position at which the nesting limit was exceeded.
     nesting_overflow_position: Option<Position>,
     /// Whether a term may be a reference to a variable of a transaction.
-    allows_references: bool,
+    pub(super) allows_references: bool,
     /// Whether the grammar includes `OR`, `IS NULL` and `HAVING`.
     pub(super) allows_extended_filters: bool,
     /// Whether this is inside a transaction, where a statement may end without a semicolon.
     pub(super) in_transaction: bool,
 }
 
-/// Saved parser state for backtracking.
+/// The part of the parser's state that backtracking saves and restores.
+#[derive(Clone, Copy)]
 pub(super) struct Checkpoint<'a> {
     lexer: Lexer<'a>,
     lookahead: [Token; LOOKAHEAD_MAX],
     lookahead_len: usize,
+    /// End offset of the last consumed token, in bytes.
     last_end: usize,
     marker_count: usize,
+    /// The maximum nesting height of the input parsed so far at this level.
     height: usize,
 }
 
@@ -60,16 +62,19 @@ const NO_TOKEN: Token = Token { kind: TokenKind::End, start: 0, end: 0, position
 
 impl<'a> Parser<'a> {
     pub(super) fn new(input: &'a str) -> Self {
-        Parser {
+        let state = Checkpoint {
             lexer: Lexer::new(input),
             lookahead: [NO_TOKEN; LOOKAHEAD_MAX],
             lookahead_len: 0,
             last_end: 0,
-            lex_error: None,
             marker_count: 0,
+            height: 0,
+        };
+        Parser {
+            state,
+            lex_error: None,
             token_count: 0,
             depth: 0,
-            height: 0,
             nesting_overflow_position: None,
             allows_references: false,
             allows_extended_filters: false,
@@ -78,32 +83,28 @@ impl<'a> Parser<'a> {
     }
 
     pub(super) fn input(&self) -> &'a str {
-        self.lexer.input()
+        self.state.lexer.input()
     }
 
     /// Returns the end offset of the last consumed token, in bytes.
     pub(super) fn last_end(&self) -> usize {
-        self.last_end
+        self.state.last_end
     }
 
     /// Resets the bind marker and token counts and the height for the next statement of a script.
     pub(super) fn reset_statement_counters(&mut self) {
-        self.marker_count = 0;
+        self.state.marker_count = 0;
         self.token_count = 0;
-        self.height = 0;
+        self.state.height = 0;
     }
 
     pub(super) fn marker_count(&self) -> usize {
-        self.marker_count
+        self.state.marker_count
     }
 
     pub(super) fn next_marker_index(&mut self) -> usize {
-        self.marker_count += 1;
-        self.marker_count - 1
-    }
-
-    pub(super) fn allows_references(&self) -> bool {
-        self.allows_references
+        self.state.marker_count += 1;
+        self.state.marker_count - 1
     }
 
     /// Runs `rule` with references allowed or forbidden in terms.
@@ -119,23 +120,11 @@ impl<'a> Parser<'a> {
     }
 
     pub(super) fn checkpoint(&self) -> Checkpoint<'a> {
-        Checkpoint {
-            lexer: self.lexer,
-            lookahead: self.lookahead,
-            lookahead_len: self.lookahead_len,
-            last_end: self.last_end,
-            marker_count: self.marker_count,
-            height: self.height,
-        }
+        self.state
     }
 
     pub(super) fn restore(&mut self, checkpoint: Checkpoint<'a>) {
-        self.lexer = checkpoint.lexer;
-        self.lookahead = checkpoint.lookahead;
-        self.lookahead_len = checkpoint.lookahead_len;
-        self.last_end = checkpoint.last_end;
-        self.marker_count = checkpoint.marker_count;
-        self.height = checkpoint.height;
+        self.state = checkpoint;
     }
 
     /// Returns the token `distance` positions after the next one. Past the end of input, the end
@@ -143,30 +132,30 @@ impl<'a> Parser<'a> {
     #[inline]
     pub(super) fn peek_at(&mut self, distance: usize) -> Token {
         debug_assert!(distance < LOOKAHEAD_MAX, "lookahead exceeds LOOKAHEAD_MAX");
-        if self.lookahead_len <= distance {
+        if self.state.lookahead_len <= distance {
             self.fill_lookahead(distance);
         }
-        self.lookahead.get(distance).copied().unwrap_or(NO_TOKEN)
+        self.state.lookahead.get(distance).copied().unwrap_or(NO_TOKEN)
     }
 
     #[inline(never)]
     fn fill_lookahead(&mut self, distance: usize) {
-        while self.lookahead_len <= distance {
-            let last = self.lookahead_len.checked_sub(1).and_then(|last| self.lookahead.get(last));
-            let token = match last {
+        while self.state.lookahead_len <= distance {
+            let last = self.state.lookahead_len.checked_sub(1);
+            let token = match last.and_then(|last| self.state.lookahead.get(last)) {
                 Some(last) if matches!(last.kind, TokenKind::End | TokenKind::Invalid) => *last,
                 _ => self.lex(),
             };
-            if let Some(slot) = self.lookahead.get_mut(self.lookahead_len) {
+            if let Some(slot) = self.state.lookahead.get_mut(self.state.lookahead_len) {
                 *slot = token;
             }
-            self.lookahead_len += 1;
+            self.state.lookahead_len += 1;
         }
     }
 
     fn lex(&mut self) -> Token {
         self.token_count += 1;
-        let error = match self.lexer.next_token() {
+        let error = match self.state.lexer.next_token() {
             Ok(token) if self.token_count <= TOKENS_MAX => return token,
             Ok(token) => {
                 let message = format!(
@@ -178,7 +167,7 @@ impl<'a> Parser<'a> {
             }
             Err(error) => error,
         };
-        let offset = self.lexer.offset();
+        let offset = self.state.lexer.offset();
         let position = error.position;
         self.lex_error.get_or_insert(error);
         Token { kind: TokenKind::Invalid, start: offset, end: offset, position }
@@ -198,11 +187,18 @@ impl<'a> Parser<'a> {
         let token = self.peek();
         if !matches!(token.kind, TokenKind::End | TokenKind::Invalid) {
             // Usually only this token is buffered, so nothing is copied.
-            self.lookahead.copy_within(1..self.lookahead_len, 0);
-            self.lookahead_len -= 1;
-            self.last_end = token.end;
+            self.state.lookahead.copy_within(1..self.state.lookahead_len, 0);
+            self.state.lookahead_len -= 1;
+            self.state.last_end = token.end;
         }
         token
+    }
+
+    /// Consumes `count` tokens that the caller has already recognized.
+    pub(super) fn skip(&mut self, count: usize) {
+        for _ in 0..count {
+            self.advance();
+        }
     }
 
     #[inline]
@@ -296,6 +292,53 @@ impl<'a> Parser<'a> {
         Ok(list)
     }
 
+    /// `rule, rule, …` and then `close`.
+    pub(super) fn list_until<T>(
+        &mut self,
+        close: Symbol,
+        rule: fn(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Vec<T>> {
+        let list = self.comma_separated(rule)?;
+        self.expect(close)?;
+        Ok(list)
+    }
+
+    /// `(rule, rule, …)`
+    pub(super) fn parenthesized<T>(
+        &mut self,
+        rule: fn(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Vec<T>> {
+        self.expect(Symbol::OpenParen)?;
+        self.list_until(Symbol::CloseParen, rule)
+    }
+
+    /// Parses a possibly empty list between `open` and `close`.
+    pub(super) fn bracketed<T>(
+        &mut self,
+        (open, close): Brackets,
+        rule: fn(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Vec<T>> {
+        self.expect(open)?;
+        if self.eat(close) { Ok(Vec::new()) } else { self.list_until(close, rule) }
+    }
+
+    /// Runs `rule` after `keyword`, if that is next.
+    pub(super) fn optional<T>(
+        &mut self,
+        keyword: Keyword,
+        rule: fn(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Option<T>> {
+        if self.eat(keyword) { rule(self).map(Some) } else { Ok(None) }
+    }
+
+    /// Consumes any commas in a list of definitions, and returns whether another one follows.
+    /// Trailing and repeated commas are allowed.
+    pub(super) fn eat_commas(&mut self) -> bool {
+        let saw_comma = self.eat(Symbol::Comma);
+        while self.eat(Symbol::Comma) {}
+        saw_comma && !self.at(Symbol::CloseParen)
+    }
+
     /// Runs `rule` one nesting level deeper.
     pub(super) fn nested<T>(
         &mut self,
@@ -306,10 +349,10 @@ impl<'a> Parser<'a> {
             return self.nested_too_deeply(position);
         }
         self.depth += 1;
-        let sibling_height = std::mem::take(&mut self.height);
+        let sibling_height = std::mem::take(&mut self.state.height);
         let result = rule(self);
         self.depth -= 1;
-        self.height = sibling_height.max(self.height + 1);
+        self.state.height = sibling_height.max(self.state.height + 1);
         result
     }
 
@@ -319,7 +362,7 @@ impl<'a> Parser<'a> {
         rule: impl FnOnce(&mut Self) -> ParseResult<T>,
     ) -> ParseResult<T> {
         let depth = self.depth;
-        self.depth = NESTING_MAX.min(depth + self.height);
+        self.depth = NESTING_MAX.min(depth + self.state.height);
         let result = rule(self);
         self.depth = depth;
         result
@@ -332,19 +375,19 @@ impl<'a> Parser<'a> {
         first: impl FnOnce(&mut Self) -> ParseResult<T>,
         mut link: impl FnMut(&mut Self) -> ParseResult<Option<L>>,
     ) -> ParseResult<(T, Vec<L>)> {
-        let sibling_height = std::mem::take(&mut self.height);
+        let sibling_height = std::mem::take(&mut self.state.height);
         let first = first(self)?;
         let mut links = Vec::new();
         let mut overflow_position = None;
         loop {
             let position = self.position();
-            let prefix_height = std::mem::take(&mut self.height);
+            let prefix_height = std::mem::take(&mut self.state.height);
             let Some(link) = link(self)? else {
-                self.height = sibling_height.max(prefix_height);
+                self.state.height = sibling_height.max(prefix_height);
                 break;
             };
-            self.height = prefix_height.max(self.height) + 1;
-            if self.depth + self.height > NESTING_MAX {
+            self.state.height = prefix_height.max(self.state.height) + 1;
+            if self.depth + self.state.height > NESTING_MAX {
                 overflow_position.get_or_insert(position);
             }
             // Keep parsing, so that exceeding the token limit is still reported as such.
@@ -451,13 +494,14 @@ impl<'a> Parser<'a> {
         Identifier { name, quoted, position: token.position }
     }
 
+    /// Consumes the next token as a name, or fails unless `is_name` accepts it.
+    pub(super) fn name_if(&mut self, is_name: fn(TokenKind) -> bool) -> ParseResult<Identifier> {
+        if is_name(self.peek().kind) { Ok(self.take_name()) } else { self.no_viable_alternative() }
+    }
+
     /// Parses an identifier, such as a column in DDL, a field or an alias.
     pub(super) fn identifier(&mut self) -> ParseResult<Identifier> {
-        if Self::is_identifier(self.peek().kind) {
-            Ok(self.take_name())
-        } else {
-            self.no_viable_alternative()
-        }
+        self.name_if(Self::is_identifier)
     }
 
     /// Returns whether the token can name a column in a query. Legacy tables may have a column
@@ -468,16 +512,22 @@ impl<'a> Parser<'a> {
 
     /// Parses a column name in a query.
     pub(super) fn column(&mut self) -> ParseResult<Identifier> {
-        if Self::is_column(self.peek().kind) {
-            Ok(self.take_name())
-        } else {
-            self.no_viable_alternative()
-        }
+        self.name_if(Self::is_column)
     }
 
     /// Parses a string literal.
     pub(super) fn string(&mut self) -> ParseResult<String> {
         let token = self.expect(TokenKind::String)?;
         Ok(token.text(self.input()))
+    }
+
+    /// Parses an integer that must fit `T`. The error names its `purpose`.
+    pub(super) fn integer<T: std::str::FromStr>(&mut self, purpose: &str) -> ParseResult<T> {
+        let token = self.expect(TokenKind::Integer)?;
+        let source = token.source(self.input());
+        source.parse().or_else(|_| {
+            let message = format!("{} {source} is out of range for {purpose}", token.position);
+            self.semantic_error(token.position, message)
+        })
     }
 }

@@ -14,74 +14,49 @@ impl Parser<'_> {
     }
 
     fn describe_target(&mut self) -> ParseResult<DescribeTarget> {
-        let TokenKind::Keyword(keyword) = self.peek().kind else { return self.describe_any() };
-        // `cluster.t` is a table in the keyspace `cluster`.
-        if self.nth_at(1, Symbol::Dot) {
-            return self.describe_any();
-        }
-        let target = match keyword {
-            Keyword::Cluster => DescribeTarget::Cluster,
-            Keyword::Schema => DescribeTarget::Schema { full: false },
-            Keyword::Keyspaces => DescribeTarget::Keyspaces,
-            Keyword::Tables | Keyword::ColumnFamilies => DescribeTarget::Tables,
-            Keyword::Types => DescribeTarget::Types,
-            Keyword::Functions => DescribeTarget::Functions,
-            Keyword::Aggregates => DescribeTarget::Aggregates,
-            _ => return self.describe_named(keyword),
+        let keyword = match self.peek().kind {
+            // `cluster.t` is a table in the keyspace `cluster`.
+            TokenKind::Keyword(keyword) if !self.nth_at(1, Symbol::Dot) => keyword,
+            _ => return self.table_name().map(DescribeTarget::Any),
         };
-        self.advance();
-        Ok(target)
-    }
-
-    fn describe_named(&mut self, keyword: Keyword) -> ParseResult<DescribeTarget> {
-        let name_follows = Self::is_function_name(self.peek_at(1).kind)
-            || Self::is_identifier(self.peek_at(1).kind);
-        match keyword {
-            Keyword::Full => {
-                self.expect_all(&[Keyword::Full, Keyword::Schema])?;
-                Ok(DescribeTarget::Schema { full: true })
-            }
-            Keyword::Only if self.nth_at(1, Keyword::Keyspace) => {
-                self.advance();
-                self.describe_keyspace(true)
-            }
-            Keyword::Keyspace => self.describe_keyspace(false),
-            Keyword::Table | Keyword::ColumnFamily => {
-                self.advance();
-                self.table_name().map(DescribeTarget::Table)
-            }
-            Keyword::Index => {
-                self.advance();
-                self.index_name().map(DescribeTarget::Index)
-            }
-            Keyword::Materialized => {
-                self.expect_all(&[Keyword::Materialized, Keyword::View])?;
-                self.table_name().map(DescribeTarget::View)
-            }
-            Keyword::Type if name_follows => {
-                self.advance();
-                self.user_type_name().map(DescribeTarget::Type)
-            }
+        let following = self.peek_at(1).kind;
+        let name_follows = Self::is_function_name(following) || Self::is_identifier(following);
+        let rule: fn(&mut Self) -> ParseResult<DescribeTarget> = match keyword {
+            Keyword::Cluster => |_| Ok(DescribeTarget::Cluster),
+            Keyword::Schema => |_| Ok(DescribeTarget::Schema { full: false }),
+            Keyword::Full => |_| Ok(DescribeTarget::Schema { full: true }),
+            Keyword::Keyspaces => |_| Ok(DescribeTarget::Keyspaces),
+            Keyword::Tables | Keyword::ColumnFamilies => |_| Ok(DescribeTarget::Tables),
+            Keyword::Types => |_| Ok(DescribeTarget::Types),
+            Keyword::Functions => |_| Ok(DescribeTarget::Functions),
+            Keyword::Aggregates => |_| Ok(DescribeTarget::Aggregates),
+            Keyword::Only if following == Keyword::Keyspace.into() => |p| p.describe_keyspace(true),
+            Keyword::Keyspace => |p| p.describe_keyspace(false),
+            Keyword::Table | Keyword::ColumnFamily => |p| p.table_name().map(DescribeTarget::Table),
+            Keyword::Index => |p| p.index_name().map(DescribeTarget::Index),
+            Keyword::Materialized => |p| p.table_name().map(DescribeTarget::View),
+            Keyword::Type if name_follows => |p| p.user_type_name().map(DescribeTarget::Type),
             Keyword::Function if name_follows => {
-                self.advance();
-                self.function_name().map(DescribeTarget::Function)
+                |p| p.function_name().map(DescribeTarget::Function)
             }
             Keyword::Aggregate if name_follows => {
-                self.advance();
-                self.function_name().map(DescribeTarget::Aggregate)
+                |p| p.function_name().map(DescribeTarget::Aggregate)
             }
-            _ => self.describe_any(),
-        }
+            _ => return self.table_name().map(DescribeTarget::Any),
+        };
+        self.advance();
+        self.expect_all(match keyword {
+            Keyword::Full => &[Keyword::Schema],
+            Keyword::Only => &[Keyword::Keyspace],
+            Keyword::Materialized => &[Keyword::View],
+            _ => &[],
+        })?;
+        rule(self)
     }
 
     fn describe_keyspace(&mut self, only: bool) -> ParseResult<DescribeTarget> {
-        self.advance();
         let has_name = Self::is_identifier(self.peek().kind) || self.at(Symbol::Question);
         let name = if has_name { Some(self.keyspace_name()?) } else { None };
         Ok(DescribeTarget::Keyspace { only, name })
-    }
-
-    fn describe_any(&mut self) -> ParseResult<DescribeTarget> {
-        self.table_name().map(DescribeTarget::Any)
     }
 }

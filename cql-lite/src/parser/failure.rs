@@ -54,19 +54,11 @@ impl ParseFailure {
                     format!("mismatched input {} expecting {expected}", format_token(&near, input));
                 parse_error(input, &near, &near, description, Some(expected.to_owned()))
             }
-            ParseFailure::Semantic { message, position } => SyntaxError {
-                line: position.line,
-                column: position.column,
-                near: None,
-                expected: None,
-                message,
-            },
+            ParseFailure::Semantic { message, position } => error_at(position, message),
             ParseFailure::Lex(error) => SyntaxError {
-                line: error.position.line,
-                column: error.position.column,
                 near: error.found.map(String::from),
                 expected: error.expected.map(str::to_owned),
-                message: format!("{} {}", error.position, error.message),
+                ..error_at(error.position, format!("{} {}", error.position, error.message))
             },
         }
     }
@@ -78,6 +70,10 @@ fn truncate_message(text: &mut String) {
         text.truncate(text.floor_char_boundary(TEXT_LENGTH_MAX));
         text.push_str("...");
     }
+}
+
+fn error_at(Position { line, column }: Position, message: String) -> SyntaxError {
+    SyntaxError { line, column, near: None, expected: None, message }
 }
 
 fn parse_error(
@@ -94,13 +90,8 @@ fn parse_error(
     } else {
         format!("{} {description}{}", near.position, snippet(input, decision, near))
     };
-    SyntaxError {
-        line: near.position.line,
-        column: near.position.column,
-        near: (!at_end).then(|| near.text(input)),
-        expected,
-        message,
-    }
+    let text = (!at_end).then(|| near.text(input));
+    SyntaxError { near: text, expected, ..error_at(near.position, message) }
 }
 
 /// Formats a token for an error message.

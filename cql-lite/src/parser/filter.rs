@@ -57,7 +57,7 @@ impl Parser<'_> {
     }
 
     fn standard_clauses(&mut self, select: &mut Select) -> ParseResult<()> {
-        select.relations = self.optional_where()?;
+        select.relations = self.optional(Keyword::Where, Self::relations)?.unwrap_or_default();
         self.group_by(select)
     }
 

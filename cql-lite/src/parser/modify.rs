@@ -4,8 +4,8 @@ use helenus_platform::collections::{SortedMap, SortedSet};
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    ArithmeticOperator, Assignment, AssignmentOperation, Attribute, Attributes, Batch, Delete,
-    DeleteTarget, Identifier, Insert, InsertSource, JsonDefault, JsonValue, Literal, LiteralKind,
+    ArithmeticOperator, Assignment, AssignmentOperation, Attribute, Attributes, Batch,
+    ConditionPart, Delete, DeleteTarget, Identifier, Insert, InsertSource, JsonDefault, JsonValue,
     Modification, Term, Truncate, Update,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
@@ -30,27 +30,18 @@ impl Parser<'_> {
     }
 
     fn insert_values(&mut self) -> ParseResult<InsertSource> {
-        self.advance();
-        let columns = self.comma_separated(Self::column)?;
-        self.expect(Symbol::CloseParen)?;
+        let columns = self.parenthesized(Self::column)?;
         self.expect(Keyword::Values)?;
-        self.expect(Symbol::OpenParen)?;
-        let values = self.comma_separated(Self::term)?;
-        self.expect(Symbol::CloseParen)?;
-        Ok(InsertSource::Values { columns, values })
+        Ok(InsertSource::Values { columns, values: self.parenthesized(Self::term)? })
     }
 
     fn insert_json(&mut self) -> ParseResult<InsertSource> {
-        let next = self.peek();
         let value = if let Some(marker) = self.marker()? {
             JsonValue::Marker(marker)
-        } else if next.kind == TokenKind::String {
-            self.advance();
-            JsonValue::Literal(Literal {
-                kind: LiteralKind::String,
-                text: next.text(self.input()),
-                position: next.position,
-            })
+        } else if self.at(TokenKind::String)
+            && let Some(literal) = self.literal()
+        {
+            JsonValue::Literal(literal)
         } else {
             return self.no_viable_alternative();
         };
@@ -77,8 +68,7 @@ impl Parser<'_> {
             if parser.eat(Keyword::Ttl) {
                 return parser.integer_or_marker().map(Attribute::Ttl);
             }
-            if parser.nth_at_word(0, "timeout") {
-                parser.advance();
+            if parser.eat_word("timeout") {
                 return parser.literal_or_marker().map(Attribute::Timeout);
             }
             parser.no_viable_alternative()
@@ -106,8 +96,7 @@ impl Parser<'_> {
         if !self.at(keyword) || !self.nth_at_word(1, "timeout") {
             return Ok(None);
         }
-        self.advance();
-        self.advance();
+        self.skip(2);
         self.literal_or_marker().map(Some)
     }
 
@@ -161,32 +150,18 @@ impl Parser<'_> {
 
     fn assignment(&mut self) -> ParseResult<Assignment> {
         let column = self.column()?;
-        let operation = match self.peek().kind {
-            TokenKind::Symbol(Symbol::Equal) => {
-                self.advance();
-                self.assignment_rhs(&column)?
-            }
-            TokenKind::Symbol(Symbol::PlusEqual) => {
-                self.advance();
-                AssignmentOperation::Add(self.term()?)
-            }
-            TokenKind::Symbol(Symbol::MinusEqual) => {
-                self.advance();
-                AssignmentOperation::Subtract(self.term()?)
-            }
-            TokenKind::Symbol(Symbol::OpenBracket) => {
-                self.advance();
-                let key = self.term()?;
-                self.expect(Symbol::CloseBracket)?;
+        let operation = match self.column_part()? {
+            ConditionPart::Element(key) => {
                 self.expect(Symbol::Equal)?;
                 AssignmentOperation::SetElement { key, value: self.term()? }
             }
-            TokenKind::Symbol(Symbol::Dot) => {
-                self.advance();
-                let field = self.identifier()?;
+            ConditionPart::Field(field) => {
                 self.expect(Symbol::Equal)?;
                 AssignmentOperation::SetField { field, value: self.term()? }
             }
+            _ if self.eat(Symbol::Equal) => self.assignment_rhs(&column)?,
+            _ if self.eat(Symbol::PlusEqual) => AssignmentOperation::Add(self.term()?),
+            _ if self.eat(Symbol::MinusEqual) => AssignmentOperation::Subtract(self.term()?),
             _ => return self.no_viable_alternative(),
         };
         Ok(Assignment { column, operation })
@@ -226,7 +201,7 @@ impl Parser<'_> {
         }
         self.check_same_column(column, &rhs_column, "X = X -<value>")?;
         // Outside of transactions, `c - a + b` means `c - (a + b)`, as in Cassandra.
-        if self.allows_references() {
+        if self.allows_references {
             invert_additive_operators(&mut term);
         }
         Ok(AssignmentOperation::Subtract(term))
@@ -274,15 +249,11 @@ impl Parser<'_> {
 
     fn delete_target(&mut self) -> ParseResult<DeleteTarget> {
         let column = self.column()?;
-        if self.eat(Symbol::OpenBracket) {
-            let key = self.term()?;
-            self.expect(Symbol::CloseBracket)?;
-            return Ok(DeleteTarget::Element { column, key });
-        }
-        if self.eat(Symbol::Dot) {
-            return Ok(DeleteTarget::Field { column, field: self.identifier()? });
-        }
-        Ok(DeleteTarget::Column(column))
+        Ok(match self.column_part()? {
+            ConditionPart::Whole => DeleteTarget::Column(column),
+            ConditionPart::Element(key) => DeleteTarget::Element { column, key },
+            ConditionPart::Field(field) => DeleteTarget::Field { column, field },
+        })
     }
 
     /// Parses `BEGIN … APPLY BATCH`, starting at the keyword.
@@ -297,23 +268,23 @@ impl Parser<'_> {
         };
         self.expect(Keyword::Batch)?;
         let attributes = self.attributes()?;
-        let mut statements = Vec::new();
-        while let Some(statement) = self.modification()? {
-            statements.push(statement);
-            self.eat(Symbol::Semicolon);
-        }
+        let statements = self.modifications()?;
         self.expect_all(&[Keyword::Apply, Keyword::Batch])?;
         Ok(Batch { kind, attributes, statements })
     }
 
-    /// Parses an INSERT, UPDATE or DELETE if one is next.
-    pub(super) fn modification(&mut self) -> ParseResult<Option<Modification>> {
-        Ok(Some(match self.peek().kind {
-            TokenKind::Keyword(Keyword::Insert) => Modification::Insert(self.insert()?),
-            TokenKind::Keyword(Keyword::Update) => Modification::Update(self.update()?),
-            TokenKind::Keyword(Keyword::Delete) => Modification::Delete(self.delete()?),
-            _ => return Ok(None),
-        }))
+    /// Parses any number of INSERT, UPDATE and DELETE statements.
+    pub(super) fn modifications(&mut self) -> ParseResult<Vec<Modification>> {
+        let mut statements = Vec::new();
+        loop {
+            statements.push(match self.peek().kind {
+                TokenKind::Keyword(Keyword::Insert) => Modification::Insert(self.insert()?),
+                TokenKind::Keyword(Keyword::Update) => Modification::Update(self.update()?),
+                TokenKind::Keyword(Keyword::Delete) => Modification::Delete(self.delete()?),
+                _ => return Ok(statements),
+            });
+            self.eat(Symbol::Semicolon);
+        }
     }
 }
 

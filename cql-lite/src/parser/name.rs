@@ -16,13 +16,22 @@ impl Parser<'_> {
         self.identifier()
     }
 
-    fn qualified_name(&mut self, object_type: &str) -> ParseResult<QualifiedName> {
+    /// Parses an optional `keyspace.`, whose name `rule` parses.
+    fn qualifier(
+        &mut self,
+        rule: fn(&mut Self) -> ParseResult<Identifier>,
+    ) -> ParseResult<Option<Identifier>> {
         if !self.nth_at(1, Symbol::Dot) {
-            return Ok(QualifiedName { keyspace: None, name: self.schema_name(object_type)? });
+            return Ok(None);
         }
-        let keyspace = self.keyspace_name()?;
+        let keyspace = rule(self)?;
         self.expect(Symbol::Dot)?;
-        Ok(QualifiedName { keyspace: Some(keyspace), name: self.schema_name(object_type)? })
+        Ok(Some(keyspace))
+    }
+
+    fn qualified_name(&mut self, object_type: &str) -> ParseResult<QualifiedName> {
+        let keyspace = self.qualifier(Self::keyspace_name)?;
+        Ok(QualifiedName { keyspace, name: self.schema_name(object_type)? })
     }
 
     /// Parses a keyspace name.
@@ -47,18 +56,9 @@ impl Parser<'_> {
 
     /// Parses the name of a user-defined type.
     pub(super) fn user_type_name(&mut self) -> ParseResult<QualifiedName> {
-        let keyspace = if self.nth_at(1, Symbol::Dot) {
-            let keyspace = self.identifier()?;
-            self.expect(Symbol::Dot)?;
-            Some(keyspace)
-        } else {
-            None
-        };
+        let keyspace = self.qualifier(Self::identifier)?;
         let next = self.peek();
-        if !Self::is_type_name(next.kind) {
-            return self.no_viable_alternative();
-        }
-        let mut name = self.take_name();
+        let mut name = self.name_if(Self::is_type_name)?;
         let source = next.source(self.input());
         if next.kind == TokenKind::Identifier && RESERVED_TYPE_NAMES.contains(&source) {
             let message = format!("Invalid (reserved) user type name {source}");
@@ -71,20 +71,13 @@ impl Parser<'_> {
 
     /// Parses a function name that need not be followed by arguments.
     pub(super) fn function_name(&mut self) -> ParseResult<QualifiedName> {
-        let keyspace = if self.nth_at(1, Symbol::Dot) {
-            let keyspace = self.keyspace_name()?;
-            self.expect(Symbol::Dot)?;
-            Some(keyspace)
-        } else {
-            None
-        };
+        let keyspace = self.qualifier(Self::keyspace_name)?;
         Ok(QualifiedName { keyspace, name: self.function_name_part()? })
     }
 
     /// Parses an unqualified function name.
     pub(super) fn function_name_part(&mut self) -> ParseResult<Identifier> {
-        let is_name = Self::is_function_name(self.peek().kind);
-        if is_name { Ok(self.take_name()) } else { self.no_viable_alternative() }
+        self.name_if(Self::is_function_name)
     }
 
     /// Parses a role name.
@@ -108,9 +101,17 @@ impl Parser<'_> {
         Ok(RoleName { name, quoting, position: next.position })
     }
 
+    pub(super) fn user_name(&mut self) -> ParseResult<RoleName> {
+        self.cased_name("user names and USER is deprecated, please use ROLE")
+    }
+
+    pub(super) fn identity_name(&mut self) -> ParseResult<RoleName> {
+        self.cased_name("identity")
+    }
+
     /// Parses a user or identity name, preserving its case. A double-quoted name is an error whose
     /// message mentions `object_type`.
-    pub(super) fn user_name(&mut self, object_type: &str) -> ParseResult<RoleName> {
+    fn cased_name(&mut self, object_type: &str) -> ParseResult<RoleName> {
         let next = self.peek();
         let quoting = match next.kind {
             TokenKind::Identifier => Quoting::Bare,

@@ -2,10 +2,10 @@
 
 use helenus_platform::collections::SortedSet;
 
-use super::cursor::{ParseResult, Parser};
+use super::cursor::{BRACES, ParseResult, Parser};
 use crate::ast::{
-    CopiedPart, Direction, Literal, MapLiteral, Position, Property, PropertyValue, TableOption,
-    Term,
+    CopiedPart, Direction, Identifier, Literal, MapLiteral, Position, Property, PropertyValue,
+    TableOption, Term,
 };
 use crate::lexer::{Keyword, Symbol};
 
@@ -35,11 +35,20 @@ impl Parser<'_> {
         }
         let name = self.take_name();
         self.advance();
-        if !seen.insert(name.name.clone()) {
-            let message = format!("Multiple definition for property '{}'", name.name);
-            return self.semantic_error(name.position, message);
-        }
+        self.check_unique_name(&name, seen)?;
         Ok(Property { value: self.property_value(name.as_str())?, name })
+    }
+
+    pub(super) fn check_unique_name(
+        &mut self,
+        name: &Identifier,
+        seen: &mut SeenNames,
+    ) -> ParseResult<()> {
+        if seen.insert(name.name.clone()) {
+            return Ok(());
+        }
+        let message = format!("Multiple definition for property '{}'", name.name);
+        self.semantic_error(name.position, message)
     }
 
     fn property_value(&mut self, name: &str) -> ParseResult<PropertyValue> {
@@ -70,24 +79,19 @@ impl Parser<'_> {
         &mut self,
         mut racks: Option<&mut Vec<(Literal, Vec<Literal>)>>,
     ) -> ParseResult<MapLiteral<Literal>> {
-        let position = self.expect(Symbol::OpenBrace)?.position;
+        let position = self.position();
         let mut entries = Vec::new();
-        if !self.eat(Symbol::CloseBrace) {
-            let terms = self.comma_separated(Self::map_entry)?;
-            self.expect(Symbol::CloseBrace)?;
-            let mut seen = SeenNames::new();
-            for (key, value) in terms {
-                if let (Some(racks), Term::Literal(key), Term::List(list)) =
-                    (&mut racks, &key, &value)
-                {
-                    self.check_unique(key, &mut seen)?;
-                    racks.push((key.clone(), self.rack_names(&list.elements)?));
-                    continue;
-                }
-                let entry = self.property_entry(key, value)?;
-                self.check_unique(&entry.0, &mut seen)?;
-                entries.push(entry);
+        let mut seen = SeenNames::new();
+        for (key, value) in self.bracketed(BRACES, Self::map_entry)? {
+            if let (Some(racks), Term::Literal(key), Term::List(list)) = (&mut racks, &key, &value)
+            {
+                self.check_unique(key, &mut seen)?;
+                racks.push((key.clone(), self.rack_names(&list.elements)?));
+                continue;
             }
+            let entry = self.property_entry(key, value)?;
+            self.check_unique(&entry.0, &mut seen)?;
+            entries.push(entry);
         }
         Ok(MapLiteral { entries, position })
     }
@@ -115,20 +119,17 @@ impl Parser<'_> {
     }
 
     fn property_entry(&mut self, key: Term, value: Term) -> ParseResult<(Literal, Literal)> {
-        let literals = match (key, value) {
-            (Term::Literal(key), Term::Literal(value)) => Ok((key, value)),
+        let (mut message, invalid_term) = match (key, value) {
+            (Term::Literal(key), Term::Literal(value)) => return Ok((key, value)),
             (Term::Literal(key), value) => {
-                let message = format!("Invalid property value: {value} for property: {key}");
-                Err((message, value))
+                (format!("Invalid property value: {value} for property: {key}"), value)
             }
-            (key, _) => Err((format!("Invalid property name: {key}"), key)),
+            (key, _) => (format!("Invalid property name: {key}"), key),
         };
-        literals.or_else(|(mut message, invalid_term)| {
-            if matches!(invalid_term, Term::Marker(_)) {
-                message.push_str(" (bind variables are not supported in DDL queries)");
-            }
-            self.semantic_error(invalid_term.position(), message)
-        })
+        if matches!(invalid_term, Term::Marker(_)) {
+            message.push_str(" (bind variables are not supported in DDL queries)");
+        }
+        self.semantic_error(invalid_term.position(), message)
     }
 
     /// Parses the optional WITH clause of a table or view.
@@ -194,8 +195,7 @@ impl Parser<'_> {
 
     fn clustering_order(&mut self, position: Position) -> ParseResult<TableOption> {
         self.expect_all(&[Keyword::Clustering, Keyword::Order, Keyword::By])?;
-        self.expect(Symbol::OpenParen)?;
-        let columns = self.comma_separated(|parser| {
+        let columns = self.parenthesized(|parser| {
             let column = parser.identifier()?;
             if parser.eat(Keyword::Desc) {
                 return Ok((column, Direction::Descending));
@@ -205,7 +205,6 @@ impl Parser<'_> {
             }
             parser.no_viable_alternative()
         })?;
-        self.expect(Symbol::CloseParen)?;
         Ok(TableOption::ClusteringOrder { columns, position })
     }
 }

@@ -1,6 +1,6 @@
 //! WHERE and IF clauses.
 
-use super::cursor::{ParseResult, Parser};
+use super::cursor::{PARENTHESES, ParseResult, Parser};
 use crate::ast::{
     CompareOperator, Condition, ConditionPart, Identifier, IfClause, InValues, Predicate, Relation,
     RelationTarget, Term,
@@ -8,11 +8,6 @@ use crate::ast::{
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
 impl Parser<'_> {
-    /// Parses an optional WHERE clause.
-    pub(super) fn optional_where(&mut self) -> ParseResult<Vec<Relation>> {
-        if self.eat(Keyword::Where) { self.relations() } else { Ok(Vec::new()) }
-    }
-
     /// Parses relations joined by AND.
     pub(super) fn relations(&mut self) -> ParseResult<Vec<Relation>> {
         self.and_separated(Self::relation_or_custom_expression)
@@ -83,8 +78,7 @@ impl Parser<'_> {
 
     /// Parses `name(column, term)`.
     pub(super) fn search_function(&mut self) -> ParseResult<(Identifier, Term)> {
-        self.advance();
-        self.advance();
+        self.skip(2);
         let column = self.column()?;
         self.expect(Symbol::Comma)?;
         let query = self.term()?;
@@ -110,10 +104,7 @@ impl Parser<'_> {
             self.advance();
             let key = self.term()?;
             self.expect(Symbol::CloseBracket)?;
-            let Some(operator) = self.compare_operator() else {
-                return self.no_viable_alternative();
-            };
-            let predicate = Predicate::Compare { operator, value: self.term()? };
+            let predicate = self.comparison(Self::term)?;
             let target = RelationTarget::Element { column, key };
             return Ok(Relation::Predicate { target, predicate });
         }
@@ -200,6 +191,11 @@ impl Parser<'_> {
         Ok(Predicate::Between { low, high: value(self)? })
     }
 
+    fn comparison(&mut self, value: fn(&mut Self) -> ParseResult<Term>) -> ParseResult<Predicate> {
+        let Some(operator) = self.compare_operator() else { return self.no_viable_alternative() };
+        Ok(Predicate::Compare { operator, value: value(self)? })
+    }
+
     /// Parses the values after IN for a single column.
     fn in_values(&mut self) -> ParseResult<InValues> {
         if let Some(marker) = self.marker()? {
@@ -208,34 +204,21 @@ impl Parser<'_> {
         if !self.at(Symbol::OpenParen) {
             return self.no_viable_alternative();
         }
-        Ok(InValues::List(self.bracketed_terms(Symbol::CloseParen)?))
-    }
-
-    fn column_list(&mut self) -> ParseResult<Vec<Identifier>> {
-        self.expect(Symbol::OpenParen)?;
-        let columns = self.comma_separated(Self::column)?;
-        self.expect(Symbol::CloseParen)?;
-        Ok(columns)
+        Ok(InValues::List(self.bracketed(PARENTHESES, Self::term)?))
     }
 
     fn token_relation(&mut self) -> ParseResult<Relation> {
         let position = self.advance().position;
-        let columns = self.column_list()?;
+        let columns = self.parenthesized(Self::column)?;
         let target = RelationTarget::Token { columns, position };
-        let predicate = if self.eat(Keyword::Between) {
-            self.between(Self::term)?
-        } else {
-            let Some(operator) = self.compare_operator() else {
-                return self.no_viable_alternative();
-            };
-            Predicate::Compare { operator, value: self.term()? }
-        };
+        let rule = if self.eat(Keyword::Between) { Self::between } else { Self::comparison };
+        let predicate = rule(self, Self::term)?;
         Ok(Relation::Predicate { target, predicate })
     }
 
     fn tuple_relation(&mut self) -> ParseResult<Relation> {
         let position = self.position();
-        let columns = self.column_list()?;
+        let columns = self.parenthesized(Self::column)?;
         let target = RelationTarget::Tuple { columns, position };
         let predicate = if self.eat(Keyword::In) {
             Predicate::In(self.tuple_in_values()?)
@@ -244,10 +227,7 @@ impl Parser<'_> {
         } else if self.eat(Keyword::Between) {
             self.between(Self::tuple_or_marker)?
         } else {
-            let Some(operator) = self.compare_operator() else {
-                return self.no_viable_alternative();
-            };
-            Predicate::Compare { operator, value: self.tuple_or_marker()? }
+            self.comparison(Self::tuple_or_marker)?
         };
         Ok(Relation::Predicate { target, predicate })
     }
@@ -267,10 +247,9 @@ impl Parser<'_> {
         if let Some(marker) = self.marker()? {
             return Ok(InValues::Marker(marker));
         }
-        if !self.at(Symbol::OpenParen) {
+        if !self.eat(Symbol::OpenParen) {
             return self.no_viable_alternative();
         }
-        self.advance();
         if self.eat(Symbol::CloseParen) {
             return Ok(InValues::List(Vec::new()));
         }
@@ -316,17 +295,22 @@ impl Parser<'_> {
         }
     }
 
-    fn condition(&mut self) -> ParseResult<Condition> {
-        let column = self.column()?;
-        let part = if self.eat(Symbol::OpenBracket) {
+    /// Parses the optional `[key]` or `.field` after a column.
+    pub(super) fn column_part(&mut self) -> ParseResult<ConditionPart> {
+        if self.eat(Symbol::OpenBracket) {
             let key = self.term()?;
             self.expect(Symbol::CloseBracket)?;
-            ConditionPart::Element(key)
-        } else if self.eat(Symbol::Dot) {
-            ConditionPart::Field(self.identifier()?)
-        } else {
-            ConditionPart::Whole
-        };
+            return Ok(ConditionPart::Element(key));
+        }
+        if self.eat(Symbol::Dot) {
+            return self.identifier().map(ConditionPart::Field);
+        }
+        Ok(ConditionPart::Whole)
+    }
+
+    fn condition(&mut self) -> ParseResult<Condition> {
+        let column = self.column()?;
+        let part = self.column_part()?;
         let is_contains_on_element = self.at(Keyword::Contains) && part != ConditionPart::Whole;
         let predicate = if is_contains_on_element { None } else { self.condition_predicate()? };
         match predicate {

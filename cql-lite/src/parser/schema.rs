@@ -1,10 +1,10 @@
 //! Keyspace, type, index, trigger, function, aggregate and DROP statements.
 
-use super::cursor::{ParseResult, Parser};
+use super::cursor::{PARENTHESES, ParseResult, Parser};
 use crate::ast::{
     AlterKeyspace, AlterType, CreateAggregate, CreateFunction, CreateIndex, CreateKeyspace,
     CreateTrigger, CreateType, Drop, DropFunction, DropTrigger, Identifier, IndexTarget,
-    IndexTargetKind, QualifiedName, TypeAlteration, TypeName,
+    IndexTargetKind, TypeAlteration, TypeName,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -28,17 +28,11 @@ impl Parser<'_> {
         Ok(AlterKeyspace { if_exists, keyspace, properties: self.properties()? })
     }
 
-    /// Parses the rest of `DROP KEYSPACE`.
-    pub(super) fn drop_keyspace(&mut self) -> ParseResult<Drop<Identifier>> {
-        let if_exists = self.if_exists()?;
-        Ok(Drop { if_exists, name: self.keyspace_name()? })
-    }
-
     /// Parses `[IF EXISTS] name` after the keywords of a DROP statement.
-    pub(super) fn drop(
+    pub(super) fn drop<N>(
         &mut self,
-        name: fn(&mut Self) -> ParseResult<QualifiedName>,
-    ) -> ParseResult<Drop> {
+        name: fn(&mut Self) -> ParseResult<N>,
+    ) -> ParseResult<Drop<N>> {
         let if_exists = self.if_exists()?;
         Ok(Drop { if_exists, name: name(self)? })
     }
@@ -50,17 +44,18 @@ impl Parser<'_> {
         self.expect(Symbol::OpenParen)?;
         let mut fields = Vec::new();
         loop {
-            fields.push((self.identifier()?, self.type_name()?));
-            let mut saw_comma = false;
-            while self.eat(Symbol::Comma) {
-                saw_comma = true;
-            }
-            if !saw_comma || self.at(Symbol::CloseParen) {
+            fields.push(self.typed_name()?);
+            if !self.eat_commas() {
                 break;
             }
         }
         self.expect(Symbol::CloseParen)?;
         Ok(CreateType { if_not_exists, name, fields })
+    }
+
+    /// `name type`
+    fn typed_name(&mut self) -> ParseResult<(Identifier, TypeName)> {
+        Ok((self.identifier()?, self.type_name()?))
     }
 
     /// Parses the rest of `ALTER TYPE`.
@@ -101,9 +96,8 @@ impl Parser<'_> {
         let table = self.table_name()?;
         self.expect(Symbol::OpenParen)?;
         let mut partition_key = Vec::new();
-        if self.eat(Symbol::OpenParen) {
-            partition_key = self.comma_separated(Self::column)?;
-            self.expect(Symbol::CloseParen)?;
+        if self.at(Symbol::OpenParen) {
+            partition_key = self.parenthesized(Self::column)?;
             self.expect(Symbol::Comma)?;
         }
         let targets = if partition_key.is_empty() && self.at(Symbol::CloseParen) {
@@ -112,7 +106,7 @@ impl Parser<'_> {
             self.comma_separated(Self::index_target)?
         };
         self.expect(Symbol::CloseParen)?;
-        let class = if self.eat(Keyword::Using) { Some(self.string()?) } else { None };
+        let class = self.optional(Keyword::Using, Self::string)?;
         let properties = if self.eat(Keyword::With) { self.properties()? } else { Vec::new() };
         Ok(CreateIndex {
             custom,
@@ -137,8 +131,7 @@ impl Parser<'_> {
         if kind == IndexTargetKind::Simple || !self.nth_at(1, Symbol::OpenParen) {
             return Ok(IndexTarget { kind: IndexTargetKind::Simple, column: self.column()? });
         }
-        self.advance();
-        self.advance();
+        self.skip(2);
         let column = self.column()?;
         self.expect(Symbol::CloseParen)?;
         Ok(IndexTarget { kind, column })
@@ -166,13 +159,7 @@ impl Parser<'_> {
     pub(super) fn create_function(&mut self, or_replace: bool) -> ParseResult<CreateFunction> {
         let if_not_exists = self.if_not_exists()?;
         let name = self.function_name()?;
-        self.expect(Symbol::OpenParen)?;
-        let arguments = if self.at(Symbol::CloseParen) {
-            Vec::new()
-        } else {
-            self.comma_separated(|parser| Ok((parser.identifier()?, parser.type_name()?)))?
-        };
-        self.expect(Symbol::CloseParen)?;
+        let arguments = self.bracketed(PARENTHESES, Self::typed_name)?;
         let called_on_null = self.eat(Keyword::Called);
         if !called_on_null {
             if !self.at(Keyword::Returns) {
@@ -210,9 +197,8 @@ impl Parser<'_> {
         let state_function = self.function_name_part()?;
         self.expect(Keyword::Stype)?;
         let state_type = self.type_name()?;
-        let final_function =
-            if self.eat(Keyword::FinalFunc) { Some(self.function_name_part()?) } else { None };
-        let initial_state = if self.eat(Keyword::InitCond) { Some(self.term()?) } else { None };
+        let final_function = self.optional(Keyword::FinalFunc, Self::function_name_part)?;
+        let initial_state = self.optional(Keyword::InitCond, Self::term)?;
         Ok(CreateAggregate {
             or_replace,
             if_not_exists,
@@ -227,13 +213,7 @@ impl Parser<'_> {
 
     /// `(type, …)`
     pub(super) fn argument_types(&mut self) -> ParseResult<Vec<TypeName>> {
-        self.expect(Symbol::OpenParen)?;
-        if self.eat(Symbol::CloseParen) {
-            return Ok(Vec::new());
-        }
-        let types = self.comma_separated(Self::type_name)?;
-        self.expect(Symbol::CloseParen)?;
-        Ok(types)
+        self.bracketed(PARENTHESES, Self::type_name)
     }
 
     /// Parses the rest of `DROP FUNCTION` or `DROP AGGREGATE`.

@@ -67,10 +67,8 @@ pub fn split_statements(input: &str) -> SplitScript<'_> {
     loop {
         let Ok(token) = lexer.next_token() else {
             let start = span.map_or(lexer.offset(), |(start, _)| start);
-            return SplitScript {
-                complete,
-                rest: input.get(start..).unwrap_or_default().trim_end(),
-            };
+            let rest = input.get(start..).unwrap_or_default().trim_end();
+            return SplitScript { complete, rest };
         };
         if token.kind == TokenKind::End {
             let rest = span.and_then(|(start, end)| input.get(start..end)).unwrap_or_default();

@@ -1,11 +1,10 @@
 //! SELECT.
 
-use super::cursor::{ParseResult, Parser};
+use super::cursor::{BRACES, PARENTHESES, ParseResult, Parser, SQUARE_BRACKETS};
 use super::term::chain;
 use crate::ast::{
-    AliasedSelector, ArithmeticOperator, Cast, CellInfo, CellInfoKind, Direction, FunctionCall,
-    MapLiteral, Negate, Ordering, PathStep, ScanLimit, Select, Selection, Selector, SelectorPath,
-    Sequence, Term, TypeHint,
+    AliasedSelector, ArithmeticOperator, CellInfo, CellInfoKind, Direction, FunctionCall, Negate,
+    Ordering, PathStep, ScanLimit, Select, Selection, Selector, SelectorPath, Sequence, TypeHint,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -21,28 +20,9 @@ impl Parser<'_> {
             self.expect(Keyword::From)?;
             table = Some(self.table_name()?);
         }
-        let mut select = Select {
-            json,
-            distinct,
-            selection,
-            table,
-            relations: Vec::new(),
-            group_by: Vec::new(),
-            having: None,
-            order_by: Vec::new(),
-            per_partition_limit: None,
-            limit: None,
-            allow_filtering: false,
-            included_indexes: None,
-            excluded_indexes: None,
-            bypass_cache: false,
-            scan_limit: None,
-            timeout: None,
-        };
+        let mut select = Select { json, distinct, selection, table, ..Select::default() };
         if select.table.is_none() {
-            if self.eat(Keyword::Limit) {
-                select.limit = Some(self.integer_or_marker()?);
-            }
+            select.limit = self.optional(Keyword::Limit, Self::integer_or_marker)?;
             return Ok(select);
         }
         self.filters_and_groups(&mut select)?;
@@ -58,8 +38,7 @@ impl Parser<'_> {
             self.and_separated(|parser| parser.index_hint(&mut select))?;
         }
         if self.at_bypass_cache() {
-            self.advance();
-            self.advance();
+            self.skip(2);
             select.bypass_cache = true;
         }
         select.timeout = self.timeout_after(Keyword::Using)?;
@@ -109,13 +88,7 @@ impl Parser<'_> {
             return self.semantic_error(property.position, message);
         }
         self.expect(Symbol::Equal)?;
-        self.expect(Symbol::OpenBrace)?;
-        let mut indexes = Vec::new();
-        if !self.at(Symbol::CloseBrace) {
-            indexes = self.comma_separated(Self::index_name)?;
-        }
-        self.expect(Symbol::CloseBrace)?;
-        *hint = Some(indexes);
+        *hint = Some(self.bracketed(BRACES, Self::index_name)?);
         Ok(())
     }
 
@@ -127,9 +100,7 @@ impl Parser<'_> {
         if self.eat_keywords(&[Keyword::Per, Keyword::Partition, Keyword::Limit])? {
             select.per_partition_limit = Some(self.integer_or_marker()?);
         }
-        if self.eat(Keyword::Limit) {
-            select.limit = Some(self.integer_or_marker()?);
-        }
+        select.limit = self.optional(Keyword::Limit, Self::integer_or_marker)?;
         select.allow_filtering = self.eat_keywords(&[Keyword::Allow, Keyword::Filtering])?;
         Ok(())
     }
@@ -138,8 +109,7 @@ impl Parser<'_> {
     fn scan_limit(&mut self) -> ParseResult<ScanLimit> {
         let limit = if self.eat_keywords(&[Keyword::Time, Keyword::Limit])? {
             ScanLimit::Time
-        } else if self.nth_at_word(0, "sample") {
-            self.advance();
+        } else if self.eat_word("sample") {
             ScanLimit::Sample
         } else {
             return self.mismatch("SAMPLE, TIME LIMIT or TIMEOUT");
@@ -183,7 +153,7 @@ impl Parser<'_> {
         }
         self.comma_separated(|parser| {
             let selector = parser.selector()?;
-            let alias = if parser.eat(Keyword::As) { Some(parser.identifier()?) } else { None };
+            let alias = parser.optional(Keyword::As, Self::identifier)?;
             Ok(AliasedSelector { selector, alias })
         })
         .map(Selection::List)
@@ -218,11 +188,8 @@ impl Parser<'_> {
             let message = "Bind markers are not supported in ORDER BY; order by an alias instead";
             return self.semantic_error(selector.position(), message.to_owned());
         }
-        let ann_of = if self.eat_keywords(&[Keyword::Ann, Keyword::Of])? {
-            Some(self.term()?)
-        } else {
-            None
-        };
+        let has_vector = self.eat_keywords(&[Keyword::Ann, Keyword::Of])?;
+        let ann_of = if has_vector { Some(self.term()?) } else { None };
         let direction = self.direction(Direction::Ascending);
         Ok(Ordering { selector, ann_of, bm25_of: None, direction })
     }
@@ -296,28 +263,20 @@ impl Parser<'_> {
 
     fn simple_selector(&mut self) -> ParseResult<Selector> {
         let next = self.peek();
-        if let Some(literal) = self.literal() {
-            return Ok(Selector::Term(Term::Literal(literal)));
-        }
-        if let Some(marker) = self.marker()? {
-            return Ok(Selector::Term(Term::Marker(marker)));
-        }
         match next.kind {
-            TokenKind::Keyword(Keyword::Null) => {
-                self.advance();
-                Ok(Selector::Term(Term::Null(next.position)))
-            }
+            TokenKind::Symbol(Symbol::Question | Symbol::Colon)
+            | TokenKind::Keyword(Keyword::Null) => self.simple_term().map(Selector::Term),
+            kind if Self::begins_literal(kind) => self.simple_term().map(Selector::Term),
             TokenKind::Symbol(Symbol::OpenParen) => self.parenthesized_selector(),
             TokenKind::Symbol(Symbol::OpenBracket) => {
-                let elements = self.bracketed_selectors(Symbol::CloseBracket)?;
+                let elements = self.bracketed(SQUARE_BRACKETS, Self::selector)?;
                 Ok(Selector::List(Sequence { elements, position: next.position }))
             }
-            TokenKind::Symbol(Symbol::OpenBrace) => self.braced_selector(),
+            TokenKind::Symbol(Symbol::OpenBrace) => {
+                self.set_or_map(Self::selector, Selector::Set, Selector::MapOrUdt)
+            }
             TokenKind::Keyword(keyword) if self.nth_at(1, Symbol::OpenParen) => {
-                match self.special_function(keyword)? {
-                    Some(selector) => Ok(selector),
-                    None => self.column_or_function(),
-                }
+                self.keyword_function(keyword)
             }
             _ => self.column_or_function(),
         }
@@ -326,54 +285,32 @@ impl Parser<'_> {
     fn column_or_function(&mut self) -> ParseResult<Selector> {
         if let Ok(length) = self.function_name_length() {
             let name = self.take_function_name(length);
-            let arguments = self.bracketed_selectors(Symbol::CloseParen)?;
+            let arguments = self.bracketed(PARENTHESES, Self::selector)?;
             return Ok(Selector::Function(Box::new(FunctionCall { name, arguments })));
         }
         self.identifier().map(Selector::Column)
     }
 
-    /// Parses a possibly empty list of selectors, starting at the opening bracket.
-    fn bracketed_selectors(&mut self, close: Symbol) -> ParseResult<Vec<Selector>> {
-        self.advance();
-        if self.eat(close) {
-            return Ok(Vec::new());
-        }
-        let elements = self.comma_separated(Self::selector)?;
-        self.expect(close)?;
-        Ok(elements)
-    }
-
-    /// Parses a function with special syntax if `keyword`, the next token, names one.
-    fn special_function(&mut self, keyword: Keyword) -> ParseResult<Option<Selector>> {
+    /// Parses a call that starts with `keyword`, which may name a function with special syntax.
+    fn keyword_function(&mut self, keyword: Keyword) -> ParseResult<Selector> {
         let kind = match keyword {
             Keyword::Count if self.nth_at(2, Symbol::Star) => {
                 let position = self.advance().position;
-                self.advance();
-                self.advance();
+                self.skip(2);
                 self.expect(Symbol::CloseParen)?;
-                return Ok(Some(Selector::CountRows(position)));
+                return Ok(Selector::CountRows(position));
             }
-            Keyword::Cast => return self.selector_cast().map(Some),
+            Keyword::Cast => return self.cast(Self::selector).map(Selector::Cast),
             Keyword::WriteTime => CellInfoKind::WriteTime,
             Keyword::MaxWriteTime => CellInfoKind::MaxWriteTime,
             Keyword::Ttl => CellInfoKind::Ttl,
-            _ => return Ok(None),
+            _ => return self.column_or_function(),
         };
         let position = self.advance().position;
         self.advance();
         let (column, path) = self.chained(Self::identifier, Self::path_step)?;
         self.expect(Symbol::CloseParen)?;
-        Ok(Some(Selector::CellInfo(Box::new(CellInfo { kind, column, path, position }))))
-    }
-
-    fn selector_cast(&mut self) -> ParseResult<Selector> {
-        let position = self.advance().position;
-        self.advance();
-        let selector = self.selector()?;
-        self.expect(Keyword::As)?;
-        let target = self.native_type()?;
-        self.expect(Symbol::CloseParen)?;
-        Ok(Selector::Cast(Box::new(Cast { operand: selector, target, position })))
+        Ok(Selector::CellInfo(Box::new(CellInfo { kind, column, path, position })))
     }
 
     /// Parses a type hint, a tuple or a parenthesized expression.
@@ -388,9 +325,7 @@ impl Parser<'_> {
             }
             self.restore(checkpoint);
         }
-        self.advance();
-        let elements = self.comma_separated(Self::selector)?;
-        self.expect(Symbol::CloseParen)?;
+        let elements = self.parenthesized(Self::selector)?;
         Ok(Selector::Parenthesized(Sequence { elements, position }))
     }
 
@@ -409,30 +344,5 @@ impl Parser<'_> {
             _ if self.at_bypass_cache() || self.at_extended_filter() => false,
             kind => Self::begins_literal(kind) || Self::is_identifier(kind),
         }
-    }
-
-    /// Parses a set, map or UDT selector.
-    fn braced_selector(&mut self) -> ParseResult<Selector> {
-        let position = self.advance().position;
-        if self.eat(Symbol::CloseBrace) {
-            return Ok(Selector::Set(Sequence { elements: Vec::new(), position }));
-        }
-        let first = self.selector()?;
-        if !self.eat(Symbol::Colon) {
-            let mut elements = vec![first];
-            while self.eat(Symbol::Comma) {
-                elements.push(self.selector()?);
-            }
-            self.expect(Symbol::CloseBrace)?;
-            return Ok(Selector::Set(Sequence { elements, position }));
-        }
-        let mut entries = vec![(first, self.selector()?)];
-        while self.eat(Symbol::Comma) {
-            let key = self.selector()?;
-            self.expect(Symbol::Colon)?;
-            entries.push((key, self.selector()?));
-        }
-        self.expect(Symbol::CloseBrace)?;
-        Ok(Selector::MapOrUdt(MapLiteral { entries, position }))
     }
 }

@@ -44,7 +44,7 @@ impl Parser<'_> {
             let name = self.role_name()?;
             Ok(ServiceLevelStatement::Alter { name, options: self.level_options()? })
         } else if verb == Keyword::Drop.into() {
-            self.drop_role().map(ServiceLevelStatement::Drop)
+            self.drop(Self::role_name).map(ServiceLevelStatement::Drop)
         } else if is_attach {
             let name = self.role_name()?;
             self.expect(Keyword::To)?;
@@ -95,10 +95,7 @@ impl Parser<'_> {
         let mut seen = SortedSet::new();
         self.and_separated(|parser| {
             let name = parser.identifier()?;
-            if !seen.insert(name.name.clone()) {
-                let message = format!("Multiple definition for property '{}'", name.name);
-                return parser.semantic_error(name.position, message);
-            }
+            parser.check_unique_name(&name, &mut seen)?;
             parser.expect(Symbol::Equal)?;
             let value = parser.literal();
             if value.is_none() && !parser.eat(Keyword::Null) {

@@ -38,9 +38,7 @@ impl Parser<'_> {
                 self.service_level()
             }
             Keyword::List if self.at_service_level_list() => self.service_level(),
-            Keyword::Create => self.create(),
-            Keyword::Alter => self.alter(),
-            Keyword::Drop => self.drop_statement(),
+            Keyword::Create | Keyword::Alter | Keyword::Drop => self.definition(keyword),
             Keyword::Grant | Keyword::Revoke => self.grant_or_revoke(),
             Keyword::List => self.list(),
             Keyword::Describe | Keyword::Desc => self.describe().map(Statement::Describe),
@@ -61,60 +59,27 @@ impl Parser<'_> {
         self.statement().map(Box::new).map(Statement::Explain)
     }
 
-    /// Consumes the statement's first keyword and then expects `keywords`.
-    fn skip_then_expect(&mut self, keywords: &[Keyword]) -> ParseResult<()> {
-        self.advance();
-        self.expect_all(keywords)
-    }
-
-    /// Returns the token after the next one if it is a keyword.
-    fn second_keyword(&mut self) -> Option<Keyword> {
-        match self.peek_at(1).kind {
-            TokenKind::Keyword(keyword) => Some(keyword),
-            _ => None,
-        }
-    }
-
-    fn create(&mut self) -> ParseResult<Statement> {
-        let Some(keyword) = self.second_keyword() else { return self.no_viable_alternative_at(1) };
-        match keyword {
-            Keyword::Keyspace | Keyword::Schema => {
-                self.skip_then_expect(&[keyword])?;
-                self.create_keyspace().map(Statement::CreateKeyspace)
+    /// Parses a statement that starts with `verb`, which is `CREATE`, `ALTER` or `DROP`.
+    fn definition(&mut self, verb: Keyword) -> ParseResult<Statement> {
+        let TokenKind::Keyword(object) = self.peek_at(1).kind else {
+            return self.no_viable_alternative_at(1);
+        };
+        let rule = match (verb, object) {
+            (Keyword::Create, Keyword::Function | Keyword::Aggregate | Keyword::Or) => {
+                return self.create_routine(object);
             }
-            Keyword::Table | Keyword::ColumnFamily => {
-                self.skip_then_expect(&[keyword])?;
-                self.create_table()
-            }
-            Keyword::Type => {
-                self.skip_then_expect(&[keyword])?;
-                self.create_type().map(Statement::CreateType)
-            }
-            Keyword::Custom | Keyword::Index => {
-                let custom = keyword == Keyword::Custom;
-                self.skip_then_expect(if custom { &[Keyword::Custom] } else { &[] })?;
-                self.expect(Keyword::Index)?;
-                self.create_index(custom).map(Box::new).map(Statement::CreateIndex)
-            }
-            Keyword::Materialized => {
-                self.skip_then_expect(&[keyword, Keyword::View])?;
-                self.create_view().map(Box::new).map(Statement::CreateView)
-            }
-            Keyword::Trigger => {
-                self.skip_then_expect(&[keyword])?;
-                self.create_trigger().map(Box::new).map(Statement::CreateTrigger)
-            }
-            Keyword::Role => {
-                self.skip_then_expect(&[keyword])?;
-                self.create_role().map(Statement::CreateRole)
-            }
-            Keyword::User => {
-                self.skip_then_expect(&[keyword])?;
-                self.create_user().map(Statement::CreateUser)
-            }
-            Keyword::Function | Keyword::Aggregate | Keyword::Or => self.create_routine(keyword),
-            _ => self.no_viable_alternative_at(1),
-        }
+            (Keyword::Create, _) => create_rule(object),
+            (Keyword::Alter, _) => alter_rule(object),
+            _ => drop_rule(object),
+        };
+        let Some(rule) = rule else { return self.no_viable_alternative_at(1) };
+        self.skip(2);
+        self.expect_all(match object {
+            Keyword::Materialized => &[Keyword::View],
+            Keyword::Custom => &[Keyword::Index],
+            _ => &[],
+        })?;
+        rule(self)
     }
 
     /// `CREATE [OR REPLACE] FUNCTION` or `AGGREGATE`
@@ -129,71 +94,67 @@ impl Parser<'_> {
         if !is_aggregate && kind != TokenKind::Keyword(Keyword::Function) {
             return self.no_viable_alternative_at(distance);
         }
-        for _ in 0..=distance {
-            self.advance();
-        }
+        self.skip(distance + 1);
         if is_aggregate {
             return self.create_aggregate(or_replace).map(Box::new).map(Statement::CreateAggregate);
         }
         self.create_function(or_replace).map(Box::new).map(Statement::CreateFunction)
     }
+}
 
-    fn alter(&mut self) -> ParseResult<Statement> {
-        let Some(keyword) = self.second_keyword() else { return self.no_viable_alternative_at(1) };
-        match keyword {
-            Keyword::Keyspace | Keyword::Schema => {
-                self.skip_then_expect(&[keyword])?;
-                self.alter_keyspace().map(Statement::AlterKeyspace)
-            }
-            Keyword::Table | Keyword::ColumnFamily => {
-                self.skip_then_expect(&[keyword])?;
-                self.alter_table().map(Box::new).map(Statement::AlterTable)
-            }
-            Keyword::Type => {
-                self.skip_then_expect(&[keyword])?;
-                self.alter_type().map(Box::new).map(Statement::AlterType)
-            }
-            Keyword::Materialized => {
-                self.skip_then_expect(&[keyword, Keyword::View])?;
-                self.alter_view().map(Statement::AlterView)
-            }
-            Keyword::Role => {
-                self.skip_then_expect(&[keyword])?;
-                self.alter_role().map(Statement::AlterRole)
-            }
-            Keyword::User => {
-                self.skip_then_expect(&[keyword])?;
-                self.alter_user().map(Statement::AlterUser)
-            }
-            _ => self.no_viable_alternative_at(1),
-        }
-    }
+/// Parses the rest of a statement, after the keywords that name its verb and its kind of object.
+type Rule = fn(&mut Parser<'_>) -> ParseResult<Statement>;
 
-    fn drop_statement(&mut self) -> ParseResult<Statement> {
-        let Some(keyword) = self.second_keyword() else { return self.no_viable_alternative_at(1) };
-        if !DROPPABLE.contains(&keyword) {
-            return self.no_viable_alternative_at(1);
+fn create_rule(object: Keyword) -> Option<Rule> {
+    Some(match object {
+        Keyword::Keyspace | Keyword::Schema => {
+            |p| p.create_keyspace().map(Statement::CreateKeyspace)
         }
-        let extra_keywords: &[Keyword] =
-            if keyword == Keyword::Materialized { &[Keyword::View] } else { &[] };
-        self.advance();
-        self.skip_then_expect(extra_keywords)?;
-        match keyword {
-            Keyword::Keyspace | Keyword::Schema => {
-                self.drop_keyspace().map(Statement::DropKeyspace)
-            }
-            Keyword::Type => self.drop(Self::user_type_name).map(Statement::DropType),
-            Keyword::Index => self.drop(Self::index_name).map(Statement::DropIndex),
-            Keyword::Materialized => self.drop(Self::table_name).map(Statement::DropView),
-            Keyword::Trigger => self.drop_trigger().map(Statement::DropTrigger),
-            Keyword::Function => self.drop_function().map(Statement::DropFunction),
-            Keyword::Aggregate => self.drop_function().map(Statement::DropAggregate),
-            Keyword::Role => self.drop_role().map(Statement::DropRole),
-            Keyword::User => self.drop_user().map(Statement::DropUser),
-            Keyword::Identity => self.drop_identity().map(Statement::DropIdentity),
-            _ => self.drop(Self::table_name).map(Statement::DropTable),
+        Keyword::Table | Keyword::ColumnFamily => |p| p.create_table(),
+        Keyword::Type => |p| p.create_type().map(Statement::CreateType),
+        Keyword::Index => |p| p.create_index(false).map(Box::new).map(Statement::CreateIndex),
+        Keyword::Custom => |p| p.create_index(true).map(Box::new).map(Statement::CreateIndex),
+        Keyword::Materialized => |p| p.create_view().map(Box::new).map(Statement::CreateView),
+        Keyword::Trigger => |p| p.create_trigger().map(Box::new).map(Statement::CreateTrigger),
+        Keyword::Role => |p| p.create_role().map(Statement::CreateRole),
+        Keyword::User => |p| p.create_user().map(Statement::CreateUser),
+        _ => return None,
+    })
+}
+
+fn alter_rule(object: Keyword) -> Option<Rule> {
+    Some(match object {
+        Keyword::Keyspace | Keyword::Schema => |p| p.alter_keyspace().map(Statement::AlterKeyspace),
+        Keyword::Table | Keyword::ColumnFamily => {
+            |p| p.alter_table().map(Box::new).map(Statement::AlterTable)
         }
-    }
+        Keyword::Type => |p| p.alter_type().map(Box::new).map(Statement::AlterType),
+        Keyword::Materialized => |p| p.alter_view().map(Statement::AlterView),
+        Keyword::Role => |p| p.alter_role().map(Statement::AlterRole),
+        Keyword::User => |p| p.alter_user().map(Statement::AlterUser),
+        _ => return None,
+    })
+}
+
+fn drop_rule(object: Keyword) -> Option<Rule> {
+    Some(match object {
+        Keyword::Keyspace | Keyword::Schema => {
+            |p| p.drop(Parser::keyspace_name).map(Statement::DropKeyspace)
+        }
+        Keyword::Table | Keyword::ColumnFamily => {
+            |p| p.drop(Parser::table_name).map(Statement::DropTable)
+        }
+        Keyword::Type => |p| p.drop(Parser::user_type_name).map(Statement::DropType),
+        Keyword::Index => |p| p.drop(Parser::index_name).map(Statement::DropIndex),
+        Keyword::Materialized => |p| p.drop(Parser::table_name).map(Statement::DropView),
+        Keyword::Trigger => |p| p.drop_trigger().map(Statement::DropTrigger),
+        Keyword::Function => |p| p.drop_function().map(Statement::DropFunction),
+        Keyword::Aggregate => |p| p.drop_function().map(Statement::DropAggregate),
+        Keyword::Role => |p| p.drop(Parser::role_name).map(Statement::DropRole),
+        Keyword::User => |p| p.drop(Parser::user_name).map(Statement::DropUser),
+        Keyword::Identity => |p| p.drop(Parser::identity_name).map(Statement::DropIdentity),
+        _ => return None,
+    })
 }
 
 /// Returns whether `token` is the word `EXPLAIN`. It is not a keyword, because it has a meaning
@@ -205,20 +166,3 @@ pub(super) fn is_explain(token: &Token, input: &str) -> bool {
 /// The keywords that can follow EXPLAIN.
 const EXPLAINABLE: [Keyword; 5] =
     [Keyword::Select, Keyword::Insert, Keyword::Update, Keyword::Delete, Keyword::Begin];
-
-/// The keywords that can follow DROP.
-const DROPPABLE: [Keyword; 13] = [
-    Keyword::Keyspace,
-    Keyword::Schema,
-    Keyword::Table,
-    Keyword::ColumnFamily,
-    Keyword::Type,
-    Keyword::Index,
-    Keyword::Materialized,
-    Keyword::Trigger,
-    Keyword::Function,
-    Keyword::Aggregate,
-    Keyword::Role,
-    Keyword::User,
-    Keyword::Identity,
-];

@@ -1,11 +1,11 @@
 //! Tables and materialized views.
 
-use super::cursor::{ParseResult, Parser};
+use super::cursor::{PARENTHESES, ParseResult, Parser};
 use crate::ast::{
     AlterTable, AlterView, ColumnDefinition, ColumnMask, CreateTable, CreateTableLike, CreateView,
     PrimaryKey, Statement, TableAlteration,
 };
-use crate::lexer::{Keyword, Symbol, TokenKind};
+use crate::lexer::{Keyword, Symbol};
 
 impl Parser<'_> {
     /// Parses the rest of `CREATE TABLE`.
@@ -29,12 +29,7 @@ impl Parser<'_> {
                 column.primary_key = self.eat_keywords(&[Keyword::Primary, Keyword::Key])?;
                 columns.push(column);
             }
-            // Trailing and repeated commas are allowed.
-            let mut saw_comma = false;
-            while self.eat(Symbol::Comma) {
-                saw_comma = true;
-            }
-            if !saw_comma || self.at(Symbol::CloseParen) {
+            if !self.eat_commas() {
                 break;
             }
         }
@@ -74,7 +69,7 @@ impl Parser<'_> {
         if !self.at(Symbol::OpenParen) {
             return self.no_viable_alternative();
         }
-        let arguments = self.bracketed_terms(Symbol::CloseParen)?;
+        let arguments = self.bracketed(PARENTHESES, Self::term)?;
         Ok(ColumnMask { function, arguments, position })
     }
 
@@ -83,13 +78,7 @@ impl Parser<'_> {
         let position = self.position();
         self.expect_all(&[Keyword::Primary, Keyword::Key])?;
         self.expect(Symbol::OpenParen)?;
-        let partition = if self.eat(Symbol::OpenParen) {
-            let partition = self.comma_separated(Self::identifier)?;
-            self.expect(Symbol::CloseParen)?;
-            partition
-        } else {
-            vec![self.identifier()?]
-        };
+        let partition = self.one_or_parenthesized(Self::identifier)?;
         let mut clustering = Vec::new();
         while self.eat(Symbol::Comma) {
             clustering.push(self.identifier()?);
@@ -102,35 +91,32 @@ impl Parser<'_> {
     pub(super) fn alter_table(&mut self) -> ParseResult<AlterTable> {
         let if_exists = self.if_exists()?;
         let table = self.table_name()?;
-        let alteration = match self.peek().kind {
-            TokenKind::Keyword(Keyword::Alter) => self.alter_column()?,
-            TokenKind::Keyword(Keyword::Add) => self.add_columns()?,
-            TokenKind::Keyword(Keyword::Drop) => self.drop_columns()?,
-            TokenKind::Keyword(Keyword::Rename) => {
-                self.advance();
-                let if_exists = self.if_exists()?;
-                TableAlteration::Rename { if_exists, renames: self.renames()? }
-            }
-            TokenKind::Keyword(Keyword::With) => {
-                self.advance();
-                TableAlteration::Properties(self.properties()?)
-            }
-            _ => return self.no_viable_alternative(),
+        let alteration = if self.eat(Keyword::Alter) {
+            self.alter_column()?
+        } else if self.eat(Keyword::Add) {
+            let if_not_exists = self.if_not_exists()?;
+            let columns = self.one_or_parenthesized(|parser| parser.column_definition(false))?;
+            TableAlteration::Add { if_not_exists, columns }
+        } else if self.eat(Keyword::Drop) {
+            self.drop_columns()?
+        } else if self.eat(Keyword::Rename) {
+            TableAlteration::Rename { if_exists: self.if_exists()?, renames: self.renames()? }
+        } else if self.eat(Keyword::With) {
+            TableAlteration::Properties(self.properties()?)
+        } else {
+            return self.no_viable_alternative();
         };
         Ok(AlterTable { if_exists, table, alteration })
     }
 
     fn alter_column(&mut self) -> ParseResult<TableAlteration> {
-        self.advance();
         let if_exists = self.if_exists()?;
         let column = self.column()?;
-        if self.at(Keyword::Type) && !if_exists {
-            self.advance();
+        if !if_exists && self.eat(Keyword::Type) {
             return Ok(TableAlteration::ColumnType { column, type_name: self.type_name()? });
         }
         if self.at(Keyword::Drop) && self.nth_at_word(1, "check") {
-            self.advance();
-            self.advance();
+            self.skip(2);
             return Ok(TableAlteration::Check { if_exists, column, constraints: Vec::new() });
         }
         let constraints = self.column_constraints()?;
@@ -147,52 +133,24 @@ impl Parser<'_> {
         Ok(TableAlteration::Mask { if_exists, column, mask })
     }
 
-    fn add_columns(&mut self) -> ParseResult<TableAlteration> {
-        self.advance();
-        let if_not_exists = self.if_not_exists()?;
-        let columns = if self.eat(Symbol::OpenParen) {
-            let columns = self.comma_separated(|parser| parser.column_definition(false))?;
-            self.expect(Symbol::CloseParen)?;
-            columns
-        } else {
-            vec![self.column_definition(false)?]
-        };
-        Ok(TableAlteration::Add { if_not_exists, columns })
-    }
-
     fn drop_columns(&mut self) -> ParseResult<TableAlteration> {
-        self.advance();
         if self.at(Keyword::Compact) && self.nth_at(1, Keyword::Storage) {
             self.expect_all(&[Keyword::Compact, Keyword::Storage])?;
             return Ok(TableAlteration::DropCompactStorage);
         }
         let if_exists = self.if_exists()?;
-        let columns = if self.eat(Symbol::OpenParen) {
-            let columns = self.comma_separated(Self::identifier)?;
-            self.expect(Symbol::CloseParen)?;
-            columns
-        } else {
-            vec![self.identifier()?]
-        };
-        let timestamp = if self.eat_keywords(&[Keyword::Using, Keyword::Timestamp])? {
-            Some(self.timestamp_literal()?)
-        } else {
-            None
-        };
+        let columns = self.one_or_parenthesized(Self::identifier)?;
+        let has_timestamp = self.eat_keywords(&[Keyword::Using, Keyword::Timestamp])?;
+        let timestamp = if has_timestamp { Some(self.integer("a timestamp")?) } else { None };
         Ok(TableAlteration::Drop { if_exists, columns, timestamp })
     }
 
-    fn timestamp_literal(&mut self) -> ParseResult<i64> {
-        let token = self.expect(TokenKind::Integer)?;
-        let source = token.source(self.input());
-        match source.parse() {
-            Ok(timestamp) => Ok(timestamp),
-            Err(_) => {
-                let message =
-                    format!("{} {source} is out of range for a timestamp", token.position);
-                self.semantic_error(token.position, message)
-            }
-        }
+    /// `rule` or `(rule, rule, …)`
+    fn one_or_parenthesized<T>(
+        &mut self,
+        rule: fn(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Vec<T>> {
+        if self.at(Symbol::OpenParen) { self.parenthesized(rule) } else { Ok(vec![rule(self)?]) }
     }
 
     /// Parses the rest of `CREATE MATERIALIZED VIEW`.
@@ -204,9 +162,6 @@ impl Parser<'_> {
         self.expect(Keyword::From)?;
         let base_table = self.table_name()?;
         let relations = self.view_filter()?;
-        if !self.at(Keyword::Primary) {
-            return self.mismatch("K_PRIMARY");
-        }
         let primary_key = self.primary_key()?;
         let options = self.table_options(true)?;
         Ok(CreateView {

@@ -1,6 +1,6 @@
 //! Terms.
 
-use super::cursor::{ParseResult, Parser};
+use super::cursor::{PARENTHESES, ParseResult, Parser, SQUARE_BRACKETS};
 use crate::ast::{
     Arithmetic, ArithmeticOperator, ArithmeticStep, BindMarker, Cast, FunctionCall, Literal,
     LiteralKind, MapLiteral, Negate, QualifiedName, Sequence, Term, TypeHint, TypeKind, UdtLiteral,
@@ -24,13 +24,15 @@ impl Parser<'_> {
                 TokenKind::Symbol(Symbol::Plus) => ArithmeticOperator::Add,
                 TokenKind::Symbol(Symbol::Minus) => ArithmeticOperator::Subtract,
                 kind if may_follow_term(kind) => return Ok(None),
-                _ if parser.allows_references() => return parser.negative_addend(),
+                _ if parser.allows_references => return parser.negative_addend(),
                 _ if parser.at_select_extension() => return Ok(None),
                 _ if parser.at_extended_filter() => return Ok(None),
                 _ if parser.at_end_of_branch() => return Ok(None),
                 _ => return parser.no_viable_alternative(),
             };
-            if stop_before_column && operator == ArithmeticOperator::Add && parser.column_follows()
+            if stop_before_column
+                && operator == ArithmeticOperator::Add
+                && parser.bare_name_follows(Self::is_column)
             {
                 return Ok(None);
             }
@@ -74,9 +76,9 @@ impl Parser<'_> {
         Ok(chain(first, rest, wrap))
     }
 
-    /// Returns whether the next operator is followed by a column rather than a function call.
-    fn column_follows(&mut self) -> bool {
-        Self::is_column(self.peek_at(1).kind)
+    /// Returns whether the next token is followed by a name rather than a function call.
+    fn bare_name_follows(&mut self, is_name: fn(TokenKind) -> bool) -> bool {
+        is_name(self.peek_at(1).kind)
             && !self.nth_at(2, Symbol::OpenParen)
             && !self.nth_at(2, Symbol::Dot)
     }
@@ -107,12 +109,14 @@ impl Parser<'_> {
                 Ok(Term::Null(next.position))
             }
             TokenKind::Symbol(Symbol::OpenBracket) => {
-                let elements = self.bracketed_terms(Symbol::CloseBracket)?;
+                let elements = self.bracketed(SQUARE_BRACKETS, Self::term)?;
                 Ok(Term::List(Sequence { elements, position: next.position }))
             }
             TokenKind::Symbol(Symbol::OpenBrace) => self.braced_literal(),
             TokenKind::Symbol(Symbol::OpenParen) => self.parenthesized_term(),
-            TokenKind::Keyword(Keyword::Cast) if self.nth_at(1, Symbol::OpenParen) => self.cast(),
+            TokenKind::Keyword(Keyword::Cast) if self.nth_at(1, Symbol::OpenParen) => {
+                self.cast(|parser| parser.nested(Self::simple_term)).map(Term::Cast)
+            }
             _ if self.at_reference() => self.reference().map(Box::new).map(Term::Reference),
             _ => self.function_call().map(Box::new).map(Term::Function),
         }
@@ -168,15 +172,12 @@ impl Parser<'_> {
 
     /// Parses an integer or a bind marker, as used for limits, timestamps and TTLs.
     pub(super) fn integer_or_marker(&mut self) -> ParseResult<Term> {
-        if let Some(marker) = self.marker()? {
-            return Ok(Term::Marker(marker));
+        match self.peek().kind {
+            TokenKind::Integer | TokenKind::Symbol(Symbol::Question | Symbol::Colon) => {
+                self.literal_or_marker()
+            }
+            _ => self.no_viable_alternative(),
         }
-        if self.at(TokenKind::Integer)
-            && let Some(literal) = self.literal()
-        {
-            return Ok(Term::Literal(literal));
-        }
-        self.no_viable_alternative()
     }
 
     /// Parses a constant of any type or a bind marker.
@@ -190,17 +191,6 @@ impl Parser<'_> {
         }
     }
 
-    /// Parses a possibly empty list of terms, starting at the opening bracket.
-    pub(super) fn bracketed_terms(&mut self, close: Symbol) -> ParseResult<Vec<Term>> {
-        self.advance();
-        if self.eat(close) {
-            return Ok(Vec::new());
-        }
-        let elements = self.comma_separated(Self::term)?;
-        self.expect(close)?;
-        Ok(elements)
-    }
-
     /// Parses a set, map or UDT literal.
     fn braced_literal(&mut self) -> ParseResult<Term> {
         if Self::is_identifier(self.peek_at(1).kind) {
@@ -210,25 +200,37 @@ impl Parser<'_> {
                 _ => return self.no_viable_alternative_at(2),
             }
         }
+        self.set_or_map(Self::term, Term::Set, Term::Map)
+    }
+
+    /// Parses `{a, …}` or `{key: value, …}`, starting at the brace.
+    pub(super) fn set_or_map<T>(
+        &mut self,
+        element: fn(&mut Self) -> ParseResult<T>,
+        set: fn(Sequence<T>) -> T,
+        map: fn(MapLiteral<T>) -> T,
+    ) -> ParseResult<T> {
         let position = self.advance().position;
         if self.eat(Symbol::CloseBrace) {
-            return Ok(Term::Set(Sequence { elements: Vec::new(), position }));
+            return Ok(set(Sequence { elements: Vec::new(), position }));
         }
-        let first = self.term()?;
+        let first = element(self)?;
         if !self.eat(Symbol::Colon) {
             let mut elements = vec![first];
             while self.eat(Symbol::Comma) {
-                elements.push(self.term()?);
+                elements.push(element(self)?);
             }
             self.expect(Symbol::CloseBrace)?;
-            return Ok(Term::Set(Sequence { elements, position }));
+            return Ok(set(Sequence { elements, position }));
         }
-        let mut entries = vec![(first, self.term()?)];
+        let mut entries = vec![(first, element(self)?)];
         while self.eat(Symbol::Comma) {
-            entries.push(self.map_entry()?);
+            let key = element(self)?;
+            self.expect(Symbol::Colon)?;
+            entries.push((key, element(self)?));
         }
         self.expect(Symbol::CloseBrace)?;
-        Ok(Term::Map(MapLiteral { entries, position }))
+        Ok(map(MapLiteral { entries, position }))
     }
 
     /// `key: value`
@@ -240,12 +242,11 @@ impl Parser<'_> {
 
     fn udt_literal(&mut self) -> ParseResult<Term> {
         let position = self.advance().position;
-        let fields = self.comma_separated(|parser| {
+        let fields = self.list_until(Symbol::CloseBrace, |parser| {
             let field = parser.identifier()?;
             parser.expect(Symbol::Colon)?;
             Ok((field, parser.term()?))
         })?;
-        self.expect(Symbol::CloseBrace)?;
         Ok(Term::Udt(UdtLiteral { fields, position }))
     }
 
@@ -257,22 +258,15 @@ impl Parser<'_> {
             // A parenthesized string is a tuple, unless a term follows and makes it a custom type
             // hint. Likewise, a reference looks like the name of a user-defined type.
             let may_be_term =
-                matches!(type_name.kind, TypeKind::Custom(_)) || self.allows_references();
+                matches!(type_name.kind, TypeKind::Custom(_)) || self.allows_references;
             let is_tuple = may_be_term && !self.begins_simple_term();
             if !is_tuple {
-                let term = self.nested(Self::simple_term)?;
-                return Ok(Term::TypeHint(Box::new(TypeHint {
-                    type_name,
-                    operand: term,
-                    position,
-                })));
+                let operand = self.nested(Self::simple_term)?;
+                return Ok(Term::TypeHint(Box::new(TypeHint { type_name, operand, position })));
             }
             self.restore(checkpoint);
         }
-        if Self::is_identifier(self.peek_at(1).kind)
-            && !self.nth_at(2, Symbol::OpenParen)
-            && !self.nth_at(2, Symbol::Dot)
-        {
+        if self.bare_name_follows(Self::is_identifier) {
             return self.no_viable_alternative_at(2);
         }
         Ok(Term::Tuple(self.tuple()?))
@@ -284,11 +278,7 @@ impl Parser<'_> {
             TokenKind::Keyword(Keyword::Null) => true,
             TokenKind::Keyword(Keyword::Cast) => self.nth_at(1, Symbol::OpenParen),
             // A named marker, unless the colon separates a map key from a function call.
-            TokenKind::Symbol(Symbol::Colon) => {
-                Self::is_identifier(self.peek_at(1).kind)
-                    && !self.nth_at(2, Symbol::OpenParen)
-                    && !self.nth_at(2, Symbol::Dot)
-            }
+            TokenKind::Symbol(Symbol::Colon) => self.bare_name_follows(Self::is_identifier),
             TokenKind::Symbol(symbol) => matches!(
                 symbol,
                 Symbol::OpenParen | Symbol::OpenBracket | Symbol::OpenBrace | Symbol::Question
@@ -300,20 +290,22 @@ impl Parser<'_> {
 
     /// `(a, b, …)`
     pub(super) fn tuple(&mut self) -> ParseResult<Sequence> {
-        let position = self.expect(Symbol::OpenParen)?.position;
-        let elements = self.comma_separated(Self::term)?;
-        self.expect(Symbol::CloseParen)?;
-        Ok(Sequence { elements, position })
+        let position = self.position();
+        Ok(Sequence { elements: self.parenthesized(Self::term)?, position })
     }
 
-    fn cast(&mut self) -> ParseResult<Term> {
-        let position = self.advance().position;
-        self.expect(Symbol::OpenParen)?;
-        let term = self.nested(Self::simple_term)?;
+    /// Parses `CAST(operand AS type)`, whose first two tokens the caller has recognized.
+    pub(super) fn cast<T>(
+        &mut self,
+        operand: fn(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<Box<Cast<T>>> {
+        let position = self.position();
+        self.skip(2);
+        let operand = operand(self)?;
         self.expect(Keyword::As)?;
         let target = self.native_type()?;
         self.expect(Symbol::CloseParen)?;
-        Ok(Term::Cast(Box::new(Cast { operand: term, target, position })))
+        Ok(Box::new(Cast { operand, target, position }))
     }
 
     /// Looks ahead for a function call. Returns `Ok` with the number of tokens in its name, or
@@ -351,7 +343,7 @@ impl Parser<'_> {
             Err(distance) => return self.no_viable_alternative_at(distance),
         };
         let name = self.take_function_name(length);
-        let arguments = self.bracketed_terms(Symbol::CloseParen)?;
+        let arguments = self.bracketed(PARENTHESES, Self::term)?;
         Ok(FunctionCall { name, arguments })
     }
 }

@@ -6,8 +6,7 @@
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    Branch, Let, Modification, OutputValue, Reference, Term, Transaction, TransactionCondition,
-    TransactionOutput,
+    Branch, Let, OutputValue, Reference, Term, Transaction, TransactionCondition, TransactionOutput,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -17,8 +16,7 @@ const CONDITION_NESTING_MAX: usize = 16;
 impl Parser<'_> {
     /// Parses a transaction, starting at `BEGIN`.
     pub(super) fn transaction(&mut self) -> ParseResult<Transaction> {
-        self.advance();
-        self.advance();
+        self.skip(2);
         self.in_transaction = true;
         let transaction = self.transaction_body();
         self.in_transaction = false;
@@ -98,7 +96,7 @@ impl Parser<'_> {
 
     /// Returns whether a reference is allowed and next.
     pub(super) fn at_reference(&mut self) -> bool {
-        self.allows_references()
+        self.allows_references
             && Self::is_identifier(self.peek().kind)
             && !self.nth_at(1, Symbol::OpenParen)
             && self.function_name_length().is_err()
@@ -116,7 +114,7 @@ impl Parser<'_> {
 
     fn branches(&mut self) -> ParseResult<Vec<Branch>> {
         if !self.at(Keyword::If) {
-            return Ok(vec![Branch { condition: None, statements: self.writes()? }]);
+            return Ok(vec![Branch { condition: None, statements: self.modifications()? }]);
         }
         let mut branches = Vec::new();
         loop {
@@ -126,7 +124,7 @@ impl Parser<'_> {
                 self.expect_word("THEN")?;
             }
             let is_else = condition.is_none();
-            branches.push(Branch { condition, statements: self.writes()? });
+            branches.push(Branch { condition, statements: self.modifications()? });
             if is_else || !self.eat_word("else") {
                 break;
             }
@@ -135,15 +133,6 @@ impl Parser<'_> {
         self.expect(Keyword::If)?;
         self.eat(Symbol::Semicolon);
         Ok(branches)
-    }
-
-    fn writes(&mut self) -> ParseResult<Vec<Modification>> {
-        let mut statements = Vec::new();
-        while let Some(statement) = self.modification()? {
-            statements.push(statement);
-            self.eat(Symbol::Semicolon);
-        }
-        Ok(statements)
     }
 
     /// Parses conditions joined by `OR`, inside `depth` pairs of parentheses.

@@ -1,8 +1,11 @@
 //! Types.
 
 use super::cursor::{ParseResult, Parser};
-use crate::ast::{NativeType, TypeKind, TypeName};
+use crate::ast::{NativeType, QualifiedName, TypeKind, TypeName};
 use crate::lexer::{Keyword, KeywordClass, Symbol, TokenKind};
+
+const PARAMETERIZED: [Keyword; 6] =
+    [Keyword::List, Keyword::Set, Keyword::Map, Keyword::Tuple, Keyword::Vector, Keyword::Frozen];
 
 impl Parser<'_> {
     /// Parses a type.
@@ -19,30 +22,28 @@ impl Parser<'_> {
                 self.advance();
                 TypeKind::Custom(next.text(self.input()))
             }
-            TokenKind::Keyword(keyword) if has_type_arguments => {
-                match self.parameterized_type(keyword)? {
-                    Some(kind) => kind,
-                    None => self.user_type()?,
-                }
+            TokenKind::Keyword(keyword)
+                if has_type_arguments && PARAMETERIZED.contains(&keyword) =>
+            {
+                self.parameterized_type(keyword)?
             }
-            TokenKind::Keyword(keyword) => match keyword.class() {
-                KeywordClass::Type(native) if !self.nth_at(1, Symbol::Dot) => {
-                    if !self.may_follow_type() {
-                        return self.no_viable_alternative_at(1);
-                    }
-                    self.advance();
-                    TypeKind::Native(native)
+            TokenKind::Keyword(keyword)
+                if let KeywordClass::Type(native) = keyword.class()
+                    && !has_type_arguments
+                    && !self.nth_at(1, Symbol::Dot) =>
+            {
+                if !self.may_follow_type() {
+                    return self.no_viable_alternative_at(1);
                 }
-                _ => self.user_type()?,
-            },
-            _ => self.user_type()?,
+                self.advance();
+                TypeKind::Native(native)
+            }
+            _ => {
+                let QualifiedName { keyspace, name } = self.user_type_name()?;
+                TypeKind::User { keyspace, name }
+            }
         };
         Ok(TypeName { kind, position })
-    }
-
-    fn user_type(&mut self) -> ParseResult<TypeKind> {
-        let name = self.user_type_name()?;
-        Ok(TypeKind::User { keyspace: name.keyspace, name: name.name })
     }
 
     /// Returns whether the token after the next is in the grammar's follow set for types. Cassandra
@@ -69,26 +70,12 @@ impl Parser<'_> {
         }
     }
 
-    /// Parses a parameterized type if `keyword`, the next token, names one.
-    fn parameterized_type(&mut self, keyword: Keyword) -> ParseResult<Option<TypeKind>> {
-        let is_parameterized = matches!(
-            keyword,
-            Keyword::List
-                | Keyword::Set
-                | Keyword::Map
-                | Keyword::Tuple
-                | Keyword::Vector
-                | Keyword::Frozen
-        );
-        if !is_parameterized {
-            return Ok(None);
-        }
-        self.advance();
-        self.expect(Symbol::Less)?;
+    /// Parses a parameterized type, starting at its name `keyword` and the `<`.
+    fn parameterized_type(&mut self, keyword: Keyword) -> ParseResult<TypeKind> {
+        self.skip(2);
         if keyword == Keyword::Tuple {
-            let components = self.comma_separated(Self::type_name)?;
-            self.expect(Symbol::Greater)?;
-            return Ok(Some(TypeKind::Tuple(components)));
+            let components = self.list_until(Symbol::Greater, Self::type_name)?;
+            return Ok(TypeKind::Tuple(components));
         }
         let first = Box::new(self.type_name()?);
         let kind = match keyword {
@@ -100,15 +87,15 @@ impl Parser<'_> {
             }
             Keyword::Vector => {
                 self.expect(Symbol::Comma)?;
-                TypeKind::Vector(first, self.dimension()?)
+                TypeKind::Vector(first, self.integer("a vector dimension")?)
             }
             _ => {
                 self.expect(Symbol::Greater)?;
-                return self.frozen(first).map(Some);
+                return self.frozen(first);
             }
         };
         self.expect(Symbol::Greater)?;
-        Ok(Some(kind))
+        Ok(kind)
     }
 
     fn frozen(&mut self, inner: Box<TypeName>) -> ParseResult<TypeKind> {
@@ -120,19 +107,6 @@ impl Parser<'_> {
             return self.semantic_error(inner.position, message);
         }
         Ok(TypeKind::Frozen(inner))
-    }
-
-    fn dimension(&mut self) -> ParseResult<i32> {
-        let token = self.expect(TokenKind::Integer)?;
-        let source = token.source(self.input());
-        match source.parse() {
-            Ok(dimension) => Ok(dimension),
-            Err(_) => {
-                let message =
-                    format!("{} {source} is out of range for a vector dimension", token.position);
-                self.semantic_error(token.position, message)
-            }
-        }
     }
 
     /// Parses a native type, as required by CAST.

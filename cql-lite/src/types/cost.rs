@@ -23,13 +23,9 @@ fn nested_component_count(ty: &CqlType) -> usize {
         | CqlType::Vector(inner, _)
         | CqlType::Frozen(inner) => 1 + component_count(inner),
         CqlType::Map(key, value) => 1 + component_count(key) + component_count(value),
-        CqlType::Tuple(types) => 1 + types.iter().map(component_count).sum::<usize>(),
-        CqlType::Udt(udt) => {
-            1 + udt.fields.iter().map(|(_, ty)| component_count(ty)).sum::<usize>()
-        }
         // Parsing the class names in a dynamic composite is as slow as this many components.
         CqlType::Legacy(_) => 16,
-        _ => 1,
+        _ => 1 + ty.component_types().map(component_count).sum::<usize>(),
     }
 }
 
@@ -72,17 +68,7 @@ fn decoded_comparison(ty: &CqlType, bytes: usize) -> usize {
 }
 
 fn has_decimal(ty: &CqlType) -> bool {
-    match ty {
-        CqlType::Decimal | CqlType::Legacy(_) => true,
-        CqlType::List(inner)
-        | CqlType::Set(inner)
-        | CqlType::Vector(inner, _)
-        | CqlType::Frozen(inner) => has_decimal(inner),
-        CqlType::Map(key, value) => has_decimal(key) || has_decimal(value),
-        CqlType::Tuple(types) => types.iter().any(has_decimal),
-        CqlType::Udt(udt) => udt.fields.iter().any(|(_, ty)| has_decimal(ty)),
-        _ => false,
-    }
+    ty.any(&|ty| matches!(ty, CqlType::Decimal | CqlType::Legacy(_)))
 }
 
 /// Returns the cost of converting a value of `bytes` bytes to or from its key encoding, beyond that

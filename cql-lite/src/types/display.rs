@@ -2,43 +2,32 @@
 
 use super::CqlType;
 use super::names::maybe_quote_type;
+use crate::ast::NativeType;
 use std::fmt;
 
 impl fmt::Display for CqlType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CqlType::Frozen(inner) => write_frozen(inner, f),
-            CqlType::Tuple(_) => write_frozen(self, f),
-            other => write_unfrozen(other, f),
-        }
+        if self.is_frozen() { write_frozen(self, f) } else { write_unfrozen(self, f) }
     }
 }
 
 /// Formats a type in a position where it is implicitly frozen.
 fn write_frozen(ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    match ty {
-        CqlType::Frozen(inner) => write_frozen(inner, f),
-        CqlType::List(_)
-        | CqlType::Set(_)
-        | CqlType::Map(..)
-        | CqlType::Udt(_)
-        | CqlType::Tuple(_) => {
-            f.write_str("frozen<")?;
-            write_unfrozen(ty, f)?;
-            f.write_str(">")
-        }
-        other => write_unfrozen(other, f),
+    let ty = ty.unfrozen();
+    if !ty.is_multi_cell() && !ty.is_tuple() {
+        return write_unfrozen(ty, f);
     }
+    f.write_str("frozen<")?;
+    write_unfrozen(ty, f)?;
+    f.write_str(">")
 }
 
 fn write_unfrozen(ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match ty {
-        CqlType::List(element) => write_parameterized("list", &[element], f),
-        CqlType::Set(element) => write_parameterized("set", &[element], f),
-        CqlType::Map(key, value) => write_parameterized("map", &[key, value], f),
-        CqlType::Tuple(components) => {
-            write_parameterized("tuple", &components.iter().collect::<Vec<_>>(), f)
-        }
+        CqlType::List(_) => write_parameterized("list", ty, f),
+        CqlType::Set(_) => write_parameterized("set", ty, f),
+        CqlType::Map(..) => write_parameterized("map", ty, f),
+        CqlType::Tuple(_) => write_parameterized("tuple", ty, f),
         CqlType::Vector(element, dimension) => {
             f.write_str("vector<")?;
             write_frozen(element, f)?;
@@ -57,9 +46,9 @@ fn write_class(class: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     write!(f, "'{}'", class.replace('\'', "''"))
 }
 
-fn write_parameterized(name: &str, types: &[&CqlType], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn write_parameterized(name: &str, ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     write!(f, "{name}<")?;
-    for (index, ty) in types.iter().enumerate() {
+    for (index, ty) in ty.children().into_iter().enumerate() {
         if index > 0 {
             f.write_str(", ")?;
         }
@@ -69,29 +58,9 @@ fn write_parameterized(name: &str, types: &[&CqlType], f: &mut fmt::Formatter<'_
 }
 
 fn native_name(ty: &CqlType) -> &'static str {
-    match ty {
-        CqlType::Ascii => "ascii",
-        CqlType::Bigint => "bigint",
-        CqlType::Blob => "blob",
-        CqlType::Boolean => "boolean",
-        CqlType::Counter => "counter",
-        CqlType::Date => "date",
-        CqlType::Decimal => "decimal",
-        CqlType::Double => "double",
-        CqlType::Duration => "duration",
-        CqlType::Float => "float",
-        CqlType::Inet => "inet",
-        CqlType::Int => "int",
-        CqlType::Smallint => "smallint",
-        CqlType::Text => "text",
-        CqlType::Time => "time",
-        CqlType::Timestamp => "timestamp",
-        CqlType::Timeuuid => "timeuuid",
-        CqlType::Tinyint => "tinyint",
-        CqlType::Uuid => "uuid",
-        CqlType::Varint => "varint",
-        _ => "empty",
-    }
+    // `text` precedes its alias `varchar`.
+    let native = NativeType::ALL.iter().find(|native| native.cql_type() == *ty);
+    native.map_or("empty", |native| native.name())
 }
 
 #[cfg(test)]

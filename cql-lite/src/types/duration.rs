@@ -110,10 +110,7 @@ impl Duration {
     /// Parses `1y2mo3w4d5h6m7s8ms9us10ns`, `P1Y2M3DT4H5M6S`, `P7W` or `P0001-02-03T04:05:06`, with
     /// an optional leading minus.
     pub fn parse(text: &str) -> Result<Duration> {
-        let (negative, source) = match text.strip_prefix('-') {
-            Some(source) => (true, source),
-            None => (false, text),
-        };
+        let (sign, source) = text.strip_prefix('-').map_or((1, text), |source| (-1, source));
         let mut builder = DurationBuilder::default();
         let parsed = match source.strip_prefix('P') {
             None => builder.parse_standard(source)?,
@@ -125,7 +122,6 @@ impl Duration {
             let message = format!("Unable to convert '{source}' to a duration");
             return Err(ValueError::invalid(message));
         }
-        let sign = if negative { -1 } else { 1 };
         Ok(Duration {
             months: builder.months as i32 * sign,
             days: builder.days as i32 * sign,

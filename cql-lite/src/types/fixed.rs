@@ -1,49 +1,32 @@
 //! Fixed-width values in the native protocol's big-endian encoding. Decoding requires the exact
 //! length.
 
-use helenus_platform::codec::{CodecError, Put, Reader};
-
-/// Decodes `bytes` with `read`. Returns `None` unless all bytes are consumed.
-fn read_exact<'a, T>(
-    bytes: &'a [u8],
-    read: impl FnOnce(&mut Reader<'a>) -> Result<T, CodecError>,
-) -> Option<T> {
-    let mut reader = Reader::new(bytes);
-    let value = read(&mut reader).ok()?;
-    reader.is_empty().then_some(value)
-}
-
 macro_rules! fixed {
-    ($($read:ident, $write:ident: $ty:ty = $get:ident, $put:ident;)*) => {
+    ($($read:ident, $write:ident: $ty:ty;)*) => {
         $(
             pub(super) fn $read(bytes: &[u8]) -> Option<$ty> {
-                read_exact(bytes, |reader| reader.$get())
+                bytes.try_into().ok().map(<$ty>::from_be_bytes)
             }
 
             pub(super) fn $write(value: $ty) -> Vec<u8> {
-                let mut out = Vec::with_capacity(size_of::<$ty>());
-                out.$put(value);
-                out
+                value.to_be_bytes().to_vec()
             }
         )*
     };
 }
 
 fixed! {
-    to_i16, from_i16: i16 = i16_be, put_i16_be;
-    to_i32, from_i32: i32 = i32_be, put_i32_be;
-    to_u32, from_u32: u32 = u32_be, put_u32_be;
-    to_i64, from_i64: i64 = i64_be, put_i64_be;
-    to_f32, from_f32: f32 = f32_be, put_f32_be;
-    to_f64, from_f64: f64 = f64_be, put_f64_be;
+    to_i16, from_i16: i16;
+    to_i32, from_i32: i32;
+    to_u32, from_u32: u32;
+    to_i64, from_i64: i64;
+    to_f32, from_f32: f32;
+    to_f64, from_f64: f64;
 }
 
 /// Decodes a single byte.
 pub(super) fn to_u8(bytes: &[u8]) -> Option<u8> {
-    match bytes {
-        [byte] => Some(*byte),
-        _ => None,
-    }
+    bytes.try_into().ok().map(u8::from_be_bytes)
 }
 
 /// Decodes the 16 bytes of a UUID.

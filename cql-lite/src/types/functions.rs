@@ -87,15 +87,7 @@ impl ScalarFunction {
         returns: CqlType,
         body: impl Fn(&[Option<&[u8]>]) -> Result<Option<Vec<u8>>> + Send + Sync + 'static,
     ) -> ScalarFunction {
-        let body = Arc::new(move |values: &[Option<&[u8]>], _: &dyn Environment| body(values));
-        ScalarFunction {
-            name: name.to_owned(),
-            arguments,
-            returns,
-            pure: true,
-            body,
-            shortcut: None,
-        }
+        ScalarFunction::with_body(name, arguments, returns, Arc::new(move |values, _| body(values)))
     }
 
     /// Creates a pure unary function whose result can be far larger than its argument, so that it
@@ -109,15 +101,7 @@ impl ScalarFunction {
         let body = Arc::new(move |values: &[Option<&[u8]>], environment: &dyn Environment| {
             body(values.first().copied().flatten(), environment.meter())
         });
-        let arguments = vec![argument];
-        ScalarFunction {
-            name: name.to_owned(),
-            arguments,
-            returns,
-            pure: true,
-            body,
-            shortcut: None,
-        }
+        ScalarFunction::with_body(name, vec![argument], returns, body)
     }
 
     /// Creates a pure unary function that returns null for a null or empty argument.
@@ -139,17 +123,18 @@ impl ScalarFunction {
         returns: CqlType,
         body: impl Fn(&dyn Environment) -> Option<Vec<u8>> + Send + Sync + 'static,
     ) -> ScalarFunction {
-        let body = Arc::new(move |_: &[Option<&[u8]>], environment: &dyn Environment| {
-            Ok(body(environment))
-        });
-        ScalarFunction {
-            name: name.to_owned(),
-            arguments: Vec::new(),
-            returns,
-            pure: false,
-            body,
-            shortcut: None,
-        }
+        let body: Arc<FunctionBody> = Arc::new(move |_, environment| Ok(body(environment)));
+        ScalarFunction { pure: false, ..ScalarFunction::with_body(name, Vec::new(), returns, body) }
+    }
+
+    fn with_body(
+        name: &str,
+        arguments: Vec<CqlType>,
+        returns: CqlType,
+        body: Arc<FunctionBody>,
+    ) -> ScalarFunction {
+        let name = name.to_owned();
+        ScalarFunction { name, arguments, returns, pure: true, body, shortcut: None }
     }
 
     fn with_shortcut(self, shortcut: Option<Arc<Shortcut>>) -> ScalarFunction {

@@ -50,8 +50,8 @@ pub mod path;
 mod scalar;
 mod source;
 
-use super::CqlType;
 use super::error::{Result, ValueError};
+use super::{CqlType, serialization};
 pub use source::KeyReader;
 
 /// The marker of a null component.
@@ -90,11 +90,15 @@ pub fn encode_component(
         }
     }
     if descending {
-        for byte in out.iter_mut().skip(start) {
-            *byte = !*byte;
-        }
+        invert(out, start);
     }
     Ok(())
+}
+
+fn invert(out: &mut [u8], start: usize) {
+    for byte in out.iter_mut().skip(start) {
+        *byte = !*byte;
+    }
 }
 
 /// Reads a component and appends its canonical wire form to `out`. Returns `false` for null.
@@ -153,12 +157,15 @@ fn has_noncanonical_forms(ty: &CqlType) -> bool {
 fn encode_body(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
     match ty {
         CqlType::Frozen(inner) => encode_body(inner, bytes, out),
-        CqlType::List(_)
-        | CqlType::Set(_)
-        | CqlType::Map(..)
-        | CqlType::Tuple(_)
-        | CqlType::Udt(_)
-        | CqlType::Vector(..) => nested::encode(ty, bytes, out),
+        CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..) => {
+            nested::encode_elements(ty, bytes, out)
+        }
+        CqlType::Tuple(_) | CqlType::Udt(_) => nested::encode_components(ty, bytes, out),
+        CqlType::Vector(element, dimension) => {
+            serialization::vector_elements(bytes, element, *dimension)?
+                .into_iter()
+                .try_for_each(|bytes| encode_component(element, Some(bytes), false, out))
+        }
         CqlType::Varint => {
             number::encode_varint(bytes, out);
             Ok(())
@@ -177,12 +184,14 @@ fn encode_body(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
 fn decode_body(ty: &CqlType, source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
     match ty {
         CqlType::Frozen(inner) => decode_body(inner, source, out),
-        CqlType::List(_)
-        | CqlType::Set(_)
-        | CqlType::Map(..)
-        | CqlType::Tuple(_)
-        | CqlType::Udt(_)
-        | CqlType::Vector(..) => nested::decode(ty, source, out),
+        CqlType::List(element) | CqlType::Set(element) => {
+            nested::decode_elements(&[element], source, out)
+        }
+        CqlType::Map(key, value) => nested::decode_elements(&[key, value], source, out),
+        CqlType::Tuple(_) | CqlType::Udt(_) => nested::decode_components(ty, source, out),
+        CqlType::Vector(element, dimension) => {
+            nested::decode_vector(element, *dimension, source, out)
+        }
         CqlType::Varint => number::decode_varint(source, out),
         CqlType::Decimal => number::decode_decimal(source, out),
         CqlType::Legacy(ty) => legacy::decode(ty, source, out),

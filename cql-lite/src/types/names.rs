@@ -2,80 +2,14 @@
 
 use super::CqlType;
 use crate::ast::NativeType;
+use crate::lexer::is_plain_identifier;
 
-/// Keywords that must be quoted when used as identifiers. Sorted.
-pub const RESERVED_WORDS: &[&str] = &[
-    "add",
-    "allow",
-    "alter",
-    "and",
-    "apply",
-    "asc",
-    "authorize",
-    "batch",
-    "begin",
-    "by",
-    "columnfamily",
-    "create",
-    "default",
-    "delete",
-    "desc",
-    "describe",
-    "drop",
-    "entries",
-    "execute",
-    "from",
-    "full",
-    "grant",
-    "if",
-    "in",
-    "index",
-    "infinity",
-    "insert",
-    "into",
-    "is",
-    "keyspace",
-    "limit",
-    "materialized",
-    "mbean",
-    "mbeans",
-    "modify",
-    "nan",
-    "norecursive",
-    "not",
-    "null",
-    "of",
-    "on",
-    "or",
-    "order",
-    "primary",
-    "rename",
-    "replace",
-    "revoke",
-    "schema",
-    "select",
-    "set",
-    "table",
-    "to",
-    "token",
-    "truncate",
-    "unlogged",
-    "unset",
-    "update",
-    "use",
-    "using",
-    "view",
-    "where",
-    "with",
-];
+/// Keywords that are printed in quotes although the parser does not reserve them. Sorted.
+const RESERVED_WORDS: &[&str] = &["default", "mbean", "mbeans", "replace", "unset"];
 
 /// Returns whether `name` must be quoted to parse back as itself.
-pub fn needs_quotes(name: &str) -> bool {
-    let mut bytes = name.bytes();
-    let is_lowercase_identifier = bytes.next().is_some_and(|first| first.is_ascii_lowercase())
-        && bytes.all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
-    let is_boolean = matches!(name, "true" | "false");
-    !is_lowercase_identifier || is_boolean || RESERVED_WORDS.binary_search(&name).is_ok()
+fn needs_quotes(name: &str) -> bool {
+    !is_plain_identifier(name) || RESERVED_WORDS.binary_search(&name).is_ok()
 }
 
 /// Formats `name` as a CQL identifier, quoting it only if necessary.

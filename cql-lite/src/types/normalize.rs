@@ -26,7 +26,7 @@ pub fn try_normalize<'a>(ty: &CqlType, bytes: &'a [u8], meter: &Meter) -> Result
 }
 
 fn normalize_nested<'a>(ty: &CqlType, bytes: &'a [u8], meter: &Meter) -> Result<Cow<'a, [u8]>> {
-    if !contains_set_or_map(ty) {
+    if !ty.any(&|ty| matches!(ty, CqlType::Set(_) | CqlType::Map(..))) {
         return Ok(Cow::Borrowed(bytes));
     }
     match ty {
@@ -40,39 +40,16 @@ fn normalize_nested<'a>(ty: &CqlType, bytes: &'a [u8], meter: &Meter) -> Result<
         }
         CqlType::Set(element) => normalize_set(element, bytes, meter),
         CqlType::Map(key, value) => normalize_map(key, value, bytes, meter),
-        CqlType::Tuple(types) => {
-            let components = serialization::tuple_components(bytes, types.len())?;
-            normalize_components(types.iter(), components, bytes, meter)
-        }
-        CqlType::Udt(udt) => {
-            let fields = serialization::udt_fields(bytes, udt)?;
-            normalize_components(udt.fields.iter().map(|(_, ty)| ty), fields, bytes, meter)
-        }
+        CqlType::Tuple(_) | CqlType::Udt(_) => normalize_components(ty, bytes, meter),
         CqlType::Vector(element, dimension) => {
             let mut out = Vec::with_capacity(bytes.len());
             for bytes in serialization::vector_elements(bytes, element, *dimension)? {
-                serialization::put_vector_element(
-                    &mut out,
-                    element,
-                    &try_normalize(element, bytes, meter)?,
-                );
+                let normalized = try_normalize(element, bytes, meter)?;
+                serialization::put_vector_element(&mut out, element, &normalized);
             }
             Ok(borrow_if_unchanged(bytes, out))
         }
         _ => Ok(Cow::Borrowed(bytes)),
-    }
-}
-
-fn contains_set_or_map(ty: &CqlType) -> bool {
-    // Every bound value is checked, and `CqlType::any` would allocate the list of children.
-    match ty {
-        CqlType::Set(_) | CqlType::Map(..) => true,
-        CqlType::List(inner) | CqlType::Vector(inner, _) | CqlType::Frozen(inner) => {
-            contains_set_or_map(inner)
-        }
-        CqlType::Tuple(components) => components.iter().any(contains_set_or_map),
-        CqlType::Udt(udt) => udt.fields.iter().any(|(_, ty)| contains_set_or_map(ty)),
-        _ => false,
     }
 }
 
@@ -112,14 +89,9 @@ fn normalize_map<'a>(
     Ok(borrow_if_unchanged(bytes, builder.finish()))
 }
 
-fn normalize_components<'a, 't>(
-    types: impl Iterator<Item = &'t CqlType>,
-    components: Vec<Option<&[u8]>>,
-    bytes: &'a [u8],
-    meter: &Meter,
-) -> Result<Cow<'a, [u8]>> {
+fn normalize_components<'a>(ty: &CqlType, bytes: &'a [u8], meter: &Meter) -> Result<Cow<'a, [u8]>> {
     let mut out = Vec::with_capacity(bytes.len());
-    for (ty, component) in types.zip(components) {
+    for (ty, component) in serialization::typed_components(ty, bytes)? {
         // Trailing components that the client omitted remain omitted.
         if component.is_none() && out.len() >= bytes.len() {
             break;

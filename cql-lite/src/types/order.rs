@@ -154,40 +154,22 @@ fn compare_non_empty(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
         },
         CqlType::Uuid => compare_uuid(&fixed::to_uuid(a)?, &fixed::to_uuid(b)?),
         CqlType::Timeuuid => compare_timeuuid(&fixed::to_uuid(a)?, &fixed::to_uuid(b)?),
-        CqlType::List(element) => {
-            let a = serialization::list_elements(a).ok()?;
-            let b = serialization::list_elements(b).ok()?;
-            compare_elements(&[element], a, b)
+        CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..) => {
+            let (types, a) = serialization::typed_elements(ty, a).ok()?;
+            let (_, b) = serialization::typed_elements(ty, b).ok()?;
+            compare_elements(&types, a, b)
         }
-        CqlType::Set(element) => {
-            let a = serialization::set_elements(a).ok()?;
-            let b = serialization::set_elements(b).ok()?;
-            compare_elements(&[element], a, b)
-        }
-        CqlType::Map(key, value) => {
-            let a = serialization::map_elements(a).ok()?;
-            let b = serialization::map_elements(b).ok()?;
-            compare_elements(&[key, value], a, b)
-        }
-        CqlType::Tuple(types) => {
-            let a = serialization::tuple_components(a, types.len()).ok()?;
-            let b = serialization::tuple_components(b, types.len()).ok()?;
-            compare_components(types.iter(), a, b)
-        }
-        CqlType::Udt(udt) => {
-            let types = udt.fields.iter().map(|(_, ty)| ty);
-            let a = serialization::udt_fields(a, udt).ok()?;
-            let b = serialization::udt_fields(b, udt).ok()?;
-            compare_components(types, a, b)
+        CqlType::Tuple(_) | CqlType::Udt(_) => {
+            let a = serialization::typed_components(ty, a).ok()?;
+            let b = serialization::typed_components(ty, b).ok()?;
+            let mut orderings = a.zip(b).map(|((ty, a), (_, b))| compare_nullable(ty, a, b));
+            orderings.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
         }
         CqlType::Vector(element, dimension) => {
             let a = serialization::vector_elements(a, element, *dimension).ok()?;
             let b = serialization::vector_elements(b, element, *dimension).ok()?;
-            let pairs = a.into_iter().zip(b);
-            pairs
-                .map(|(a, b)| compare(element, a, b))
-                .find(|o| o.is_ne())
-                .unwrap_or(Ordering::Equal)
+            let mut orderings = a.into_iter().zip(b).map(|(a, b)| compare(element, a, b));
+            orderings.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
         }
         CqlType::Legacy(_) => compare_keys(ty, a, b),
         // Cassandra also compares ascii, text, blob, inet, date and time as bytes. Durations have
@@ -227,16 +209,6 @@ fn compare_elements(
     let pairs = a.map_while(Result::ok).zip(b.map_while(Result::ok));
     let mut orderings = types.iter().cycle().zip(pairs).map(|(ty, (a, b))| compare(ty, a, b));
     orderings.find(|order| order.is_ne()).unwrap_or(length_order)
-}
-
-fn compare_components<'a>(
-    types: impl Iterator<Item = &'a CqlType>,
-    a: Vec<Option<&[u8]>>,
-    b: Vec<Option<&[u8]>>,
-) -> Ordering {
-    let mut orderings =
-        types.zip(a.into_iter().zip(b)).map(|(ty, (a, b))| compare_nullable(ty, a, b));
-    orderings.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
 }
 
 /// Compares by version, then by time (version 1) or the first half (other versions), then by the

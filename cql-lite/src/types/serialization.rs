@@ -63,14 +63,8 @@ impl<'a> Elements<'a> {
 
     fn read(&mut self) -> Result<Option<&'a [u8]>> {
         let length = self.reader.i32_be().map_err(|_| truncated_error(self.type_name))?;
-        match usize::try_from(length) {
-            Ok(length) => {
-                let bytes =
-                    self.reader.bytes(length).map_err(|_| truncated_error(self.type_name))?;
-                Ok(Some(bytes))
-            }
-            Err(_) => Ok(None),
-        }
+        let Ok(length) = usize::try_from(length) else { return Ok(None) };
+        self.reader.bytes(length).map(Some).map_err(|_| truncated_error(self.type_name))
     }
 }
 
@@ -117,6 +111,20 @@ pub fn map_elements(bytes: &[u8]) -> Result<Elements<'_>> {
     Elements::new(bytes, "map", 2)
 }
 
+/// Returns the elements of a serialized list, set or map, and the two types that they alternate
+/// between.
+pub(super) fn typed_elements<'t, 'a>(
+    ty: &'t CqlType,
+    bytes: &'a [u8],
+) -> Result<([&'t CqlType; 2], Elements<'a>)> {
+    match ty {
+        CqlType::List(element) => Ok(([element, element], list_elements(bytes)?)),
+        CqlType::Set(element) => Ok(([element, element], set_elements(bytes)?)),
+        CqlType::Map(key, value) => Ok(([key, value], map_elements(bytes)?)),
+        other => Err(ValueError::corrupt(format!("{other} is not a collection"))),
+    }
+}
+
 /// Returns the entries of a serialized map.
 pub fn map_entries(bytes: &[u8]) -> Result<Vec<(&[u8], &[u8])>> {
     let mut elements = map_elements(bytes)?;
@@ -146,6 +154,18 @@ pub fn udt_fields<'a>(bytes: &'a [u8], udt: &UdtType) -> Result<Vec<Option<&'a [
         None => format!("{index}th field"),
     };
     components(bytes, udt.fields.len(), &name, "UDT")
+}
+
+/// Returns the components of a serialized tuple or UDT with their types.
+pub(super) fn typed_components<'t, 'a>(
+    ty: &'t CqlType,
+    bytes: &'a [u8],
+) -> Result<impl Iterator<Item = (&'t CqlType, Option<&'a [u8]>)>> {
+    let values = match ty {
+        CqlType::Udt(udt) => udt_fields(bytes, udt)?,
+        _ => tuple_components(bytes, ty.component_types().count())?,
+    };
+    Ok(ty.component_types().zip(values))
 }
 
 fn components<'a>(
@@ -247,10 +267,8 @@ impl CollectionBuilder {
     /// Returns the serialized collection.
     pub fn finish(self) -> Vec<u8> {
         let CollectionBuilder { mut bytes, entries } = self;
-        let mut count = Vec::with_capacity(4);
-        count.put_i32_be(entries);
         if let Some(head) = bytes.first_chunk_mut::<4>() {
-            head.copy_from_slice(&count);
+            *head = entries.to_be_bytes();
         }
         bytes
     }
@@ -258,13 +276,9 @@ impl CollectionBuilder {
 
 /// Appends a component of a tuple or UDT.
 pub fn put_length_prefixed(out: &mut Vec<u8>, component: Option<&[u8]>) {
-    match component {
-        Some(bytes) => {
-            out.put_i32_be(bytes.len() as i32);
-            out.put_bytes(bytes);
-        }
-        None => out.put_i32_be(-1),
-    }
+    let Some(bytes) = component else { return out.put_i32_be(-1) };
+    out.put_i32_be(bytes.len() as i32);
+    out.put_bytes(bytes);
 }
 
 /// Appends an element of a vector whose elements are of type `element`.

@@ -13,20 +13,12 @@ use super::serialization;
 /// function.
 pub fn validate(ty: &CqlType, bytes: &[u8]) -> Result<()> {
     match ty {
-        CqlType::List(element) => validate_elements(serialization::list_elements(bytes)?, element),
-        CqlType::Set(element) => validate_elements(serialization::set_elements(bytes)?, element),
-        CqlType::Map(key, value) => {
-            let mut types = [&**key, value].into_iter().cycle();
-            serialization::map_elements(bytes)?
-                .try_for_each(|element| validate(types.next().unwrap_or(key), element?))
+        CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..) => {
+            let (types, elements) = serialization::typed_elements(ty, bytes)?;
+            types.iter().cycle().zip(elements).try_for_each(|(ty, bytes)| validate(ty, bytes?))
         }
-        CqlType::Tuple(types) => {
-            validate_components(types.iter(), serialization::tuple_components(bytes, types.len())?)
-        }
-        CqlType::Udt(udt) => {
-            let types = udt.fields.iter().map(|(_, ty)| ty);
-            validate_components(types, serialization::udt_fields(bytes, udt)?)
-        }
+        CqlType::Tuple(_) | CqlType::Udt(_) => serialization::typed_components(ty, bytes)?
+            .try_for_each(|(ty, bytes)| bytes.map_or(Ok(()), |bytes| validate(ty, bytes))),
         CqlType::Vector(element, dimension) => {
             let elements = serialization::vector_elements(bytes, element, *dimension)?;
             elements.into_iter().try_for_each(|bytes| validate(element, bytes))
@@ -34,21 +26,6 @@ pub fn validate(ty: &CqlType, bytes: &[u8]) -> Result<()> {
         CqlType::Frozen(inner) => validate(inner, bytes),
         scalar => validate_scalar(scalar, bytes),
     }
-}
-
-fn validate_elements(elements: serialization::Elements<'_>, ty: &CqlType) -> Result<()> {
-    let mut elements = elements;
-    elements.try_for_each(|element| validate(ty, element?))
-}
-
-fn validate_components<'a>(
-    types: impl Iterator<Item = &'a CqlType>,
-    components: Vec<Option<&[u8]>>,
-) -> Result<()> {
-    types.zip(components).try_for_each(|(ty, component)| match component {
-        Some(bytes) => validate(ty, bytes),
-        None => Ok(()),
-    })
 }
 
 fn validate_scalar(ty: &CqlType, bytes: &[u8]) -> Result<()> {
@@ -69,8 +46,7 @@ fn validate_scalar(ty: &CqlType, bytes: &[u8]) -> Result<()> {
         CqlType::Tinyint => check_length(&[1], "1 byte for a tinyint"),
         CqlType::Smallint => check_length(&[2], "2 bytes for a smallint"),
         CqlType::Int => check_length(&[0, 4], "4 or 0 byte int"),
-        CqlType::Bigint => check_length(&[0, 8], "8 or 0 byte long"),
-        CqlType::Counter => check_length(&[0, 8], "8 or 0 byte long"),
+        CqlType::Bigint | CqlType::Counter => check_length(&[0, 8], "8 or 0 byte long"),
         CqlType::Float => check_length(&[0, 4], "4 or 0 byte value for a float"),
         CqlType::Double => check_length(&[0, 8], "8 or 0 byte value for a double"),
         CqlType::Date => check_length(&[4], "4 byte long for date"),

@@ -101,14 +101,8 @@ pub(super) fn decode_result(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
             let decoded = entries.map(|&[k, v]| Ok((nullable(key, k)?, nullable(value, v)?)));
             Value::Map(decoded.collect::<Result<_>>()?)
         }
-        CqlType::Tuple(types) => {
-            let components = serialization::tuple_components(bytes, types.len())?;
-            Value::Tuple(decode_components(types.iter(), components)?)
-        }
-        CqlType::Udt(udt) => {
-            let types = udt.fields.iter().map(|(_, ty)| ty);
-            Value::Udt(decode_components(types, serialization::udt_fields(bytes, udt)?)?)
-        }
+        CqlType::Tuple(_) => Value::Tuple(decode_components(ty, bytes)?),
+        CqlType::Udt(_) => Value::Udt(decode_components(ty, bytes)?),
         CqlType::Vector(element, dimension) => {
             let elements = serialization::vector_elements(bytes, element, *dimension)?.into_iter();
             let decoded = elements.map(|bytes| decode_result(element, bytes));
@@ -125,12 +119,9 @@ pub(super) fn decode_result(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
     })
 }
 
-fn decode_components<'a>(
-    types: impl Iterator<Item = &'a CqlType>,
-    components: Vec<Option<&[u8]>>,
-) -> Result<Vec<Option<Value>>> {
+fn decode_components(ty: &CqlType, bytes: &[u8]) -> Result<Vec<Option<Value>>> {
     let decode = |(ty, bytes): (_, Option<&[u8]>)| bytes.map(|b| decode_result(ty, b)).transpose();
-    types.zip(components).map(decode).collect()
+    serialization::typed_components(ty, bytes)?.map(decode).collect()
 }
 
 fn decode_scalar(ty: &CqlType, bytes: &[u8]) -> Option<Value> {
@@ -163,7 +154,7 @@ fn decode_scalar(ty: &CqlType, bytes: &[u8]) -> Option<Value> {
 }
 
 /// Decodes a 4- or 16-byte address. An IPv4-mapped address remains IPv6.
-pub(super) fn to_inet(bytes: &[u8]) -> Option<IpAddr> {
+pub(crate) fn to_inet(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
         return Some(IpAddr::from(v4));
     }
@@ -187,10 +178,10 @@ pub fn encode(value: &Value, ty: &CqlType) -> Result<Vec<u8>> {
             Ok(normalize::normalize(ty, &builder.finish())?.into_owned())
         }
         (Value::Tuple(values), CqlType::Tuple(types)) if values.len() == types.len() => {
-            encode_components(values, types.iter())
+            encode_components(values, ty)
         }
         (Value::Udt(values), CqlType::Udt(udt)) if values.len() == udt.fields.len() => {
-            encode_components(values, udt.fields.iter().map(|(_, ty)| ty))
+            encode_components(values, ty)
         }
         (Value::Vector(elements), CqlType::Vector(element, dimension))
             if elements.len() == *dimension =>
@@ -219,12 +210,9 @@ fn encode_elements(elements: &[Value], ty: &CqlType) -> Result<Vec<u8>> {
     Ok(builder.finish())
 }
 
-fn encode_components<'a>(
-    values: &[Option<Value>],
-    types: impl Iterator<Item = &'a CqlType>,
-) -> Result<Vec<u8>> {
+fn encode_components(values: &[Option<Value>], ty: &CqlType) -> Result<Vec<u8>> {
     let mut out = Vec::new();
-    for (value, ty) in values.iter().zip(types) {
+    for (value, ty) in values.iter().zip(ty.component_types()) {
         let bytes = value.as_ref().map(|value| encode(value, ty)).transpose()?;
         serialization::put_length_prefixed(&mut out, bytes.as_deref());
     }
@@ -262,7 +250,7 @@ fn encode_scalar(value: &Value, ty: &CqlType) -> Option<Vec<u8>> {
 }
 
 /// Encodes an address as 4 or 16 bytes.
-pub(super) fn from_inet(address: IpAddr) -> Vec<u8> {
+pub fn from_inet(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),

@@ -43,62 +43,32 @@ const NATIVE_CLASSES: &[(&str, CqlType)] = &[
 
 /// Returns the class name of a type.
 pub fn print(ty: &CqlType) -> String {
-    let mut out = String::new();
-    print_into(ty, &mut out);
-    out
-}
-
-fn print_into(ty: &CqlType, out: &mut String) {
-    if let CqlType::Custom(name) = ty {
-        out.push_str(name);
-        return;
-    }
-    if let CqlType::Legacy(legacy) = ty {
-        out.push_str(&legacy.class);
-        return;
-    }
-    out.push_str(PACKAGE);
-    let mut print_parameterized = |class: &str, parameters: &[&CqlType]| {
-        out.push_str(class);
-        out.push('(');
-        for (index, parameter) in parameters.iter().enumerate() {
-            if index > 0 {
-                out.push(',');
-            }
-            print_into(parameter, out);
-        }
-        out.push(')');
+    let parameterized = |class: &str| {
+        let parameters: Vec<String> = ty.children().into_iter().map(print).collect();
+        format!("{PACKAGE}{class}({})", parameters.join(","))
     };
     match ty {
-        CqlType::List(element) => print_parameterized("ListType", &[element]),
-        CqlType::Set(element) => print_parameterized("SetType", &[element]),
-        CqlType::Map(key, value) => print_parameterized("MapType", &[key, value]),
-        CqlType::Frozen(inner) => print_parameterized("FrozenType", &[inner]),
-        CqlType::Tuple(components) => {
-            print_parameterized("TupleType", &components.iter().collect::<Vec<_>>())
-        }
+        CqlType::Custom(name) => name.clone(),
+        CqlType::Legacy(legacy) => legacy.class.clone(),
+        CqlType::List(_) => parameterized("ListType"),
+        CqlType::Set(_) => parameterized("SetType"),
+        CqlType::Map(..) => parameterized("MapType"),
+        CqlType::Frozen(_) => parameterized("FrozenType"),
+        CqlType::Tuple(_) => parameterized("TupleType"),
+        // The spaces match Cassandra's output.
         CqlType::Vector(element, dimension) => {
-            out.push_str("VectorType(");
-            print_into(element, out);
-            // The spaces match Cassandra's output.
-            out.push_str(&format!(" , {dimension})"));
+            format!("{PACKAGE}VectorType({} , {dimension})", print(element))
         }
         CqlType::Udt(udt) => {
-            out.push_str("UserType(");
-            out.push_str(&udt.keyspace);
-            out.push(',');
-            out.push_str(&hex(udt.name.as_bytes()));
+            let mut parameters = vec![udt.keyspace.clone(), hex(udt.name.as_bytes())];
             for (name, field) in &udt.fields {
-                out.push(',');
-                out.push_str(&hex(name.as_bytes()));
-                out.push(':');
-                print_into(field, out);
+                parameters.push(format!("{}:{}", hex(name.as_bytes()), print(field)));
             }
-            out.push(')');
+            format!("{PACKAGE}UserType({})", parameters.join(","))
         }
         native => {
-            let class = NATIVE_CLASSES.iter().find(|(_, ty)| ty == native).map(|(class, _)| *class);
-            out.push_str(class.unwrap_or("BytesType"));
+            let class = NATIVE_CLASSES.iter().find(|(_, ty)| ty == native);
+            format!("{PACKAGE}{}", class.map_or("BytesType", |(class, _)| class))
         }
     }
 }

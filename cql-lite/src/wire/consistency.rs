@@ -58,10 +58,12 @@ pub(super) use coded;
 
 coded! {
     /// The number of replicas that must respond to a request.
+    #[derive(Default)]
     Consistency: u16 {
         /// Any node; a stored hint suffices. Writes only.
         Any = 0x0000, "ANY";
         /// One replica.
+        #[default]
         One = 0x0001, "ONE";
         /// Two replicas.
         Two = 0x0002, "TWO";

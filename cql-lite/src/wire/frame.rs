@@ -39,8 +39,6 @@ pub mod flags {
     pub const CUSTOM_PAYLOAD: u8 = 0x04;
     /// The response body starts with a list of warnings (v4 and later).
     pub const WARNING: u8 = 0x08;
-    /// The client opts in to a beta protocol version.
-    pub const USE_BETA: u8 = 0x10;
 }
 
 coded! {

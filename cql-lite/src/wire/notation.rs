@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use helenus_platform::codec::{Put, Reader};
 
 use super::error::{Result, WireError};
+use crate::types::value::to_inet;
 
 /// Maximum length of a \[string\], and maximum size of a list or map with a \[short\] count.
 pub const SHORT_MAX: usize = u16::MAX as usize;
@@ -64,14 +65,8 @@ impl<'a> ReadNotation<'a> for Reader<'a> {
 
     fn inet_address(&mut self) -> Result<IpAddr> {
         let length = self.u8()?;
-        let bytes = self.bytes(length.into())?;
-        if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
-            Ok(IpAddr::from(octets))
-        } else if let Ok(octets) = <[u8; 16]>::try_from(bytes) {
-            Ok(IpAddr::from(octets))
-        } else {
-            Err(WireError::malformed(format!("invalid IP address length {length}")))
-        }
+        let address = to_inet(self.bytes(length.into())?);
+        address.ok_or_else(|| WireError::malformed(format!("invalid IP address length {length}")))
     }
 
     fn inet(&mut self) -> Result<SocketAddr> {
@@ -215,16 +210,6 @@ impl<'a> BytesMap<'a> {
     }
 }
 
-/// Appends a \[bytes map\].
-pub fn put_bytes_map(out: &mut impl Put, map: &[(String, Vec<u8>)]) {
-    let map = map.get(..SHORT_MAX).unwrap_or(map);
-    out.put_u16_be(map.len() as u16);
-    for (key, value) in map {
-        out.put_string(key);
-        out.put_bytes_or_null(Some(value));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -240,7 +225,9 @@ mod tests {
         out.put_inet("10.0.0.1:9042".parse().unwrap());
         out.put_inet("[::1]:9042".parse().unwrap());
         out.put_string_list(&["a", "b"]);
-        put_bytes_map(&mut out, &[("k".to_owned(), b"v".to_vec())]);
+        out.put_u16_be(1);
+        out.put_string("k");
+        out.put_bytes_or_null(Some(b"v"));
         let mut reader = Reader::new(&out);
         assert_eq!(reader.string().unwrap(), "föö");
         assert_eq!(reader.long_string().unwrap(), "bar");

@@ -87,7 +87,7 @@ pub struct Batch<'a> {
 }
 
 /// The execution parameters of QUERY, EXECUTE and BATCH.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct QueryOptions<'a> {
     /// The consistency level.
     pub consistency: Consistency,
@@ -107,22 +107,6 @@ pub struct QueryOptions<'a> {
     pub keyspace: Option<&'a str>,
     /// The current time for TTL expiry, in seconds since the Unix epoch (v5).
     pub now_in_seconds: Option<i32>,
-}
-
-impl Default for QueryOptions<'_> {
-    fn default() -> Self {
-        QueryOptions {
-            consistency: Consistency::One,
-            values: Values::EMPTY,
-            skip_metadata: false,
-            page_size: None,
-            paging_state: None,
-            serial_consistency: None,
-            timestamp: None,
-            keyspace: None,
-            now_in_seconds: None,
-        }
-    }
 }
 
 /// Query parameter flags. They are a byte before v5 and an int from v5.
@@ -499,12 +483,9 @@ impl Prepare<'_> {
     fn put(&self, version: ProtocolVersion, out: &mut impl Put) {
         out.put_long_string(self.text);
         if version >= ProtocolVersion::V5 {
-            match self.keyspace {
-                Some(keyspace) => {
-                    out.put_u32_be(PREPARE_KEYSPACE);
-                    out.put_string(keyspace);
-                }
-                None => out.put_u32_be(0),
+            out.put_u32_be(if self.keyspace.is_some() { PREPARE_KEYSPACE } else { 0 });
+            if let Some(keyspace) = self.keyspace {
+                out.put_string(keyspace);
             }
         }
     }

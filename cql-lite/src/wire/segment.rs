@@ -101,10 +101,8 @@ impl<'a> Segment<'a> {
         };
         let start = out.len();
         out.resize(start + length, 0);
-        let written = match out.get_mut(start..) {
-            Some(destination) => lz4_flex::block::decompress_into(self.stored, destination).ok(),
-            None => None,
-        };
+        let destination = out.get_mut(start..).unwrap_or_default();
+        let written = lz4_flex::block::decompress_into(self.stored, destination).ok();
         if written == Some(length) {
             Ok(())
         } else {
@@ -189,25 +187,17 @@ fn put_segment(payload: &[u8], self_contained: bool, mode: SegmentMode, out: &mu
     debug_assert!(payload.len() <= PAYLOAD_BYTES_MAX);
     let self_contained_bit = u64::from(self_contained);
     let length = payload.len() as u64;
-    match mode {
-        SegmentMode::Plain => {
-            put_header_and_payload(length | self_contained_bit << 17, mode, payload, out)
-        }
-        SegmentMode::Lz4 => {
-            let compressed = (payload.len() >= COMPRESS_BYTES_MIN)
-                .then(|| lz4_flex::block::compress(payload))
-                .filter(|compressed| compressed.len() < payload.len());
-            match compressed {
-                Some(compressed) => {
-                    let bits = compressed.len() as u64 | length << 17 | self_contained_bit << 34;
-                    put_header_and_payload(bits, mode, &compressed, out);
-                }
-                None => {
-                    put_header_and_payload(length | self_contained_bit << 34, mode, payload, out)
-                }
-            }
+    if mode == SegmentMode::Plain {
+        return put_header_and_payload(length | self_contained_bit << 17, mode, payload, out);
+    }
+    if payload.len() >= COMPRESS_BYTES_MIN {
+        let compressed = lz4_flex::block::compress(payload);
+        if compressed.len() < payload.len() {
+            let bits = compressed.len() as u64 | length << 17 | self_contained_bit << 34;
+            return put_header_and_payload(bits, mode, &compressed, out);
         }
     }
+    put_header_and_payload(length | self_contained_bit << 34, mode, payload, out);
 }
 
 fn put_header_and_payload(header_bits: u64, mode: SegmentMode, stored: &[u8], out: &mut BytesMut) {

@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use proptest::prelude::*;
 
+use super::notation::PutNotation;
 use super::*;
 use crate::types::CqlType;
 use crate::wire::frame::{Opcode, flags};
@@ -136,8 +137,8 @@ fn rows(version: ProtocolVersion, skip: bool, id: Option<&[u8]>, state: Option<&
     let start = out.len();
     let mut encoder = RowsEncoder::begin(&mut out, start, &encoded, skip, id);
     for row in 0..3_u8 {
-        encoder.cell(&mut out, Some(&[0, 0, 0, row]));
-        encoder.cell(&mut out, if row == 1 { None } else { Some(b"text") });
+        out.put_bytes_or_null(Some(&[0, 0, 0, row]));
+        out.put_bytes_or_null(if row == 1 { None } else { Some(b"text") });
         encoder.end_row();
     }
     encoder.finish(&mut out, start, state);

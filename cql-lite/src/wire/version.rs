@@ -23,12 +23,7 @@ impl ProtocolVersion {
 
     /// Returns the version with this number, if supported.
     pub fn from_number(number: u8) -> Option<Self> {
-        match number {
-            3 => Some(ProtocolVersion::V3),
-            4 => Some(ProtocolVersion::V4),
-            5 => Some(ProtocolVersion::V5),
-            _ => None,
-        }
+        ProtocolVersion::ALL.into_iter().find(|version| version.number() == number)
     }
 
     /// Returns the version number: the low seven bits of a frame's first byte.

@@ -12,7 +12,7 @@ use super::frame::{
     Direction, HEADER_BYTES, Opcode, begin_frame, end_frame, flags, set_frame_flags,
     set_frame_opcode,
 };
-use super::notation::{PutNotation, insert, patch_u32};
+use super::notation::{PutNotation, insert};
 use super::response::{
     EncodedColumns, ErrorBody, Prepared, Response, RowsEncoder, SchemaChange, result_kind,
 };
@@ -155,15 +155,6 @@ impl<'a> ResponseWriter<'a> {
     #[inline]
     pub fn cell(&mut self, value: Option<&[u8]>) {
         self.out.put_bytes_or_null(value);
-    }
-
-    /// Appends a cell that `write` encodes in place.
-    pub fn cell_with(&mut self, write: impl FnOnce(&mut BytesMut)) {
-        let offset = self.out.len();
-        self.out.put_i32_be(0);
-        write(self.out);
-        let length = self.out.len() - offset - 4;
-        patch_u32(self.out, offset, length as u32);
     }
 
     /// Completes the current row.
@@ -348,7 +339,7 @@ mod tests {
             let mut detached = writer.detach();
             assert!(writer.is_empty());
             detached.with_writer(|writer| {
-                writer.cell_with(|out| out.put_bytes(b"two"));
+                writer.cell(Some(b"two"));
                 writer.end_row();
                 writer.warn("careful");
                 writer.tracing_id([7; 16]);

@@ -2,18 +2,16 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::write_string_literal;
+use super::{string_literal, write_optional};
 use crate::ast::{Annotate, AnnotationTarget};
 
 impl Display for Annotate {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str(self.kind.keywords())?;
-        if let Some(provider) = &self.provider {
-            write!(f, " FOR {provider}")?;
-        }
+        write_optional(f, " FOR ", &self.provider)?;
         write!(f, " ON {} IS ", self.target)?;
         match &self.text {
-            Some(text) => write_string_literal(f, text),
+            Some(text) => string_literal(text).fmt(f),
             None => f.write_str("NULL"),
         }
     }

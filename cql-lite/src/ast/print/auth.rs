@@ -4,27 +4,25 @@ use std::fmt::{Display, Formatter, Result};
 
 use super::table::write_with_clause;
 use super::term::write_enclosed;
-use super::{write_if, write_separated, write_separated_by, write_string_literal};
+use super::{
+    string_literal, write_existing, write_if, write_new, write_optional, write_separated,
+    write_separated_by,
+};
 use crate::ast::{
     AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, ListPermissions, ListRoles,
-    Permission, PermissionGrant, Permissions, Resource, RoleGrant, RoleName, RoleOption,
-    UserPassword,
+    Permission, PermissionGrant, Permissions, Resource, RoleOption, UserPassword,
 };
 
 impl Display for CreateRole {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE ROLE ")?;
-        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
-        self.name.fmt(f)?;
+        write_new(f, "CREATE ROLE", self.if_not_exists, &self.name)?;
         write_with_clause(f, &self.options)
     }
 }
 
 impl Display for AlterRole {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("ALTER ROLE ")?;
-        write_if(f, self.if_exists, "IF EXISTS ")?;
-        self.name.fmt(f)?;
+        write_existing(f, "ALTER ROLE", self.if_exists, &self.name)?;
         write_with_clause(f, &self.options)
     }
 }
@@ -32,13 +30,9 @@ impl Display for AlterRole {
 impl Display for RoleOption {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
-            RoleOption::Password(password) => {
-                f.write_str("PASSWORD = ")?;
-                write_string_literal(f, password)
-            }
+            RoleOption::Password(password) => write!(f, "PASSWORD = {}", string_literal(password)),
             RoleOption::HashedPassword(password) => {
-                f.write_str("HASHED PASSWORD = ")?;
-                write_string_literal(f, password)
+                write!(f, "HASHED PASSWORD = {}", string_literal(password))
             }
             RoleOption::Options(options) => write!(f, "OPTIONS = {options}"),
             RoleOption::Superuser(superuser) => write!(f, "SUPERUSER = {superuser}"),
@@ -55,24 +49,20 @@ impl Display for RoleOption {
 
 fn write_name_set(f: &mut Formatter<'_>, prefix: &str, names: &[String]) -> Result {
     write!(f, "{prefix} {{")?;
-    write_separated_by(f, names, ", ", |f, name| write_string_literal(f, name))?;
+    write_separated_by(f, names, ", ", |f, name| string_literal(name).fmt(f))?;
     f.write_str("}")
 }
 
 impl Display for CreateUser {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE USER ")?;
-        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
-        self.name.fmt(f)?;
+        write_new(f, "CREATE USER", self.if_not_exists, &self.name)?;
         write_user_options(f, self.password.as_ref(), self.superuser)
     }
 }
 
 impl Display for AlterUser {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("ALTER USER ")?;
-        write_if(f, self.if_exists, "IF EXISTS ")?;
-        self.name.fmt(f)?;
+        write_existing(f, "ALTER USER", self.if_exists, &self.name)?;
         write_user_options(f, self.password.as_ref(), self.superuser)
     }
 }
@@ -88,7 +78,7 @@ fn write_user_options(
             UserPassword::Hashed(text) => ("HASHED PASSWORD", text),
         };
         write!(f, " WITH {word} ")?;
-        write_string_literal(f, text)?;
+        string_literal(text).fmt(f)?;
     }
     f.write_str(match superuser {
         None => "",
@@ -99,20 +89,9 @@ fn write_user_options(
 
 impl Display for AddIdentity {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("ADD IDENTITY ")?;
-        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
-        write!(f, "{} TO ROLE {}", self.identity, self.role)
+        write_new(f, "ADD IDENTITY", self.if_not_exists, &self.identity)?;
+        write!(f, " TO ROLE {}", self.role)
     }
-}
-
-/// Writes `<verb> role <preposition> role`.
-pub(super) fn write_role_grant(
-    f: &mut Formatter<'_>,
-    verb: &str,
-    preposition: &str,
-    grant: &RoleGrant,
-) -> Result {
-    write!(f, "{verb} {} {preposition} {}", grant.role, grant.grantee)
 }
 
 /// Writes `<verb> permissions ON resource <preposition> role`.
@@ -159,14 +138,8 @@ impl Display for Resource {
                 write_enclosed(f, "(", arguments, ")")
             }
             Resource::AllMbeans => f.write_str("ALL MBEANS"),
-            Resource::Mbean(name) => {
-                f.write_str("MBEAN ")?;
-                write_string_literal(f, name)
-            }
-            Resource::Mbeans(pattern) => {
-                f.write_str("MBEANS ")?;
-                write_string_literal(f, pattern)
-            }
+            Resource::Mbean(name) => write!(f, "MBEAN {}", string_literal(name)),
+            Resource::Mbeans(pattern) => write!(f, "MBEANS {}", string_literal(pattern)),
         }
     }
 }
@@ -174,23 +147,16 @@ impl Display for Resource {
 impl Display for ListPermissions {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "LIST {}", self.permissions)?;
-        if let Some(resource) = &self.resource {
-            write!(f, " ON {resource}")?;
-        }
-        write_of_clause(f, self.grantee.as_ref(), self.no_recursive)
+        write_optional(f, " ON ", &self.resource)?;
+        write_optional(f, " OF ", &self.grantee)?;
+        write_if(f, self.no_recursive, " NORECURSIVE")
     }
 }
 
 impl Display for ListRoles {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("LIST ROLES")?;
-        write_of_clause(f, self.grantee.as_ref(), self.no_recursive)
+        write_optional(f, " OF ", &self.grantee)?;
+        write_if(f, self.no_recursive, " NORECURSIVE")
     }
-}
-
-fn write_of_clause(f: &mut Formatter<'_>, role: Option<&RoleName>, no_recursive: bool) -> Result {
-    if let Some(role) = role {
-        write!(f, " OF {role}")?;
-    }
-    write_if(f, no_recursive, " NORECURSIVE")
 }

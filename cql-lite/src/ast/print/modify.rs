@@ -3,20 +3,16 @@
 use std::fmt::{Display, Formatter, Result};
 
 use super::term::{write_enclosed, write_where_clause};
-use super::{write_if, write_separated};
+use super::{write_clause, write_if, write_optional, write_separated};
 use crate::ast::{
-    Assignment, AssignmentOperation, Attribute, Attributes, Batch, Delete, DeleteTarget, IfClause,
-    Insert, InsertSource, JsonDefault, JsonValue, Modification, Truncate, Update,
+    Assignment, AssignmentOperation, Attribute, Attributes, Batch, Delete, DeleteTarget, Insert,
+    InsertSource, JsonDefault, JsonValue, Modification, Truncate, Update,
 };
 use crate::wire::BatchKind;
 
 impl Display for Attributes {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        if self.is_empty() {
-            return Ok(());
-        }
-        f.write_str(" USING ")?;
-        write_separated(f, &self.list, " AND ")
+        write_clause(f, " USING ", &self.list, " AND ")
     }
 }
 
@@ -46,18 +42,12 @@ impl Display for InsertSource {
                 write_enclosed(f, "(", values, ")")
             }
             InsertSource::Json { value, default } => {
-                write!(f, "JSON {value}")?;
+                match value {
+                    JsonValue::Literal(literal) => write!(f, "JSON {literal}")?,
+                    JsonValue::Marker(marker) => write!(f, "JSON {marker}")?,
+                }
                 write_if(f, *default == JsonDefault::Unset, " DEFAULT UNSET")
             }
-        }
-    }
-}
-
-impl Display for JsonValue {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        match self {
-            JsonValue::Literal(literal) => literal.fmt(f),
-            JsonValue::Marker(marker) => marker.fmt(f),
         }
     }
 }
@@ -67,7 +57,7 @@ impl Display for Update {
         write!(f, "UPDATE {}{} SET ", self.table, self.attributes)?;
         write_separated(f, &self.assignments, ", ")?;
         write_where_clause(f, &self.relations)?;
-        write_if_clause(f, self.condition.as_ref())
+        write_optional(f, " ", &self.condition)
     }
 }
 
@@ -96,7 +86,7 @@ impl Display for Delete {
         write_if(f, !self.targets.is_empty(), " ")?;
         write!(f, "FROM {}{}", self.table, self.attributes)?;
         write_where_clause(f, &self.relations)?;
-        write_if_clause(f, self.condition.as_ref())
+        write_optional(f, " ", &self.condition)
     }
 }
 
@@ -138,16 +128,6 @@ impl Display for Modification {
 impl Display for Truncate {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "TRUNCATE TABLE {}", self.table)?;
-        match &self.timeout {
-            Some(timeout) => write!(f, " USING TIMEOUT {timeout}"),
-            None => Ok(()),
-        }
-    }
-}
-
-fn write_if_clause(f: &mut Formatter<'_>, condition: Option<&IfClause>) -> Result {
-    match condition {
-        Some(condition) => write!(f, " {condition}"),
-        None => Ok(()),
+        write_optional(f, " USING TIMEOUT ", &self.timeout)
     }
 }

@@ -2,32 +2,27 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::table::write_with_clause;
+use super::table::{write_renames, write_with_clause};
 use super::term::write_enclosed;
-use super::{write_if, write_separated_by, write_string_literal};
+use super::{
+    string_literal, write_existing, write_if, write_new, write_optional, write_separated_by,
+};
 use crate::ast::{
     AlterKeyspace, AlterType, CreateAggregate, CreateFunction, CreateIndex, CreateKeyspace,
     CreateTrigger, CreateType, Drop, DropFunction, DropTrigger, IndexTarget, IndexTargetKind,
     TypeAlteration,
 };
 
-const IF_EXISTS: &str = "IF EXISTS ";
-const IF_NOT_EXISTS: &str = "IF NOT EXISTS ";
-
 impl Display for CreateKeyspace {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE KEYSPACE ")?;
-        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
-        self.keyspace.fmt(f)?;
+        write_new(f, "CREATE KEYSPACE", self.if_not_exists, &self.keyspace)?;
         write_with_clause(f, &self.properties)
     }
 }
 
 impl Display for AlterKeyspace {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("ALTER KEYSPACE ")?;
-        write_if(f, self.if_exists, IF_EXISTS)?;
-        self.keyspace.fmt(f)?;
+        write_existing(f, "ALTER KEYSPACE", self.if_exists, &self.keyspace)?;
         write_with_clause(f, &self.properties)
     }
 }
@@ -38,9 +33,8 @@ pub(super) fn write_drop(
     object_type: &str,
     drop: &Drop<impl Display>,
 ) -> Result {
-    write!(f, "DROP {object_type} ")?;
-    write_if(f, drop.if_exists, IF_EXISTS)?;
-    drop.name.fmt(f)
+    f.write_str("DROP ")?;
+    write_existing(f, object_type, drop.if_exists, &drop.name)
 }
 
 /// Writes `DROP <object_type> [IF EXISTS] name[(types)]`.
@@ -49,9 +43,8 @@ pub(super) fn write_drop_routine(
     object_type: &str,
     drop: &DropFunction,
 ) -> Result {
-    write!(f, "DROP {object_type} ")?;
-    write_if(f, drop.if_exists, IF_EXISTS)?;
-    drop.name.fmt(f)?;
+    f.write_str("DROP ")?;
+    write_existing(f, object_type, drop.if_exists, &drop.name)?;
     match &drop.arguments {
         Some(arguments) => write_enclosed(f, "(", arguments, ")"),
         None => Ok(()),
@@ -60,9 +53,8 @@ pub(super) fn write_drop_routine(
 
 impl Display for CreateType {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE TYPE ")?;
-        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
-        write!(f, "{} (", self.name)?;
+        write_new(f, "CREATE TYPE", self.if_not_exists, &self.name)?;
+        f.write_str(" (")?;
         write_separated_by(f, &self.fields, ", ", |f, (name, kind)| write!(f, "{name} {kind}"))?;
         f.write_str(")")
     }
@@ -70,9 +62,8 @@ impl Display for CreateType {
 
 impl Display for AlterType {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("ALTER TYPE ")?;
-        write_if(f, self.if_exists, IF_EXISTS)?;
-        write!(f, "{} {}", self.name, self.alteration)
+        write_existing(f, "ALTER TYPE", self.if_exists, &self.name)?;
+        write!(f, " {}", self.alteration)
     }
 }
 
@@ -83,15 +74,10 @@ impl Display for TypeAlteration {
                 write!(f, "ALTER {field} TYPE {type_name}")
             }
             TypeAlteration::Add { if_not_exists, field, type_name } => {
-                f.write_str("ADD ")?;
-                write_if(f, *if_not_exists, IF_NOT_EXISTS)?;
-                write!(f, "{field} {type_name}")
+                write_new(f, "ADD", *if_not_exists, field)?;
+                write!(f, " {type_name}")
             }
-            TypeAlteration::Rename { if_exists, renames } => {
-                f.write_str("RENAME ")?;
-                write_if(f, *if_exists, IF_EXISTS)?;
-                write_separated_by(f, renames, " AND ", |f, (from, to)| write!(f, "{from} TO {to}"))
-            }
+            TypeAlteration::Rename { if_exists, renames } => write_renames(f, *if_exists, renames),
         }
     }
 }
@@ -99,7 +85,7 @@ impl Display for TypeAlteration {
 impl Display for CreateIndex {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str(if self.custom { "CREATE CUSTOM INDEX " } else { "CREATE INDEX " })?;
-        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
+        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         if let Some(name) = &self.name {
             write!(f, "{name} ")?;
         }
@@ -110,10 +96,7 @@ impl Display for CreateIndex {
             write_enclosed(f, "((", &self.partition_key, "), ")?;
         }
         write_enclosed(f, "", &self.targets, ")")?;
-        if let Some(class) = &self.class {
-            f.write_str(" USING ")?;
-            write_string_literal(f, class)?;
-        }
+        write_optional(f, " USING ", &self.class.as_deref().map(string_literal))?;
         write_with_clause(f, &self.properties)
     }
 }
@@ -133,35 +116,30 @@ impl Display for IndexTarget {
 
 impl Display for CreateTrigger {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE TRIGGER ")?;
-        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
-        write!(f, "{} ON {} USING ", self.name, self.table)?;
-        write_string_literal(f, &self.class)
+        write_new(f, "CREATE TRIGGER", self.if_not_exists, &self.name)?;
+        write!(f, " ON {} USING {}", self.table, string_literal(&self.class))
     }
 }
 
 impl Display for DropTrigger {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("DROP TRIGGER ")?;
-        write_if(f, self.if_exists, IF_EXISTS)?;
-        write!(f, "{} ON {}", self.name, self.table)
+        write_existing(f, "DROP TRIGGER", self.if_exists, &self.name)?;
+        write!(f, " ON {}", self.table)
     }
 }
 
 impl Display for CreateFunction {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE ")?;
-        write_if(f, self.or_replace, "OR REPLACE ")?;
-        f.write_str("FUNCTION ")?;
-        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
-        write!(f, "{}(", self.name)?;
+        f.write_str(if self.or_replace { "CREATE OR REPLACE " } else { "CREATE " })?;
+        write_new(f, "FUNCTION", self.if_not_exists, &self.name)?;
+        f.write_str("(")?;
         write_separated_by(f, &self.arguments, ", ", |f, (name, kind)| write!(f, "{name} {kind}"))?;
         f.write_str(if self.called_on_null { ") CALLED" } else { ") RETURNS NULL" })?;
         let returns = &self.returns;
         let language = &self.language;
         write!(f, " ON NULL INPUT RETURNS {returns} LANGUAGE {language} AS ")?;
         if self.body.contains("$$") || self.body.ends_with('$') {
-            return write_string_literal(f, &self.body);
+            return string_literal(&self.body).fmt(f);
         }
         write!(f, "$${}$$", self.body)
     }
@@ -169,19 +147,11 @@ impl Display for CreateFunction {
 
 impl Display for CreateAggregate {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE ")?;
-        write_if(f, self.or_replace, "OR REPLACE ")?;
-        f.write_str("AGGREGATE ")?;
-        write_if(f, self.if_not_exists, IF_NOT_EXISTS)?;
-        self.name.fmt(f)?;
+        f.write_str(if self.or_replace { "CREATE OR REPLACE " } else { "CREATE " })?;
+        write_new(f, "AGGREGATE", self.if_not_exists, &self.name)?;
         write_enclosed(f, "(", &self.arguments, ")")?;
         write!(f, " SFUNC {} STYPE {}", self.state_function, self.state_type)?;
-        if let Some(function) = &self.final_function {
-            write!(f, " FINALFUNC {function}")?;
-        }
-        match &self.initial_state {
-            Some(term) => write!(f, " INITCOND {term}"),
-            None => Ok(()),
-        }
+        write_optional(f, " FINALFUNC ", &self.final_function)?;
+        write_optional(f, " INITCOND ", &self.initial_state)
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt::{Display, Formatter, Result};
 
 use super::term::{write_enclosed, write_entries, write_where_clause};
-use super::{write_if, write_separated};
+use super::{write_clause, write_if, write_optional, write_separated};
 use crate::ast::{
     AliasedSelector, CellInfo, Describe, DescribeTarget, Direction, Ordering, PathStep, ScanLimit,
     Select, Selection, Selector,
@@ -15,27 +15,13 @@ impl Display for Select {
         write_if(f, self.json, "JSON ")?;
         write_if(f, self.distinct, "DISTINCT ")?;
         self.selection.fmt(f)?;
-        if let Some(table) = &self.table {
-            write!(f, " FROM {table}")?;
-        }
+        write_optional(f, " FROM ", &self.table)?;
         write_where_clause(f, &self.relations)?;
-        if !self.group_by.is_empty() {
-            f.write_str(" GROUP BY ")?;
-            write_separated(f, &self.group_by, ", ")?;
-        }
-        if let Some(having) = &self.having {
-            write!(f, " HAVING {having}")?;
-        }
-        if !self.order_by.is_empty() {
-            f.write_str(" ORDER BY ")?;
-            write_separated(f, &self.order_by, ", ")?;
-        }
-        if let Some(limit) = &self.per_partition_limit {
-            write!(f, " PER PARTITION LIMIT {limit}")?;
-        }
-        if let Some(limit) = &self.limit {
-            write!(f, " LIMIT {limit}")?;
-        }
+        write_clause(f, " GROUP BY ", &self.group_by, ", ")?;
+        write_optional(f, " HAVING ", &self.having)?;
+        write_clause(f, " ORDER BY ", &self.order_by, ", ")?;
+        write_optional(f, " PER PARTITION LIMIT ", &self.per_partition_limit)?;
+        write_optional(f, " LIMIT ", &self.limit)?;
         write_if(f, self.allow_filtering, " ALLOW FILTERING")?;
         if let Some(indexes) = &self.included_indexes {
             write_enclosed(f, " WITH included_indexes = {", indexes, "}")?;
@@ -50,11 +36,8 @@ impl Display for Select {
             Some(ScanLimit::Time(duration)) => write!(f, " USING TIME LIMIT {duration}")?,
             None => {}
         }
-        if let Some(timeout) = &self.timeout {
-            f.write_str(if self.scan_limit.is_some() { " AND" } else { " USING" })?;
-            write!(f, " TIMEOUT {timeout}")?;
-        }
-        Ok(())
+        let prefix = if self.scan_limit.is_some() { " AND TIMEOUT " } else { " USING TIMEOUT " };
+        write_optional(f, prefix, &self.timeout)
     }
 }
 
@@ -70,10 +53,7 @@ impl Display for Selection {
 impl Display for AliasedSelector {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         self.selector.fmt(f)?;
-        match &self.alias {
-            Some(alias) => write!(f, " AS {alias}"),
-            None => Ok(()),
-        }
+        write_optional(f, " AS ", &self.alias)
     }
 }
 
@@ -126,13 +106,9 @@ impl Display for PathStep {
             PathStep::Element(key) => write!(f, "[{key}]"),
             PathStep::Slice(from, to) => {
                 f.write_str("[")?;
-                if let Some(from) = from {
-                    from.fmt(f)?;
-                }
+                write_optional(f, "", from)?;
                 f.write_str(" .. ")?;
-                if let Some(to) = to {
-                    to.fmt(f)?;
-                }
+                write_optional(f, "", to)?;
                 f.write_str("]")
             }
         }
@@ -146,9 +122,7 @@ impl Display for Ordering {
             return write_if(f, self.direction == Direction::Ascending, " ASC");
         }
         self.selector.fmt(f)?;
-        if let Some(vector) = &self.ann_of {
-            write!(f, " ANN OF {vector}")?;
-        }
+        write_optional(f, " ANN OF ", &self.ann_of)?;
         write_if(f, self.direction == Direction::Descending, " DESC")
     }
 }
@@ -179,10 +153,7 @@ impl Display for DescribeTarget {
             DescribeTarget::Keyspaces => f.write_str("KEYSPACES"),
             DescribeTarget::Keyspace { only, name } => {
                 f.write_str(if *only { "ONLY KEYSPACE" } else { "KEYSPACE" })?;
-                match name {
-                    Some(name) => write!(f, " {name}"),
-                    None => Ok(()),
-                }
+                write_optional(f, " ", name)
             }
             DescribeTarget::Tables => f.write_str("TABLES"),
             DescribeTarget::Table(name) => write!(f, "TABLE {name}"),

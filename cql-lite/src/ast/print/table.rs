@@ -3,11 +3,14 @@
 use std::fmt::{Display, Formatter, Result};
 
 use super::term::{write_enclosed, write_entries, write_where_clause};
-use super::{write_if, write_separated, write_separated_by};
+use super::{
+    write_clause, write_existing, write_if, write_new, write_optional, write_separated,
+    write_separated_by,
+};
 use crate::ast::{
     AlterTable, AlterView, ColumnConstraint, ColumnDefinition, ColumnMask, CopiedPart, CreateTable,
-    CreateTableLike, CreateView, Literal, MapLiteral, PrimaryKey, Property, PropertyValue,
-    TableAlteration, TableOption,
+    CreateTableLike, CreateView, Identifier, Literal, MapLiteral, PrimaryKey, Property,
+    PropertyValue, TableAlteration, TableOption,
 };
 
 impl Display for Property {
@@ -45,8 +48,7 @@ impl Display for MapLiteral<Literal> {
 
 /// Writes ` WITH a AND b`, or nothing if `options` is empty.
 pub(super) fn write_with_clause<T: Display>(f: &mut Formatter<'_>, options: &[T]) -> Result {
-    write_if(f, !options.is_empty(), " WITH ")?;
-    write_separated(f, options, " AND ")
+    write_clause(f, " WITH ", options, " AND ")
 }
 
 impl Display for TableOption {
@@ -67,9 +69,8 @@ impl Display for TableOption {
 
 impl Display for CreateTable {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE TABLE ")?;
-        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
-        write!(f, "{} (", self.table)?;
+        write_new(f, "CREATE TABLE", self.if_not_exists, &self.table)?;
+        f.write_str(" (")?;
         write_separated(f, &self.columns, ", ")?;
         write_if(f, !self.columns.is_empty() && !self.primary_keys.is_empty(), ", ")?;
         write_separated(f, &self.primary_keys, ", ")?;
@@ -80,9 +81,8 @@ impl Display for CreateTable {
 
 impl Display for CreateTableLike {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE TABLE ")?;
-        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
-        write!(f, "{} LIKE {}", self.table, self.source)?;
+        write_new(f, "CREATE TABLE", self.if_not_exists, &self.table)?;
+        write!(f, " LIKE {}", self.source)?;
         let parts = self.parts.iter().map(ToString::to_string);
         let properties = self.properties.iter().map(ToString::to_string);
         write_with_clause(f, &parts.chain(properties).collect::<Vec<_>>())
@@ -123,11 +123,8 @@ impl Display for ColumnDefinition {
         write!(f, "{} {}", self.name, self.type_name)?;
         write_if(f, self.is_static, " STATIC")?;
         write_if(f, self.not_null, " NOT NULL")?;
-        if let Some(mask) = &self.mask {
-            write!(f, " {mask}")?;
-        }
-        write_if(f, !self.constraints.is_empty(), " CHECK ")?;
-        write_separated(f, &self.constraints, " AND ")?;
+        write_optional(f, " ", &self.mask)?;
+        write_clause(f, " CHECK ", &self.constraints, " AND ")?;
         write_if(f, self.primary_key, " PRIMARY KEY")
     }
 }
@@ -147,21 +144,16 @@ impl Display for ColumnMask {
 impl Display for PrimaryKey {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         f.write_str("PRIMARY KEY (")?;
-        match self.partition.as_slice() {
-            [single] => single.fmt(f)?,
-            columns => write_enclosed(f, "(", columns, ")")?,
-        }
-        write_if(f, !self.clustering.is_empty(), ", ")?;
-        write_separated(f, &self.clustering, ", ")?;
+        write_one_or_parenthesized(f, &self.partition)?;
+        write_clause(f, ", ", &self.clustering, ", ")?;
         f.write_str(")")
     }
 }
 
 impl Display for AlterTable {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("ALTER TABLE ")?;
-        write_if(f, self.if_exists, "IF EXISTS ")?;
-        write!(f, "{} {}", self.table, self.alteration)
+        write_existing(f, "ALTER TABLE", self.if_exists, &self.table)?;
+        write!(f, " {}", self.alteration)
     }
 }
 
@@ -172,21 +164,16 @@ impl Display for TableAlteration {
                 write!(f, "ALTER {column} TYPE {type_name}")
             }
             TableAlteration::Mask { if_exists, column, mask } => {
-                f.write_str("ALTER ")?;
-                write_if(f, *if_exists, "IF EXISTS ")?;
+                write_existing(f, "ALTER", *if_exists, column)?;
                 match mask {
-                    Some(mask) => write!(f, "{column} {mask}"),
-                    None => write!(f, "{column} DROP MASKED"),
+                    Some(mask) => write!(f, " {mask}"),
+                    None => f.write_str(" DROP MASKED"),
                 }
             }
             TableAlteration::Check { if_exists, column, constraints } => {
-                f.write_str("ALTER ")?;
-                write_if(f, *if_exists, "IF EXISTS ")?;
-                if constraints.is_empty() {
-                    return write!(f, "{column} DROP CHECK");
-                }
-                write!(f, "{column} CHECK ")?;
-                write_separated(f, constraints, " AND ")
+                write_existing(f, "ALTER", *if_exists, column)?;
+                write_if(f, constraints.is_empty(), " DROP CHECK")?;
+                write_clause(f, " CHECK ", constraints, " AND ")
             }
             TableAlteration::Add { if_not_exists, columns } => {
                 f.write_str("ADD ")?;
@@ -197,16 +184,9 @@ impl Display for TableAlteration {
                 f.write_str("DROP ")?;
                 write_if(f, *if_exists, "IF EXISTS ")?;
                 write_one_or_parenthesized(f, columns)?;
-                match timestamp {
-                    Some(timestamp) => write!(f, " USING TIMESTAMP {timestamp}"),
-                    None => Ok(()),
-                }
+                write_optional(f, " USING TIMESTAMP ", timestamp)
             }
-            TableAlteration::Rename { if_exists, renames } => {
-                f.write_str("RENAME ")?;
-                write_if(f, *if_exists, "IF EXISTS ")?;
-                write_separated_by(f, renames, " AND ", |f, (from, to)| write!(f, "{from} TO {to}"))
-            }
+            TableAlteration::Rename { if_exists, renames } => write_renames(f, *if_exists, renames),
             TableAlteration::DropCompactStorage => f.write_str("DROP COMPACT STORAGE"),
             TableAlteration::Properties(properties) => {
                 f.write_str("WITH ")?;
@@ -226,9 +206,8 @@ fn write_one_or_parenthesized<T: Display>(f: &mut Formatter<'_>, list: &[T]) -> 
 
 impl Display for CreateView {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("CREATE MATERIALIZED VIEW ")?;
-        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
-        write!(f, "{} AS SELECT {} FROM {}", self.view, self.selection, self.base_table)?;
+        write_new(f, "CREATE MATERIALIZED VIEW", self.if_not_exists, &self.view)?;
+        write!(f, " AS SELECT {} FROM {}", self.selection, self.base_table)?;
         write_where_clause(f, &self.relations)?;
         write!(f, " {}", self.primary_key)?;
         write_with_clause(f, &self.options)
@@ -237,9 +216,17 @@ impl Display for CreateView {
 
 impl Display for AlterView {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("ALTER MATERIALIZED VIEW ")?;
-        write_if(f, self.if_exists, "IF EXISTS ")?;
-        self.view.fmt(f)?;
+        write_existing(f, "ALTER MATERIALIZED VIEW", self.if_exists, &self.view)?;
         write_with_clause(f, &self.properties)
     }
+}
+
+/// Writes `RENAME [IF EXISTS] a TO b AND …`.
+pub(super) fn write_renames(
+    f: &mut Formatter<'_>,
+    if_exists: bool,
+    renames: &[(Identifier, Identifier)],
+) -> Result {
+    f.write_str(if if_exists { "RENAME IF EXISTS " } else { "RENAME " })?;
+    write_separated_by(f, renames, " AND ", |f, (from, to)| write!(f, "{from} TO {to}"))
 }

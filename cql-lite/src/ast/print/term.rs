@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::{write_separated, write_separated_by, write_string_literal};
+use super::{string_literal, write_separated, write_separated_by};
 use crate::ast::{
     Arithmetic, BindMarker, BooleanExpression, Cast, Condition, ConditionPart, FunctionCall,
     GroupRelation, IfClause, InValues, Literal, LiteralKind, Predicate, Relation, RelationTarget,
@@ -34,7 +34,7 @@ impl Display for Term {
 impl Display for Literal {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self.kind {
-            LiteralKind::String => write_string_literal(f, &self.text),
+            LiteralKind::String => string_literal(&self.text).fmt(f),
             _ => f.write_str(&self.text),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::{write_if, write_separated, write_separated_by};
+use super::{write_if, write_optional, write_separated, write_separated_by};
 use crate::ast::{OutputValue, Reference, Transaction, TransactionCondition, TransactionOutput};
 
 impl Display for Transaction {
@@ -53,9 +53,7 @@ impl Display for OutputValue {
 impl Display for Reference {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         self.variable.fmt(f)?;
-        if let Some(column) = &self.column {
-            write!(f, ".{column}")?;
-        }
+        write_optional(f, ".", &self.column)?;
         write_separated(f, &self.path, "")
     }
 }

@@ -247,8 +247,8 @@ fn apply_to_varints(operator: ArithmeticOperator, a: &BigInt, b: &BigInt) -> Res
 /// Applies an operator to decimals, with Cassandra's rounding.
 fn apply_to_decimals(operator: ArithmeticOperator, a: &Decimal, b: &Decimal) -> Result<Decimal> {
     match operator {
-        ArithmeticOperator::Add => sum(a, &b.unscaled, b.scale),
-        ArithmeticOperator::Subtract => sum(a, &-b.unscaled.clone(), b.scale),
+        ArithmeticOperator::Add => sum(a, b),
+        ArithmeticOperator::Subtract => sum(a, &Decimal { unscaled: -&b.unscaled, scale: b.scale }),
         ArithmeticOperator::Multiply => {
             let scale = a.scale.checked_add(b.scale).ok_or_else(too_many_digits)?;
             let unscaled = &a.unscaled * &b.unscaled;
@@ -282,10 +282,9 @@ fn align_scales(a: &Decimal, b: &Decimal, scale: i32) -> Result<(BigInt, BigInt)
     Ok((at_scale(a)?.unscaled, at_scale(b)?.unscaled))
 }
 
-fn sum(a: &Decimal, unscaled: &BigInt, scale: i32) -> Result<Decimal> {
-    let b = Decimal { unscaled: unscaled.clone(), scale };
+fn sum(a: &Decimal, b: &Decimal) -> Result<Decimal> {
     let scale = a.scale.max(b.scale);
-    let (left, right) = align_scales(a, &b, scale)?;
+    let (left, right) = align_scales(a, b, scale)?;
     Ok(Decimal { unscaled: left + right, scale }.rounded(PRECISION_MAX))
 }
 

@@ -47,10 +47,7 @@ pub fn cast(from: &CqlType, to: &CqlType) -> Option<ScalarFunction> {
         }
         (CqlType::Timeuuid, CqlType::Date | CqlType::Timestamp)
         | (CqlType::Timestamp, CqlType::Date)
-        | (CqlType::Date, CqlType::Timestamp) => {
-            let convert = move |bytes: &[u8]| time::convert(&source, &target, bytes);
-            Some(ScalarFunction::unary(&name, from.clone(), to.clone(), convert))
-        }
+        | (CqlType::Date, CqlType::Timestamp) => Some(time::conversion(&name, from, to)),
         _ => None,
     }
 }

@@ -40,13 +40,7 @@ pub(super) fn function(name: &str, ty: &CqlType) -> Option<ScalarFunction> {
             }))
         }
         (_, CqlType::List(element) | CqlType::Set(element)) => {
-            let aggregation = match name {
-                "collection_min" => Aggregation::Min,
-                "collection_max" => Aggregation::Max,
-                "collection_sum" => Aggregation::Sum,
-                "collection_avg" => Aggregation::Avg,
-                _ => return None,
-            };
+            let aggregation = Aggregation::from_name(name.strip_prefix("collection_")?)?;
             aggregate(name, ty, AggregateFunction::new(aggregation, Some(element))?)
         }
         _ => None,

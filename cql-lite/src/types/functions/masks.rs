@@ -58,8 +58,7 @@ pub(super) fn resolve(
                 let algorithm = values.get(1).copied().flatten();
                 let algorithm = algorithm.map(String::from_utf8_lossy);
                 let algorithm = algorithm.as_deref().unwrap_or(DEFAULT_HASH);
-                let hash = compute_hash(algorithm, values.first().copied().flatten())?;
-                Ok(hash)
+                compute_hash(algorithm, values.first().copied().flatten())
             })
         }
         _ => {
@@ -183,14 +182,6 @@ fn check_length(mask: &[u8]) -> Result<()> {
 
 /// Returns the fixed value that `mask_default` yields for a type.
 fn default_mask(ty: &CqlType) -> Result<Vec<u8>> {
-    let mask_components = |components: &mut dyn Iterator<Item = &CqlType>| -> Result<Vec<u8>> {
-        let mut out = Vec::new();
-        for component in components {
-            put_length_prefixed(&mut out, Some(&default_mask(component)?));
-            check_length(&out)?;
-        }
-        Ok(out)
-    };
     Ok(match ty {
         CqlType::Ascii | CqlType::Text => TEXT_MASK.to_vec(),
         CqlType::Bigint | CqlType::Counter | CqlType::Double => vec![0; 8],
@@ -207,8 +198,14 @@ fn default_mask(ty: &CqlType) -> Result<Vec<u8>> {
         CqlType::Uuid => vec![0; 16],
         CqlType::Timeuuid => min_timeuuid(0).to_vec(),
         CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..) => CollectionBuilder::new().finish(),
-        CqlType::Tuple(components) => mask_components(&mut components.iter())?,
-        CqlType::Udt(udt) => mask_components(&mut udt.fields.iter().map(|(_, ty)| ty))?,
+        CqlType::Tuple(_) | CqlType::Udt(_) => {
+            let mut out = Vec::new();
+            for component in ty.component_types() {
+                put_length_prefixed(&mut out, Some(&default_mask(component)?));
+                check_length(&out)?;
+            }
+            out
+        }
         CqlType::Vector(element, dimensions) => {
             let mut out = Vec::new();
             let component = default_mask(element)?;

@@ -20,34 +20,24 @@ pub(super) fn overloads(name: &str) -> Vec<ScalarFunction> {
     let conversions = |from: &[CqlType], to: CqlType| {
         from.iter().map(|from| conversion(name, from, &to)).collect()
     };
+    let impure = |returns, body: fn(&dyn Environment) -> Option<Vec<u8>>| {
+        vec![ScalarFunction::impure(name, returns, body)]
+    };
     match name {
         "now" | "current_timeuuid" | "currenttimeuuid" => {
-            vec![ScalarFunction::impure(name, Timeuuid, |environment| {
-                Some(environment.timeuuid().to_vec())
-            })]
+            impure(Timeuuid, |environment| Some(environment.timeuuid().to_vec()))
         }
-        "uuid" => {
-            let random = |environment: &dyn Environment| Some(environment.random_uuid().to_vec());
-            vec![ScalarFunction::impure(name, CqlType::Uuid, random)]
-        }
+        "uuid" => impure(CqlType::Uuid, |environment| Some(environment.random_uuid().to_vec())),
         "current_timestamp" | "currenttimestamp" => {
-            let now =
-                |environment: &dyn Environment| Some(fixed::from_i64(now_millis(environment)));
-            vec![ScalarFunction::impure(name, Timestamp, now)]
+            impure(Timestamp, |environment| Some(fixed::from_i64(now_millis(environment))))
         }
-        "current_date" | "currentdate" => {
-            let now = |environment: &dyn Environment| {
-                date_from_millis(now_millis(environment)).map(fixed::from_u32)
-            };
-            vec![ScalarFunction::impure(name, Date, now)]
-        }
-        "current_time" | "currenttime" => {
-            let now = |environment: &dyn Environment| {
-                let micros = environment.now_micros().rem_euclid(DAY_MILLIS * 1_000);
-                Some(fixed::from_i64(micros * 1_000))
-            };
-            vec![ScalarFunction::impure(name, CqlType::Time, now)]
-        }
+        "current_date" | "currentdate" => impure(Date, |environment| {
+            date_from_millis(now_millis(environment)).map(fixed::from_u32)
+        }),
+        "current_time" | "currenttime" => impure(CqlType::Time, |environment| {
+            let micros = environment.now_micros().rem_euclid(DAY_MILLIS * 1_000);
+            Some(fixed::from_i64(micros * 1_000))
+        }),
         "min_timeuuid" | "mintimeuuid" => vec![timeuuid_bound(name, min_timeuuid)],
         "max_timeuuid" | "maxtimeuuid" => vec![timeuuid_bound(name, max_timeuuid)],
         "to_date" | "todate" => conversions(&[Timeuuid, Timestamp], Date),
@@ -66,7 +56,7 @@ fn now_millis(environment: &dyn Environment) -> i64 {
     environment.now_micros().div_euclid(1_000)
 }
 
-fn conversion(name: &str, from: &CqlType, to: &CqlType) -> ScalarFunction {
+pub(super) fn conversion(name: &str, from: &CqlType, to: &CqlType) -> ScalarFunction {
     let source = from.clone();
     let target = to.clone();
     ScalarFunction::unary(name, from.clone(), to.clone(), move |bytes| {
@@ -81,7 +71,7 @@ fn timeuuid_bound(name: &str, build_uuid: fn(i64) -> [u8; 16]) -> ScalarFunction
 }
 
 /// Converts a timestamp, date or timeuuid to a timestamp, a date or a bigint of milliseconds.
-pub(super) fn convert(from: &CqlType, to: &CqlType, bytes: &[u8]) -> Result<Option<Vec<u8>>> {
+fn convert(from: &CqlType, to: &CqlType, bytes: &[u8]) -> Result<Option<Vec<u8>>> {
     let convert = |millis| match to {
         CqlType::Date => date_from_millis(millis).map(fixed::from_u32).ok_or_else(|| {
             ValueError::execution(format!("timestamp {millis} is out of range for a date"))
@@ -108,8 +98,7 @@ pub fn timeuuid_millis(uuid: &[u8; 16]) -> i64 {
 /// Builds a version 1 UUID from `ticks` (100 ns units since 1970-01-01) and its low 8 bytes. The
 /// variant replaces the first two bits of `clock_and_node`.
 pub fn timeuuid_at(ticks: i64, clock_and_node: [u8; 8]) -> [u8; 16] {
-    let [first, rest @ ..] = clock_and_node;
-    let [i, j, k, l, m, n, o] = rest;
+    let [first, i, j, k, l, m, n, o] = clock_and_node;
     build_timeuuid(ticks, [VARIANT | first & 0x3f, i, j, k, l, m, n, o])
 }
 
@@ -127,24 +116,7 @@ pub fn max_timeuuid(millis: i64) -> [u8; 16] {
 fn build_timeuuid(ticks: i64, low: [u8; 8]) -> [u8; 16] {
     // Saturates, so that `max_timeuuid('9999-12-31')` is an upper bound for every timeuuid.
     let bits = ticks.saturating_add(EPOCH_TICKS).clamp(0, TICKS_MAX);
-    let byte = |index: u32| (bits >> (8 * index)) as u8;
+    let [a, b, c, d, e, f, g, h] = bits.to_be_bytes();
     let [i, j, k, l, m, n, o, p] = low;
-    [
-        byte(3),
-        byte(2),
-        byte(1),
-        byte(0),
-        byte(5),
-        byte(4),
-        0x10 | byte(7),
-        byte(6),
-        i,
-        j,
-        k,
-        l,
-        m,
-        n,
-        o,
-        p,
-    ]
+    [e, f, g, h, c, d, 0x10 | a, b, i, j, k, l, m, n, o, p]
 }

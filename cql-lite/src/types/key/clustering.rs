@@ -109,14 +109,10 @@ impl<'a> ClusteringReader<'a> {
     fn read_next_original(&mut self) -> Result<()> {
         self.pending_original = None;
         if !self.original_key.is_empty() {
-            let read =
-                |reader: &mut Reader<'a>| Ok((reader.varint()?, reader.bytes_varint(usize::MAX)?));
-            let original = read(&mut self.original_key).map_err(
-                |error: helenus_platform::codec::CodecError| {
-                    ValueError::corrupt(format!("malformed original key: {error}"))
-                },
-            )?;
-            self.pending_original = Some(original);
+            let malformed = |error| ValueError::corrupt(format!("malformed original key: {error}"));
+            let index = self.original_key.varint().map_err(malformed)?;
+            let bytes = self.original_key.bytes_varint(usize::MAX).map_err(malformed)?;
+            self.pending_original = Some((index, bytes));
         }
         Ok(())
     }

@@ -4,45 +4,12 @@
 use helenus_platform::codec::Put;
 
 use super::{END, KeyReader, decode_component, encode_component};
+use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
 use crate::types::serialization::{self, put_vector_element};
-use crate::types::{CqlType, UdtType};
 
-pub(super) fn encode(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    match ty {
-        CqlType::List(element) => {
-            encode_elements(&[element], serialization::list_elements(bytes)?, out)
-        }
-        CqlType::Set(element) => {
-            encode_elements(&[element], serialization::set_elements(bytes)?, out)
-        }
-        CqlType::Map(key, value) => {
-            encode_elements(&[key, value], serialization::map_elements(bytes)?, out)
-        }
-        CqlType::Tuple(types) => encode_components(
-            types.iter(),
-            serialization::tuple_components(bytes, types.len())?,
-            out,
-        ),
-        CqlType::Udt(udt) => {
-            let types = udt.fields.iter().map(|(_, ty)| ty);
-            encode_components(types, serialization::udt_fields(bytes, udt)?, out)
-        }
-        CqlType::Vector(element, dimension) => {
-            for bytes in serialization::vector_elements(bytes, element, *dimension)? {
-                encode_component(element, Some(bytes), false, out)?;
-            }
-            Ok(())
-        }
-        other => Err(ValueError::corrupt(format!("{other} is not a nested type"))),
-    }
-}
-
-fn encode_elements(
-    types: &[&CqlType],
-    elements: serialization::Elements<'_>,
-    out: &mut Vec<u8>,
-) -> Result<()> {
+pub(super) fn encode_elements(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
+    let (types, elements) = serialization::typed_elements(ty, bytes)?;
     for (ty, bytes) in types.iter().cycle().zip(elements) {
         encode_component(ty, Some(bytes?), false, out)?;
     }
@@ -50,44 +17,35 @@ fn encode_elements(
     Ok(())
 }
 
-fn encode_components<'a>(
-    types: impl Iterator<Item = &'a CqlType>,
-    components: Vec<Option<&[u8]>>,
-    out: &mut Vec<u8>,
-) -> Result<()> {
-    let len_without_trailing_nulls =
-        components.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
-    for (ty, component) in types.zip(components).take(len_without_trailing_nulls) {
+pub(super) fn encode_components(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
+    let mut end_without_trailing_nulls = out.len();
+    for (ty, component) in serialization::typed_components(ty, bytes)? {
         encode_component(ty, component, false, out)?;
+        if component.is_some() {
+            end_without_trailing_nulls = out.len();
+        }
     }
+    out.truncate(end_without_trailing_nulls);
     out.push(END);
     Ok(())
 }
 
-pub(super) fn decode(ty: &CqlType, source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
-    match ty {
-        CqlType::List(element) | CqlType::Set(element) => decode_elements(&[element], source, out),
-        CqlType::Map(key, value) => decode_elements(&[key, value], source, out),
-        CqlType::Tuple(types) => decode_components(types.iter(), source, out),
-        CqlType::Udt(udt) => decode_udt(udt, source, out),
-        CqlType::Vector(element, dimension) => {
-            let mut bytes = Vec::new();
-            for _ in 0..*dimension {
-                bytes.clear();
-                ensure_not_null(decode_component(element, source, &mut bytes)?)?;
-                put_vector_element(out, element, &bytes);
-            }
-            Ok(())
-        }
-        other => Err(ValueError::corrupt(format!("{other} is not a nested type"))),
+pub(super) fn decode_vector(
+    element: &CqlType,
+    dimension: usize,
+    source: &mut KeyReader<'_>,
+    out: &mut Vec<u8>,
+) -> Result<()> {
+    let mut bytes = Vec::new();
+    for _ in 0..dimension {
+        bytes.clear();
+        ensure_not_null(decode_component(element, source, &mut bytes)?)?;
+        put_vector_element(out, element, &bytes);
     }
+    Ok(())
 }
 
-fn decode_udt(udt: &UdtType, source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Result<()> {
-    decode_components(udt.fields.iter().map(|(_, ty)| ty), source, out)
-}
-
-fn decode_elements(
+pub(super) fn decode_elements(
     types: &[&CqlType],
     source: &mut KeyReader<'_>,
     out: &mut Vec<u8>,
@@ -109,13 +67,13 @@ fn decode_elements(
     Ok(())
 }
 
-fn decode_components<'a>(
-    types: impl Iterator<Item = &'a CqlType>,
+pub(super) fn decode_components(
+    ty: &CqlType,
     source: &mut KeyReader<'_>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     let start = out.len();
-    let mut types = types;
+    let mut types = ty.component_types();
     while source.peek()? != END {
         let Some(ty) = types.next() else {
             return Err(ValueError::corrupt("tuple in key has more components than its type"));
@@ -149,9 +107,7 @@ fn patch_length(out: &mut [u8], offset: usize) {
 
 /// Overwrites the four bytes at `offset` with a big-endian count or length.
 fn patch_i32(out: &mut [u8], offset: usize, value: usize) {
-    let mut bytes = Vec::with_capacity(4);
-    bytes.put_i32_be(value as i32);
-    for (slot, byte) in out.iter_mut().skip(offset).zip(bytes) {
+    for (slot, byte) in out.iter_mut().skip(offset).zip((value as i32).to_be_bytes()) {
         *slot = byte;
     }
 }

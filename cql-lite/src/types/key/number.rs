@@ -16,11 +16,11 @@
 //! Example: 12.5 = 0.125 × 10^2 is `03 80 00 00 00 02 0D 33 00`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use helenus_platform::codec::{Put, Reader};
+use helenus_platform::codec::Put;
 use helenus_platform::stretch;
 use num_bigint::{BigInt, Sign};
 
-use super::{END, KeyReader};
+use super::{END, KeyReader, invert};
 use crate::types::decimal::{Decimal, NUMBER_DIGITS_MAX, is_within_digit_limit, power_of_ten};
 use crate::types::error::{Result, ValueError};
 
@@ -77,22 +77,13 @@ pub(super) fn decode_varint(source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> Re
     let negative = header < INLINE_LENGTH_BASE;
     let unmask = |byte: u8| if negative { !byte } else { byte };
     let length = match unmask(header) {
-        LONG_LENGTH_MARKER => {
-            let length = source.array::<4>()?.map(unmask);
-            Reader::new(&length).u32_be().map_or(0, |length| length as usize)
-        }
+        LONG_LENGTH_MARKER => u32::from_be_bytes(source.array()?.map(unmask)) as usize,
         inline_header => usize::from(inline_header - INLINE_LENGTH_BASE),
     };
     if length == 0 || unmask(header) > LONG_LENGTH_MARKER {
         return Err(ValueError::corrupt("invalid varint length in key"));
     }
     source.copy(length, out)
-}
-
-fn invert(out: &mut [u8], start: usize) {
-    for byte in out.iter_mut().skip(start) {
-        *byte = !*byte;
-    }
 }
 
 pub(super) fn encode_decimal(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
@@ -116,14 +107,9 @@ pub(super) fn encode_decimal(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let zeros = digits.iter().rev().take_while(|digit| **digit == 0).count();
     digits.truncate(digits.len() - zeros);
     put_exponent(exponent, out);
-    for pair in digits.chunks(2) {
-        let (tens, ones) = match pair {
-            [tens, ones] => (tens, *ones),
-            [tens] => (tens, 0),
-            _ => continue,
-        };
-        out.put_u8(1 + 10 * tens + ones);
-    }
+    let (pairs, rest) = digits.as_chunks();
+    out.extend(pairs.iter().map(|[tens, ones]| 1 + 10 * tens + ones));
+    out.extend(rest.iter().map(|tens| 1 + 10 * tens));
     out.put_u8(END);
     if negative {
         invert(out, start);
@@ -151,7 +137,7 @@ pub(super) fn decode_decimal(source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> R
     };
     let unmask = |byte: u8| if negative { !byte } else { byte };
     let [high, low @ ..] = source.array::<5>()?.map(unmask);
-    let low = Reader::new(&low).u32_be().map_err(|_| malformed())?;
+    let low = u32::from_be_bytes(low);
     let exponent = (i64::from(high) << 32 | i64::from(low)) - EXPONENT_BIAS;
     let mut digits = Vec::new();
     loop {

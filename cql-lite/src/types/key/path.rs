@@ -10,7 +10,7 @@
 //! A path's original key is the client's wire encoding of the element or map key.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use helenus_platform::codec::{Put, Reader};
+use helenus_platform::codec::Put;
 
 use super::{KeyReader, decode_component, encode_component, needs_original_key};
 use crate::types::CqlType;
@@ -61,16 +61,11 @@ pub fn decode_list(path: &[u8]) -> Result<[u8; 16]> {
 
 /// Encodes the path of the UDT field at `index`.
 pub fn field(index: u16) -> Vec<u8> {
-    let mut out = Vec::with_capacity(2);
-    out.put_u16_be(index);
-    out
+    index.to_be_bytes().to_vec()
 }
 
 /// Decodes the field index of a UDT cell path.
 pub fn decode_field(path: &[u8]) -> Result<u16> {
-    let mut reader = Reader::new(path);
-    match reader.u16_be() {
-        Ok(index) if reader.is_empty() => Ok(index),
-        _ => Err(ValueError::corrupt("UDT cell path is not two bytes long")),
-    }
+    let index = path.as_array().copied().map(u16::from_be_bytes);
+    index.ok_or_else(|| ValueError::corrupt("UDT cell path is not two bytes long"))
 }

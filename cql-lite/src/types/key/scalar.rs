@@ -1,7 +1,7 @@
 //! Byte-comparable bodies of native types. See the [parent module](super) for the format.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use helenus_platform::codec::{Put, Reader};
+use helenus_platform::codec::Put;
 
 use super::KeyReader;
 use crate::types::error::{Result, ValueError};
@@ -50,11 +50,11 @@ pub(super) fn decode(ty: &CqlType, source: &mut KeyReader<'_>, out: &mut Vec<u8>
         CqlType::Date => source.copy(4, out)?,
         CqlType::Time => source.copy(8, out)?,
         CqlType::Float => {
-            let bits = Reader::new(&source.array::<4>()?).u32_be().map_err(malformed_key)?;
+            let bits = u32::from_be_bytes(source.array()?);
             out.put_u32_be(if bits >> 31 == 1 { bits & !(1 << 31) } else { !bits });
         }
         CqlType::Double => {
-            let bits = Reader::new(&source.array::<8>()?).u64_be().map_err(malformed_key)?;
+            let bits = u64::from_be_bytes(source.array()?);
             out.put_u64_be(if bits >> 63 == 1 { bits & !(1 << 63) } else { !bits });
         }
         CqlType::Uuid => out.put_bytes(&key_to_uuid(&source.array()?)),
@@ -62,10 +62,6 @@ pub(super) fn decode(ty: &CqlType, source: &mut KeyReader<'_>, out: &mut Vec<u8>
         _ => get_escaped(source, out)?,
     }
     Ok(())
-}
-
-fn malformed_key(error: helenus_platform::codec::CodecError) -> ValueError {
-    ValueError::corrupt(format!("malformed key: {error}"))
 }
 
 /// Returns whether the value is a NaN other than Java's canonical one.

@@ -48,11 +48,7 @@ impl<'a> KeyReader<'a> {
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let (head, rest) = self.rest.split_first_chunk::<N>().ok_or_else(truncated)?;
         self.rest = rest;
-        let mut bytes = *head;
-        for byte in bytes.iter_mut() {
-            *byte ^= self.mask;
-        }
-        Ok(bytes)
+        Ok(head.map(|byte| byte ^ self.mask))
     }
 
     /// Appends the next `count` bytes to `out`.

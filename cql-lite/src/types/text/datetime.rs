@@ -117,13 +117,9 @@ impl FieldCursor<'_> {
 
     /// Consumes `prefix` if it is present.
     fn consume(&mut self, prefix: &str) -> bool {
-        match self.0.strip_prefix(prefix) {
-            Some(rest) => {
-                self.0 = rest;
-                true
-            }
-            None => false,
-        }
+        let Some(rest) = self.0.strip_prefix(prefix) else { return false };
+        self.0 = rest;
+        true
     }
 
     /// Parses a number below `limit`, with or without leading zeros.

@@ -1,7 +1,5 @@
 //! CQL constants: the types that each lexical kind can take, and their encoding.
 
-use num_bigint::BigInt;
-
 use crate::ast::LiteralKind;
 use crate::types::CqlType;
 use crate::types::decimal::{Decimal, parse_digits};
@@ -58,15 +56,11 @@ pub fn infer_constant_type(kind: LiteralKind, text: &str) -> CqlType {
 
 /// Returns the narrowest of int, bigint and varint that holds the number.
 fn integer_type(text: &str) -> CqlType {
-    let number = parse_digits(text.strip_prefix('-').unwrap_or(text))
-        .map(|magnitude| if text.starts_with('-') { -magnitude } else { magnitude });
-    let number = number.unwrap_or_else(|| BigInt::from(10).pow(40));
-    if i32::try_from(&number).is_ok() {
-        CqlType::Int
-    } else if i64::try_from(&number).is_ok() {
-        CqlType::Bigint
-    } else {
-        CqlType::Varint
+    let magnitude = parse_digits(text.strip_prefix('-').unwrap_or(text));
+    match magnitude.map(|magnitude| if text.starts_with('-') { -magnitude } else { magnitude }) {
+        Some(number) if i32::try_from(&number).is_ok() => CqlType::Int,
+        Some(number) if i64::try_from(&number).is_ok() => CqlType::Bigint,
+        _ => CqlType::Varint,
     }
 }
 

@@ -16,44 +16,30 @@ pub fn parse(ty: &CqlType, text: &str) -> Result<Vec<u8>> {
     if text.is_empty() && accepts_empty && !matches!(ty, CqlType::Boolean) {
         return Ok(Vec::new());
     }
-    let parse_error = |prefix: &str| ValueError::invalid(format!("{prefix} from '{text}'"));
-    match ty {
-        CqlType::Text => Ok(text.as_bytes().to_vec()),
+    let (bytes, problem) = match ty {
+        CqlType::Text => return Ok(text.as_bytes().to_vec()),
         CqlType::Ascii => {
             super::super::validate(ty, text.as_bytes())?;
-            Ok(text.as_bytes().to_vec())
+            return Ok(text.as_bytes().to_vec());
         }
-        CqlType::Boolean => {
-            parse_boolean(text).ok_or_else(|| parse_error("Unable to make boolean"))
-        }
-        CqlType::Tinyint => match text.parse::<i8>() {
-            Ok(value) => Ok(vec![value as u8]),
-            Err(_) => Err(parse_error("Unable to make byte")),
-        },
-        CqlType::Smallint => {
-            text.parse().map(fixed::from_i16).map_err(|_| parse_error("Unable to make short"))
-        }
-        CqlType::Int => {
-            text.parse().map(fixed::from_i32).map_err(|_| parse_error("Unable to make int"))
-        }
+        CqlType::Boolean => (parse_boolean(text), "Unable to make boolean"),
+        CqlType::Tinyint => (text.parse().ok().map(|n: i8| vec![n as u8]), "Unable to make byte"),
+        CqlType::Smallint => (text.parse().ok().map(fixed::from_i16), "Unable to make short"),
+        CqlType::Int => (text.parse().ok().map(fixed::from_i32), "Unable to make int"),
         CqlType::Bigint | CqlType::Counter => {
-            text.parse().map(fixed::from_i64).map_err(|_| parse_error("Unable to make long"))
+            (text.parse().ok().map(fixed::from_i64), "Unable to make long")
         }
-        CqlType::Varint => parse_varint(text).ok_or_else(|| parse_error("unable to make int")),
-        CqlType::Decimal => match Decimal::parse(text) {
-            Some(decimal) => Ok(decimal.to_bytes()),
-            None => Err(parse_error("unable to make BigDecimal")),
-        },
-        CqlType::Float => match java_number(text).and_then(|text| text.parse().ok()) {
-            Some(value) => Ok(fixed::from_f32(value)),
-            None => Err(parse_error("Unable to make float")),
-        },
-        CqlType::Double => match java_number(text).and_then(|text| text.parse().ok()) {
-            Some(value) => Ok(fixed::from_f64(value)),
-            None => Err(parse_error("Unable to make double")),
-        },
-        _ => parse_other(ty, text),
-    }
+        CqlType::Varint => (parse_varint(text), "unable to make int"),
+        CqlType::Decimal => {
+            (Decimal::parse(text).as_ref().map(Decimal::to_bytes), "unable to make BigDecimal")
+        }
+        CqlType::Float => (parse_float(text).map(fixed::from_f32), "Unable to make float"),
+        CqlType::Double => (parse_float(text).map(fixed::from_f64), "Unable to make double"),
+        CqlType::Inet => (parse_inet(text).map(from_inet), "Unable to make inet address"),
+        CqlType::Uuid => (parse_uuid(text).map(Vec::from), "Unable to make UUID"),
+        _ => return parse_other(ty, text),
+    };
+    bytes.ok_or_else(|| ValueError::invalid(format!("{problem} from '{text}'")))
 }
 
 fn parse_other(ty: &CqlType, text: &str) -> Result<Vec<u8>> {
@@ -62,17 +48,6 @@ fn parse_other(ty: &CqlType, text: &str) -> Result<Vec<u8>> {
         CqlType::Time => datetime::parse_time(text).map(fixed::from_i64),
         CqlType::Timestamp => datetime::parse_timestamp(text).map(fixed::from_i64),
         CqlType::Duration => Duration::parse(text).map(Duration::to_bytes),
-        CqlType::Inet => match parse_inet(text) {
-            Some(address) => Ok(from_inet(address)),
-            None => {
-                let message = format!("Unable to make inet address from '{text}'");
-                Err(ValueError::invalid(message))
-            }
-        },
-        CqlType::Uuid => match parse_uuid(text) {
-            Some(uuid) => Ok(uuid.to_vec()),
-            None => Err(ValueError::invalid(format!("Unable to make UUID from '{text}'"))),
-        },
         CqlType::Timeuuid => {
             let unknown = || format!("Unknown timeuuid representation: {text}");
             let uuid = parse_uuid(text).ok_or_else(|| ValueError::invalid(unknown()))?;
@@ -102,17 +77,15 @@ fn parse_varint(text: &str) -> Option<Vec<u8>> {
     Some(value.to_signed_bytes_be())
 }
 
-/// Converts Java floating-point syntax to the equivalent Rust syntax.
-fn java_number(text: &str) -> Option<&str> {
+/// Parses Java floating-point syntax by way of the equivalent Rust syntax.
+fn parse_float<T: std::str::FromStr>(text: &str) -> Option<T> {
     let trimmed = text.trim();
     let unsigned = trimmed.strip_prefix(['+', '-']).unwrap_or(trimmed);
+    let is_number_char = |byte: u8| byte.is_ascii_digit() || b".eE+-".contains(&byte);
     match unsigned {
-        "NaN" => Some("NaN"),
-        "Infinity" => Some(trimmed),
-        _ => {
-            let is_number_char = |byte: u8| byte.is_ascii_digit() || b".eE+-".contains(&byte);
-            unsigned.bytes().all(is_number_char).then_some(trimmed)
-        }
+        "NaN" => unsigned.parse().ok(),
+        _ if unsigned == "Infinity" || unsigned.bytes().all(is_number_char) => trimmed.parse().ok(),
+        _ => None,
     }
 }
 
@@ -124,10 +97,7 @@ fn parse_inet(text: &str) -> Option<IpAddr> {
     }
     let bracketed = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     let address: IpAddr = bracketed.unwrap_or(text).parse().ok()?;
-    match address {
-        IpAddr::V6(v6) => Some(v6.to_ipv4_mapped().map_or(address, IpAddr::V4)),
-        v4 => Some(v4),
-    }
+    Some(address.to_canonical())
 }
 
 /// Parses one to four decimal numbers, the last of which fills the remaining bytes: `127.1`.

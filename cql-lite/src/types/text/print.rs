@@ -22,17 +22,16 @@ pub fn to_literal(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
 pub fn cast_text(ty: &CqlType, bytes: &[u8]) -> Result<String> {
     let value = decode(ty, bytes)?;
     Ok(match &value {
-        Value::Ascii(text) | Value::Text(text) => text.clone(),
-        Value::Date(_) | Value::Time(_) | Value::Timestamp(_) | Value::Inet(_) => {
-            format_scalar(&value)
-        }
+        value if is_quoted(value) => format_scalar(value),
         Value::Decimal(decimal) => decimal.to_string(),
         other => literal(ty, other),
     })
 }
 
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
+/// Returns whether the literal of `value` is a string.
+fn is_quoted(value: &Value) -> bool {
+    use Value::{Ascii, Date, Inet, Text, Time, Timestamp};
+    matches!(value, Ascii(_) | Text(_) | Date(_) | Time(_) | Timestamp(_) | Inet(_))
 }
 
 fn literal(ty: &CqlType, value: &Value) -> String {
@@ -51,10 +50,7 @@ fn literal(ty: &CqlType, value: &Value) -> String {
             format!("({})", printed.join(", "))
         }
         (Value::Udt(fields), CqlType::Udt(udt)) => udt_literal(udt, fields),
-        (Value::Ascii(text) | Value::Text(text), _) => quoted(text),
-        (Value::Date(_) | Value::Time(_) | Value::Timestamp(_) | Value::Inet(_), _) => {
-            quoted(&format_scalar(value))
-        }
+        _ if is_quoted(value) => format!("'{}'", format_scalar(value).replace('\'', "''")),
         _ => format_scalar(value),
     }
 }
@@ -77,7 +73,7 @@ fn udt_literal(udt: &UdtType, fields: &[Option<Value>]) -> String {
 }
 
 /// Formats a scalar value without quotes.
-fn format_scalar(value: &Value) -> String {
+pub(super) fn format_scalar(value: &Value) -> String {
     match value {
         Value::Ascii(text) | Value::Text(text) => text.clone(),
         Value::Blob(bytes) => format!("0x{}", hex(bytes)),

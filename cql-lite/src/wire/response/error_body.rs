@@ -191,17 +191,11 @@ impl ErrorBody {
 
     /// Appends the encoded body, downgrading the kind if `version` lacks it.
     pub fn put(&self, version: ProtocolVersion, out: &mut impl Put) {
-        match self.kind.downgrade(version) {
-            Some(downgraded) => ErrorBody { message: self.message.clone(), kind: downgraded }
-                .put_without_downgrade(version, out),
-            None => self.put_without_downgrade(version, out),
-        }
-    }
-
-    fn put_without_downgrade(&self, version: ProtocolVersion, out: &mut impl Put) {
-        out.put_u32_be(self.kind.code());
+        let downgraded = self.kind.downgrade(version);
+        let kind = downgraded.as_ref().unwrap_or(&self.kind);
+        out.put_u32_be(kind.code());
         out.put_string(&self.message);
-        self.kind.put_details(version, out);
+        kind.put_details(version, out);
     }
 
     /// Decodes an ERROR body.
@@ -242,19 +236,15 @@ impl ErrorKind {
     /// Returns the substitute for this kind, or `None` if `version` supports it.
     fn downgrade(&self, version: ProtocolVersion) -> Option<ErrorKind> {
         let v3 = version < ProtocolVersion::V4;
-        match self {
+        match *self {
             ErrorKind::CasWriteUnknown { counts } if version < ProtocolVersion::V5 => {
                 let write_type = WriteType::Cas;
-                Some(ErrorKind::WriteTimeout { counts: *counts, write_type, contentions: None })
+                Some(ErrorKind::WriteTimeout { counts, write_type, contentions: None })
             }
             ErrorKind::WriteFailure { counts, write_type, .. } if v3 => {
-                let counts = *counts;
-                let write_type = *write_type;
                 Some(ErrorKind::WriteTimeout { counts, write_type, contentions: None })
             }
             ErrorKind::ReadFailure { counts, data_present, .. } if v3 => {
-                let counts = *counts;
-                let data_present = *data_present;
                 Some(ErrorKind::ReadTimeout { counts, data_present })
             }
             ErrorKind::FunctionFailure { .. } | ErrorKind::CdcWriteFailure if v3 => {

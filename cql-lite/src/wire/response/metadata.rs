@@ -46,7 +46,7 @@ pub struct EncodedColumns {
     version: ProtocolVersion,
     /// `GLOBAL_TABLE` or zero.
     flags: u32,
-    count: u32,
+    pub(super) count: u32,
     /// The bytes that follow the paging state and metadata id.
     bytes: Vec<u8>,
 }
@@ -72,12 +72,6 @@ impl EncodedColumns {
     /// Returns whether there are no columns.
     pub fn is_empty(&self) -> bool {
         self.count == 0
-    }
-
-    /// Sets the column count for metadata without column specs.
-    pub(super) fn with_count(mut self, count: usize) -> Self {
-        self.count = count as u32;
-        self
     }
 
     /// Appends the rows metadata; `skip_columns` omits the column specs. Returns the offset within

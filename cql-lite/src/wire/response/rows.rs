@@ -52,12 +52,6 @@ impl RowsEncoder {
         }
     }
 
-    /// Appends a cell; `None` is null.
-    #[inline]
-    pub fn cell(&mut self, out: &mut BytesMut, value: Option<&[u8]>) {
-        out.put_bytes_or_null(value);
-    }
-
     /// Completes the current row.
     #[inline]
     pub fn end_row(&mut self) {
@@ -142,7 +136,7 @@ impl Rows {
         let columns = self.metadata.columns.as_deref();
         let mut encoded = EncodedColumns::new(columns.unwrap_or_default(), version);
         if columns.is_none() {
-            encoded = encoded.with_count(self.metadata.column_count);
+            encoded.count = self.metadata.column_count as u32;
         }
         let id = self.metadata.new_metadata_id.as_deref();
         let start = out.len();

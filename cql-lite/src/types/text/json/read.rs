@@ -41,39 +41,25 @@ fn type_mismatch(description: &str, json: &Json) -> ValueError {
 }
 
 fn read(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
+    let embedded = || parse_embedded_json(json);
     match ty {
         CqlType::Frozen(inner) => read(inner, json),
-        CqlType::List(_)
-        | CqlType::Set(_)
-        | CqlType::Map(..)
-        | CqlType::Tuple(_)
-        | CqlType::Udt(_)
-        | CqlType::Vector(..) => {
-            let json = parse_embedded_json(json)?;
-            read_nested(ty, &json)
+        CqlType::List(element) => {
+            read_collection(element, &*embedded()?, "a list", "Invalid null element in list")
         }
+        CqlType::Set(element) => {
+            let description = "a list (representing a set)";
+            read_collection(element, &*embedded()?, description, "Invalid null element in set")
+        }
+        CqlType::Map(key, value) => read_map(key, value, &*embedded()?),
+        CqlType::Tuple(types) => read_tuple(types, &*embedded()?),
+        CqlType::Udt(udt) => read_udt(udt, &*embedded()?),
+        CqlType::Vector(element, dimension) => read_vector(element, *dimension, &*embedded()?),
         scalar => {
             let bytes = read_scalar(scalar, json)?;
             validate(scalar, &bytes)?;
             Ok(bytes)
         }
-    }
-}
-
-fn read_nested(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
-    match ty {
-        CqlType::Set(element) => {
-            let description = "a list (representing a set)";
-            read_collection(element, json, description, "Invalid null element in set")
-        }
-        CqlType::Map(key, value) => read_map(key, value, json),
-        CqlType::Tuple(types) => read_tuple(types, json),
-        CqlType::Udt(udt) => read_udt(udt, json),
-        CqlType::Vector(element, dimension) => read_vector(element, *dimension, json),
-        CqlType::List(element) => {
-            read_collection(element, json, "a list", "Invalid null element in list")
-        }
-        other => Err(ValueError::invalid(format!("{other} is not a nested type"))),
     }
 }
 
@@ -186,19 +172,12 @@ fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
         CqlType::Bigint | CqlType::Counter => read_integer(ty, json, "a bigint value"),
         CqlType::Float => read_float(ty, json, "a float value"),
         CqlType::Double => read_float(ty, json, "a double value"),
-        CqlType::Varint => parse::parse(ty, &json.to_string())
-            .ok()
-            .filter(|bytes| !bytes.is_empty())
-            .ok_or_else(|| {
-                let message =
-                    format!("Value '{json}' is not a valid representation of a varint value");
-                ValueError::invalid(message)
-            }),
-        CqlType::Decimal => parse::parse(ty, &json.to_string()).map_err(|_| {
-            let message =
-                format!("Value '{json}' is not a valid representation of a decimal value");
-            ValueError::invalid(message)
-        }),
+        CqlType::Varint | CqlType::Decimal => match parse::parse(ty, &json.to_string()) {
+            Ok(bytes) if !bytes.is_empty() || *ty == CqlType::Decimal => Ok(bytes),
+            _ => Err(ValueError::invalid(format!(
+                "Value '{json}' is not a valid representation of a {ty} value"
+            ))),
+        },
         CqlType::Boolean => match json {
             Json::Boolean(value) => Ok(vec![u8::from(*value)]),
             Json::String(text) => parse::parse(ty, text),

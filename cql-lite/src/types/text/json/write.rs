@@ -6,10 +6,8 @@ use crate::types::error::Result;
 use crate::types::value::{Value, decode_result};
 use crate::types::{CqlType, UdtType, cost, serialization};
 
-use super::super::{
-    hex, java_double, java_float, print_date, print_inet, print_time, print_timestamp_json,
-    print_uuid,
-};
+use super::super::print::format_scalar;
+use super::super::{hex, print_timestamp_json};
 
 /// The cost of formatting a value, apart from its length, in nanoseconds.
 const VALUE_COST: usize = 100;
@@ -45,11 +43,7 @@ fn print(ty: &CqlType, value: Option<&[u8]>, format: Format) -> Result<String> {
 
 /// Formats `text` as an escaped JSON string.
 pub fn quote(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() + 2);
-    out.push('"');
-    out.push_str(&escape(text));
-    out.push('"');
-    out
+    format!("\"{}\"", escape(text))
 }
 
 fn escape(text: &str) -> String {
@@ -137,9 +131,7 @@ impl<'a> JsonWriter<'a> {
                 let elements = serialization::vector_elements(bytes, element, *dimension)?;
                 self.array(elements.into_iter().map(|value| (&**element, Some(value))))?;
             }
-            CqlType::Tuple(types) => {
-                self.array(types.iter().zip(serialization::tuple_components(bytes, types.len())?))?;
-            }
+            CqlType::Tuple(_) => self.array(serialization::typed_components(ty, bytes)?)?,
             CqlType::Map(key, value) => self.map(key, value, bytes)?,
             CqlType::Udt(udt) => self.udt(udt, bytes)?,
             CqlType::Legacy(legacy) if legacy.scalar_type().is_some() && bytes.len() == 16 => {
@@ -235,11 +227,7 @@ impl<'a> JsonWriter<'a> {
                 }
                 self.raw("\"")
             }
-            value => {
-                let mut text = String::new();
-                write_scalar(&value, self.format, &mut text);
-                self.raw(&text)
-            }
+            value => self.raw(&scalar_text(&value, self.format)),
         }
     }
 }
@@ -250,43 +238,25 @@ fn has_nested_map_keys(ty: &CqlType) -> bool {
     ty.any(&|ty| matches!(ty, CqlType::Map(key, _) if key.any(&is_map)))
 }
 
-fn write_scalar(value: &Value, format: Format, out: &mut String) {
+fn scalar_text(value: &Value, format: Format) -> String {
+    let non_finite = || match format {
+        Format::Cassandra => "null".to_owned(),
+        Format::Lossless => quote(&format_scalar(value)),
+    };
     match value {
-        Value::Boolean(value) => out.push_str(&value.to_string()),
-        Value::Tinyint(value) => out.push_str(&value.to_string()),
-        Value::Smallint(value) => out.push_str(&value.to_string()),
-        Value::Int(value) => out.push_str(&value.to_string()),
-        Value::Bigint(value) | Value::Counter(value) => out.push_str(&value.to_string()),
-        Value::Varint(value) => out.push_str(&value.to_string()),
-        Value::Decimal(value) => out.push_str(&value.to_string()),
-        Value::Float(value) if !value.is_finite() => {
-            write_non_finite(&java_float(*value), format, out);
-        }
-        Value::Double(value) if !value.is_finite() => {
-            write_non_finite(&java_double(*value), format, out);
-        }
-        Value::Float(value) => out.push_str(&java_float(*value)),
-        Value::Double(value) => out.push_str(&java_double(*value)),
-        Value::Date(value) => out.push_str(&quote(&print_date(*value))),
-        Value::Time(value) => out.push_str(&quote(&print_time(*value))),
-        Value::Timestamp(value) => out.push_str(&quote(&print_timestamp_json(*value))),
-        Value::Timeuuid(value) | Value::Uuid(value) => out.push_str(&quote(&print_uuid(value))),
-        Value::Inet(value) => out.push_str(&quote(&print_inet(value))),
+        Value::Float(number) if !number.is_finite() => non_finite(),
+        Value::Double(number) if !number.is_finite() => non_finite(),
+        Value::Decimal(value) => value.to_string(),
+        Value::Timestamp(value) => quote(&print_timestamp_json(*value)),
         // Cassandra prints a zero duration as an empty string, which it cannot read back.
         Value::Duration(value) if format == Format::Lossless && *value == Default::default() => {
-            out.push_str("\"0s\"");
+            quote("0s")
         }
-        Value::Duration(value) => out.push_str(&quote(&value.to_string())),
-        Value::Null => out.push_str("null"),
+        Value::Date(_) | Value::Time(_) | Value::Duration(_) => quote(&format_scalar(value)),
+        Value::Timeuuid(_) | Value::Uuid(_) | Value::Inet(_) => quote(&format_scalar(value)),
         // Empty values are empty strings.
-        _ => out.push_str("\"\""),
-    }
-}
-
-fn write_non_finite(name: &str, format: Format, out: &mut String) {
-    match format {
-        Format::Cassandra => out.push_str("null"),
-        Format::Lossless => out.push_str(&quote(name)),
+        Value::Empty => quote(""),
+        _ => format_scalar(value),
     }
 }
 
