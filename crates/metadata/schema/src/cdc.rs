@@ -245,14 +245,12 @@ impl Planner<'_> {
         let id = self.schema.next_table_id();
         let mut table = Table::new(id, self.random.uuid_v4(), &base.keyspace, &name, options);
         for (index, (name, ty)) in columns.into_iter().enumerate() {
-            let (kind, position) = match index.cmp(&partition_key_len) {
-                std::cmp::Ordering::Less => (ColumnKind::PartitionKey, index),
-                std::cmp::Ordering::Equal => (ColumnKind::Clustering, 0),
-                std::cmp::Ordering::Greater => (ColumnKind::Regular, 0),
+            let kind = match index.cmp(&partition_key_len) {
+                std::cmp::Ordering::Less => ColumnKind::PartitionKey,
+                std::cmp::Ordering::Equal => ColumnKind::Clustering,
+                std::cmp::Ordering::Greater => ColumnKind::Regular,
             };
-            let id = table.allocate_column_id();
-            let name = name.to_owned();
-            table.insert_column(Column { id, name, ty, kind, position, descending: false });
+            table.add_column(name, ty, kind);
         }
         Ok(table)
     }

@@ -61,8 +61,7 @@ impl Table {
             }
             suffix += 1;
         };
-        let id = self.allocate_column_id();
-        self.insert_column(Column { id, name, ty, kind, position: 0, descending: false });
+        self.add_column(&name, ty, kind);
     }
 
     /// Returns whether `column` is an internal column of a compact table.

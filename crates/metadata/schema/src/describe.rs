@@ -108,11 +108,9 @@ pub fn describe_keyspace(
     out: &mut Vec<Element>,
 ) {
     out.push(keyspace_element(keyspace, true));
-    out.extend(
-        types_in_dependency_order(keyspace)
-            .into_iter()
-            .map(|udt| type_element(keyspace, udt, true)),
-    );
+    for udt in types_in_dependency_order(keyspace) {
+        out.push(type_element(keyspace, udt, true));
+    }
     // The `cdc` option of their base table recreates the CDC tables, and views follow their base.
     for table in keyspace.tables.values().filter(|table| !table.is_derived()) {
         describe_table(schema, table, with_internals, out);
@@ -125,12 +123,5 @@ pub fn script(schema: &Schema) -> String {
     for keyspace in schema.keyspaces().values().filter(|keyspace| !is_system(keyspace)) {
         describe_keyspace(schema, keyspace, true, &mut elements);
     }
-    elements.into_iter().filter_map(|element| element.statement).fold(
-        String::new(),
-        |mut script, statement| {
-            script.push_str(&statement);
-            script.push_str("\n\n");
-            script
-        },
-    )
+    elements.into_iter().filter_map(|element| Some(element.statement? + "\n\n")).collect()
 }

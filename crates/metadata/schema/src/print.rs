@@ -1,7 +1,5 @@
 //! Formats schema definitions as CQL, matching the output of Cassandra's `DESCRIBE`.
 
-use std::fmt::Write;
-
 use cql_lite::types::UdtType;
 use cql_lite::types::names::{maybe_quote, maybe_quote_type};
 use cql_lite::types::text::{hex, java_double, print_uuid};
@@ -40,13 +38,10 @@ impl Keyspace {
         }
         let mut options = self.options.replication.clone();
         let class = options.remove("class").unwrap_or_default();
-        let mut replication = format!(
-            "{{'class': {}",
-            string_literal(class.strip_prefix(LOCATOR_PACKAGE).unwrap_or(&class))
-        );
+        let class = class.strip_prefix(LOCATOR_PACKAGE).unwrap_or(&class);
+        let mut replication = format!("{{'class': {}", string_literal(class));
         for (name, value) in &options {
-            // Writing to a String cannot fail.
-            let _ = write!(replication, ", {}: {}", string_literal(name), string_literal(value));
+            replication += &format!(", {}: {}", string_literal(name), string_literal(value));
         }
         let mut script = vec![format!(
             "CREATE KEYSPACE {name} WITH replication = {replication}}}  AND durable_writes = {};",

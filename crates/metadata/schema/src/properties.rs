@@ -104,22 +104,18 @@ impl Properties {
 
     /// Returns a property as a 32-bit integer.
     pub fn int(&self, name: &str) -> Result<Option<i32>> {
-        let parse = |text: &str| {
-            text.parse().map_err(|_| {
-                SchemaError::MalformedProperty(format!("Invalid integer value {text} for '{name}'"))
-            })
-        };
-        self.text(name)?.map(parse).transpose()
+        self.number(name, "integer")
     }
 
     /// Returns a property as a floating-point number.
     pub fn double(&self, name: &str) -> Result<Option<f64>> {
-        let parse = |text: &str| {
-            text.parse().map_err(|_| {
-                SchemaError::MalformedProperty(format!("Invalid double value {text} for '{name}'"))
-            })
-        };
-        self.text(name)?.map(parse).transpose()
+        self.number(name, "double")
+    }
+
+    fn number<T: std::str::FromStr>(&self, name: &str, kind: &str) -> Result<Option<T>> {
+        let Some(text) = self.text(name)? else { return Ok(None) };
+        let message = || format!("Invalid {kind} value {text} for '{name}'");
+        text.parse().map(Some).map_err(|_| SchemaError::MalformedProperty(message()))
     }
 }
 

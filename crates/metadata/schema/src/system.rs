@@ -7,12 +7,12 @@ pub mod values;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
-use helenus_platform::collections::{IndirectSort, SortedMap};
-use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
+use helenus_platform::collections::SortedMap;
+use helenus_storage::model::{KeyspaceId, TableId};
 use md5::{Digest, Md5};
 
 use super::{
-    Column, ColumnKind, Keyspace, KeyspaceKind, KeyspaceOptions, Table, TableOptions, TableSource,
+    ColumnKind, Keyspace, KeyspaceKind, KeyspaceOptions, Table, TableOptions, TableSource,
 };
 
 /// Returns the system keyspaces. All their tables are virtual.
@@ -65,47 +65,21 @@ fn default_replication(keyspace: &str) -> SortedMap<String, String> {
 }
 
 fn build_table(id: TableId, definition: &definitions::TableDefinition) -> Table {
-    let mut next_column_id = 0;
-    let mut columns = |list: &[(String, String)], kind| {
-        let mut columns: Vec<Column> = Vec::new();
-        for (position, (name, ty)) in list.iter().enumerate() {
-            columns.push(Column {
-                id: ColumnId(next_column_id),
-                name: name.clone(),
-                ty: parse_type(ty),
-                kind,
-                position: if kind == ColumnKind::Regular { 0 } else { position },
-                descending: false,
-            });
-            next_column_id += 1;
+    let definitions::TableDefinition { keyspace, name, .. } = definition;
+    let options = TableOptions { gc_grace_seconds: 0, ..TableOptions::default() };
+    let mut table = Table::new(id, table_uuid(keyspace, name), keyspace, name, options);
+    table.source = TableSource::Virtual;
+    table.next_column_id = 0;
+    for (kind, columns) in [
+        (ColumnKind::PartitionKey, &definition.partition_key),
+        (ColumnKind::Clustering, &definition.clustering),
+        (ColumnKind::Regular, &definition.regulars),
+    ] {
+        for (name, ty) in columns {
+            table.add_column(name, parse_type(ty), kind);
         }
-        columns
-    };
-    let partition_key = columns(&definition.partition_key, ColumnKind::PartitionKey);
-    let clustering = columns(&definition.clustering, ColumnKind::Clustering);
-    let mut regulars = columns(&definition.regulars, ColumnKind::Regular);
-    regulars.sort_indirect_by(|a, b| a.name.cmp(&b.name));
-    Table {
-        id,
-        uuid: table_uuid(definition.keyspace, definition.name),
-        keyspace: definition.keyspace.to_string(),
-        name: definition.name.to_string(),
-        partition_key,
-        clustering,
-        statics: Vec::new(),
-        regulars,
-        options: TableOptions { gc_grace_seconds: 0, ..TableOptions::default() },
-        indexes: Vec::new(),
-        masks: SortedMap::new(),
-        dropped: SortedMap::new(),
-        next_column_id,
-        counter: false,
-        source: TableSource::Virtual,
-        view: None,
-        compact: None,
-        constraints: None,
-        annotations: None,
     }
+    table
 }
 
 /// Returns a system table's id: a name-based UUID, as in Cassandra.
@@ -135,20 +109,7 @@ fn parse_type(name: &str) -> CqlType {
     if let Some(inner) = argument_of("tuple<") {
         return CqlType::Tuple(inner.split(',').map(parse_type).collect());
     }
-    match name {
-        "bigint" => CqlType::Bigint,
-        "blob" => CqlType::Blob,
-        "boolean" => CqlType::Boolean,
-        "double" => CqlType::Double,
-        "float" => CqlType::Float,
-        "inet" => CqlType::Inet,
-        "int" => CqlType::Int,
-        "smallint" => CqlType::Smallint,
-        "timestamp" => CqlType::Timestamp,
-        "timeuuid" => CqlType::Timeuuid,
-        "uuid" => CqlType::Uuid,
-        _ => CqlType::Text,
-    }
+    CqlType::from_native_name(name).unwrap_or(CqlType::Text)
 }
 
 #[cfg(test)]

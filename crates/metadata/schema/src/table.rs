@@ -1,6 +1,7 @@
 //! Table definitions: columns, options and dropped columns.
 
 use cql_lite::ast::AnnotationKind;
+use cql_lite::types::CqlType;
 use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::encoding;
 use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
@@ -213,6 +214,14 @@ impl Table {
         let id = ColumnId(self.next_column_id);
         self.next_column_id += 1;
         id
+    }
+
+    /// Adds a column with a new id. A key column becomes the last of its kind, in ascending order.
+    pub(crate) fn add_column(&mut self, name: &str, ty: CqlType, kind: ColumnKind) {
+        let id = self.allocate_column_id();
+        let position = if kind.is_key() { self.columns_of_kind_mut(kind).len() } else { 0 };
+        let name = name.to_owned();
+        self.insert_column(Column { id, name, ty, kind, position, descending: false });
     }
 
     /// Returns whether the table has clustering columns.

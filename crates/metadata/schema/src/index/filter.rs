@@ -519,13 +519,7 @@ impl Predicate {
             Condition::Entry(..) | Condition::Like(LikeKind::Matches, _) | Condition::Text(_) => {
                 true
             }
-            Condition::Range(..)
-            | Condition::Like(..)
-            | Condition::NotIn(_)
-            | Condition::UnequalEntry(..)
-            | Condition::NotContains(_)
-            | Condition::IsNull
-            | Condition::IsNotNull => false,
+            _ => false,
         };
         (self.index.is_some(), is_equality, !self.reader.is_partition_level())
     }

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use helenus_platform::collections::SortedMap;
 
-use super::parse::qualified_class_name;
+use super::parse::find_class;
 use crate::error::{Result, invalid_option};
 pub(crate) use engine::engine_options;
 
@@ -85,25 +85,14 @@ pub(super) fn normalize(input: &SortedMap<String, String>) -> Result<SortedMap<S
     let Some(class) = map.remove("class") else {
         return Err(invalid_option("Missing sub-option 'class' for the 'compaction' option"));
     };
-    let names = STRATEGIES.map(|(name, _)| name);
-    let Some(qualified_class) = qualified_class_name(&class, PACKAGE, &names) else {
-        let name = if class.contains('.') { class } else { format!("{PACKAGE}{class}") };
-        return Err(invalid_option(format!("Unable to find compaction strategy class '{name}'")));
-    };
-    let (strategy, option_groups) = STRATEGIES
-        .into_iter()
-        .find(|(name, _)| qualified_class.ends_with(name))
-        .unwrap_or((UNIFIED, &[]));
+    let (strategy, option_groups) = find_class(&class, PACKAGE, &STRATEGIES).map_err(|name| {
+        invalid_option(format!("Unable to find compaction strategy class '{name}'"))
+    })?;
     check_common(&map)?;
     check_strategy_options(&map)?;
-    let is_supported = |name: &String| {
-        COMMON_OPTIONS
-            .iter()
-            .chain(option_groups.iter().copied().flatten())
-            .any(|supported| supported == name)
-    };
+    let supported = [COMMON_OPTIONS, &option_groups.concat()].concat();
     let unknown: Vec<&str> =
-        map.keys().filter(|name| !is_supported(name)).map(String::as_str).collect();
+        map.keys().filter(|name| !supported.contains(&name.as_str())).map(String::as_str).collect();
     if !unknown.is_empty() {
         return Err(invalid_option(format!(
             "Properties specified [{}] are not understood by {strategy}",
@@ -116,60 +105,62 @@ pub(super) fn normalize(input: &SortedMap<String, String>) -> Result<SortedMap<S
         map.entry("min_threshold".to_owned()).or_insert_with(|| "4".to_owned());
         map.entry("max_threshold".to_owned()).or_insert_with(|| "32".to_owned());
         check_thresholds(&map)?;
-        if let Some(size) = parse_number::<i64>(&map, "min_sstable_size")?.filter(|size| *size < 0)
-        {
-            return Err(invalid_option(format!("min_sstable_size must be non negative: {size}")));
-        }
+        check_min(&map, "min_sstable_size", 0_i64, |size| {
+            format!("min_sstable_size must be non negative: {size}")
+        })?;
     }
-    map.insert("class".to_owned(), qualified_class);
+    map.insert("class".to_owned(), format!("{PACKAGE}{strategy}"));
     Ok(map)
 }
 
 /// Parses the numeric sub-option `name`, if present.
 fn parse_number<T: FromStr>(map: &SortedMap<String, String>, name: &str) -> Result<Option<T>> {
-    let parse = |text: &String| {
-        text.parse().map_err(|_| {
-            invalid_option(format!("{text} is not a parsable int (base10) for {name}"))
-        })
-    };
-    map.get(name).map(parse).transpose()
+    map.get(name).map(|text| parse_int(text, name)).transpose()
+}
+
+fn parse_int<T: FromStr>(text: &str, name: &str) -> Result<T> {
+    text.parse()
+        .map_err(|_| invalid_option(format!("{text} is not a parsable int (base10) for {name}")))
+}
+
+/// Rejects a value of the sub-option `name` below `min`, with the message that `describe` returns.
+fn check_min<T: FromStr + PartialOrd>(
+    map: &SortedMap<String, String>,
+    name: &str,
+    min: T,
+    describe: fn(T) -> String,
+) -> Result<()> {
+    match parse_number(map, name)? {
+        Some(value) if value < min => Err(invalid_option(describe(value))),
+        _ => Ok(()),
+    }
 }
 
 fn is_boolean(text: &str) -> bool {
     text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
 }
 
+fn check_boolean(map: &SortedMap<String, String>, name: &str) -> Result<()> {
+    let Some(text) = map.get(name).filter(|text| !is_boolean(text)) else { return Ok(()) };
+    // Cassandra quotes only this name.
+    let name = if name == "log_all" { "'log_all'" } else { name };
+    Err(invalid_option(format!("{name} should either be 'true' or 'false', not {text}")))
+}
+
 fn check_common(map: &SortedMap<String, String>) -> Result<()> {
-    if let Some(threshold) = parse_number::<f32>(map, "tombstone_threshold")?
-        && threshold < 0.0
-    {
-        return Err(invalid_option(format!(
-            "tombstone_threshold must be greater than 0, but was {threshold:.6}"
-        )));
-    }
-    if let Some(interval) = parse_number::<i64>(map, "tombstone_compaction_interval")?
-        && interval < 0
-    {
-        return Err(invalid_option(format!(
-            "tombstone_compaction_interval must be greater than 0, but was {interval}"
-        )));
-    }
-    let invalid_boolean = |name: &str| map.get(name).filter(|text| !is_boolean(text));
-    if let Some(text) = invalid_boolean("unchecked_tombstone_compaction") {
+    check_min(map, "tombstone_threshold", 0.0_f32, |threshold| {
+        format!("tombstone_threshold must be greater than 0, but was {threshold:.6}")
+    })?;
+    check_min(map, "tombstone_compaction_interval", 0_i64, |interval| {
+        format!("tombstone_compaction_interval must be greater than 0, but was {interval}")
+    })?;
+    if let Some(text) = map.get("unchecked_tombstone_compaction").filter(|text| !is_boolean(text)) {
         return Err(invalid_option(format!(
             "'unchecked_tombstone_compaction' should be either 'true' or 'false', not '{text}'"
         )));
     }
-    if let Some(text) = invalid_boolean("log_all") {
-        return Err(invalid_option(format!(
-            "'log_all' should either be 'true' or 'false', not {text}"
-        )));
-    }
-    if let Some(text) = invalid_boolean("enabled") {
-        return Err(invalid_option(format!(
-            "enabled should either be 'true' or 'false', not {text}"
-        )));
-    }
+    check_boolean(map, "log_all")?;
+    check_boolean(map, "enabled")?;
     if let Some(text) = map.get("provide_overlapping_tombstones") {
         let upper = text.to_uppercase();
         if !matches!(upper.as_str(), "NONE" | "ROW" | "CELL") {
@@ -201,45 +192,26 @@ fn check_strategy_options(map: &SortedMap<String, String>) -> Result<()> {
             return Err(invalid_option(format!("{text} is not valid for {name}")));
         }
     }
-    if let Some(size) = parse_number::<i32>(map, "compaction_window_size")?
-        && size < 1
-    {
-        return Err(invalid_option(format!(
-            "{size} must be greater than 1 for compaction_window_size"
-        )));
-    }
-    for name in ["unsafe_aggressive_sstable_expiration", "only_purge_repaired_tombstones"] {
-        if let Some(text) = map.get(name).filter(|text| !is_boolean(text)) {
-            return Err(invalid_option(format!(
-                "{name} should either be 'true' or 'false', not {text}"
-            )));
-        }
-    }
+    check_min(map, "compaction_window_size", 1_i32, |size| {
+        format!("{size} must be greater than 1 for compaction_window_size")
+    })?;
+    check_boolean(map, "unsafe_aggressive_sstable_expiration")?;
+    check_boolean(map, "only_purge_repaired_tombstones")?;
     if engine::is_true(map, "unsafe_aggressive_sstable_expiration") {
         return Err(invalid_option(
             "unsafe_aggressive_sstable_expiration is requested but not allowed: it could \
              resurrect data deleted by tombstones in expired SSTables",
         ));
     }
-    if let Some(seconds) = parse_number::<i64>(map, "expired_sstable_check_frequency_seconds")?
-        && seconds < 0
-    {
-        return Err(invalid_option(format!(
-            "expired_sstable_check_frequency_seconds must not be negative, but was {seconds}"
-        )));
-    }
-    if let Some(size) = parse_number::<i32>(map, "sstable_size_in_mb")?
-        && size < 1
-    {
-        return Err(invalid_option(format!(
-            "sstable_size_in_mb must be larger than 0, but was {size}"
-        )));
-    }
-    if let Some(fanout) = parse_number::<i32>(map, "fanout_size")?
-        && fanout < 1
-    {
-        return Err(invalid_option(format!("fanout_size must be larger than 0, but was {fanout}")));
-    }
+    check_min(map, "expired_sstable_check_frequency_seconds", 0_i64, |seconds| {
+        format!("expired_sstable_check_frequency_seconds must not be negative, but was {seconds}")
+    })?;
+    check_min(map, "sstable_size_in_mb", 1_i32, |size| {
+        format!("sstable_size_in_mb must be larger than 0, but was {size}")
+    })?;
+    check_min(map, "fanout_size", 1_i32, |fanout| {
+        format!("fanout_size must be larger than 0, but was {fanout}")
+    })?;
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use cql_lite::types::text::java_double;
 use helenus_platform::collections::SortedMap;
 use helenus_storage::{Compression, TableOptions};
 
-use super::parse::qualified_class_name;
+use super::parse::find_class;
 use crate::error::{Result, invalid_option};
 
 const PACKAGE: &str = "org.apache.cassandra.io.compress.";
@@ -62,27 +62,18 @@ pub(super) fn normalize(input: &SortedMap<String, String>) -> Result<SortedMap<S
     }
     let chunk_kib = parse_chunk_length(map.remove("chunk_length_in_kb"))?;
     let ratio = parse_min_ratio(map.remove("min_compress_ratio"))?;
-    let (qualified_class, options) = find_compressor(&class)?;
+    let (compressor, options) = find_class(&class, PACKAGE, &COMPRESSORS)
+        .map_err(|name| invalid_option(format!("Could not create Compression for type {name}")))?;
     if let Some(unknown) = map.keys().find(|name| !options.contains(&name.as_str())) {
         return Err(invalid_option(format!("Unknown compression options {unknown}")));
     }
     check_compressor_options(&map)?;
-    map.insert("class".to_owned(), qualified_class);
+    map.insert("class".to_owned(), format!("{PACKAGE}{compressor}"));
     map.insert("chunk_length_in_kb".to_owned(), chunk_kib.to_string());
     if ratio != 0.0 {
         map.insert("min_compress_ratio".to_owned(), java_double(ratio));
     }
     Ok(map)
-}
-
-fn find_compressor(class: &str) -> Result<(String, &'static [&'static str])> {
-    let names = COMPRESSORS.map(|(name, _)| name);
-    let Some(qualified_class) = qualified_class_name(class, PACKAGE, &names) else {
-        let name = if class.contains('.') { class.to_owned() } else { format!("{PACKAGE}{class}") };
-        return Err(invalid_option(format!("Could not create Compression for type {name}")));
-    };
-    let options = COMPRESSORS.iter().find(|(name, _)| qualified_class.ends_with(name));
-    Ok((qualified_class, options.map_or(&[], |(_, options)| *options)))
 }
 
 fn parse_chunk_length(text: Option<String>) -> Result<i32> {

@@ -25,7 +25,7 @@ const TRAINING_OPTIONS: [&str; 3] =
     ["training_max_dictionary_size", "training_max_total_sample_size", "training_min_frequency"];
 
 /// The properties of a statement, without those of other servers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct NativeProperties {
     /// The remaining properties, which have not been validated.
     pub properties: Properties,
@@ -40,12 +40,7 @@ pub struct NativeProperties {
 
 impl NativeProperties {
     fn new(properties: Properties) -> NativeProperties {
-        NativeProperties {
-            properties,
-            warnings: Vec::new(),
-            is_foreign: false,
-            requires_encryption: false,
-        }
+        NativeProperties { properties, ..NativeProperties::default() }
     }
 
     /// Translates the properties of `CREATE KEYSPACE` or `ALTER KEYSPACE`.

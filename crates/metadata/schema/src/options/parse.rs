@@ -403,11 +403,16 @@ fn parse_caching(map: &SortedMap<String, String>) -> Result<Caching> {
     Ok(Caching { keys, rows })
 }
 
-/// Returns the fully qualified Java name of `class` if it is one of the `known` classes in
-/// `package`.
-pub(super) fn qualified_class_name(class: &str, package: &str, known: &[&str]) -> Option<String> {
+/// Looks up `class` among the `known` classes of `package`. The error is its qualified name.
+pub(super) fn find_class<T: Copy>(
+    class: &str,
+    package: &str,
+    known: &[(&'static str, T)],
+) -> std::result::Result<(&'static str, T), String> {
     let simple_name = class.strip_prefix(package).unwrap_or(class);
-    known.contains(&simple_name).then(|| format!("{package}{simple_name}"))
+    let found = known.iter().copied().find(|(name, _)| *name == simple_name);
+    let prefix = if class.contains('.') { "" } else { package };
+    found.ok_or_else(|| format!("{prefix}{class}"))
 }
 
 fn parse_read_repair(text: &str) -> Result<ReadRepair> {

@@ -9,7 +9,7 @@ use cql_lite::types::{CqlType, UdtType, serialization};
 use helenus_platform::collections::{PersistentMap, SortedMap};
 
 use super::super::{Column, IndexClass, Keyspace, KeyspaceKind, Schema, Table, TableOptions};
-use super::values::{Cell, bigint, boolean, booleans, double, int, map, text, texts, uuid};
+use super::values::{Cell, bigint, boolean, double, int, list, map, text, texts, uuid};
 
 /// The definitions that a read of a schema table covers.
 #[derive(Debug)]
@@ -67,11 +67,11 @@ impl<'a> SchemaSelection<'a> {
             (_, "views") => self.tables().filter_map(|view| view_row(self.schema, view)).collect(),
             (_, "keyspaces") => keyspaces.map(|keyspace| vec![text(&keyspace.name)]).collect(),
             (_, "tables") => self.tables().map(virtual_table_row).collect(),
-            (_, "columns") => column_rows(self.tables()),
-            (_, "column_masks") => mask_rows(self.tables()),
-            (_, "dropped_columns") => dropped_column_rows(self.tables()),
-            (_, "indexes") => index_rows(self.tables()),
-            (_, "types") => type_rows(self.types()),
+            (_, "columns") => self.tables().flat_map(column_rows).collect(),
+            (_, "column_masks") => self.tables().flat_map(mask_rows).collect(),
+            (_, "dropped_columns") => self.tables().flat_map(dropped_column_rows).collect(),
+            (_, "indexes") => self.tables().flat_map(index_rows).collect(),
+            (_, "types") => self.types().map(type_row).collect(),
             _ => Vec::new(),
         }
     }
@@ -87,10 +87,6 @@ fn virtual_table_row(table: &Table) -> Vec<Cell> {
     vec![text(&table.keyspace), text(&table.name), text(&table.options.comment)]
 }
 
-fn text_map(entries: &SortedMap<String, String>) -> Cell {
-    map(entries)
-}
-
 fn keyspace_row(keyspace: &Keyspace, single_copy_data_center: Option<&str>) -> Vec<Cell> {
     let options = &keyspace.options;
     let mut replication = options.replication.clone();
@@ -100,7 +96,7 @@ fn keyspace_row(keyspace: &Keyspace, single_copy_data_center: Option<&str>) -> V
     {
         replication.entry(data_center.to_owned()).or_insert_with(|| "1".to_owned());
     }
-    vec![text(&keyspace.name), boolean(options.durable_writes), text_map(&replication)]
+    vec![text(&keyspace.name), boolean(options.durable_writes), map(&replication)]
 }
 
 /// Returns the two key columns, then the other columns sorted by name.
@@ -108,7 +104,7 @@ fn table_row(table: &Table) -> Vec<Cell> {
     let mut cells: SortedMap<&str, Cell> = option_cells(&table.options);
     cells.insert("flags", texts(table.flags()));
     cells.insert("id", uuid(table.uuid));
-    [text(&table.keyspace), text(&table.name)].into_iter().chain(cells.into_values()).collect()
+    row_of(table, cells.into_values())
 }
 
 /// Returns `None` unless `table` is a view.
@@ -120,8 +116,7 @@ fn view_row(schema: &Schema, table: &Table) -> Option<Vec<Cell>> {
     cells.insert("id", uuid(table.uuid));
     cells.insert("include_all_columns", boolean(view.includes_all_columns));
     cells.insert("where_clause", text(&view.where_clause));
-    let key = [text(&table.keyspace), text(&table.name)];
-    Some(key.into_iter().chain(cells.into_values()).collect())
+    Some(row_of(table, cells.into_values()))
 }
 
 fn option_cells(options: &TableOptions) -> SortedMap<&'static str, Cell> {
@@ -131,11 +126,11 @@ fn option_cells(options: &TableOptions) -> SortedMap<&'static str, Cell> {
         ("additional_write_policy", text(&options.additional_write_policy)),
         ("allow_auto_snapshot", null_if_true(options.allow_auto_snapshot)),
         ("bloom_filter_fp_chance", double(options.bloom_filter_fp_chance)),
-        ("caching", text_map(&options.caching.as_map())),
+        ("caching", map(&options.caching.as_map())),
         ("cdc", boolean(options.cdc)),
         ("comment", text(&options.comment)),
-        ("compaction", text_map(&options.compaction)),
-        ("compression", text_map(&options.compression)),
+        ("compaction", map(&options.compaction)),
+        ("compression", map(&options.compression)),
         ("crc_check_chance", double(options.crc_check_chance)),
         ("dclocal_read_repair_chance", double(0.0)),
         ("default_time_to_live", int(options.default_time_to_live)),
@@ -152,41 +147,39 @@ fn option_cells(options: &TableOptions) -> SortedMap<&'static str, Cell> {
     ])
 }
 
-fn column_rows<'a>(tables: impl Iterator<Item = &'a Table>) -> Vec<Vec<Cell>> {
-    let row = |table: &Table, column: &Column| {
-        vec![
-            text(&table.keyspace),
-            text(&table.name),
+/// Returns the row of a part of `table`: the two key columns that name the table, then `cells`.
+fn row_of(table: &Table, cells: impl IntoIterator<Item = Cell>) -> Vec<Cell> {
+    [text(&table.keyspace), text(&table.name)].into_iter().chain(cells).collect()
+}
+
+fn column_rows(table: &Table) -> impl Iterator<Item = Vec<Cell>> {
+    table.columns().map(|column| {
+        let cells = [
             text(&column.name),
             text(column.clustering_order()),
             Some(column.name.as_bytes().to_vec()),
             text(column.kind.name()),
             int(column.schema_position()),
             text(column.ty.to_string()),
-        ]
-    };
-    tables.flat_map(|table| table.columns().map(move |c| row(table, c))).collect()
+        ];
+        row_of(table, cells)
+    })
 }
 
-fn mask_rows<'a>(tables: impl Iterator<Item = &'a Table>) -> Vec<Vec<Cell>> {
-    let mut rows = Vec::new();
-    for table in tables {
-        for (column, mask) in table.masked_columns() {
-            let arguments = mask.typed_arguments(&column.ty);
-            let values = arguments.iter().map(|(ty, value)| argument_text(ty, (*value)?));
-            rows.push(vec![
-                text(&table.keyspace),
-                text(&table.name),
-                text(&column.name),
-                booleans(arguments.iter().map(|(_, value)| value.is_none())),
-                texts(arguments.iter().map(|(ty, _)| ty.to_string())),
-                texts(values.map(Option::unwrap_or_default)),
-                text("system"),
-                text(&mask.function),
-            ]);
-        }
-    }
-    rows
+fn mask_rows(table: &Table) -> impl Iterator<Item = Vec<Cell>> {
+    table.masked_columns().map(|(column, mask)| {
+        let arguments = mask.typed_arguments(&column.ty);
+        let values = arguments.iter().map(|(ty, value)| argument_text(ty, (*value)?));
+        let cells = [
+            text(&column.name),
+            list(arguments.iter().map(|(_, value)| boolean(value.is_none()))),
+            texts(arguments.iter().map(|(ty, _)| ty.to_string())),
+            texts(values.map(Option::unwrap_or_default)),
+            text("system"),
+            text(&mask.function),
+        ];
+        row_of(table, cells)
+    })
 }
 
 /// Formats a mask's argument as Cassandra does. Fields are separated by `:`, and `@` is null.
@@ -207,48 +200,23 @@ fn argument_text(ty: &CqlType, value: &[u8]) -> Option<String> {
     Some(fields?.join(":"))
 }
 
-fn index_rows<'a>(tables: impl Iterator<Item = &'a Table>) -> Vec<Vec<Cell>> {
-    tables
-        .flat_map(|table| {
-            table.indexes.iter().map(|index| {
-                vec![
-                    text(&table.keyspace),
-                    text(&table.name),
-                    text(&index.name),
-                    text(if index.class == IndexClass::Legacy { "COMPOSITES" } else { "CUSTOM" }),
-                    text_map(&index.schema_options(table)),
-                ]
-            })
-        })
-        .collect()
+fn index_rows(table: &Table) -> impl Iterator<Item = Vec<Cell>> {
+    table.indexes.iter().map(|index| {
+        let kind = if index.class == IndexClass::Legacy { "COMPOSITES" } else { "CUSTOM" };
+        row_of(table, [text(&index.name), text(kind), map(&index.schema_options(table))])
+    })
 }
 
-fn dropped_column_rows<'a>(tables: impl Iterator<Item = &'a Table>) -> Vec<Vec<Cell>> {
-    tables
-        .flat_map(|table| {
-            table.dropped.values().map(|dropped| {
-                vec![
-                    text(&table.keyspace),
-                    text(&table.name),
-                    text(&dropped.column.name),
-                    bigint(dropped.dropped_at / 1000),
-                    text(dropped.column.kind.name()),
-                    text(dropped.column.ty.to_string()),
-                ]
-            })
-        })
-        .collect()
+fn dropped_column_rows(table: &Table) -> impl Iterator<Item = Vec<Cell>> {
+    table.dropped.values().map(|dropped| {
+        let Column { name, kind, ty, .. } = &dropped.column;
+        let dropped_time = bigint(dropped.dropped_at / 1000);
+        row_of(table, [text(name), dropped_time, text(kind.name()), text(ty.to_string())])
+    })
 }
 
-fn type_rows<'a>(types: impl Iterator<Item = &'a UdtType>) -> Vec<Vec<Cell>> {
-    types
-        .map(|udt| {
-            vec![
-                text(&udt.keyspace),
-                text(&udt.name),
-                texts(udt.fields.iter().map(|(name, _)| name)),
-                texts(udt.fields.iter().map(|(_, ty)| ty.to_string())),
-            ]
-        })
-        .collect()
+fn type_row(udt: &UdtType) -> Vec<Cell> {
+    let names = texts(udt.fields.iter().map(|(name, _)| name));
+    let types = texts(udt.fields.iter().map(|(_, ty)| ty.to_string()));
+    vec![text(&udt.keyspace), text(&udt.name), names, types]
 }

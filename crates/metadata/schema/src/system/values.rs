@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use helenus_platform::codec::Put;
+use cql_lite::types::serialization::CollectionBuilder;
+use cql_lite::types::value::from_inet;
 
 /// A serialized value, or null.
 pub type Cell = Option<Vec<u8>>;
@@ -21,17 +22,13 @@ pub fn boolean(value: bool) -> Cell {
 /// Serializes an `int`.
 #[must_use]
 pub fn int(value: i32) -> Cell {
-    let mut bytes = Vec::new();
-    bytes.put_i32_be(value);
-    Some(bytes)
+    Some(value.to_be_bytes().to_vec())
 }
 
 /// Serializes a `bigint` or `timestamp`.
 #[must_use]
 pub fn bigint(value: i64) -> Cell {
-    let mut bytes = Vec::new();
-    bytes.put_i64_be(value);
-    Some(bytes)
+    Some(value.to_be_bytes().to_vec())
 }
 
 /// Serializes a `float`.
@@ -43,9 +40,7 @@ pub fn float(value: f32) -> Cell {
 /// Serializes a `double`.
 #[must_use]
 pub fn double(value: f64) -> Cell {
-    let mut bytes = Vec::new();
-    bytes.put_u64_be(value.to_bits());
-    Some(bytes)
+    Some(value.to_be_bytes().to_vec())
 }
 
 /// Serializes a `uuid`.
@@ -57,46 +52,28 @@ pub fn uuid(value: [u8; 16]) -> Cell {
 /// Serializes an `inet`.
 #[must_use]
 pub fn inet(value: IpAddr) -> Cell {
-    Some(match value {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    })
-}
-
-/// Serializes a collection from already ordered elements. For a map, keys and values alternate.
-fn collection(count: usize, elements: impl Iterator<Item = Vec<u8>>) -> Cell {
-    let mut bytes = Vec::new();
-    bytes.put_i32_be(i32::try_from(count).unwrap_or(i32::MAX));
-    for element in elements {
-        bytes.put_i32_be(i32::try_from(element.len()).unwrap_or(i32::MAX));
-        bytes.put_bytes(&element);
-    }
-    Some(bytes)
+    Some(from_inet(value))
 }
 
 /// Serializes a list of serialized values, or a set if they are sorted. Omits nulls.
 pub fn list(values: impl IntoIterator<Item = Cell>) -> Cell {
-    let elements: Vec<Vec<u8>> = values.into_iter().flatten().collect();
-    collection(elements.len(), elements.into_iter())
+    let mut builder = CollectionBuilder::new();
+    for value in values.into_iter().flatten() {
+        builder.element(&value);
+    }
+    Some(builder.finish())
 }
 
 /// Serializes a `list<text>`, or a `set<text>` if the values are sorted.
 pub fn texts<T: AsRef<str>>(values: impl IntoIterator<Item = T>) -> Cell {
-    let elements: Vec<Vec<u8>> =
-        values.into_iter().map(|value| value.as_ref().as_bytes().to_vec()).collect();
-    collection(elements.len(), elements.into_iter())
-}
-
-/// Serializes a `list<boolean>`.
-pub fn booleans(values: impl ExactSizeIterator<Item = bool>) -> Cell {
-    collection(values.len(), values.map(|value| vec![u8::from(value)]))
+    list(values.into_iter().map(text))
 }
 
 /// Serializes a map from text to bytes. The entries must be sorted by key.
 pub fn map<K: AsRef<[u8]>, V: AsRef<[u8]>>(entries: impl IntoIterator<Item = (K, V)>) -> Cell {
-    let elements: Vec<Vec<u8>> = entries
-        .into_iter()
-        .flat_map(|(key, value)| [key.as_ref().to_vec(), value.as_ref().to_vec()])
-        .collect();
-    collection(elements.len() / 2, elements.into_iter())
+    let mut builder = CollectionBuilder::new();
+    for (key, value) in entries {
+        builder.entry(key.as_ref(), value.as_ref());
+    }
+    Some(builder.finish())
 }

@@ -3,6 +3,7 @@
 use helenus_platform::collections::SortedMap;
 use helenus_storage::options::{OverlapInclusion, UnifiedOptions};
 
+use super::parse_int;
 use crate::error::{Result, invalid_option};
 
 const MEBIBYTE: u64 = 1 << 20;
@@ -98,11 +99,6 @@ fn parse_max_sstables(text: &str) -> Result<usize> {
     let count: i32 = parse_int(text, "max_sstables_to_compact")?;
     let default = UnifiedOptions::default().overlap_max;
     Ok(usize::try_from(count).ok().filter(|count| *count > 0).unwrap_or(default))
-}
-
-fn parse_int(text: &str, name: &str) -> Result<i32> {
-    text.parse()
-        .map_err(|_| invalid_option(format!("{text} is not a parsable int (base10) for {name}")))
 }
 
 /// Parses a fraction such as `0.333` or `33.3%`.
