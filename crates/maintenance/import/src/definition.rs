@@ -51,16 +51,9 @@ pub(crate) fn empty_keyspace(name: &str) -> Result<Schema, String> {
     empty.apply(&keyspace).map_err(|error| error.to_string())
 }
 
-/// Returns the schema after `statement`, whose unqualified names belong to `keyspace`.
-pub(crate) fn apply(
-    schema: &Schema,
-    keyspace: &str,
-    statement: &Statement,
-) -> Result<Schema, String> {
-    plan_and_apply(schema, keyspace, statement).map(|(_, schema)| schema)
-}
-
-fn plan_and_apply(
+/// Returns the plan of `statement`, whose unqualified names belong to `keyspace`, and the schema
+/// after it.
+pub(crate) fn plan_and_apply(
     schema: &Schema,
     keyspace: &str,
     statement: &Statement,
@@ -231,17 +224,11 @@ fn declare_added_columns(statements: &mut [Statement]) {
 
 /// Returns the name of the index that `statement` creates, which is empty if it gives none.
 fn created_index(statement: &Statement) -> Option<&str> {
-    match statement {
-        Statement::CreateIndex(create) => {
-            Some(create.name.as_ref().map_or("", |name| name.as_str()))
-        }
-        _ => None,
-    }
+    let Statement::CreateIndex(create) = statement else { return None };
+    Some(create.name.as_ref().map_or("", |name| name.as_str()))
 }
 
 fn created_type(statement: &Statement) -> Option<&str> {
-    match statement {
-        Statement::CreateType(create) => Some(create.name.name.as_str()),
-        _ => None,
-    }
+    let Statement::CreateType(create) = statement else { return None };
+    Some(create.name.name.as_str())
 }

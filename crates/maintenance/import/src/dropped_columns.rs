@@ -168,8 +168,7 @@ pub(crate) fn apply(disk: &dyn Disk, drops: Drops, sstables: &[Descriptor], tabl
         let mut column = match (current, stored.remove(&name)) {
             (Some(column), _) => column.clone(),
             (None, Some((kind, ty))) => {
-                let id = ColumnId(table.next_column_id);
-                table.next_column_id += 1;
+                let id = table.allocate_column_id();
                 Column { id, name: name.clone(), ty, kind, position: 0, descending: false }
             }
             (None, None) => continue,

@@ -389,7 +389,7 @@ fn a_renamed_field_of_a_type_is_not_guessed() {
     let version = |fields: &str| {
         let statement = cql_lite::parser::parse(&format!("CREATE TYPE point ({fields})")).unwrap();
         let empty = definition::empty_keyspace("shop").unwrap();
-        let schema = definition::apply(&empty, "shop", &statement).unwrap();
+        let schema = definition::plan_and_apply(&empty, "shop", &statement).unwrap().1;
         schema.keyspace("shop").unwrap().types["point"].clone()
     };
     let collect = |versions: &[&str]| {

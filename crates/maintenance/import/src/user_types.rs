@@ -77,8 +77,8 @@ impl UserTypes {
         loop {
             let count = statements.len();
             for (name, statement) in std::mem::take(&mut statements) {
-                match definition::apply(&schema, keyspace, &statement) {
-                    Ok(next) => schema = next,
+                match definition::plan_and_apply(&schema, keyspace, &statement) {
+                    Ok((_, next)) => schema = next,
                     Err(_) => {
                         statements.insert(name, statement);
                     }

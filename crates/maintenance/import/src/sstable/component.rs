@@ -39,8 +39,8 @@ impl Component {
         self.length - self.offset
     }
 
-    /// Returns the next `count` bytes without consuming them. The caller bounds `count`.
-    fn peek(&mut self, count: usize) -> Result<&[u8]> {
+    /// Consumes the next `count` bytes. The caller bounds `count`.
+    pub(super) fn read(&mut self, count: usize) -> Result<&[u8]> {
         if count as u64 > self.remaining() {
             return Err(SsTableError::corrupt(format!("{} ends too early", self.name)));
         }
@@ -50,11 +50,6 @@ impl Component {
             let result = self.file.read_exact_at(self.offset, &mut self.buffer);
             result.map_err(SsTableError::io(self.name))?;
         }
-        Ok(Reader::new(self.buffer.split_at(self.start).1).bytes(count)?)
-    }
-
-    pub(super) fn read(&mut self, count: usize) -> Result<&[u8]> {
-        self.peek(count)?;
         let start = self.start;
         self.start += count;
         self.offset += count as u64;

@@ -272,7 +272,7 @@ fn an_old_backup_needs_the_table_and_has_its_drops_in_system_schema() {
     let script = String::from_utf8(setup.read(&table_dir("scylla").join("schema.cql"))).unwrap();
     for text in ["CREATE TYPE point (x int, label text)", &script] {
         let statement = cql_lite::parser::parse(text).unwrap();
-        schema = definition::apply(&schema, "imported", &statement).unwrap();
+        schema = definition::plan_and_apply(&schema, "imported", &statement).unwrap().1;
     }
     let plan = ImportPlan::new(&*setup.disk, &schema, &setup.options).unwrap();
     assert_eq!(plan.tables[0].table.dropped["v"].dropped_at, 70);
