@@ -236,15 +236,12 @@ impl Roles {
     }
 
     fn unindexed(&self) -> Roles {
-        let by_name = self.by_name.clone();
-        let identities = self.identities.clone();
-        let service_levels = self.service_levels.clone();
         Roles {
-            by_name,
+            by_name: self.by_name.clone(),
             by_id: SortedMap::new(),
-            identities,
+            identities: self.identities.clone(),
             last_id: self.last_id,
-            service_levels,
+            service_levels: self.service_levels.clone(),
         }
     }
 
