@@ -52,7 +52,7 @@ pub use cache::{BlockCache, CacheUsage};
 pub(crate) use column_reader::ColumnBlockReader;
 pub use cursor::SsTableCursor;
 pub use estimate::SizeEstimate;
-pub(crate) use excerpt::{Excerpt, partition_point};
+pub(crate) use excerpt::Excerpt;
 pub(crate) use file_cache::{Descriptor, FileCache};
 pub use format::column_block::ColumnSizes;
 #[cfg(any(test, feature = "fault-injection"))]
@@ -63,6 +63,7 @@ pub use format::header::Header;
 pub(crate) use format::header::SHARDS_MAX;
 pub use format::histogram::TombstoneHistogram;
 pub use format::murmur3::murmur3_token;
+pub(crate) use format::partition_point;
 pub use format::sizes::PartitionSizes;
 #[cfg(test)]
 pub(crate) use format::sketch::PartitionHash;

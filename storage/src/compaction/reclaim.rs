@@ -105,13 +105,13 @@ mod tests {
 
     use super::super::fixtures::{file, full_ring};
     use super::*;
-    use crate::sstable::PartitionHash;
+    use crate::sstable::{PartitionHash, murmur3_token};
 
     /// Returns `file` populated with `rows` of 1 KiB each.
     fn with_rows(file: Candidate, rows: Range<u64>) -> Candidate {
         let mut sketch = RowSketch::default();
         for row in rows.clone() {
-            sketch.add(PartitionHash::from_key(b"k"), &row.to_be_bytes());
+            sketch.add(PartitionHash::from_token(murmur3_token(b"k")), &row.to_be_bytes());
         }
         let count = rows.end - rows.start;
         Candidate {

@@ -1,12 +1,12 @@
 //! Blocking and non-blocking block access for cursors.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::OnceCell;
 use std::sync::Arc;
 
 use super::block::{Block, BlockRef};
 use super::cache::{Admission, BlockCache};
 use super::large_rows::Turn;
-use super::table::SsTable;
+use super::table::{ReadMode, SsTable};
 use crate::error::Error;
 use crate::model::ColumnSet;
 
@@ -60,20 +60,15 @@ pub trait BlockAccess {
     }
 }
 
-/// Non-blocking access: tries pinned blocks, the block cache, then a non-blocking file read.
+/// Non-blocking access: tries the block cache, then a non-blocking file read.
 pub struct CacheAccess<'a> {
     cache: &'a BlockCache,
     admission: Admission,
     columns: &'a ColumnSet,
-    /// Blocks fetched for this read. They remain available after eviction from the cache.
-    pinned: RefCell<Vec<(BlockRef, Arc<Block>)>>,
 }
 
-/// Maximum pinned blocks per read. A merge needs one block of each SSTable at a time.
-const PINNED_BLOCKS_MAX: usize = 64;
-
 impl<'a> CacheAccess<'a> {
-    /// Creates an accessor with no pinned blocks.
+    /// Creates an accessor for lookups of all columns.
     pub fn new(cache: &'a BlockCache) -> CacheAccess<'a> {
         CacheAccess::for_read(cache, Admission::Lookup, &ColumnSet::All)
     }
@@ -83,34 +78,21 @@ impl<'a> CacheAccess<'a> {
         admission: Admission,
         columns: &'a ColumnSet,
     ) -> CacheAccess<'a> {
-        CacheAccess { cache, admission, columns, pinned: RefCell::new(Vec::new()) }
+        CacheAccess { cache, admission, columns }
     }
 
     pub(crate) fn cache(&self) -> &'a BlockCache {
         self.cache
     }
 
-    /// Reads a missing block, waiting for the disk, and pins it.
-    pub fn fetch(&self, table: &SsTable, block_ref: BlockRef) -> Result<(), Error> {
-        let block =
-            self.cache.admit(table, block_ref, table.read_block(block_ref)?, self.admission)?;
-        let mut pinned = self.pinned.borrow_mut();
-        if pinned.len() >= PINNED_BLOCKS_MAX {
-            pinned.remove(0);
-        }
-        pinned.push((block_ref, block));
-        Ok(())
+    /// Reads a missing block, waiting for the disk. The caller must keep it for the retry.
+    pub fn fetch(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, Error> {
+        self.cache.admit(table, block, table.read_block(block)?, self.admission)
     }
 }
 
 impl BlockAccess for CacheAccess<'_> {
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
-        let pinned = self.pinned.borrow();
-        if let Some((_, cached)) =
-            pinned.iter().find(|(block_ref, _)| block_ref.is_same_block(block))
-        {
-            return Ok(cached.clone());
-        }
         let cached = match self.admission {
             Admission::Lookup => self.cache.get(block),
             Admission::Scan | Admission::Bypass => self.cache.peek(block),
@@ -118,7 +100,8 @@ impl BlockAccess for CacheAccess<'_> {
         if let Some(cached) = cached {
             return Ok(cached);
         }
-        let loaded_block = table.try_read_block(block)?.ok_or(ReadStop::Missing(block))?;
+        let loaded_block = table.load_block(block, ReadMode::NonBlocking)?;
+        let loaded_block = loaded_block.ok_or(ReadStop::Missing(block))?;
         Ok(self.cache.admit(table, block, loaded_block, self.admission)?)
     }
 

@@ -42,7 +42,7 @@ pub struct BlockRef {
 impl BlockRef {
     /// Returns whether both refer to one block, however they were reached.
     #[inline]
-    pub(crate) fn is_same_block(self, other: BlockRef) -> bool {
+    pub fn is_same_block(self, other: BlockRef) -> bool {
         self.cache_key() == other.cache_key()
     }
 
@@ -146,13 +146,13 @@ pub struct Block {
     /// The start and end of an [`IsolatedValue`](super::IsolatedValue) in 32 bits each, or 0 until
     /// they are known.
     pub(super) isolated_value: AtomicU64,
-    content: Content,
+    pub(super) content: Content,
     /// Whether its file [refers to it](super::resident), so that evicting it would free nothing.
     pub(super) is_resident: AtomicBool,
 }
 
 #[derive(Debug)]
-enum Content {
+pub(super) enum Content {
     Data(DataBlock),
     /// An encoded column block. The dictionary is set if a lookup needs it.
     Columns(Slice, Option<Arc<Dictionary>>),
@@ -173,7 +173,7 @@ enum Content {
 const BLOCK_OVERHEAD_BYTES: usize = size_of::<Block>() + 96;
 
 impl Block {
-    fn new(content: Content) -> Arc<Block> {
+    pub(super) fn new(content: Content) -> Arc<Block> {
         Arc::new(Block {
             isolated_value: AtomicU64::new(0),
             content,
@@ -240,17 +240,6 @@ impl Block {
         Ok(Block::new(content))
     }
 
-    pub(super) fn from_bundle(values: Box<[Option<Slice>]>) -> Arc<Block> {
-        Block::new(Content::Bundle(values))
-    }
-
-    /// Returns the values of a bundle, or none if this is something else.
-    #[inline]
-    pub(super) fn bundle(&self) -> &[Option<Slice>] {
-        let Content::Bundle(values) = &self.content else { return &[] };
-        values
-    }
-
     /// Returns the data block, or an error if this is something else.
     #[inline]
     pub(crate) fn data(&self) -> Result<&DataBlock, CodecError> {
@@ -283,26 +272,6 @@ impl Block {
             Content::Summary(summary) => Ok(summary),
             _ => Err(CodecError { offset: 0, expected: "summary" }),
         }
-    }
-
-    pub(super) fn into_summary(self) -> Option<Summary> {
-        let Content::Summary(summary) = self.content else { return None };
-        Some(summary)
-    }
-
-    pub(super) fn sizes(&self) -> Option<&PartitionSizes> {
-        let Content::Sizes(sizes) = &self.content else { return None };
-        Some(sizes)
-    }
-
-    pub(super) fn largest(&self) -> Option<&LargestPartitions> {
-        let Content::Largest(largest) = &self.content else { return None };
-        Some(largest)
-    }
-
-    pub(super) fn column_sizes(&self) -> Option<&ColumnSizes> {
-        let Content::ColumnSizes(sizes) = &self.content else { return None };
-        Some(sizes)
     }
 
     pub(super) fn dictionary(&self) -> Option<&Arc<Dictionary>> {

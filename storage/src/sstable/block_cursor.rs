@@ -13,6 +13,7 @@ use helenus_platform::stripe::LocalArc;
 use super::access::{BlockAccess, ReadStop};
 use super::block::{Block, BlockRef, BlockRole};
 use super::excerpt::{Approach, Excerpt};
+use super::format::data_block::DataBlock;
 use super::format::index_block::{IndexBlock, IndexEntry};
 use super::format::top_index::TopIndex;
 use super::metadata::PinnedMetadata;
@@ -41,6 +42,10 @@ impl PinnedIndexBlock {
 #[inline]
 fn resident_slot(table: &SsTable, leaf_index: usize) -> Option<&ResidentSlot> {
     table.metadata.resident.get()?.index_blocks.get(leaf_index)
+}
+
+fn missing_entry() -> Error {
+    Error::corrupt("SSTable, section index: no such entry")
 }
 
 /// A pinned data block and its position in the index.
@@ -89,14 +94,18 @@ pub(super) struct BlockCursor {
 }
 
 impl BlockCursor {
-    pub(super) fn new(table: LocalArc<SsTable>, metadata: PinnedMetadata) -> BlockCursor {
+    pub(super) fn new(
+        table: LocalArc<SsTable>,
+        metadata: PinnedMetadata,
+        role: BlockRole,
+    ) -> BlockCursor {
         BlockCursor {
             table,
             metadata,
             leaf: None,
             current: None,
             separator: Vec::new(),
-            role: BlockRole::Framed,
+            role,
             inherited: None,
             pending_head: None,
             next_excerpt_id: FIRST_EXCERPT_ID,
@@ -115,6 +124,18 @@ impl BlockCursor {
         ReadStop::Error(self.table.block_error(block_ref, error))
     }
 
+    /// Runs `read` on the current data block, adding the file location to errors.
+    #[inline(always)]
+    pub(super) fn with_data<T>(
+        &self,
+        read: impl FnOnce(&DataBlock) -> Result<T, CodecError>,
+    ) -> Result<T, ReadStop> {
+        let Some(current) = &self.current else {
+            return Err(Error::corrupt("SSTable without blocks").into());
+        };
+        current.data.data().and_then(read).map_err(|e| self.corruption_error(current.block_ref, e))
+    }
+
     /// Returns the index block at `leaf_index`, loading and pinning it if necessary.
     fn load_leaf(
         &mut self,
@@ -124,9 +145,7 @@ impl BlockCursor {
         let is_target = |leaf: &PinnedIndexBlock| leaf.leaf_index == leaf_index;
         let is_current = self.current.as_ref().is_some_and(|position| is_target(&position.leaf));
         if !is_current && !self.leaf.as_ref().is_some_and(is_target) {
-            let entry = self.top_index()?.entry(leaf_index);
-            let entry =
-                entry.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
+            let entry = self.top_index()?.entry(leaf_index).ok_or_else(missing_entry)?;
             let block_ref = self.table.block_ref(entry.offset, entry.stored_len);
             let metadata = &self.table.metadata;
             let slot = resident_slot(&self.table, leaf_index);
@@ -137,7 +156,7 @@ impl BlockCursor {
                     if let Some(slot) = slot
                         && metadata.cache.make_resident(block_ref, &block)
                     {
-                        slot.fill(&block);
+                        slot.get_or_init(|| block.clone());
                     }
                     Some(block)
                 }
@@ -149,7 +168,7 @@ impl BlockCursor {
         } else {
             self.leaf.as_ref()
         };
-        let leaf = pinned.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
+        let leaf = pinned.ok_or_else(missing_entry)?;
         Ok((leaf.block_ref, leaf.index(&self.table)))
     }
 
@@ -213,7 +232,7 @@ impl BlockCursor {
         let previous_leaf = self.current.take().map(|position| position.leaf);
         let leaf =
             previous_leaf.filter(|leaf| leaf.leaf_index == leaf_index).or_else(|| self.leaf.take());
-        let leaf = leaf.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
+        let leaf = leaf.ok_or_else(missing_entry)?;
         self.current = Some(CurrentBlock { leaf, entry, block_ref, id, data, excerpt });
         Ok(())
     }
@@ -332,14 +351,10 @@ impl BlockCursor {
 
     /// Returns the index block number and entry of the adjacent data block.
     fn neighbor(&self, forward: bool) -> Result<Option<(usize, Option<usize>)>, ReadStop> {
-        let Some(position) = &self.current else {
-            return Ok(None);
-        };
-        let leaf_index = position.leaf.leaf_index;
-        let index = position
-            .leaf
-            .index(&self.table)
-            .map_err(|e| self.corruption_error(position.leaf.block_ref, e))?;
+        let Some(position) = &self.current else { return Ok(None) };
+        let PinnedIndexBlock { leaf_index, block_ref, .. } = position.leaf;
+        let index = position.leaf.index(&self.table);
+        let index = index.map_err(|e| self.corruption_error(block_ref, e))?;
         Ok(match forward {
             true if position.entry + 1 < index.count() => {
                 Some((leaf_index, Some(position.entry + 1)))
@@ -389,14 +404,8 @@ impl BlockCursor {
         if let Some(order) = self.compare_excerpt_separator(false, target)? {
             return Ok(order);
         }
-        match &self.current {
-            None => Ok(Ordering::Less),
-            Some(position) => {
-                let leaf_index = position.leaf.leaf_index;
-                let entry = position.entry;
-                self.compare_separator(leaf_index, entry, target)
-            }
-        }
+        let Some(current) = &self.current else { return Ok(Ordering::Less) };
+        self.compare_separator(current.leaf.leaf_index, current.entry, target)
     }
 
     /// Like `compare_current_separator`, for the next data block. Returns `Greater` if there is

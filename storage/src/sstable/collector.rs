@@ -20,9 +20,8 @@ pub(super) struct StatsCollector {
     first_key: Option<PartitionKey>,
     /// Key of the latest partition, copied so that it does not pin a source block.
     last_key: Option<(Token, Vec<u8>)>,
-    min_position: Vec<u8>,
-    max_position: Vec<u8>,
-    has_position: bool,
+    /// The lowest and the highest position.
+    positions: Option<(Vec<u8>, Vec<u8>)>,
     partition_bytes: u64,
     /// Cell count before the current partition.
     cells_before: u64,
@@ -128,29 +127,21 @@ impl StatsCollector {
             "partitions arrive in key order"
         );
         debug_assert!(
-            self.stats.rows + self.stats.markers == 0 || self.has_position,
+            self.stats.rows + self.stats.markers == 0 || self.positions.is_some(),
             "a slice read skips a file only by the positions that it holds"
         );
-        if self.has_position {
-            self.stats.positions =
-                Some((Slice::copy(&self.min_position), Slice::copy(&self.max_position)));
-        }
+        self.stats.positions = self.positions.map(|(min, max)| (min.into(), max.into()));
         self.stats.row_sketch = Arc::new(self.row_sketch.pack());
         self.stats.drop_times = self.drop_times.finish();
         (self.stats, self.sizes)
     }
 
     fn record_position(&mut self, position: &[u8]) {
-        if !self.has_position {
-            self.has_position = true;
-            self.min_position.extend_from_slice(position);
-            self.max_position.extend_from_slice(position);
-        } else if position < self.min_position.as_slice() {
-            self.min_position.clear();
-            self.min_position.extend_from_slice(position);
-        } else if position > self.max_position.as_slice() {
-            self.max_position.clear();
-            self.max_position.extend_from_slice(position);
+        match &mut self.positions {
+            None => self.positions = Some((position.to_vec(), position.to_vec())),
+            Some((min, _)) if position < min.as_slice() => position.clone_into(min),
+            Some((_, max)) if position > max.as_slice() => position.clone_into(max),
+            Some(_) => {}
         }
     }
 

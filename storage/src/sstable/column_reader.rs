@@ -24,8 +24,7 @@ impl ColumnBlockReader {
     pub(crate) fn new(table: Arc<SsTable>) -> ColumnBlockReader {
         // Row blocks are then cached once, for scans and lookups alike.
         let role = if table.has_column_blocks() { BlockRole::Columns } else { BlockRole::Framed };
-        let mut blocks = BlockCursor::new(table.into(), PinnedMetadata::default());
-        blocks.role = role;
+        let blocks = BlockCursor::new(table.into(), PinnedMetadata::default(), role);
         ColumnBlockReader { blocks, dictionary: None, target: Vec::new() }
     }
 

@@ -41,6 +41,7 @@ pub(super) fn compressible_bytes_max(row_bytes: usize) -> usize {
     row_bytes / 5 * 4
 }
 
+#[derive(Default)]
 pub(super) struct ColumnWriter {
     is_forced: bool,
     row_block_bytes: usize,
@@ -76,14 +77,9 @@ impl ColumnWriter {
             row_block_bytes: options.block_bytes,
             text,
             row_compressor: Compressor::new(compression, compression_level, compress_ratio_min)?,
-            block_count: 0,
-            trial_rows: Vec::new(),
-            trial_column_bytes: 0,
             prefers_columns: true,
             column_block_bytes: options.block_bytes.div_ceil(2),
-            is_dictionary_used: false,
-            sizes: ColumnSizes::default(),
-            encoded: Vec::new(),
+            ..ColumnWriter::default()
         })))
     }
 

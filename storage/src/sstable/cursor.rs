@@ -15,8 +15,9 @@ use super::block::BlockRole;
 use super::block_cursor::BlockCursor;
 use super::excerpt::Excerpt;
 use super::format::composite::{partition_bytes_estimate, put_bound, put_partition};
+use super::format::data_block::DataBlock;
 use super::metadata::{LoadWholeFilter, PinnedMetadata, Probe};
-use super::slice_read::{SliceReader, SliceStep, with_data_block};
+use super::slice_read::{SliceReader, SliceStep};
 use super::table::SsTable;
 use crate::model::position::BEFORE;
 use crate::model::{
@@ -107,11 +108,17 @@ impl CursorPartition {
 }
 
 impl SsTableCursor {
-    pub(super) fn new(table: Arc<SsTable>) -> SsTableCursor {
-        let mut cursor =
-            SsTableCursor::probed(table.into(), PinnedMetadata::default(), Probe::Maybe);
-        cursor.block_cursor.role = BlockRole::Framed;
-        cursor
+    #[inline]
+    fn new(block_cursor: BlockCursor, probe: Probe) -> SsTableCursor {
+        SsTableCursor {
+            block_cursor,
+            partition: None,
+            slice: SliceReader::default(),
+            current: SliceStep::End,
+            target: Vec::new(),
+            probe,
+            needs_header: None,
+        }
     }
 
     /// Creates a cursor that continues from a probe of the filter, and keeps what that has loaded. It
@@ -122,19 +129,7 @@ impl SsTableCursor {
         metadata: PinnedMetadata,
         probe: Probe,
     ) -> SsTableCursor {
-        let mut block_cursor = BlockCursor::new(table, metadata);
-        block_cursor.role = BlockRole::Lookup;
-        let slice = SliceReader::new();
-        let current = SliceStep::End;
-        SsTableCursor {
-            block_cursor,
-            partition: None,
-            slice,
-            current,
-            target: Vec::new(),
-            probe,
-            needs_header: None,
-        }
+        SsTableCursor::new(BlockCursor::new(table, metadata, BlockRole::Lookup), probe)
     }
 
     /// Returns the SSTable being read.
@@ -238,7 +233,7 @@ impl SsTableCursor {
         self.target.extend_from_slice(position);
         if self.block_cursor.seek(access, &self.target)?
             && let Some(partition) =
-                with_data_block(&self.block_cursor, |data| data.find(key.token, &key.key))?
+                self.block_cursor.with_data(|data| data.find(key.token, &key.key))?
         {
             self.enter_partition(partition, Some(key))?;
         }
@@ -295,7 +290,7 @@ impl SsTableCursor {
             self.clear_partition();
             return Ok(());
         }
-        let index = self.first_index_after(bound)?;
+        let index = self.block_cursor.with_data(|data| Self::first_index_after(data, bound))?;
         self.enter_partition_at(access, index)
     }
 
@@ -307,7 +302,7 @@ impl SsTableCursor {
         access: &dyn BlockAccess,
         index: usize,
     ) -> Result<(), ReadStop> {
-        if index < with_data_block(&self.block_cursor, |data| Ok(data.partition_count()))? {
+        if index < self.block_cursor.with_data(|data| Ok(data.partition_count()))? {
             return self.enter_partition(index, None);
         }
         self.slice.end();
@@ -327,7 +322,7 @@ impl SsTableCursor {
         &self,
         current_partition: &CursorPartition,
     ) -> Result<Option<usize>, ReadStop> {
-        with_data_block(&self.block_cursor, |data| {
+        self.block_cursor.with_data(|data| {
             let partition = match current_partition.header_in_block(&self.block_cursor) {
                 Some((partition, _)) => Some(partition),
                 None => data.find(current_partition.key().token, &current_partition.key().key)?,
@@ -338,20 +333,16 @@ impl SsTableCursor {
         })
     }
 
-    /// Returns the index of the first partition after `bound` in the current block.
-    fn first_index_after(&self, bound: &PartitionBound) -> Result<usize, ReadStop> {
-        let Some(token) = bound.first_token() else {
-            return with_data_block(&self.block_cursor, |data| Ok(data.partition_count()));
-        };
+    /// Returns the index of the first partition after `bound` in a block.
+    fn first_index_after(data: &DataBlock, bound: &PartitionBound) -> Result<usize, CodecError> {
+        let Some(token) = bound.first_token() else { return Ok(data.partition_count()) };
         let (key, is_exclusive): (&[u8], bool) = match bound {
             PartitionBound::AtKey(key) => (&key.key, false),
             PartitionBound::AfterKey(key) => (&key.key, true),
             _ => (&[], false),
         };
-        with_data_block(&self.block_cursor, |data| {
-            let (partition, is_exact_match) = data.lower_bound(token, key)?;
-            Ok(if is_exact_match && is_exclusive { partition + 1 } else { partition })
-        })
+        let (partition, is_exact_match) = data.lower_bound(token, key)?;
+        Ok(if is_exact_match && is_exclusive { partition + 1 } else { partition })
     }
 
     fn clear_partition(&mut self) {
@@ -371,7 +362,7 @@ impl SsTableCursor {
     ) -> Result<(), ReadStop> {
         self.slice.end();
         let block_id = self.block_cursor.current.as_ref().map_or(0, |current| current.id);
-        with_data_block(&self.block_cursor, |data| {
+        self.block_cursor.with_data(|data| {
             let entry = data.partition(index)?;
             if entry.is_continuation
                 && key.is_none_or(|key| self.needs_header != Some((key.token, false)))
@@ -421,16 +412,11 @@ impl SsTableCursor {
     /// Returns the next row or range tombstone marker of the slice.
     pub fn next(&mut self, access: &dyn BlockAccess) -> Result<Option<Unfiltered>, ReadStop> {
         self.advance(access)?;
-        Ok(self.shared_current())
-    }
-
-    /// Returns the item found by `advance`, sharing the block's bytes.
-    fn shared_current(&mut self) -> Option<Unfiltered> {
-        match &self.current {
-            SliceStep::Row(index) => self.slice.row(*index),
+        Ok(match &self.current {
+            SliceStep::Row(index) => self.slice.run.item(*index),
             SliceStep::Marker(marker) => Some(marker.clone()),
             SliceStep::Load | SliceStep::End => None,
-        }
+        })
     }
 
     /// Like `next`, but avoids reference counting. Borrow the item with [`SsTableCursor::current`].
@@ -449,7 +435,9 @@ impl SsTableCursor {
     #[inline(always)]
     pub(crate) fn current(&self) -> Option<(UnfilteredRef<'_>, bool)> {
         match &self.current {
-            SliceStep::Row(index) => Some((self.slice.row_ref(*index)?, self.slice.is_at_end())),
+            SliceStep::Row(index) => {
+                Some((self.slice.run.item_ref(*index)?, self.slice.is_at_end()))
+            }
             SliceStep::Marker(marker) => Some((marker.as_ref(), false)),
             SliceStep::Load | SliceStep::End => None,
         }
@@ -474,7 +462,9 @@ impl SsTableCursor {
 impl SsTable {
     /// Returns an unpositioned cursor.
     pub fn cursor(self: &Arc<SsTable>) -> SsTableCursor {
-        SsTableCursor::new(self.clone())
+        let blocks =
+            BlockCursor::new(self.clone().into(), PinnedMetadata::default(), BlockRole::Framed);
+        SsTableCursor::new(blocks, Probe::Maybe)
     }
 
     /// Returns a cursor that only [seeks partitions](SsTableCursor::seek_partition) and reads their

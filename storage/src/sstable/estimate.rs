@@ -66,7 +66,7 @@ impl SsTable {
             Some((first, last)) if token >= first.token && token < last.token => {
                 let fraction = match summary {
                     Some(summary) => {
-                        let blocks = self.blocks_range();
+                        let blocks = &self.blocks;
                         let bytes = self.stored_bytes_up_to(&summary.index, token, last.token);
                         bytes / (blocks.end - blocks.start).max(1) as f64
                     }
@@ -92,7 +92,7 @@ impl SsTable {
 
     /// Estimates the on-disk bytes of blocks up to `token`.
     fn stored_bytes_up_to(&self, index: &TopIndex, token: Token, last: Token) -> f64 {
-        let blocks = self.blocks_range();
+        let blocks = &self.blocks;
         let end = |leaf_index: usize| {
             let entry = index.entry(leaf_index);
             entry.map_or(blocks.start, |entry| entry.offset + u64::from(entry.stored_len))

@@ -12,6 +12,7 @@ use helenus_platform::codec::CodecError;
 use super::block::{Block, BlockRef};
 use super::format::column_block::ColumnBlock;
 use super::format::composite::put_partition;
+use super::format::partition_point;
 
 /// The entries of the excerpt at which a read begins.
 const FIRST_LEN: usize = 3;
@@ -164,21 +165,4 @@ impl Excerpt {
         }
         Block::from_rows(self.columns.to_excerpt(self.partition, self.entries.clone())?)
     }
-}
-
-/// Returns the first of `indexes` for which `is_before` is false. It must be true for a prefix.
-pub(crate) fn partition_point<E>(
-    indexes: Range<usize>,
-    mut is_before: impl FnMut(usize) -> Result<bool, E>,
-) -> Result<usize, E> {
-    let Range { mut start, mut end } = indexes;
-    while start < end {
-        let middle = start.midpoint(end);
-        if is_before(middle)? {
-            start = middle + 1;
-        } else {
-            end = middle;
-        }
-    }
-    Ok(start)
 }

@@ -26,3 +26,21 @@ pub(crate) mod split_block;
 pub(crate) mod stats;
 pub(crate) mod summary;
 pub(crate) mod top_index;
+
+/// Returns the first of `indexes` for which `is_before` is false. It must be true for a prefix.
+#[inline]
+pub(crate) fn partition_point<E>(
+    indexes: std::ops::Range<usize>,
+    mut is_before: impl FnMut(usize) -> Result<bool, E>,
+) -> Result<usize, E> {
+    let (mut start, mut end) = (indexes.start, indexes.end);
+    while start < end {
+        let middle = start.midpoint(end);
+        if is_before(middle)? {
+            start = middle + 1;
+        } else {
+            end = middle;
+        }
+    }
+    Ok(start)
+}

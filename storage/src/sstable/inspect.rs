@@ -9,15 +9,18 @@ use helenus_platform::histogram::bucket_upper_bound;
 
 use super::block::{BlockRef, BlockRole};
 use super::cache::BlockCache;
+use super::format::footer::Section;
 use super::format::header::Header;
+use super::format::index_block::IndexEntry;
 use super::format::sizes::PartitionSizes;
 use super::format::stats::SsTableStats;
 use super::format::summary::PageEntry;
+use super::format::top_index::TopEntry;
 use super::salvage::{SalvageReader, Salvaged};
 use super::section_reader::SectionReader;
 use super::table::SsTable;
 use crate::error::{Error, Result};
-use crate::model::{Deletion, Entry, RowRef, Unfiltered};
+use crate::model::{Cell, ColumnId, Deletion, Entry, RowRef, Unfiltered};
 
 /// Level of detail of the dump.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,23 +47,21 @@ pub fn inspect(
     emit_line(&format!("SSTable {}", path.display()));
     // Print the header even if the footer is corrupt.
     let header = reader.header(u64::MAX);
-    if let Ok((header, _)) = &header {
+    if let Ok(header) = &header {
         describe_header(header, emit_line);
     }
     reader.footer()?;
     header?;
     let table = SsTable::open(disk, path, &BlockCache::for_one_pass())?;
     emit_line("sections");
-    for section in table.sections() {
-        let section_name = &section.name;
-        let offset = section.offset;
-        let length = section.length;
+    for section in table.properties().sections() {
+        let Section { name, offset, length, .. } = &section;
         let crc = if section.has_block_checksums {
             "per block".into()
         } else {
             format!("{:08x}", section.crc)
         };
-        emit_line(&format!("  {section_name}: {length} bytes at {offset}, checksum {crc}"));
+        emit_line(&format!("  {name}: {length} bytes at {offset}, checksum {crc}"));
     }
     describe_stats(table.stats(), emit_line);
     let sizes_result = table.sizes().map(|sizes| describe_sizes(&sizes, emit_line));
@@ -212,15 +213,11 @@ fn describe_filter(table: &SsTable, blocks: bool, emit_line: &mut dyn FnMut(&str
 fn describe_index(table: &SsTable, blocks: bool, emit_line: &mut dyn FnMut(&str)) -> Result<()> {
     let top = table.read_summary()?.index;
     emit_line("index");
-    emit_line(&format!("  {} index blocks, {} data blocks", top.count(), top.data_blocks()));
-    for number in 0..top.count() {
-        let Some(entry) = top.entry(number) else {
-            continue;
-        };
+    emit_line(&format!("  {} index blocks, {} data blocks", top.count(), top.data_blocks));
+    for (number, &TopEntry { offset, stored_len, rows_before: rows, .. }) in
+        top.entries.iter().enumerate()
+    {
         let separator = hex(top.separator(number));
-        let offset = entry.offset;
-        let stored_len = entry.stored_len;
-        let rows = entry.rows_before;
         let text = format!("{stored_len} bytes at {offset}, {rows} rows before, from {separator}");
         emit_line(&format!("  index block {number}: {text}"));
         if blocks {
@@ -240,10 +237,8 @@ fn describe_leaf(
     let mut separator = Vec::new();
     for number in 0..index.count() {
         let entry = index.entry(number, &mut separator);
-        let entry = entry.map_err(|e| table.block_error(index_ref, e))?;
-        let offset = entry.offset;
-        let stored_len = entry.stored_len;
-        let rows = entry.rows;
+        let IndexEntry { offset, stored_len, rows, .. } =
+            entry.map_err(|e| table.block_error(index_ref, e))?;
         emit_line(&format!("    data block {number}: {stored_len} bytes at {offset}, {rows} rows"));
         emit_line(&format!("      from {}", hex(&separator)));
         let data_ref = table.block_ref(offset, stored_len);
@@ -329,20 +324,15 @@ fn describe_row(row: &[u8], emit_line: &mut dyn FnMut(&str)) -> Result<()> {
     }
     for entry in row.entries() {
         match entry? {
-            Entry::ColumnDeletion(column, tombstone) => {
-                emit_line(&format!(
-                    "      column {} deleted at {}",
-                    column.0,
-                    format_deletion(tombstone)
-                ));
+            Entry::ColumnDeletion(ColumnId(column), deletion) => {
+                let deletion = format_deletion(deletion);
+                emit_line(&format!("      column {column} deleted at {deletion}"));
             }
-            Entry::Cell(cell) => {
-                let path = cell.path.map(|path| format!(" path {}", hex(path)));
-                let column = cell.column.0;
-                let path = path.unwrap_or_default();
-                let timestamp = cell.timestamp;
-                let kind = cell.kind;
-                let value = hex(cell.value);
+            Entry::Cell(Cell {
+                column: ColumnId(column), timestamp, kind, path, value, ..
+            }) => {
+                let path = path.map(|path| format!(" path {}", hex(path))).unwrap_or_default();
+                let value = hex(value);
                 emit_line(&format!("      column {column}{path} at {timestamp}: {kind:?} {value}"));
             }
         }

@@ -4,10 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use helenus_platform::codec::CodecError;
-
 use super::access::{BlockAccess, ReadStop};
-use super::block::{Block, BlockRef};
+use super::block::{Block, BlockRef, Content};
 use super::table::SsTable;
 use crate::error::Result;
 use crate::model::{Entry, RowRef};
@@ -25,7 +23,8 @@ impl Bundle {
     /// Returns a value, or `None` if it must be read from its own block.
     #[inline]
     pub(crate) fn value(&self, index: usize) -> Option<&[u8]> {
-        self.0.bundle().get(index)?.as_deref()
+        let Content::Bundle(values) = &self.0.content else { return None };
+        values.get(index)?.as_deref()
     }
 }
 
@@ -103,7 +102,7 @@ impl SsTable {
                 return;
             }
         }
-        let bundle = Block::from_bundle(values.into());
+        let bundle = Block::new(Content::Bundle(values.into()));
         if bundle.heap_bytes() as u64 <= cache.entry_bytes_max() {
             cache.combine(&parts, self.bundle_ref(*first_offset), bundle);
         }
@@ -116,8 +115,7 @@ impl SsTable {
 
     fn find_value(&self, block: &Block, block_ref: BlockRef, key: &[u8]) -> Result<Range<usize>> {
         let corrupt = |error| self.block_error(block_ref, error);
-        let misplaced =
-            || corrupt(CodecError { offset: 0, expected: "partition at its recorded location" });
+        let misplaced = || self.invalid_block(block_ref, "partition at its recorded location");
         let data = block.data().map_err(corrupt)?;
         let partition = data.partition(0).map_err(corrupt)?;
         if data.bytes(partition.key) != key {

@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use helenus_platform::codec::CodecError;
-
-use super::block::{Block, BlockRef};
+use super::block::{Block, BlockRef, BlockRole};
 use super::format::codec::Compressor;
 use super::format::data_block::DataBlock;
 use super::format::frame::BlockKind;
 use super::format::split_block::{self, Part, PartSet, SPLIT_BLOCK_BYTES_MAX};
 use super::options::WriterOptions;
 use super::output::FileWriter;
-use super::table::SsTable;
+use super::table::{ReadMode, SsTable};
 use crate::error::Result;
 use crate::model::{ColumnSet, Slice};
 use crate::options::{BlockLayout, Compression};
@@ -77,17 +75,21 @@ impl SsTable {
         }
     }
 
-    /// Joins the rows of `head` with some of its parts. `reserve` gets their size, and `read` fills a
-    /// buffer with a stored part. Returns `None` if either returns `false`.
+    /// Joins the rows of a head with some of its parts. Returns `None` if `mode` gives up.
     pub(super) fn join_parts(
         &self,
-        (head_ref, head): (BlockRef, &Block),
+        block: BlockRef,
         selected: PartSet,
-        reserve: &dyn Fn(usize) -> Result<bool>,
-        read: &dyn Fn(BlockRef, &mut [u8]) -> Result<bool>,
+        mode: ReadMode<'_>,
     ) -> Result<Option<Arc<Block>>> {
-        let invalid = |block, expected| self.block_error(block, CodecError { offset: 0, expected });
-        let head = head.head().ok_or_else(|| invalid(head_ref, "head of a split block"))?;
+        let head_ref = BlockRef { role: BlockRole::Framed, ..block };
+        let head = match self.metadata.cache.peek(head_ref) {
+            Some(head) => Some(head),
+            None => self.load_block(head_ref, mode)?,
+        };
+        let Some(head) = head else { return Ok(None) };
+        let head =
+            head.head().ok_or_else(|| self.invalid_block(head_ref, "head of a split block"))?;
         let mut locations = Vec::new();
         let mut bytes = head.rows.heap_bytes();
         for (index, (part, location)) in head.locate_parts(head_ref).enumerate() {
@@ -96,19 +98,19 @@ impl SsTable {
                 locations.push((part, location));
             }
         }
-        if !reserve(bytes)? {
+        if !mode.reserve(bytes)? {
             return Ok(None);
         }
         let mut parts = Vec::with_capacity(locations.len());
         for (part, location) in locations {
             let mut stored: Arc<[u8]> = std::iter::repeat_n(0, part.stored_len as usize).collect();
             let buffer = Arc::get_mut(&mut stored).unwrap_or_default();
-            if !read(location, buffer)? {
+            if !self.read_stored(location, buffer, mode)? {
                 return Ok(None);
             }
             let frame = self.parse_frame(buffer, location)?;
             if frame.kind != BlockKind::Part || frame.content_bytes != part.content_len as usize {
-                return Err(invalid(location, "part of a split block"));
+                return Err(self.invalid_block(location, "part of a split block"));
             }
             let content = match frame.uncompressed_range() {
                 Some(range) => Slice::from(stored).into_subslice(range),

@@ -13,7 +13,7 @@ use helenus_platform::codec::CodecError;
 use helenus_platform::encryption::TAG_BYTES;
 
 use super::access::{BlockAccess, CacheAccess, ReadStop};
-use super::block::{Block, BlockRef, BlockRole};
+use super::block::{Block, BlockRef, BlockRole, Content};
 use super::cache::{Admission, BlockCache};
 use super::format::column_block::{ColumnSizes, Dictionary};
 use super::format::footer::Section;
@@ -215,7 +215,7 @@ impl PinnedMetadata {
                 if let Some(slot) = slot
                     && table.metadata.cache.make_resident(block_ref, &block)
                 {
-                    slot.fill(&block);
+                    slot.get_or_init(|| block.clone());
                 }
                 &other.insert((block_ref.offset, block)).1
             }
@@ -323,8 +323,10 @@ impl SsTable {
     ///
     /// Fails if the section cannot be read or is corrupt.
     pub fn column_sizes(&self) -> Result<ColumnSizes> {
-        let block = self.load_statistics(BlockRole::ColumnSizes)?;
-        Ok(block.and_then(|block| block.column_sizes().cloned()).unwrap_or_default())
+        match self.load_statistics(BlockRole::ColumnSizes)?.as_deref() {
+            Some(Block { content: Content::ColumnSizes(sizes), .. }) => Ok(sizes.clone()),
+            _ => Ok(ColumnSizes::default()),
+        }
     }
 
     /// Returns the dictionary from the cache, or caches the one that `read` returns.
@@ -344,15 +346,19 @@ impl SsTable {
     /// Returns the partition size histograms, which are empty if the file has no `sizes` section.
     /// Blocks on disk I/O.
     pub fn sizes(&self) -> Result<PartitionSizes> {
-        let block = self.load_statistics(BlockRole::Sizes)?;
-        Ok(block.and_then(|block| block.sizes().cloned()).unwrap_or_default())
+        match self.load_statistics(BlockRole::Sizes)?.as_deref() {
+            Some(Block { content: Content::Sizes(sizes), .. }) => Ok(sizes.clone()),
+            _ => Ok(PartitionSizes::default()),
+        }
     }
 
     /// Returns up to 8 partitions of at least 1 MiB with their sizes in bytes, largest first.
     /// Blocks on disk I/O.
     pub fn largest_partitions(&self) -> Result<Vec<(PartitionLabel, u64)>> {
-        let block = self.load_statistics(BlockRole::Largest)?;
-        Ok(block.and_then(|block| Some(block.largest()?.0.clone())).unwrap_or_default())
+        match self.load_statistics(BlockRole::Largest)?.as_deref() {
+            Some(Block { content: Content::Largest(largest), .. }) => Ok(largest.0.clone()),
+            _ => Ok(Vec::new()),
+        }
     }
 
     fn load_statistics(&self, role: BlockRole) -> Result<Option<Arc<Block>>> {
@@ -367,7 +373,7 @@ impl SsTable {
 
     /// Returns the location of a section that is loaded as one block, if the file has it.
     pub(super) fn section_ref(&self, role: BlockRole) -> Option<BlockRef> {
-        find_section(&self.sections(), self.handle(), role)
+        find_section(&self.properties().sections(), self.handle(), role)
     }
 
     /// Returns the top-level index for a salvage, which loses the whole file without it. The cached
@@ -385,8 +391,9 @@ impl SsTable {
     /// Reads the summary from the file, even if it is cached. Blocks on disk I/O.
     pub(super) fn read_summary(&self) -> Result<Summary> {
         let block_ref = self.metadata.summary;
-        let summary = Arc::into_inner(self.read_block(block_ref)?).and_then(Block::into_summary);
-        let error = CodecError { offset: 0, expected: "summary" };
-        summary.ok_or_else(|| self.block_error(block_ref, error))
+        match Arc::into_inner(self.read_block(block_ref)?) {
+            Some(Block { content: Content::Summary(summary), .. }) => Ok(summary),
+            _ => Err(self.invalid_block(block_ref, "summary")),
+        }
     }
 }

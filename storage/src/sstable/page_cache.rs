@@ -35,6 +35,7 @@ const WINDOW_BYTES_MAX: u64 = 256 << 10;
 const CACHED_INPUT_BYTES: u64 = 4 << 20;
 
 /// Decides which of an engine's blocks the page cache should keep.
+#[derive(Default)]
 pub(crate) struct PageCache {
     capacity_bytes: u64,
     /// The size of all SSTables and index files.
@@ -45,12 +46,7 @@ pub(crate) struct PageCache {
 
 impl PageCache {
     pub(super) fn new(capacity_bytes: u64) -> PageCache {
-        PageCache {
-            capacity_bytes,
-            stored_bytes: AtomicU64::new(0),
-            promotion_candidates: Counter::default(),
-            pending_evictions: Mutex::default(),
-        }
+        PageCache { capacity_bytes, ..PageCache::default() }
     }
 
     pub(super) fn add_file(&self, bytes: u64) {

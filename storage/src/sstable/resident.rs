@@ -10,21 +10,8 @@ use std::sync::{Arc, OnceLock};
 use super::block::Block;
 use super::format::summary::Summary;
 
-/// A block, once it is resident.
-#[derive(Default)]
-pub(super) struct ResidentSlot(OnceLock<Arc<Block>>);
-
-impl ResidentSlot {
-    #[inline]
-    pub(super) fn get(&self) -> Option<&Arc<Block>> {
-        self.0.get()
-    }
-
-    /// `block` must have become resident in the cache.
-    pub(super) fn fill(&self, block: &Arc<Block>) {
-        self.0.get_or_init(|| block.clone());
-    }
-}
+/// A block, once it has become resident in the cache.
+pub(super) type ResidentSlot = OnceLock<Arc<Block>>;
 
 /// The resident summary of a file, with a slot for each block that it locates.
 pub(super) struct ResidentBlocks {

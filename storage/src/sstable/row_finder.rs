@@ -15,7 +15,6 @@ use super::block_cursor::BlockCursor;
 use super::format::composite::put_partition;
 use super::format::data_block::{DataBlock, Runs};
 use super::metadata::{LoadWholeFilter, PinnedMetadata, Probe};
-use super::slice_read::with_data_block;
 use super::table::SsTable;
 use crate::model::memory::prefetch_slice;
 use crate::model::{Deletion, PartitionKeyRef, RowKeyRef, RowVersions, Token};
@@ -46,8 +45,8 @@ pub(crate) struct RowFinder {
 
 impl RowFinder {
     pub(crate) fn new(table: &Arc<SsTable>) -> RowFinder {
-        let mut cursor = BlockCursor::new(table.clone().into(), PinnedMetadata::default());
-        cursor.role = BlockRole::Lookup;
+        let cursor =
+            BlockCursor::new(table.clone().into(), PinnedMetadata::default(), BlockRole::Lookup);
         RowFinder {
             cursor,
             block_end: Token(i64::MIN),
@@ -143,14 +142,10 @@ impl RowFinder {
         if token <= self.block_end {
             return Ok(true);
         }
-        let spans_token = stats
-            .keys
-            .as_ref()
-            .is_some_and(|(low, high)| low.token <= token && token <= high.token);
         let spans_position = stats.positions.as_ref().is_some_and(|(low, high)| {
             low.as_bytes() <= key.position && key.position <= high.as_bytes()
         });
-        if !spans_token || (!spans_position && stats.partition_deletions == 0) {
+        if !stats.spans_token(token) || (!spans_position && stats.partition_deletions == 0) {
             return Ok(false);
         }
         Ok(metadata.probe(table, access, token, LoadWholeFilter::Amortized)? != Probe::Absent)
@@ -181,7 +176,7 @@ impl RowFinder {
         key: PartitionKeyRef<'_>,
     ) -> Result<Deletion, ReadStop> {
         self.seek(access, key, &[])?;
-        with_data_block(&self.cursor, |data| match data.find(key.token, key.key)? {
+        self.cursor.with_data(|data| match data.find(key.token, key.key)? {
             Some(partition) => Ok(data.partition(partition)?.deletion),
             None => Ok(Deletion::NONE),
         })

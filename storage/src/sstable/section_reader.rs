@@ -50,8 +50,8 @@ impl SectionReader<'_> {
         })
     }
 
-    /// Returns the footer and the file length.
-    pub(super) fn footer(&self) -> Result<(Footer, u64)> {
+    /// Returns the footer, which states the length of the file.
+    pub(super) fn footer(&self) -> Result<Footer> {
         let length = self
             .file
             .len()
@@ -75,32 +75,30 @@ impl SectionReader<'_> {
             let error = CodecError { offset: 0, expected: "file length does not match the footer" };
             return Err(self.corrupt("footer", offset, error));
         }
-        Ok((footer, length))
+        Ok(footer)
     }
 
     /// Fails unless the file still ends with the `expected` footer.
     pub(super) fn check_footer(&self, expected: &Footer) -> Result<()> {
-        let (footer, _) = self.footer()?;
-        if footer != *expected {
+        if self.footer()? != *expected {
             return Err(Error::corrupt("the file was replaced by another").at_file(self.path, None));
         }
         Ok(())
     }
 
-    /// Returns the header and its length.
-    pub(super) fn header(&self, limit: u64) -> Result<(Header, u64)> {
+    /// Returns the header, which must end at or before `limit`.
+    pub(super) fn header(&self, limit: u64) -> Result<Header> {
         let corrupt = |error| self.corrupt("header", 0, error);
         let start = self.read("header", 0, LENGTH_PREFIX_BYTES)?;
         let length = Header::length(&start).map_err(corrupt)?;
         if length as u64 > limit {
             return Err(corrupt(CodecError { offset: 12, expected: "invalid header length" }));
         }
-        let header = Header::decode(&self.read("header", 0, length)?).map_err(corrupt)?;
-        Ok((header, length as u64))
+        Header::decode(&self.read("header", 0, length)?).map_err(corrupt)
     }
 
     /// Returns the sections, which must lie between the header and the directory.
-    pub(super) fn directory(&self, footer: &Footer, header_length: u64) -> Result<Vec<Section>> {
+    pub(super) fn directory(&self, footer: &Footer, header: &Header) -> Result<Vec<Section>> {
         let offset = footer.directory_offset;
         let corrupt = |error| self.corrupt("directory", offset, error);
         let length = footer.directory_length as usize;
@@ -111,7 +109,7 @@ impl SectionReader<'_> {
         if crc32_salted(salt(&footer.salt_id, offset), &bytes) != footer.directory_crc {
             return Err(corrupt(CodecError { offset: 0, expected: "checksum mismatch" }));
         }
-        decode_directory(&bytes, header_length, offset).map_err(corrupt)
+        decode_directory(&bytes, header.encoded_len() as u64, offset).map_err(corrupt)
     }
 
     /// Reads a whole section and verifies its checksum. Does not decrypt it.

@@ -8,20 +8,22 @@ use super::block_cursor::BlockCursor;
 use super::cursor::CursorPartition;
 use super::format::data_block::Runs;
 use super::run::Run;
-use crate::model::{Deletion, PositionRange, Slice, Unfiltered, UnfilteredRef};
+use crate::model::{Deletion, PositionRange, Unfiltered};
 
 /// State of a slice read.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum SliceState {
     /// No run has been read.
     Start,
     /// A run has been read, and more may follow.
     Reading,
     /// The last run has been read.
+    #[default]
     LastRun,
 }
 
-/// Reads one slice of a partition.
+/// Reads one slice of a partition. It is idle by default.
+#[derive(Default)]
 pub(super) struct SliceReader {
     /// Not set for a single-row partition. Avoids a default range, whose reference count would be
     /// shared between threads.
@@ -33,7 +35,7 @@ pub(super) struct SliceReader {
     at_start: bool,
     /// Range tombstone open at the next item.
     open_deletion: Deletion,
-    run: Run,
+    pub(super) run: Run,
     /// Number of items of `run` already returned.
     consumed: usize,
     /// Index of the partition in the current block, its runs, and the index of `run` among them.
@@ -56,39 +58,28 @@ pub(super) enum SliceStep {
     End,
 }
 
-fn marker(position: &Slice, before: Deletion, after: Deletion) -> SliceStep {
+/// Returns the marker that clips `deletion` at the start or at the end of `range`.
+fn marker(range: &PositionRange, deletion: Deletion, is_start: bool) -> SliceStep {
+    let (position, before, after) = if is_start {
+        (&range.start, Deletion::NONE, deletion)
+    } else {
+        (&range.end, deletion, Deletion::NONE)
+    };
     SliceStep::Marker(Unfiltered::Marker { position: position.clone(), before, after })
 }
 
 impl SliceReader {
-    /// Creates an idle reader.
-    pub(super) fn new() -> SliceReader {
-        SliceReader {
-            range: None,
-            reversed: false,
-            state: SliceState::LastRun,
-            at_start: false,
-            open_deletion: Deletion::NONE,
-            run: Run::default(),
-            consumed: 0,
-            partition_index: 0,
-            runs: Runs::default(),
-            run_index: 0,
-            is_complete: false,
-        }
-    }
-
     /// Starts a new slice, reusing the buffers.
     #[inline]
     pub(super) fn begin(
         &mut self,
         block_cursor: &BlockCursor,
-        cursor_partition: &CursorPartition,
+        partition: &CursorPartition,
         range: &PositionRange,
         reversed: bool,
     ) {
         self.end();
-        if !self.load_single_row(block_cursor, cursor_partition, range) && !range.is_empty() {
+        if !self.load_single_row(block_cursor, partition, range) && !range.is_empty() {
             match &mut self.range {
                 Some(existing) => existing.clone_from(range),
                 None => self.range = Some(range.clone()),
@@ -147,13 +138,10 @@ impl SliceReader {
                     self.open_deletion = after;
                     self.consumed += 1;
                 }
-                match (self.open_deletion.is_none(), self.reversed) {
-                    (true, _) => continue,
-                    (false, false) => {
-                        return marker(&range.start, Deletion::NONE, self.open_deletion);
-                    }
-                    (false, true) => return marker(&range.end, self.open_deletion, Deletion::NONE),
+                if self.open_deletion.is_none() {
+                    continue;
                 }
+                return marker(range, self.open_deletion, !self.reversed);
             }
             let index = if self.reversed { remaining.wrapping_sub(1) } else { self.consumed };
             if remaining > 0 && self.run.is_row(index) {
@@ -162,11 +150,10 @@ impl SliceReader {
             }
             let Some(item) = self.run.item(index).filter(|_| remaining > 0) else {
                 let open_deletion = std::mem::take(&mut self.open_deletion);
-                return match (open_deletion.is_none(), self.reversed) {
-                    (true, _) => SliceStep::End,
-                    (false, false) => marker(&range.end, open_deletion, Deletion::NONE),
-                    (false, true) => marker(&range.start, Deletion::NONE, open_deletion),
-                };
+                if open_deletion.is_none() {
+                    return SliceStep::End;
+                }
+                return marker(range, open_deletion, self.reversed);
             };
             self.consumed += 1;
             if let Unfiltered::Marker { position, before, after } = &item {
@@ -188,22 +175,11 @@ impl SliceReader {
             && self.open_deletion.is_none()
     }
 
-    /// Returns a row yielded by `step`.
-    pub(super) fn row(&mut self, index: usize) -> Option<Unfiltered> {
-        self.run.item(index)
-    }
-
-    /// Like `row`, but borrows.
-    #[inline(always)]
-    pub(super) fn row_ref(&self, index: usize) -> Option<UnfilteredRef<'_>> {
-        self.run.item_ref(index)
-    }
-
     /// Loads the first or next run. Has no effect if a block is missing.
     pub(super) fn load(
         &mut self,
         block_cursor: &mut BlockCursor,
-        cursor_partition: &mut CursorPartition,
+        partition: &mut CursorPartition,
         access: &dyn BlockAccess,
     ) -> Result<(), ReadStop> {
         // Take the range to satisfy the borrow checker without cloning, which would touch reference
@@ -212,8 +188,8 @@ impl SliceReader {
             return Ok(());
         };
         let result = match self.state {
-            SliceState::Start => self.load_first(block_cursor, cursor_partition, access, &range),
-            _ => self.load_next(block_cursor, cursor_partition, access, &range),
+            SliceState::Start => self.load_first(block_cursor, partition, access, &range),
+            _ => self.load_next(block_cursor, partition, access, &range),
         };
         self.range = Some(range);
         result
@@ -222,22 +198,22 @@ impl SliceReader {
     fn load_first(
         &mut self,
         block_cursor: &mut BlockCursor,
-        cursor_partition: &mut CursorPartition,
+        partition: &mut CursorPartition,
         access: &dyn BlockAccess,
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
         let start_bound = if self.reversed { &range.end } else { &range.start };
-        self.is_complete = cursor_partition.entries_if_complete(block_cursor).is_some();
+        self.is_complete = partition.entries_if_complete(block_cursor).is_some();
         if !self.is_complete {
-            block_cursor.seek(access, cursor_partition.seek_key(start_bound))?;
+            block_cursor.seek(access, partition.seek_key(start_bound))?;
         }
-        self.enter_block(block_cursor, cursor_partition)?;
+        self.enter_block(block_cursor, partition)?;
         if self.runs.count() == 0 {
             // The partition header is the last entry of its block.
             self.state = if self.reversed { SliceState::LastRun } else { SliceState::Reading };
             return Ok(());
         }
-        let first = with_data_block(block_cursor, |data| data.find_run(&self.runs, start_bound))?;
+        let first = block_cursor.with_data(|data| data.find_run(&self.runs, start_bound))?;
         self.read_run(block_cursor, first, range)
     }
 
@@ -247,10 +223,10 @@ impl SliceReader {
     fn load_single_row(
         &mut self,
         block_cursor: &BlockCursor,
-        cursor_partition: &CursorPartition,
+        partition: &CursorPartition,
         range: &PositionRange,
     ) -> bool {
-        if let Some(entries) = cursor_partition.entries_if_complete(block_cursor)
+        if let Some(entries) = partition.entries_if_complete(block_cursor)
             && let Some(current) = &block_cursor.current
             && let Ok(data) = current.data.data()
             && let Ok(entry) = data.entry(entries.start, entries.end)
@@ -266,7 +242,7 @@ impl SliceReader {
     fn load_next(
         &mut self,
         block_cursor: &mut BlockCursor,
-        cursor_partition: &mut CursorPartition,
+        partition: &mut CursorPartition,
         access: &dyn BlockAccess,
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
@@ -278,30 +254,28 @@ impl SliceReader {
         if let Some(next) = next {
             return self.read_run(block_cursor, next, range);
         }
-        if !self.continues_in_next_block(block_cursor, cursor_partition, range)?
+        if !self.continues_in_next_block(block_cursor, partition, range)?
             || !block_cursor.step(access, !self.reversed)?
         {
             self.state = SliceState::LastRun;
             return Ok(());
         }
-        self.enter_block(block_cursor, cursor_partition)?;
-        match self.runs.count() {
-            0 => {
-                self.state = SliceState::LastRun;
-                Ok(())
-            }
-            count => self.read_run(block_cursor, if self.reversed { count - 1 } else { 0 }, range),
-        }
+        self.enter_block(block_cursor, partition)?;
+        let Some(last) = self.runs.count().checked_sub(1) else {
+            self.state = SliceState::LastRun;
+            return Ok(());
+        };
+        self.read_run(block_cursor, if self.reversed { last } else { 0 }, range)
     }
 
     /// Returns whether the next block in read order may contain part of the slice.
     fn continues_in_next_block(
         &self,
         block_cursor: &mut BlockCursor,
-        cursor_partition: &mut CursorPartition,
+        partition: &mut CursorPartition,
         range: &PositionRange,
     ) -> Result<bool, ReadStop> {
-        let continued = with_data_block(block_cursor, |data| {
+        let continued = block_cursor.with_data(|data| {
             if self.reversed {
                 Ok(self.partition_index == 0 && data.partition(0)?.is_continuation)
             } else {
@@ -312,11 +286,9 @@ impl SliceReader {
             return Ok(false);
         }
         if self.reversed {
-            Ok(block_cursor
-                .compare_current_separator(cursor_partition.seek_key(&range.start))?
-                .is_gt())
+            Ok(block_cursor.compare_current_separator(partition.seek_key(&range.start))?.is_gt())
         } else {
-            Ok(block_cursor.compare_next_separator(cursor_partition.seek_key(&range.end))?.is_lt())
+            Ok(block_cursor.compare_next_separator(partition.seek_key(&range.end))?.is_lt())
         }
     }
 
@@ -324,21 +296,20 @@ impl SliceReader {
     fn enter_block(
         &mut self,
         block_cursor: &BlockCursor,
-        cursor_partition: &CursorPartition,
+        partition: &CursorPartition,
     ) -> Result<(), ReadStop> {
-        (self.partition_index, self.runs) = with_data_block(block_cursor, |data| {
-            let (partition, body) = match cursor_partition.header_in_block(block_cursor) {
+        (self.partition_index, self.runs) = block_cursor.with_data(|data| {
+            let (index, body) = match partition.header_in_block(block_cursor) {
                 Some(location) => location,
                 None => {
-                    let message = "partition at the indexed position";
-                    let partition_index =
-                        data.find(cursor_partition.key().token, &cursor_partition.key().key)?;
-                    let partition =
-                        partition_index.ok_or(CodecError { offset: 0, expected: message })?;
-                    (partition, data.partition(partition)?.entries_start)
+                    let key = partition.key();
+                    let missing =
+                        CodecError { offset: 0, expected: "partition at the indexed position" };
+                    let index = data.find(key.token, &key.key)?.ok_or(missing)?;
+                    (index, data.partition(index)?.entries_start)
                 }
             };
-            Ok((partition, data.runs(partition, body)?))
+            Ok((index, data.runs(index, body)?))
         })?;
         Ok(())
     }
@@ -350,7 +321,7 @@ impl SliceReader {
         range: &PositionRange,
     ) -> Result<(), ReadStop> {
         self.consumed = 0;
-        let edges = with_data_block(block_cursor, |data| {
+        let edges = block_cursor.with_data(|data| {
             let entries = data.run(&self.runs, run)?;
             self.run.decode(data, entries, range)
         });
@@ -371,20 +342,4 @@ impl SliceReader {
         };
         Ok(())
     }
-}
-
-/// Runs `read` on the current data block, adding the file location to errors.
-#[inline(always)]
-pub(super) fn with_data_block<T>(
-    block_cursor: &BlockCursor,
-    read: impl FnOnce(&super::format::data_block::DataBlock) -> Result<T, CodecError>,
-) -> Result<T, ReadStop> {
-    let Some(current) = &block_cursor.current else {
-        return Err(crate::error::Error::corrupt("SSTable without blocks").into());
-    };
-    current
-        .data
-        .data()
-        .and_then(read)
-        .map_err(|e| block_cursor.corruption_error(current.block_ref, e))
 }

@@ -15,13 +15,11 @@ use helenus_platform::encryption::{FileCipher, KeyId, existing_cipher};
 use super::block::{Block, BlockRef, BlockRole};
 use super::cache::BlockCache;
 use super::file_cache::CachedFile;
-use super::format::column_block::Dictionary;
 use super::format::columns::ColumnMask;
 use super::format::footer::{Section, encode_directory};
 use super::format::frame::{FRAME_BYTES, Frame, SEALED_FRAME_BYTES, UNCOMPRESSED_BYTES_MAX};
 use super::format::header::Header;
 use super::format::sections::{BLOCKS, COLUMN_KINDS, COLUMNS, KNOWN_SECTIONS, LARGE_VALUES, STATS};
-use super::format::split_block::PartSet;
 use super::format::stats::SsTableStats;
 use super::format::summary::PageEntry;
 use super::metadata::CachedMetadata;
@@ -41,7 +39,7 @@ pub struct SsTable {
     pub(super) salt_id: SsTableId,
     cipher: Option<FileCipher>,
     /// File range of the blocks section.
-    blocks: Range<u64>,
+    pub(super) blocks: Range<u64>,
     file_bytes: u64,
     stats: Arc<SsTableStats>,
     columns: Option<ColumnMask>,
@@ -75,8 +73,8 @@ pub(crate) fn parse_file_name(name: &str) -> Option<SsTableId> {
 /// `written_at`. The footer keeps the checksum salt. Does not sync.
 pub(crate) fn adopt(file: &dyn File, path: &Path, id: SsTableId, written_at: u32) -> Result<()> {
     let reader = SectionReader { path, file };
-    let (footer, _) = reader.footer()?;
-    let (mut header, _) = reader.header(footer.directory_offset)?;
+    let footer = reader.footer()?;
+    let mut header = reader.header(footer.directory_offset)?;
     header.id = id;
     header.written_at = written_at;
     // The intervals refer to another commit log. Empty ones preserve the header's length.
@@ -95,6 +93,26 @@ fn check_supported(sections: &[Section], path: &Path) -> Result<()> {
     Err(Error::new(ErrorKind::NewerFormat, message).at_file(path, None))
 }
 
+/// Whether a read may wait for the disk.
+#[derive(Clone, Copy)]
+pub(super) enum ReadMode<'a> {
+    /// It waits, and passes the size of a large block to this function before it allocates that.
+    Blocking(&'a dyn Fn(usize) -> Result<()>),
+    /// It gives up instead, and also if the block is large enough to need a memory reservation.
+    NonBlocking,
+}
+
+impl ReadMode<'_> {
+    /// Reserves `bytes` if that is much. Returns `false` if the read must give up instead.
+    pub(super) fn reserve(self, bytes: usize) -> Result<bool> {
+        match self {
+            _ if bytes < LARGE_ROW_BYTES => Ok(true),
+            ReadMode::Blocking(reserve) => reserve(bytes).map(|()| true),
+            ReadMode::NonBlocking => Ok(false),
+        }
+    }
+}
+
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 thread_local! {
@@ -110,9 +128,9 @@ impl SsTable {
         let file = files.map_or_else(|| disk.open(path), |files| files.open(path));
         let file = file.map_err(|e| Error::io("opening an SSTable", path, e))?;
         let reader = SectionReader { path, file: &*file };
-        let (footer, _) = reader.footer()?;
-        let (header, header_length) = reader.header(footer.directory_offset)?;
-        let sections = reader.directory(&footer, header_length)?;
+        let footer = reader.footer()?;
+        let header = reader.header(footer.directory_offset)?;
+        let sections = reader.directory(&footer, &header)?;
         check_supported(&sections, path)?;
         let read_stored = |name: &str| {
             let section = sections.iter().find(|section| section.name == name);
@@ -277,69 +295,8 @@ impl SsTable {
         block: BlockRef,
         reserve: &dyn Fn(usize) -> Result<()>,
     ) -> Result<Arc<Block>> {
-        let length = self.checked_length(block)?;
-        if let BlockRole::Joined(parts) = block.role {
-            return self.read_joined(block, parts, reserve);
-        }
-        if block.role.is_section() {
-            let mut stored = self.reader().read(block.role.section(), block.offset, length)?;
-            return self.decode_section(&mut stored, block);
-        }
-        if length >= LARGE_ROW_BYTES {
-            reserve(length)?;
-        }
-        if let Some(readahead) = Readahead::at_window_boundary(block) {
-            self.file.advise(readahead.load_ahead());
-        }
-        let mut stored = self.reader().read(BLOCKS, block.offset, length)?;
-        let frame = self.parse_frame(&mut stored, block)?;
-        if frame.content_bytes >= LARGE_ROW_BYTES {
-            reserve(frame.content_bytes)?;
-        }
-        let mut dictionary = None;
-        if block.role != BlockRole::Columns && frame.needs_dictionary() {
-            dictionary = self.load_dictionary(|section| self.read_block(section).map(Some))?;
-        }
-        self.decode_block(&frame, block, dictionary)
-    }
-
-    fn read_joined(
-        &self,
-        block: BlockRef,
-        parts: PartSet,
-        reserve: &dyn Fn(usize) -> Result<()>,
-    ) -> Result<Arc<Block>> {
-        let head_ref = BlockRef { role: BlockRole::Framed, ..block };
-        let head = match self.metadata.cache.peek(head_ref) {
-            Some(head) => head,
-            None => self.read_block_reserving(head_ref, reserve)?,
-        };
-        let reserve_if_large = |bytes| {
-            if bytes >= LARGE_ROW_BYTES {
-                reserve(bytes)?;
-            }
-            Ok(true)
-        };
-        let read = |part: BlockRef, stored: &mut [u8]| {
-            if let Some(readahead) = Readahead::at_window_boundary(part) {
-                self.file.advise(readahead.load_ahead());
-            }
-            self.reader().read_into(BLOCKS, part.offset, stored).map(|()| true)
-        };
-        let joined = self.join_parts((head_ref, &head), parts, &reserve_if_large, &read)?;
-        Ok(joined.unwrap_or_else(|| unreachable!("a blocking read does not give up")))
-    }
-
-    fn try_read_joined(&self, block: BlockRef, parts: PartSet) -> Result<Option<Arc<Block>>> {
-        let head_ref = BlockRef { role: BlockRole::Framed, ..block };
-        let head = match self.metadata.cache.peek(head_ref) {
-            Some(head) => Some(head),
-            None => self.try_read_block(head_ref)?,
-        };
-        let Some(head) = head else { return Ok(None) };
-        let is_small = |bytes| Ok(bytes < LARGE_ROW_BYTES);
-        let read = |part: BlockRef, stored: &mut [u8]| self.try_read_stored(part, stored);
-        self.join_parts((head_ref, &head), parts, &is_small, &read)
+        let block = self.load_block(block, ReadMode::Blocking(reserve))?;
+        Ok(block.unwrap_or_else(|| unreachable!("a blocking read does not give up")))
     }
 
     /// Like [`SsTable::read_whole_block`], but falls back on the copy of the dictionary. Other reads do
@@ -354,61 +311,80 @@ impl SsTable {
                 return Err(error);
             }
             let dictionary = self.load_dictionary(|_| self.read_block(copy).map(Some))?;
-            self.decode_block(&frame, block, dictionary)
+            Block::decode(&frame, block.role, dictionary).map_err(|e| self.frame_error(block, e))
         })
     }
 
-    /// Reads a block, or returns `None` if that would wait for the disk, or if the block is large
-    /// enough to need a memory reservation.
-    pub fn try_read_block(&self, block: BlockRef) -> Result<Option<Arc<Block>>> {
+    /// Reads a block, or returns `None` if `mode` gives up.
+    pub(super) fn load_block(
+        &self,
+        block: BlockRef,
+        mode: ReadMode<'_>,
+    ) -> Result<Option<Arc<Block>>> {
         let length = self.checked_length(block)?;
-        if length >= LARGE_ROW_BYTES {
+        if matches!(mode, ReadMode::NonBlocking) && length >= LARGE_ROW_BYTES {
             return Ok(None);
         }
         if let BlockRole::Joined(parts) = block.role {
-            return self.try_read_joined(block, parts);
+            return self.join_parts(block, parts, mode);
         }
-        READ_BUFFER.with_borrow_mut(|buffer| {
-            buffer.resize(READ_BUFFER_BYTES, 0);
-            match buffer.get_mut(..length) {
-                Some(stored) => self.try_read_into(block, stored),
-                None => self.try_read_into(block, &mut vec![0; length]),
+        if let ReadMode::Blocking(reserve) = mode {
+            if length >= LARGE_ROW_BYTES && !block.role.is_section() {
+                reserve(length)?;
             }
+            return self.load_into(block, &mut vec![0; length], mode);
+        }
+        // The buffer is in use while a block waits for its dictionary.
+        READ_BUFFER.with(|buffer| match buffer.try_borrow_mut() {
+            Ok(mut buffer) if length <= READ_BUFFER_BYTES => {
+                buffer.resize(READ_BUFFER_BYTES, 0);
+                self.load_into(block, &mut buffer[..length], mode)
+            }
+            _ => self.load_into(block, &mut vec![0; length], mode),
         })
     }
 
-    /// Like [`SsTable::try_read_block`], while the read buffer is in use.
-    fn try_read_section(&self, section: BlockRef) -> Result<Option<Arc<Block>>> {
-        let length = self.checked_length(section)?;
-        if length >= LARGE_ROW_BYTES {
-            return Ok(None);
-        }
-        self.try_read_into(section, &mut vec![0; length])
-    }
-
-    fn try_read_into(&self, block: BlockRef, stored: &mut [u8]) -> Result<Option<Arc<Block>>> {
-        if !self.try_read_stored(block, stored)? {
+    fn load_into(
+        &self,
+        block: BlockRef,
+        stored: &mut [u8],
+        mode: ReadMode<'_>,
+    ) -> Result<Option<Arc<Block>>> {
+        if !self.read_stored(block, stored, mode)? {
             return Ok(None);
         }
         if block.role.is_section() {
             return self.decode_section(stored, block).map(Some);
         }
         let frame = self.parse_frame(stored, block)?;
-        if frame.content_bytes >= LARGE_ROW_BYTES {
+        if !mode.reserve(frame.content_bytes)? {
             return Ok(None);
         }
         let mut dictionary = None;
         if block.role != BlockRole::Columns && frame.needs_dictionary() {
-            dictionary = self.load_dictionary(|section| self.try_read_section(section))?;
-            if dictionary.is_none() {
+            dictionary = self.load_dictionary(|section| self.load_block(section, mode))?;
+            if dictionary.is_none() && matches!(mode, ReadMode::NonBlocking) {
                 return Ok(None);
             }
         }
-        self.decode_block(&frame, block, dictionary).map(Some)
+        let decoded = Block::decode(&frame, block.role, dictionary);
+        decoded.map(Some).map_err(|error| self.frame_error(block, error))
     }
 
-    /// Fills `stored` with a block, or returns `false` if that would wait for the disk.
-    fn try_read_stored(&self, block: BlockRef, stored: &mut [u8]) -> Result<bool> {
+    /// Fills `stored` with a block, or returns `false` if `mode` gives up.
+    pub(super) fn read_stored(
+        &self,
+        block: BlockRef,
+        stored: &mut [u8],
+        mode: ReadMode<'_>,
+    ) -> Result<bool> {
+        if let ReadMode::Blocking(_) = mode {
+            if let Some(readahead) = Readahead::at_window_boundary(block) {
+                self.file.advise(readahead.load_ahead());
+            }
+            self.reader().read_into(block.role.section(), block.offset, stored)?;
+            return Ok(true);
+        }
         match self.file.try_read_at(block.offset, stored) {
             // A short read means that the block is only partly in the page cache.
             Ok(bytes_read) => Ok(bytes_read == Some(stored.len())),
@@ -426,17 +402,11 @@ impl SsTable {
         block: BlockRef,
     ) -> Result<Frame<'a>> {
         Frame::parse(stored, &self.salt_id, self.cipher.as_ref(), block.offset)
-            .map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
+            .map_err(|error| self.frame_error(block, error))
     }
 
-    fn decode_block(
-        &self,
-        frame: &Frame<'_>,
-        block: BlockRef,
-        dictionary: Option<Arc<Dictionary>>,
-    ) -> Result<Arc<Block>> {
-        Block::decode(frame, block.role, dictionary)
-            .map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
+    fn frame_error(&self, block: BlockRef, error: CodecError) -> Error {
+        self.reader().corrupt(BLOCKS, block.offset, error)
     }
 
     /// Verifies and decodes a section that is loaded as one block.
@@ -470,7 +440,7 @@ impl SsTable {
             return Ok(length);
         }
         let error = CodecError { offset: 0, expected: "block location out of range" };
-        Err(self.reader().corrupt(BLOCKS, block.offset, error))
+        Err(self.frame_error(block, error))
     }
 
     pub(super) fn reader(&self) -> SectionReader<'_> {
@@ -486,23 +456,13 @@ impl SsTable {
         Error::corrupt(message).at_file(&self.path, Some(block.offset))
     }
 
-    pub(super) fn sections(&self) -> Vec<Section> {
-        self.properties.sections()
+    /// Like [`SsTable::block_error`], for a block that is wrong as a whole.
+    pub(super) fn invalid_block(&self, block: BlockRef, expected: &'static str) -> Error {
+        self.block_error(block, CodecError { offset: 0, expected })
     }
 
-    /// Returns the file range of the blocks section.
-    pub(super) fn blocks_range(&self) -> Range<u64> {
-        self.blocks.clone()
-    }
-
-    pub(super) fn block_ref(&self, offset: u64, stored: u32) -> BlockRef {
-        BlockRef {
-            table: self.handle(),
-            offset,
-            stored_len: stored,
-            role: BlockRole::Framed,
-            steps: 0,
-        }
+    pub(super) fn block_ref(&self, offset: u64, stored_len: u32) -> BlockRef {
+        BlockRef { table: self.handle(), offset, stored_len, role: BlockRole::Framed, steps: 0 }
     }
 
     pub(super) fn page_ref(&self, page: &PageEntry) -> BlockRef {

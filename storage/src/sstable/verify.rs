@@ -79,8 +79,7 @@ impl SsTable {
         let mut buffer = Vec::new();
         let mut buffered = 0..0;
         let mut separator = Vec::new();
-        let index = &summary.index;
-        for top_entry in (0..index.count()).filter_map(|number| index.entry(number)) {
+        for top_entry in &summary.index.entries {
             let leaf_ref = self.block_ref(top_entry.offset, top_entry.stored_len);
             let leaf_error = |error| self.block_error(leaf_ref, error);
             let leaf = self.read_block(leaf_ref)?;
@@ -122,8 +121,7 @@ impl SsTable {
         if block.head().map_or(0, Head::parts_len) == u64::from(entry.parts_len) {
             return Ok(());
         }
-        let error = CodecError { offset: 0, expected: "parts do not match the index" };
-        Err(self.block_error(block_ref, error))
+        Err(self.invalid_block(block_ref, "parts do not match the index"))
     }
 
     /// Returns the error for a file that has lost its name. If it is still open, it stays so, because
@@ -157,7 +155,7 @@ impl SsTable {
     /// Like [`SsTable::verify`].
     pub fn verify_step(&self, progress: &mut Verification) -> Result<bool> {
         let Some((summary, scan)) = &mut progress.scan else {
-            let scan = ScanState { offset: self.blocks_range().start, ..ScanState::default() };
+            let scan = ScanState { offset: self.blocks.start, ..ScanState::default() };
             progress.scan = Some((self.verify_sections()?, scan));
             return Ok(true);
         };
@@ -181,9 +179,7 @@ impl SsTable {
         let block = self.read_block(block_ref)?;
         let filter = block.filter().map_err(|e| self.block_error(block_ref, e))?;
         if !filter.segments().eq([(page.first_token, u64::from(page.keys))]) {
-            let error =
-                CodecError { offset: 0, expected: "filter page does not match the summary" };
-            return Err(self.block_error(block_ref, error));
+            return Err(self.invalid_block(block_ref, "filter page does not match the summary"));
         }
         Ok(())
     }
@@ -191,9 +187,9 @@ impl SsTable {
     /// Verifies everything but the blocks, and returns the summary.
     fn verify_sections(&self) -> Result<Summary> {
         let reader = self.reader();
-        let (footer, _) = reader.footer()?;
-        let (_, header_length) = reader.header(footer.directory_offset)?;
-        for section in reader.directory(&footer, header_length)? {
+        let footer = reader.footer()?;
+        let header = reader.header(footer.directory_offset)?;
+        for section in reader.directory(&footer, &header)? {
             if !section.has_block_checksums {
                 self.verify_section(&section)?;
             }
@@ -218,10 +214,10 @@ impl SsTable {
         let stats = self.stats();
         let Summary { pages, index } = summary;
         let counts = [
-            (scan.offset, self.blocks_range().end, "blocks do not end at the section boundary"),
+            (scan.offset, self.blocks.end, "blocks do not end at the section boundary"),
             (scan.partitions, stats.partitions, "partition count does not match the statistics"),
             (scan.rows, stats.rows, "row count does not match the statistics"),
-            (scan.data_blocks, index.data_blocks(), "data block count does not match the index"),
+            (scan.data_blocks, index.data_blocks, "data block count does not match the index"),
             (scan.filter_pages as u64, pages.len() as u64, "filter page is misplaced"),
         ];
         for (actual, expected, message) in counts {
@@ -250,24 +246,20 @@ impl SsTable {
     }
 
     fn verify_leaf(&self, top_index: &TopIndex, number: usize, scan: &mut ScanState) -> Result<()> {
-        let Some(top_entry) = top_index.entry(number) else {
-            return Ok(());
-        };
+        let top_entry = &top_index.entries[number];
         let block_ref = self.block_ref(top_entry.offset, top_entry.stored_len);
         let leaf = self.read_block(block_ref)?;
-        let count = leaf.index().map_err(|e| self.block_error(block_ref, e))?.count();
+        let leaf_error = |error| self.block_error(block_ref, error);
+        let leaf = leaf.index().map_err(leaf_error)?;
         let mut separator = Vec::new();
-        for entry in 0..count {
-            let data = leaf.index().and_then(|index| index.entry(entry, &mut separator));
-            let data = data.map_err(|e| self.block_error(block_ref, e))?;
+        for entry in 0..leaf.count() {
+            let data = leaf.entry(entry, &mut separator).map_err(leaf_error)?;
             let matches_top_index = entry > 0
                 || (top_index.separator(number) == separator
                     && top_entry.rows_before == data.rows_before);
             if !matches_top_index || data.start() != scan.offset || data.rows_before != scan.rows {
                 let message = "index entry is inconsistent with its neighbors";
-                return Err(
-                    self.block_error(block_ref, CodecError { offset: entry, expected: message })
-                );
+                return Err(leaf_error(CodecError { offset: entry, expected: message }));
             }
             scan.offset = data.offset.saturating_add(data.stored_len.into());
             scan.data_blocks += 1;
@@ -281,9 +273,9 @@ impl SsTable {
             }
         }
         if top_entry.offset != scan.offset {
-            let error =
-                CodecError { offset: 0, expected: "index block does not follow its data blocks" };
-            return Err(self.block_error(block_ref, error));
+            return Err(
+                self.invalid_block(block_ref, "index block does not follow its data blocks")
+            );
         }
         scan.offset += u64::from(top_entry.stored_len);
         Ok(())
@@ -298,7 +290,7 @@ impl SsTable {
         scan: &mut ScanState,
     ) -> Result<()> {
         let block_error = |e| self.block_error(block_ref, e);
-        let invalid = |message| block_error(CodecError { offset: 0, expected: message });
+        let invalid = |message| self.invalid_block(block_ref, message);
         let data = block.data().map_err(block_error)?;
         if scan.previous_key.as_slice() >= separator
             && !(scan.data_blocks == 1 && separator.is_empty())
@@ -323,20 +315,10 @@ impl SsTable {
                     .map_err(invalid)?;
             }
             if let Some(row) = header.static_row.clone() {
-                check_row(data.bytes(row))
-                    .map_err(|e| e.at_file(self.path(), Some(block_ref.offset)))?;
+                self.check_row(data.bytes(row), block_ref)?;
             }
-            let rows = self.verify_entries(
-                data,
-                partition,
-                &mut composite,
-                &mut unchecked_separator,
-                scan,
-            );
-            scan.rows += rows.map_err(|e| match e {
-                EntryError::Codec(error) => block_error(error),
-                EntryError::Row(error) => error.at_file(self.path(), Some(block_ref.offset)),
-            })?;
+            let separator = &mut unchecked_separator;
+            self.verify_entries(data, block_ref, partition, &mut composite, separator, scan)?;
         }
         if scan.rows - rows_before != u64::from(entry.rows) {
             return Err(invalid("row count does not match the index"));
@@ -346,65 +328,53 @@ impl SsTable {
     }
 
     /// Verifies a partition's rows and markers in one block, appending their positions to the
-    /// partition's `composite` key in turn. Returns the row count.
+    /// partition's `composite` key in turn.
     fn verify_entries(
         &self,
         data: &DataBlock,
+        block_ref: BlockRef,
         partition: usize,
         composite: &mut Vec<u8>,
         unchecked_separator: &mut Option<&[u8]>,
         scan: &mut ScanState,
-    ) -> Result<u64, EntryError> {
-        let body = data.partition(partition)?.entries_start;
-        let runs = data.runs(partition, body)?;
-        let mut rows = 0;
+    ) -> Result<()> {
+        let block_error = |error| self.block_error(block_ref, error);
+        let body = data.partition(partition).map_err(block_error)?.entries_start;
+        let runs = data.runs(partition, body).map_err(block_error)?;
         let prefix_len = composite.len();
         for run in 0..runs.count() {
-            let range = data.run(&runs, run)?;
+            let range = data.run(&runs, run).map_err(block_error)?;
             let mut offset = range.start;
             while offset < range.end {
-                let entry = data.entry(offset, range.end)?;
+                let invalid = |expected| block_error(CodecError { offset, expected });
+                let entry = data.entry(offset, range.end).map_err(block_error)?;
                 if entry.is_run_start != (offset == range.start)
                     || entry.shared_len > composite.len() - prefix_len
                 {
-                    return Err(CodecError {
-                        offset,
-                        expected: "invalid run start flag or shared prefix length",
-                    }
-                    .into());
+                    return Err(invalid("invalid run start flag or shared prefix length"));
                 }
                 composite.truncate(prefix_len + entry.shared_len);
                 composite.extend_from_slice(data.bytes(entry.position_suffix));
                 // A row may have the same position as the preceding marker.
                 if scan.previous_key != *composite || !matches!(entry.body, EntryBody::Row(_)) {
                     check_order(&mut scan.previous_key, composite, unchecked_separator)
-                        .map_err(|message| CodecError { offset, expected: message })?;
+                        .map_err(invalid)?;
                 }
                 if let EntryBody::Row(row) = entry.body {
-                    check_row(data.bytes(row)).map_err(EntryError::Row)?;
-                    rows += 1;
+                    self.check_row(data.bytes(row), block_ref)?;
+                    scan.rows += 1;
                 }
                 offset = entry.next_offset;
             }
         }
-        Ok(rows)
+        Ok(())
     }
-}
 
-/// An error from verifying an entry.
-enum EntryError {
-    Codec(CodecError),
-    Row(Error),
-}
-
-impl From<CodecError> for EntryError {
-    fn from(error: CodecError) -> EntryError {
-        EntryError::Codec(error)
+    fn check_row(&self, row: &[u8], block_ref: BlockRef) -> Result<()> {
+        let locate = |error: Error| error.at_file(self.path(), Some(block_ref.offset));
+        let row = RowRef::parse(row).map_err(locate)?;
+        row.validate().map_err(|error| locate(error.context("checking a row of an SSTable")))
     }
-}
-
-fn check_row(row: &[u8]) -> Result<()> {
-    RowRef::parse(row)?.validate().map_err(|e| e.context("checking a row of an SSTable"))
 }
 
 /// Checks that `key` sorts after `previous_key`, and that a block's first entry is at or after its

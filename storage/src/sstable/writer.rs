@@ -18,7 +18,7 @@ use super::collector::StatsCollector;
 use super::column_writer::{ColumnWriter, compressible_bytes_max};
 use super::format::composite::{put_partition, separator};
 use super::format::data_builder::{DataBuilder, row_entry_bytes};
-use super::format::filter::FilterBuilder;
+use super::format::filter::{Filter, FilterBuilder};
 use super::format::footer::{FOOTER_BYTES, Footer, Section, encode_directory};
 use super::format::frame::{BlockKind, salt};
 use super::format::header::{Header, LOG_INTERVALS_MAX};
@@ -327,17 +327,15 @@ impl SsTableWriter {
     }
 
     /// Returns the section `header_filter`, if it can spare reads of this file.
-    fn encode_header_filter(&mut self, stats: &SsTableStats) -> Option<Vec<u8>> {
+    fn finish_header_filter(&mut self, stats: &SsTableStats) -> Option<Filter> {
         let mut filter = self.header_filter.take()?;
         let (lowest, highest) = stats.positions.as_ref()?;
         let has_clustering = **lowest != [ROW] || **highest != [ROW];
         if !has_clustering || !(1..stats.partitions).contains(&self.header_count) {
             return None;
         }
-        let mut bytes = Vec::new();
         filter.finish_segment();
-        filter.take_segments().encode(&mut bytes);
-        Some(bytes)
+        Some(filter.take_segments())
     }
 
     /// Returns the size from which a block ends at the next partition boundary. A point read loads a
@@ -377,7 +375,7 @@ impl SsTableWriter {
 
     /// Like [`SsTableWriter::push`], for a borrowed item.
     pub(crate) fn push_ref(&mut self, item: UnfilteredRef<'_>) -> Result<()> {
-        let (UnfilteredRef::Row { position, .. } | UnfilteredRef::Marker { position, .. }) = item;
+        let position = item.position();
         let Some(current) = &self.current else {
             return Err(order_error("row outside a partition"));
         };
@@ -574,7 +572,13 @@ impl SsTableWriter {
         Ok(())
     }
 
-    fn append_section(&mut self, name: &'static str, mut bytes: Vec<u8>) -> Result<Section> {
+    fn append_section(
+        &mut self,
+        name: &'static str,
+        encode: &dyn Fn(&mut Vec<u8>),
+    ) -> Result<Section> {
+        let mut bytes = Vec::new();
+        encode(&mut bytes);
         if let Some(cipher) = &self.output.cipher {
             cipher.seal_suffix(self.output.offset(), name.as_bytes(), &mut bytes, 0);
         }
@@ -638,40 +642,35 @@ impl SsTableWriter {
             "the index and the statistics count the same rows"
         );
         let summary = std::mem::take(&mut self.summary);
-        let lookup_sections: &[&'static str] =
-            if self.options.has_filter_pages { &[SUMMARY] } else { &[FILTER, INDEX] };
-        for &name in lookup_sections.iter().chain(&[STATS, SIZES, LARGEST, COLUMNS]) {
-            let mut bytes = Vec::new();
-            match (name, columns) {
-                (FILTER, _) => filter.encode(&mut bytes),
-                (INDEX, _) => summary.index.encode(&mut bytes),
-                (SUMMARY, _) => summary.encode(&mut bytes),
-                (STATS, _) => stats.encode(&mut bytes),
-                (SIZES, _) => sizes.encode(&mut bytes),
-                (LARGEST, _) if largest.0.is_empty() => continue,
-                (LARGEST, _) => largest.encode(&mut bytes),
-                (_, Some(columns)) => columns.encode(&mut bytes),
-                (_, None) => continue,
-            }
-            sections.push(self.append_section(name, bytes)?);
+        if self.options.has_filter_pages {
+            sections.push(self.append_section(SUMMARY, &|out| summary.encode(out))?);
+        } else {
+            sections.push(self.append_section(FILTER, &|out| filter.encode(out))?);
+            sections.push(self.append_section(INDEX, &|out| summary.index.encode(out))?);
+        }
+        sections.push(self.append_section(STATS, &|out| stats.encode(out))?);
+        sections.push(self.append_section(SIZES, &|out| sizes.encode(out))?);
+        if !largest.0.is_empty() {
+            sections.push(self.append_section(LARGEST, &|out| largest.encode(out))?);
+        }
+        if let Some(columns) = columns {
+            sections.push(self.append_section(COLUMNS, &|out| columns.encode(out))?);
         }
         if let Some(columns) = self.columns.take() {
-            let mut bytes = Vec::new();
-            columns.sizes.encode(&mut bytes);
-            sections.push(self.append_section(COLUMN_SIZES, bytes)?);
-            sections.push(self.append_section(COLUMN_KINDS, Vec::new())?);
+            sections.push(self.append_section(COLUMN_SIZES, &|out| columns.sizes.encode(out))?);
+            sections.push(self.append_section(COLUMN_KINDS, &|_| {})?);
             if let Some(dictionary) = columns.dictionary_section() {
                 // Otherwise one bad sector would take most of the file with it.
                 for name in [DICTIONARY, DICTIONARY_COPY] {
-                    sections.push(self.append_section(name, dictionary.clone())?);
+                    sections.push(self.append_section(name, &|out| out.extend(&dictionary))?);
                 }
             }
         }
-        if let Some(bytes) = self.encode_header_filter(&stats) {
-            sections.push(self.append_section(HEADER_FILTER, bytes)?);
+        if let Some(filter) = self.finish_header_filter(&stats) {
+            sections.push(self.append_section(HEADER_FILTER, &|out| filter.encode(out))?);
         }
         if self.splitter.is_some() {
-            sections.push(self.append_section(LARGE_VALUES, Vec::new())?);
+            sections.push(self.append_section(LARGE_VALUES, &|_| {})?);
         }
         debug_assert!(
             sections.is_sorted_by(|section, next| section.offset + section.length == next.offset),

@@ -65,6 +65,7 @@ pub(crate) fn max_decompressed_len(compression: Compression, stored: usize) -> u
 }
 
 /// A reusable block compressor.
+#[derive(Default)]
 pub(crate) struct Compressor {
     compression: Compression,
     /// Minimum ratio of uncompressed to compressed size.
@@ -72,7 +73,9 @@ pub(crate) struct Compressor {
     state: State,
 }
 
+#[derive(Default)]
 enum State {
+    #[default]
     Stateless,
     Snappy(Box<snap::raw::Encoder>),
     Deflate(Box<CompressorOxide>),
@@ -132,16 +135,9 @@ impl Compressor {
             .min((content.len() as f64 / self.ratio_min.max(1.0)) as usize);
         out.resize(start + self.buffer_len(content.len(), max_len), 0);
         let length = self.compress(content, out.get_mut(start..).unwrap_or_default());
-        match length.filter(|length| *length < max_len) {
-            Some(length) => {
-                out.truncate(start + length);
-                self.compression
-            }
-            None => {
-                out.truncate(start);
-                Compression::None
-            }
-        }
+        let length = length.filter(|length| *length < max_len);
+        out.truncate(start + length.unwrap_or(0));
+        if length.is_some() { self.compression } else { Compression::None }
     }
 
     /// Returns the output buffer size. LZ4 and Snappy require space for the worst case.

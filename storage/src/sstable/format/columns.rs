@@ -48,10 +48,7 @@ impl ColumnMask {
     pub(crate) fn decode(section: &[u8]) -> Result<ColumnMask, CodecError> {
         let mut reader = Reader::new(section);
         let mask = ColumnMask(reader.u64_le()?);
-        if reader.is_empty() {
-            Ok(mask)
-        } else {
-            Err(reader.error("trailing bytes after the mask"))
-        }
+        reader.is_empty().ok_or(reader.error("trailing bytes after the mask"))?;
+        Ok(mask)
     }
 }

@@ -17,6 +17,7 @@ use super::data_builder::{
     PARTITION_CONTINUED, PARTITION_DELETION, PARTITION_STATIC_ROW, TRAILER_BYTES, WIDE,
 };
 use super::murmur3::murmur3_token;
+use super::partition_point;
 use crate::model::memory::prefetch_slice;
 use crate::model::{Deletion, MAX_KEY_BYTES, Slice, Token};
 
@@ -104,7 +105,7 @@ pub(crate) fn read_deletion(reader: &mut Reader<'_>) -> Result<Deletion, CodecEr
 }
 
 #[inline(always)]
-fn read_deletion_if(reader: &mut Reader<'_>, flag: u8) -> Result<Deletion, CodecError> {
+pub(super) fn read_deletion_if(reader: &mut Reader<'_>, flag: u8) -> Result<Deletion, CodecError> {
     if flag == 0 { Ok(Deletion::NONE) } else { read_deletion(reader) }
 }
 
@@ -153,20 +154,14 @@ impl DataBlock {
             return Err(error("unknown data block flags"));
         }
         let width = if flags & WIDE == 0 { 2 } else { 4 };
-        let array_start =
-            |at: usize, count: usize, width: usize| at.checked_sub(count.checked_mul(width)?);
-        let token_bytes = if flags & DERIVED == 0 { TOKEN_BYTES } else { 0 };
-        let locate_arrays = |()| {
-            let runs_offset = array_start(trailer_offset, runs, width)?;
-            let partition_starts_offset = array_start(runs_offset, partitions, width)?;
-            Some((
-                runs_offset,
-                partition_starts_offset,
-                array_start(partition_starts_offset, partitions, token_bytes)?,
-            ))
+        let array_start = |end: usize, count: usize, width: usize| {
+            let start = count.checked_mul(width).and_then(|bytes| end.checked_sub(bytes));
+            start.ok_or(error("data block offset arrays exceed the block size"))
         };
-        let (runs_offset, partition_starts_offset, entries_end) =
-            locate_arrays(()).ok_or(error("data block offset arrays exceed the block size"))?;
+        let token_bytes = if flags & DERIVED == 0 { TOKEN_BYTES } else { 0 };
+        let runs_offset = array_start(trailer_offset, runs, width)?;
+        let partition_starts_offset = array_start(runs_offset, partitions, width)?;
+        let entries_end = array_start(partition_starts_offset, partitions, token_bytes)?;
         if partitions == 0 {
             return Err(error("data block has no partitions"));
         }
@@ -388,13 +383,13 @@ impl DataBlock {
                     0 => None,
                     _ => Some(read_range(reader, start, usize::MAX)?),
                 };
-                let body = start + reader.position();
+                let entries_start = start + reader.position();
                 Ok(PartitionEntry {
                     is_continuation,
                     key,
                     deletion,
                     static_row,
-                    entries_start: body,
+                    entries_start,
                     end,
                 })
             },
@@ -416,17 +411,7 @@ impl DataBlock {
 
     /// Returns the index of the first run offset that is at or after `offset`.
     fn run_lower_bound(&self, offset: usize) -> Result<usize, CodecError> {
-        let mut low = 0;
-        let mut high = self.run_count;
-        while low < high {
-            let middle = low.midpoint(high);
-            if self.run_offset(middle)? < offset {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
-        }
-        Ok(low)
+        partition_point(0..self.run_count, |run| Ok(self.run_offset(run)? < offset))
     }
 
     /// Returns the byte range of a run.
@@ -459,21 +444,12 @@ impl DataBlock {
 
     /// Returns the last run that starts at or before `position`, or the first run if there is none.
     pub(crate) fn find_run(&self, runs: &Runs, position: &[u8]) -> Result<usize, CodecError> {
-        let mut low = 0;
-        let mut high = runs.count();
-        // Invariant: run `low` starts at or before `position` or is run 0; runs from `high` on
-        // start after it.
-        while high - low > 1 {
-            let middle = low.midpoint(high);
-            let range = self.run(runs, middle)?;
+        let is_before = |run| {
+            let range = self.run(runs, run)?;
             let entry = self.entry(range.start, range.end)?;
-            if self.bytes(entry.position_suffix) <= position {
-                low = middle;
-            } else {
-                high = middle;
-            }
-        }
-        Ok(low)
+            Ok(self.bytes(entry.position_suffix) <= position)
+        };
+        Ok(partition_point(1..runs.count(), is_before)? - 1)
     }
 
     /// Returns the row of `run` at `position`, if any, and the range tombstone that is open there.

@@ -27,6 +27,7 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use parking_lot::Mutex;
 
 use super::composite::{put_token, read_token};
+use super::murmur3;
 use crate::model::Token;
 
 /// Maximum lines per filter page, which is then just under 4 KiB with its framing.
@@ -57,12 +58,7 @@ pub(crate) struct Filter {
 /// not hashes.
 #[inline]
 fn mix(token: Token) -> u64 {
-    let mut hash = token.0 as u64;
-    hash ^= hash >> 33;
-    hash = hash.wrapping_mul(0xff51_afd7_ed55_8ccd);
-    hash ^= hash >> 33;
-    hash = hash.wrapping_mul(0xc4ce_b9fe_1a85_ec53);
-    hash ^ hash >> 33
+    murmur3::mix(token.0 as u64)
 }
 
 /// Maps the upper 32 bits of a hash to a line.
@@ -124,20 +120,11 @@ impl FilterSegment {
         let probes = reader.u8()?;
         let lines = reader.varint()?;
         let bytes = lines.checked_mul(64).filter(|bytes| *bytes <= reader.remaining() as u64);
-        let bytes =
-            reader
-                .bytes(bytes.ok_or(reader.error("filter line count exceeds the section size"))?
-                    as usize)?;
-        let mut decoded_lines = Vec::with_capacity(lines as usize);
-        for chunk in bytes.as_chunks::<64>().0 {
-            let mut words = Reader::new(chunk);
-            let mut line = [0; LINE_WORDS];
-            for word in &mut line {
-                *word = words.u64_le()?;
-            }
-            decoded_lines.push(line);
-        }
-        Ok(FilterSegment { first_token, keys, probes, lines: decoded_lines })
+        let bytes = bytes.ok_or(reader.error("filter line count exceeds the section size"))?;
+        let (words, _) = reader.bytes(bytes as usize)?.as_chunks();
+        let (lines, _) = words.as_chunks::<LINE_WORDS>();
+        let lines = lines.iter().map(|line| line.map(u64::from_le_bytes)).collect();
+        Ok(FilterSegment { first_token, keys, probes, lines })
     }
 }
 
@@ -189,11 +176,8 @@ impl Filter {
             filter.segments.push(segment);
         }
         filter.segments.shrink_to_fit();
-        if reader.is_empty() {
-            Ok(filter)
-        } else {
-            Err(reader.error("trailing bytes after the filter"))
-        }
+        reader.is_empty().ok_or(reader.error("trailing bytes after the filter"))?;
+        Ok(filter)
     }
 
     /// Returns the heap usage in bytes.
@@ -205,11 +189,8 @@ impl Filter {
     /// Returns one line of text per segment.
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> + '_ {
         self.segments.iter().map(|segment| {
-            let token = segment.first_token.0;
-            let lines = segment.lines.len();
-            let bits = lines as f64 * LINE_BITS / segment.keys.max(1) as f64;
-            let keys = segment.keys;
-            let probes = segment.probes;
+            let FilterSegment { first_token: Token(token), keys, probes, lines } = segment;
+            let bits = lines.len() as f64 * LINE_BITS / (*keys).max(1) as f64;
             format!("from token {token}: {keys} keys, {bits:.1} bits per key, {probes} probes")
         })
     }

@@ -32,7 +32,7 @@ use std::borrow::Cow;
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
-use super::header::{VERSION, read_id};
+use super::header::VERSION;
 use super::sections::KNOWN_SECTIONS;
 use crate::model::SsTableId;
 
@@ -110,7 +110,7 @@ impl Footer {
             directory_length: reader.u32_le()?,
             directory_crc: reader.u32_le()?,
             file_length: reader.u64_le()?,
-            salt_id: SsTableId(read_id(&mut reader)?),
+            salt_id: SsTableId(reader.array()?),
         };
         let reserved = reader.u64_le()?;
         let version = reader.u32_le()?;

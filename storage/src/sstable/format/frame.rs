@@ -59,10 +59,8 @@ pub(crate) enum BlockKind {
 /// Returns the checksum salt for data at `offset` in SSTable `id`.
 pub(crate) fn salt(id: &SsTableId, offset: u64) -> u32 {
     let mut input = [0; 24];
-    let offset = [56, 48, 40, 32, 24, 16, 8, 0].map(|shift| (offset >> shift) as u8);
-    for (to, from) in input.iter_mut().zip(id.0.iter().chain(&offset)) {
-        *to = *from;
-    }
+    input[..16].copy_from_slice(&id.0);
+    input[16..].copy_from_slice(&offset.to_be_bytes());
     crc32(&input)
 }
 

@@ -136,16 +136,15 @@ impl Header {
         if reader.u32_le()? as usize != bytes.len() {
             return Err(error(12, "invalid header length"));
         }
-        let id = SsTableId(read_id(&mut reader)?);
-        let origin = read_id(&mut reader)?;
+        let id = SsTableId(reader.array()?);
+        let origin = reader.array()?;
         let table = TableId(reader.u32_le()?);
         let compression = compression_from_tag(reader.u8()?);
-        let shards = (0..3).try_fold(0, |shards, byte| {
-            Ok::<u32, CodecError>(shards | u32::from(reader.u8()?) << (8 * byte))
-        })?;
+        let [low, middle, high] = reader.array()?;
+        let shards = u32::from_le_bytes([low, middle, high, 0]);
         let written_at = reader.u32_le()?;
         let repaired_at = reader.u64_le()?;
-        let session = read_id(&mut reader)?;
+        let session = reader.array()?;
         let encryption_length = reader.u32_le()? as usize;
         let count = reader.u32_le()? as usize;
         let encryption = match encryption_length {
@@ -186,12 +185,6 @@ impl Header {
         let length = start.get(ENCRYPTION_LENGTH_OFFSET..).and_then(<[u8]>::first_chunk);
         start.starts_with(MAGIC) && length == Some(&[0; 4])
     }
-}
-
-/// Reads a 16-byte id.
-pub(crate) fn read_id(reader: &mut Reader<'_>) -> Result<[u8; 16], CodecError> {
-    let error = reader.error("16-byte id");
-    reader.bytes(16)?.first_chunk().copied().ok_or(error)
 }
 
 #[cfg(test)]

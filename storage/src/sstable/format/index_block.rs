@@ -26,6 +26,7 @@ use std::cmp::Ordering;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::composite::{TOKEN_BYTES, read_token, shared_prefix_len};
+use super::partition_point;
 use crate::model::memory::prefetch_slice;
 use crate::model::{Slice, Token};
 
@@ -181,17 +182,11 @@ impl IndexBlock {
         let parts_bytes = if has_parts { 4 * count } else { 0 };
         // `count` comes from a u32, so this cannot overflow.
         let array_bytes = (count + 1) * if is_wide { 8 } else { 4 };
-        let locate_arrays = |()| {
-            let rows_start = trailer_start.checked_sub(parts_bytes + array_bytes)?;
-            let offsets_start = rows_start.checked_sub(array_bytes)?;
-            Some((
-                rows_start,
-                offsets_start,
-                offsets_start.checked_sub(count.div_ceil(RUN_ENTRIES) * 4)?,
-            ))
-        };
-        let (rows_start, offsets_start, runs_start) =
-            locate_arrays(()).ok_or(error("index block arrays exceed the block size"))?;
+        let too_large = error("index block arrays exceed the block size");
+        let rows_start = trailer_start.checked_sub(parts_bytes + array_bytes).ok_or(too_large)?;
+        let offsets_start = rows_start.checked_sub(array_bytes).ok_or(too_large)?;
+        let runs_bytes = count.div_ceil(RUN_ENTRIES) * 4;
+        let runs_start = offsets_start.checked_sub(runs_bytes).ok_or(too_large)?;
         if count == 0 {
             return Err(error("index block has no entries"));
         }
@@ -360,16 +355,9 @@ impl IndexBlock {
     }
 
     /// Like `search_index`, restricted to the runs `low..=last`.
-    fn search_runs(&self, target: &[u8], mut low: usize, last: usize) -> Result<usize, CodecError> {
-        let mut high = last + 1;
-        while high - low > 1 {
-            let middle = low.midpoint(high);
-            if self.run(middle)?.bytes_varint(usize::MAX)? <= target {
-                low = middle;
-            } else {
-                high = middle;
-            }
-        }
+    fn search_runs(&self, target: &[u8], low: usize, last: usize) -> Result<usize, CodecError> {
+        let is_before = |run| Ok(self.run(run)?.bytes_varint(usize::MAX)? <= target);
+        let low = partition_point(low + 1..last + 1, is_before)? - 1;
         let mut reader = self.run(low)?;
         let first = reader.bytes_varint(usize::MAX)?;
         let mut entry_index = low * RUN_ENTRIES;

@@ -63,11 +63,8 @@ impl PartitionSizes {
         let bytes = read_counts(&mut reader)?;
         let cells = read_counts(&mut reader)?;
         let sizes = PartitionSizes { bytes, cells };
-        if reader.is_empty() {
-            Ok(sizes)
-        } else {
-            Err(reader.error("trailing bytes after the size histograms"))
-        }
+        reader.is_empty().ok_or(reader.error("trailing bytes after the size histograms"))?;
+        Ok(sizes)
     }
 }
 

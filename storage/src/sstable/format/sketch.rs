@@ -17,6 +17,7 @@ use std::fmt;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::murmur3;
 
+use super::murmur3::mix;
 use crate::model::Token;
 
 /// Number of registers; a power of two.
@@ -77,11 +78,6 @@ impl Default for PackedSketch {
 pub(crate) struct PartitionHash(u64);
 
 impl PartitionHash {
-    #[cfg(test)]
-    pub(crate) fn from_key(key: &[u8]) -> PartitionHash {
-        PartitionHash::from_token(Token(murmur3::token(key)))
-    }
-
     /// Creates the hash from the key's Murmur3 token.
     pub(crate) fn from_token(token: Token) -> PartitionHash {
         PartitionHash(mix(token.0 as u64))
@@ -200,14 +196,6 @@ impl RowSketch {
         }
         Ok(sketch)
     }
-}
-
-/// The MurmurHash3 64-bit finalizer.
-fn mix(mut hash: u64) -> u64 {
-    for factor in [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53] {
-        hash = (hash ^ hash >> 33).wrapping_mul(factor);
-    }
-    hash ^ hash >> 33
 }
 
 #[cfg(test)]

@@ -142,13 +142,8 @@ fn visit_values<'b, 'v>(
             }
             if !header.is_continuation {
                 let static_row = static_row.is_some().then_some(bytes.as_slice());
-                builder.start_partition(
-                    token,
-                    murmur3_token(key),
-                    key,
-                    header.deletion,
-                    static_row,
-                );
+                let key_hash = murmur3_token(key);
+                builder.start_partition(token, key_hash, key, header.deletion, static_row);
             } else if partition == 0 {
                 builder.continue_partition(token, key);
             } else {

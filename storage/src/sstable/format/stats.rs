@@ -27,7 +27,7 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use super::composite::{put_token, read_token};
 use super::histogram::TombstoneHistogram;
 use super::sketch::{PackedSketch, RowSketch};
-use crate::model::{MAX_KEY_BYTES, PartitionKey, Slice};
+use crate::model::{MAX_KEY_BYTES, PartitionKey, Slice, Token};
 
 /// Summary statistics of an SSTable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,6 +85,12 @@ impl SsTableStats {
         [self.markers, self.row_deletions, self.column_deletions, self.cell_tombstones]
             .iter()
             .fold(self.partition_deletions, |sum, count| sum.saturating_add(*count))
+    }
+
+    /// Returns whether `token` lies between those of the first and the last key.
+    #[inline]
+    pub(crate) fn spans_token(&self, token: Token) -> bool {
+        self.keys.as_ref().is_some_and(|(first, last)| first.token <= token && token <= last.token)
     }
 
     /// Returns whether any partition has a deletion or a static row.
@@ -167,11 +173,8 @@ impl SsTableStats {
         stats.read_bounds(&mut reader)?;
         stats.drop_times = TombstoneHistogram::decode(&mut reader)?;
         stats.row_sketch = Arc::new(RowSketch::decode(&mut reader)?.pack());
-        if reader.is_empty() {
-            Ok(stats)
-        } else {
-            Err(reader.error("trailing bytes after the statistics"))
-        }
+        reader.is_empty().ok_or(reader.error("trailing bytes after the statistics"))?;
+        Ok(stats)
     }
 
     /// Reads the keys and positions into one allocation, since they stay in memory.

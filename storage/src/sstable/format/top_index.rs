@@ -11,7 +11,11 @@
 //! ```
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::convert::Infallible;
+
 use helenus_platform::codec::{CodecError, Put, Reader};
+
+use super::partition_point;
 
 /// Top-level index entry of one index block.
 #[derive(Debug, Clone, Copy)]
@@ -30,8 +34,8 @@ pub(crate) struct TopEntry {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TopIndex {
     separators: Vec<u8>,
-    entries: Vec<TopEntry>,
-    data_blocks: u64,
+    pub entries: Vec<TopEntry>,
+    pub data_blocks: u64,
 }
 
 impl TopIndex {
@@ -84,21 +88,13 @@ impl TopIndex {
         }
         top.data_blocks = reader.varint()?;
         top.separators.shrink_to_fit();
-        if reader.is_empty() {
-            Ok(top)
-        } else {
-            Err(reader.error("trailing bytes after the index"))
-        }
+        reader.is_empty().ok_or(reader.error("trailing bytes after the index"))?;
+        Ok(top)
     }
 
     /// Returns the number of index blocks.
     pub(crate) fn count(&self) -> usize {
         self.entries.len()
-    }
-
-    /// Returns the number of data blocks.
-    pub(crate) fn data_blocks(&self) -> u64 {
-        self.data_blocks
     }
 
     /// Returns the entry of an index block.
@@ -117,17 +113,9 @@ impl TopIndex {
     /// Returns the last index block whose separator is at or before `target`, or the first if there
     /// is none.
     pub(crate) fn search(&self, target: &[u8]) -> usize {
-        let mut low = 0;
-        let mut high = self.entries.len();
-        while high - low > 1 {
-            let middle = low.midpoint(high);
-            if self.separator(middle) <= target {
-                low = middle;
-            } else {
-                high = middle;
-            }
-        }
-        low
+        let is_before = |index| Ok::<_, Infallible>(self.separator(index) <= target);
+        let Ok(after) = partition_point(1..self.entries.len(), is_before);
+        after - 1
     }
 
     /// Returns the heap usage in bytes.
@@ -150,7 +138,7 @@ mod tests {
         let mut section = Vec::new();
         top.encode(&mut section);
         let decoded = TopIndex::decode(&section).unwrap();
-        assert_eq!((decoded.count(), decoded.data_blocks()), (4, 12));
+        assert_eq!((decoded.count(), decoded.data_blocks), (4, 12));
         for target in [&b""[..], b"a", b"b", b"b0", b"ba", b"bb", b"c", b"d"] {
             let expected = separators.partition_point(|s| *s <= target) - 1;
             assert_eq!(decoded.search(target), expected);

@@ -10,7 +10,7 @@ use helenus_storage::sstable::{
 };
 use helenus_storage::{Compression, ErrorKind};
 
-use super::support::{key, numbered_rows, options, write};
+use super::support::{PinningAccess, key, numbered_rows, options, write};
 
 const KEYS: u64 = 20_000;
 
@@ -38,7 +38,7 @@ fn write_keys(
 
 /// Looks up a token, which exists if it is even. Returns the blocks that were read from the disk.
 fn look_up(table: &Arc<SsTable>, cache: &BlockCache, token: u64) -> Vec<BlockRef> {
-    let access = CacheAccess::new(cache);
+    let access = PinningAccess::new(cache);
     let mut cursor = table.cursor();
     let mut reads = Vec::new();
     loop {

@@ -15,8 +15,8 @@ use helenus_storage::sstable::{
 use helenus_storage::{Compression, ErrorKind};
 
 use super::support::{
-    FlakyAccess, ModelPartition, key, memory_disk, numbered_position, numbered_rows, options, row,
-    write,
+    FlakyAccess, ModelPartition, PinningAccess, key, memory_disk, numbered_position, numbered_rows,
+    options, row, write,
 };
 
 fn single_row_partitions(count: i64) -> Vec<ModelPartition> {
@@ -199,7 +199,7 @@ fn cold_block_is_missing_until_fetched_even_without_cache() {
     let disk: Arc<dyn Disk> = Arc::new(faulty);
     let table = write(&disk, 1, options(), &single_row_partitions(1000), &BlockCache::new(0));
     let cache = BlockCache::new(0);
-    let access = CacheAccess::new(&cache);
+    let access = PinningAccess::new(&cache);
     let mut cursor = table.cursor();
     let mut missing = 0;
     let seek_result = loop {
@@ -268,7 +268,7 @@ fn scan_reads_the_whole_of_a_block_that_a_lookup_has_pinned() {
     options.uses_level_4_formats = true;
     let cache = BlockCache::new(0);
     let table = write(&disk, 1, options, &partitions, &cache);
-    let access = CacheAccess::new(&cache);
+    let access = PinningAccess::new(&cache);
     let mut lookup = table.lookup_cursor();
     let mut scan = table.cursor();
     let mut keys = Vec::new();
@@ -284,7 +284,7 @@ fn scan_reads_the_whole_of_a_block_that_a_lookup_has_pinned() {
 }
 
 fn fetching<T>(
-    access: &CacheAccess<'_>,
+    access: &PinningAccess<'_>,
     table: &SsTable,
     mut call: impl FnMut() -> Result<T, ReadStop>,
 ) -> T {

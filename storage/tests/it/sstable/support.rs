@@ -12,8 +12,8 @@ use helenus_storage::model::{
     RowBuilder, Slice, SsTableId, TableId, Token, Unfiltered,
 };
 use helenus_storage::sstable::{
-    Block, BlockAccess, BlockCache, BlockRef, ReadStop, SsTable, SsTableWriter, WriterOptions,
-    murmur3_token,
+    Block, BlockAccess, BlockCache, BlockRef, CacheAccess, ReadStop, SsTable, SsTableWriter,
+    WriterOptions, murmur3_token,
 };
 
 /// A partition in the model.
@@ -314,5 +314,32 @@ impl BlockAccess for FlakyAccess {
             return Err(ReadStop::Missing(block));
         }
         Ok(table.read_block(block)?)
+    }
+}
+
+/// Non-blocking access that keeps the blocks that it has fetched, as a read does.
+pub(super) struct PinningAccess<'a> {
+    cache: CacheAccess<'a>,
+    pinned: RefCell<Vec<(BlockRef, Arc<Block>)>>,
+}
+
+impl<'a> PinningAccess<'a> {
+    pub(super) fn new(cache: &'a BlockCache) -> PinningAccess<'a> {
+        PinningAccess { cache: CacheAccess::new(cache), pinned: RefCell::default() }
+    }
+
+    pub(super) fn fetch(&self, table: &SsTable, block: BlockRef) -> helenus_storage::Result<()> {
+        let data = self.cache.fetch(table, block)?;
+        self.pinned.borrow_mut().push((block, data));
+        Ok(())
+    }
+}
+
+impl BlockAccess for PinningAccess<'_> {
+    fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
+        match self.pinned.borrow().iter().find(|(other, _)| other.is_same_block(block)) {
+            Some((_, data)) => Ok(data.clone()),
+            None => self.cache.block(table, block),
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use helenus_platform::codec::{CodecError, Reader};
 
-use super::super::data_block::{DataBlock, read_deletion};
+use super::super::data_block::{DataBlock, read_deletion, read_deletion_if};
 use super::super::data_builder::{PARTITION_DELETION, PARTITION_STATIC_ROW};
 use super::super::murmur3::murmur3_token;
 use super::column::{CellTimes, Cells, distinct_kinds};
@@ -101,8 +101,7 @@ impl ColumnBlock {
         let partition_count = read_count(reader, SLOTS_MAX)?;
         let entry_count = read_count(reader, SLOTS_MAX)?;
         let last_position = content.slice_ref(reader.bytes_varint(usize::MAX)?);
-        let open_deletion =
-            if flags & OPEN_DELETION != 0 { read_deletion(reader)? } else { Deletion::NONE };
+        let open_deletion = read_deletion_if(reader, flags & OPEN_DELETION)?;
         let first_expiry = if flags & HAS_EXPIRY != 0 { reader.varint()? as i64 } else { i64::MAX };
         let keys = KeyStream::read(reader)?;
         let tokens = match reader.bytes_varint(usize::MAX)? {
@@ -369,8 +368,7 @@ impl ColumnBlock {
             return Ok((Deletion::NONE, None));
         };
         let mut reader = Reader::new(rest);
-        let has_deletion = flags & PARTITION_DELETION != 0;
-        let deletion = if has_deletion { read_deletion(&mut reader)? } else { Deletion::NONE };
+        let deletion = read_deletion_if(&mut reader, flags & PARTITION_DELETION)?;
         Ok((deletion, (flags & PARTITION_STATIC_ROW != 0).then_some(reader.rest())))
     }
 

@@ -393,17 +393,7 @@ pub(crate) fn encode(
         return Ok(None);
     }
     let entries = BlockEntries::read(block)?;
-    let split = SplitEntries::new(block, &entries);
-    Ok(split.and_then(|split| encode_split(block, &entries, &split, compressor, out)))
-}
-
-fn encode_split(
-    block: &DataBlock,
-    entries: &BlockEntries,
-    split: &SplitEntries<'_>,
-    compressor: &mut TextCompressor,
-    out: &mut Vec<u8>,
-) -> Option<ColumnSizes> {
+    let Some(split) = SplitEntries::new(block, &entries) else { return Ok(None) };
     let mut flags = entries.flags | HAS_KINDS;
     out.clear();
     out.put_u8(0);
@@ -442,11 +432,12 @@ fn encode_split(
     }
 
     if writer.string_bytes > STRING_BYTES_MAX || out.len() > ROW_BLOCK_BYTES_MAX {
-        return None;
+        return Ok(None);
     }
     if compressor.has_used_dictionary {
         flags |= USES_DICTIONARY;
     }
-    *out.first_mut()? = flags;
-    Some(sizes)
+    let Some(first) = out.first_mut() else { unreachable!("a block starts with its flags") };
+    *first = flags;
+    Ok(Some(sizes))
 }

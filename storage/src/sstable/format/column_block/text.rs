@@ -130,6 +130,7 @@ pub(super) struct SymbolCodes<'a> {
 }
 
 /// Compresses the text of one file, and trains its dictionary on the way.
+#[derive(Default)]
 pub(crate) struct TextCompressor {
     compressor: Compressor,
     level: i32,
@@ -185,20 +186,9 @@ impl TextCompressor {
             compressor: Compressor::new(compression, level, ratio_min)?,
             level,
             short_text_compressor: choice.is_none().then_some(lz4),
-            dictionary: None,
             samples: (compression == Compression::Zstd).then(Samples::default),
             probe: choice.is_none().then(RatioProbe::default),
-            is_dictionary_used: false,
-            columns: SortedMap::new(),
-            symbol_tables: Vec::new(),
-            symbol_table_count: 0,
-            code_counts: Vec::new(),
-            has_used_dictionary: false,
-            block_bytes: 0,
-            general_bytes: 0,
-            zstd_bytes: 0,
-            text: Vec::new(),
-            compressed: Vec::new(),
+            ..TextCompressor::default()
         })
     }
 
