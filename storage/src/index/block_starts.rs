@@ -6,6 +6,7 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use crate::error::Result;
 use crate::model::{MAX_KEY_BYTES, PartitionKey, Slice, Token};
 use crate::read::RowKey;
+use crate::sstable::partition_point;
 
 /// Keys per key block.
 pub(super) const BLOCK_KEYS: u32 = 128;
@@ -61,17 +62,9 @@ impl BlockStarts {
 
     /// Returns the first row id of the first block whose start does not satisfy `is_before`.
     pub(super) fn partition_point(&self, is_before: impl Fn(&RowKey) -> bool) -> Result<u32> {
-        let mut low = 0;
-        let mut high = self.len()?;
-        while low < high {
-            let middle = low.midpoint(high);
-            if is_before(&self.key(middle)?) {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
-        }
-        Ok(low.saturating_mul(BLOCK_KEYS))
+        let is_before = |block| self.key(block as u32).map(|start| is_before(&start));
+        let block = partition_point(0..self.len()? as usize, is_before)?;
+        Ok((block as u32).saturating_mul(BLOCK_KEYS))
     }
 
     /// If all keys in the block of `row_id` are known to precede `key`, returns a higher row id up

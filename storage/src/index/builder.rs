@@ -60,8 +60,9 @@ pub(crate) struct IndexBuilder {
     catalog: Vec<Vec<u8>>,
 }
 
+#[derive(Default)]
 struct SegmentBuilder {
-    version: IndexVersion,
+    is_ranked: bool,
     key_count: u32,
     last_token: i64,
     key_block: KeyEncoder,
@@ -147,14 +148,10 @@ impl SegmentBuilder {
             }
         });
         SegmentBuilder {
-            version,
-            key_count: 0,
-            last_token: 0,
-            key_block: KeyEncoder::default(),
-            block_starts: KeyEncoder::default(),
+            is_ranked: version == IndexVersion::Ranked,
             entries: entries.collect(),
             present: vec![RoaringBitmap::new(); indexes.len()],
-            partition_starts: RoaringBitmap::new(),
+            ..SegmentBuilder::default()
         }
     }
 
@@ -165,7 +162,7 @@ impl SegmentBuilder {
 
     /// Writes what follows the key blocks, and returns the catalog entry.
     fn finish(mut self, segment: usize, writer: &mut SsTableWriter) -> Result<Vec<u8>> {
-        let dense_rows = (self.version == IndexVersion::Ranked).then_some(self.key_count);
+        let dense_rows = self.is_ranked.then_some(self.key_count);
         if dense_rows.is_some() {
             write_rows(writer, Summary::PartitionStarts, &self.partition_starts, dense_rows)?;
         }
@@ -356,7 +353,7 @@ impl IndexBuilder {
             let mut is_present = false;
             index.for_each_term(row, |term| is_present |= entries.add(term, row_id, budget));
             has_terms |= is_present;
-            if !is_present || self.version != IndexVersion::Ranked {
+            if !is_present || !segment.is_ranked {
                 continue;
             }
             segment.present[ordinal].insert(row_id);
@@ -372,9 +369,7 @@ impl IndexBuilder {
         if !has_terms {
             return Ok(());
         }
-        if !std::mem::replace(&mut self.is_partition_listed, true)
-            && self.version == IndexVersion::Ranked
-        {
+        if !std::mem::replace(&mut self.is_partition_listed, true) && segment.is_ranked {
             segment.partition_starts.insert(row_id);
         }
         if row_id == 0 {
@@ -519,15 +514,13 @@ pub(super) fn write_page(
     page: u32,
     value: &[u8],
 ) -> Result<(u64, u32)> {
-    let mut row = RowBuilder::new();
-    row.cell(Cell::live(ColumnId(0), 0, value));
+    let row = RowBuilder::single_cell(Cell::live(ColumnId(0), 0, value));
     let key = id.page_partition(page);
-    let static_row = Some(Slice::copy(&row.finish()?));
+    let static_row = Some(Slice::copy(&row));
     writer.write_isolated(&PartitionHeader { key, deletion: Deletion::NONE, static_row })
 }
 
 fn write_value(writer: &mut SsTableWriter, position: &[u8], value: &[u8]) -> Result<()> {
-    let mut row = RowBuilder::new();
-    row.cell(Cell::live(ColumnId(0), 0, value));
-    writer.push_ref(UnfilteredRef::Row { position, row: &row.finish()? })
+    let row = RowBuilder::single_cell(Cell::live(ColumnId(0), 0, value));
+    writer.push_ref(UnfilteredRef::Row { position, row: &row })
 }

@@ -352,14 +352,7 @@ impl IndexFile {
         position: Vec<u8>,
     ) -> Result<Option<Slice>, ReadStop> {
         let end = [&position, &[0][..]].concat();
-        let mut cursor = self.sstable.cursor();
-        seek(
-            &mut cursor,
-            blocks,
-            segment as i64,
-            &PositionRange::new(position.into(), end.into()),
-        )?;
-        Ok(next_value(&mut cursor, blocks)?.map(|(_, value)| value))
+        first_value(&mut self.sstable.cursor(), blocks, segment, position..end)
     }
 
     /// Returns the postings of a term, if the segment has it.
@@ -471,6 +464,22 @@ pub(super) fn seek(
     Ok(())
 }
 
+/// Returns the first value in a range of a segment.
+fn first_value(
+    cursor: &mut SsTableCursor,
+    blocks: &dyn BlockAccess,
+    segment: usize,
+    range: std::ops::Range<Vec<u8>>,
+) -> Result<Option<Slice>, ReadStop> {
+    seek(
+        cursor,
+        blocks,
+        segment as i64,
+        &PositionRange::new(range.start.into(), range.end.into()),
+    )?;
+    Ok(next_value(cursor, blocks)?.map(|(_, value)| value))
+}
+
 /// Returns the position and value of the cursor's next row.
 pub(super) fn next_value(
     cursor: &mut SsTableCursor,
@@ -562,14 +571,12 @@ impl KeyReader {
             (Some(starts), _) => starts,
             (None, Some((number, starts))) if *number == segment => &*starts,
             (None, slot) => {
-                let start = key_block_position(BLOCK_STARTS);
-                let range = PositionRange::new(start.into(), term_position(0, &[]).into());
-                let value = access.read_index(&self.file, |blocks| {
-                    seek(&mut self.cursor, blocks, segment as i64, &range)?;
-                    next_value(&mut self.cursor, blocks)
-                })?;
+                let range = key_block_position(BLOCK_STARTS)..term_position(0, &[]);
+                let read = |blocks: &dyn BlockAccess| {
+                    first_value(&mut self.cursor, blocks, segment, range)
+                };
+                let bytes = access.read_index(&self.file, read)?.unwrap_or_default();
                 access.budget.spend(4);
-                let bytes = value.map(|(_, bytes)| bytes).unwrap_or_default();
                 &slot.insert((segment, BlockStarts(bytes))).1
             }
         };
@@ -599,15 +606,12 @@ impl KeyReader {
         let block = match &mut self.block {
             Some((s, n, block)) if (*s, *n) == (segment, number) => block,
             slot => {
-                let start = key_block_position(number);
-                let end = key_block_position(number + 1);
-                let range = PositionRange::new(start.into(), end.into());
-                let value = access.read_index(&self.file, |blocks| {
-                    seek(&mut self.cursor, blocks, segment as i64, &range)?;
-                    next_value(&mut self.cursor, blocks)
-                })?;
+                let range = key_block_position(number)..key_block_position(number + 1);
+                let read = |blocks: &dyn BlockAccess| {
+                    first_value(&mut self.cursor, blocks, segment, range)
+                };
+                let bytes = access.read_index(&self.file, read)?.unwrap_or_default();
                 access.budget.spend(4);
-                let bytes = value.map(|(_, bytes)| bytes).unwrap_or_default();
                 &mut slot.insert((segment, number, KeyBlock::new(bytes))).2
             }
         };
