@@ -172,7 +172,8 @@ impl<'a> Cell<'a> {
             .then_with(|| self.original_path.cmp(&other.original_path))
     }
 
-    fn is_counter_tombstone(&self) -> bool {
+    #[inline]
+    pub(crate) fn is_counter_tombstone(&self) -> bool {
         matches!(self.kind, CellKind::CounterTombstone { .. })
     }
 
@@ -217,6 +218,12 @@ impl Liveness {
     /// Returns whether it has a TTL.
     pub fn is_expiring(&self) -> bool {
         self.ttl != 0
+    }
+
+    /// Returns the start of the grace period of one with a TTL, in seconds since the Unix epoch.
+    #[inline]
+    pub(crate) fn written_at(&self) -> i64 {
+        self.expiry.saturating_sub(i64::from(self.ttl))
     }
 
     /// Returns whether it is live at `now` (seconds since the Unix epoch).

@@ -20,8 +20,6 @@
 //! not have the same order. A shard imported from Cassandra therefore stores both.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::cmp::Ordering;
-
 use helenus_platform::codec::{Put, Reader};
 
 use crate::error::{Error, Result};
@@ -100,9 +98,7 @@ impl Shard {
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Shard> {
-        let mut host = [0; 16];
-        host.copy_from_slice(reader.bytes(16)?);
-        let id = CounterId { host, generation: reader.u32_be()? };
+        let id = CounterId { host: reader.array()?, generation: reader.u32_be()? };
         let clock = reader.i64_le()?;
         let count = reader.i64_le()?;
         let timestamp = if id.is_imported() { reader.i64_le()? } else { clock };
@@ -119,7 +115,7 @@ impl Shard {
 }
 
 /// Validates the length and order of a counter value, and iterates over its shards.
-pub fn shards(value: &[u8]) -> Result<Shards<'_>> {
+pub fn shards(value: &[u8]) -> Result<impl Iterator<Item = Shard>> {
     let mut reader = Reader::new(value);
     let mut previous = None;
     while !reader.is_empty() {
@@ -130,25 +126,10 @@ pub fn shards(value: &[u8]) -> Result<Shards<'_>> {
         }
         previous = Some(shard.id);
     }
-    Ok(Shards { reader: Reader::new(value) })
-}
-
-/// Iterates over the shards of a counter's value; see [`shards`].
-#[derive(Clone, Debug)]
-pub struct Shards<'a> {
-    reader: Reader<'a>,
-}
-
-impl Iterator for Shards<'_> {
-    type Item = Shard;
-
-    fn next(&mut self) -> Option<Shard> {
-        if self.reader.is_empty() {
-            return None;
-        }
-        // Cannot fail: `shards` has decoded the whole value.
-        Shard::decode(&mut self.reader).ok()
-    }
+    let mut reader = Reader::new(value);
+    // Cannot fail: the whole value has been decoded.
+    let next = move || if reader.is_empty() { None } else { Shard::decode(&mut reader).ok() };
+    Ok(std::iter::from_fn(next))
 }
 
 /// Returns the counter's total: the sum of its shards, wrapping at 64 bits.
@@ -174,31 +155,21 @@ pub(crate) fn timestamps(value: &[u8]) -> Result<Option<(i64, i64)>> {
 
 /// Appends the union of two counter values to `out`, keeping the newer version of each shard.
 pub fn merge(left: &[u8], right: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    let mut left_shards = shards(left)?;
-    let mut right_shards = shards(right)?;
-    let mut left = left_shards.next();
-    let mut right = right_shards.next();
-    loop {
-        let order = match (&left, &right) {
-            (None, None) => return Ok(()),
-            (Some(_), None) => Ordering::Less,
-            (None, Some(_)) => Ordering::Greater,
-            (Some(left), Some(right)) => left.id.cmp(&right.id),
-        };
-        let from_left = if order.is_le() { left.take() } else { None };
-        let from_right = if order.is_ge() { right.take() } else { None };
-        match (from_left, from_right) {
-            (Some(shard), Some(right_shard)) => shard.newer(right_shard).encode(out),
-            (Some(shard), None) | (None, Some(shard)) => shard.encode(out),
-            (None, None) => {}
+    let left = shards(left)?;
+    let mut right = shards(right)?.peekable();
+    for shard in left {
+        while let Some(earlier) = right.next_if(|other| other.id < shard.id) {
+            earlier.encode(out);
         }
-        if order.is_le() {
-            left = left_shards.next();
-        }
-        if order.is_ge() {
-            right = right_shards.next();
+        match right.next_if(|other| other.id == shard.id) {
+            Some(other) => shard.newer(other).encode(out),
+            None => shard.encode(out),
         }
     }
+    for shard in right {
+        shard.encode(out);
+    }
+    Ok(())
 }
 
 /// Appends the shards with a write time above `timestamp` to `out`.

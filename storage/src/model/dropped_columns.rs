@@ -41,11 +41,11 @@ impl DroppedColumns {
 
     /// Returns whether the column has ever been dropped.
     pub(crate) fn contains(&self, column: ColumnId) -> bool {
-        let drops = self.0.as_deref().unwrap_or_default();
-        drops.binary_search_by_key(&column, |drop| drop.column).is_ok()
+        self.hidden_until(column).is_some()
     }
 
     /// Returns the highest timestamp of the column's cells that are hidden, if it has been dropped.
+    #[inline(always)]
     pub(crate) fn hidden_until(&self, column: ColumnId) -> Option<i64> {
         let drops = self.0.as_deref()?;
         let drop = drops.get(drops.binary_search_by_key(&column, |drop| drop.column).ok()?)?;
@@ -54,9 +54,6 @@ impl DroppedColumns {
 
     #[inline(always)]
     pub(crate) fn hides(&self, entry: &Entry<'_>) -> bool {
-        let Some(drops) = &self.0 else { return false };
-        let index = drops.binary_search_by_key(&entry.column(), |drop| drop.column).ok();
-        let drop = index.and_then(|index| drops.get(index));
-        drop.is_some_and(|drop| !drop.is_readded || entry.timestamp() <= drop.timestamp)
+        self.hidden_until(entry.column()).is_some_and(|newest| entry.timestamp() <= newest)
     }
 }

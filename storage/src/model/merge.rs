@@ -25,10 +25,8 @@ mod filter;
 mod tests;
 mod tombstones;
 
-pub(crate) use filter::is_permanently_live;
-pub use filter::{
-    CanonicalRowStats, LiveRowStats, canonical_row, live_row, live_row_ref, purge_row,
-};
+pub use filter::{CanonicalRowStats, LiveRowStats, canonical_row, live_row, purge_row};
+pub(crate) use filter::{ReadScope, is_permanently_live, live_row_ref};
 pub use tombstones::ReadTime;
 
 /// Number of versions that can be merged without allocating.
@@ -263,16 +261,13 @@ impl<'o, 'a> Reconciler<'o, 'a> {
     /// Creates a reconciler. `active_deletion` is the newest of the row, range and partition
     /// deletions.
     pub(crate) fn new(writer: RowWriter<'o, 'a>, row_deletion: Deletion) -> Reconciler<'o, 'a> {
-        let shadow_filter = ShadowFilter::new(row_deletion);
-        let shards = Vec::new();
-        let scratch = Vec::new();
         Reconciler {
             writer,
-            shadow_filter,
+            shadow_filter: ShadowFilter::new(row_deletion),
             pending: None,
-            shards,
+            shards: Vec::new(),
             has_merged_shards: false,
-            scratch,
+            scratch: Vec::new(),
         }
     }
 
@@ -335,22 +330,18 @@ impl<'o, 'a> Reconciler<'o, 'a> {
 
     #[inline]
     fn flush(&mut self) -> Result<()> {
-        let Some(mut entry) = self.pending.take() else { return Ok(()) };
+        let Some(entry) = self.pending.take() else { return Ok(()) };
         debug_assert!(
             !self.has_merged_shards || matches!(entry, Entry::Cell(_)),
             "merged shards belong to the pending cell"
         );
-        if let Entry::Cell(cell) = &mut entry
-            && cell.kind == CellKind::Counter
-            && std::mem::take(&mut self.has_merged_shards)
-        {
-            let merged_counter = Entry::Cell(Cell { value: &self.shards, ..*cell });
-            if let Some(surviving) = self.shadow_filter.apply(merged_counter, &mut self.scratch)? {
-                self.writer.push(&surviving);
+        let has_merged_shards = std::mem::take(&mut self.has_merged_shards);
+        let entry = match entry {
+            Entry::Cell(cell) if has_merged_shards && cell.kind == CellKind::Counter => {
+                Entry::Cell(Cell { value: &self.shards, ..cell })
             }
-            return Ok(());
-        }
-        self.has_merged_shards = false;
+            _ => entry,
+        };
         if let Some(surviving) = self.shadow_filter.apply(entry, &mut self.scratch)? {
             self.writer.push(&surviving);
         }

@@ -133,7 +133,7 @@ impl RequestStamp {
 #[derive(Clone, Debug)]
 pub struct MutationBuilder {
     header: Vec<u8>,
-    tables: Vec<TableUpdateBuilder>,
+    tables: Vec<(TableId, TableUpdateBuilder)>,
 }
 
 impl MutationBuilder {
@@ -171,13 +171,13 @@ impl MutationBuilder {
 
     /// Returns the update builder for a table, creating it on first use.
     pub fn table(&mut self, table: TableId) -> &mut TableUpdateBuilder {
-        let existing = self.tables.iter().position(|update| update.table == table);
+        let existing = self.tables.iter().position(|(id, _)| *id == table);
         let index = existing.unwrap_or_else(|| {
-            self.tables.push(TableUpdateBuilder::new(table));
+            self.tables.push((table, TableUpdateBuilder::default()));
             self.tables.len() - 1
         });
         #[expect(clippy::indexing_slicing, reason = "found or pushed just above")]
-        &mut self.tables[index]
+        &mut self.tables[index].1
     }
 
     /// Adds the updates of `mutation`, which must be for the same partition.
@@ -218,20 +218,21 @@ impl MutationBuilder {
     /// [`ErrorKind::TooLarge`] if it exceeds `MAX_MUTATION_BYTES` or a position exceeds the SSTable
     /// limit.
     pub fn finish(self) -> Result<Vec<u8>> {
-        for table in &self.tables {
+        for (_, table) in &self.tables {
             position::check_row_length(table.longest_position)?;
             position::check_bound_length(table.longest_bound)?;
         }
         let mut out = self.header;
-        let lengths: Vec<usize> = self.tables.iter().map(TableUpdateBuilder::encoded_len).collect();
+        let lengths: Vec<usize> =
+            self.tables.iter().map(|(_, table)| table.encoded_len()).collect();
         let table_header_bytes = self.tables.len() * 2 * VARINT_BYTES_MAX;
         let total = out.len() + table_header_bytes + lengths.iter().sum::<usize>();
         if total > MAX_MUTATION_BYTES + table_header_bytes {
             check_size(total)?;
         }
         out.reserve(total);
-        for (table, length) in self.tables.iter().zip(lengths) {
-            out.put_varint(u64::from(table.table.0));
+        for ((id, table), length) in self.tables.iter().zip(lengths) {
+            out.put_varint(u64::from(id.0));
             out.put_varint(length as u64);
             let start = out.len();
             table.encode(&mut out);
@@ -243,9 +244,8 @@ impl MutationBuilder {
 }
 
 /// Builds the update of one table in a mutation.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct TableUpdateBuilder {
-    table: TableId,
     partition_deletion: Deletion,
     static_row: Vec<u8>,
     row_count: u64,
@@ -257,20 +257,6 @@ pub struct TableUpdateBuilder {
 }
 
 impl TableUpdateBuilder {
-    fn new(table: TableId) -> TableUpdateBuilder {
-        TableUpdateBuilder {
-            table,
-            partition_deletion: Deletion::NONE,
-            static_row: Vec::new(),
-            row_count: 0,
-            rows: Vec::new(),
-            range_count: 0,
-            ranges: Vec::new(),
-            longest_position: 0,
-            longest_bound: 0,
-        }
-    }
-
     /// Deletes the whole partition in this table. The newest deletion wins.
     pub fn partition_deletion(&mut self, deletion: Deletion) -> &mut TableUpdateBuilder {
         self.partition_deletion = self.partition_deletion.newer(deletion);
@@ -508,11 +494,8 @@ impl<'a> TableUpdateRef<'a> {
         let mut remaining = self.row_count;
         until_error(move || {
             remaining = remaining.checked_sub(1)?;
-            Some(
-                read_row(&mut reader)
-                    .map_err(Error::from)
-                    .and_then(|(position, row)| Ok((position, RowRef::parse(row)?))),
-            )
+            let row = read_row(&mut reader).map_err(Error::from);
+            Some(row.and_then(|(position, row)| Ok((position, RowRef::parse(row)?))))
         })
     }
 
@@ -555,11 +538,7 @@ impl<'a> TableUpdateRef<'a> {
             let (start, end, deletion) = read_range(&mut reader)?;
             visit_range(start, end, deletion)?;
         }
-        if reader.is_empty() {
-            Ok(())
-        } else {
-            Err(reader.error("trailing bytes in table update").into())
-        }
+        Ok(reader.is_empty().ok_or(reader.error("trailing bytes in table update"))?)
     }
 }
 

@@ -101,11 +101,8 @@ impl RangeTombstones {
         stretch::checkpoint(range.start.len() + range.end.len());
         let (overlapping, cut) = self.first.overlapping(range, deletion);
         let Some(cut) = cut else { return self.first.add(range, deletion, &overlapping) };
-        self.first.add(
-            &PositionRange::new(range.start.clone(), cut.clone()),
-            deletion,
-            &overlapping,
-        );
+        let before_cut = PositionRange::new(range.start.clone(), cut.clone());
+        self.first.add(&before_cut, deletion, &overlapping);
 
         let mut layer = Layer::default();
         layer.insert(Fragment { start: cut, end: range.end.clone(), deletion });
@@ -171,12 +168,8 @@ impl Layer {
             }
             let overlap_end = end.min(&range.end);
             if covered_to < *overlap_end {
-                push_coalesced(
-                    &mut fragments,
-                    &covered_to,
-                    overlap_end,
-                    fragment.deletion.newer(deletion),
-                );
+                let newer = fragment.deletion.newer(deletion);
+                push_coalesced(&mut fragments, &covered_to, overlap_end, newer);
                 covered_to = overlap_end.clone();
             }
             push_coalesced(&mut fragments, start.max(&range.end), end, fragment.deletion);
@@ -275,6 +268,12 @@ fn push_coalesced(fragments: &mut Vec<Fragment>, start: &Slice, end: &Slice, del
     fragments.push(Fragment { start: start.clone(), end: end.clone(), deletion });
 }
 
+/// Returns the marker at which an iteration leaves the deletion `closed` and enters `opened`.
+fn marker(position: Slice, closed: Deletion, opened: Deletion, reversed: bool) -> Unfiltered {
+    let (before, after) = if reversed { (opened, closed) } else { (closed, opened) };
+    Unfiltered::Marker { position, before, after }
+}
+
 /// Iterates over markers; see [`RangeTombstones::markers`].
 #[derive(Clone, Debug)]
 pub struct Markers(MarkerSource);
@@ -342,9 +341,7 @@ impl Iterator for MergedMarkers {
             }
             let closed = std::mem::replace(&mut self.open, opened);
             if closed != opened {
-                let (before, after) =
-                    if self.reversed { (opened, closed) } else { (closed, opened) };
-                return Some(Unfiltered::Marker { position, before, after });
+                return Some(marker(position, closed, opened, self.reversed));
             }
         }
     }
@@ -411,11 +408,6 @@ impl Iterator for LayerMarkers {
             self.range.start <= position && position <= self.range.end,
             "markers are clipped to the slice"
         );
-        let (before, after) = if self.reversed {
-            (opened_deletion, closed_deletion)
-        } else {
-            (closed_deletion, opened_deletion)
-        };
-        Some(Unfiltered::Marker { position, before, after })
+        Some(marker(position, closed_deletion, opened_deletion, self.reversed))
     }
 }

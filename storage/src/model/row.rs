@@ -186,7 +186,7 @@ impl TimestampRange {
     pub(crate) fn add_liveness(&mut self, liveness: Liveness) {
         self.add(liveness.timestamp);
         if liveness.is_expiring() {
-            self.add_deletion_time(liveness.expiry.saturating_sub(i64::from(liveness.ttl)));
+            self.add_deletion_time(liveness.written_at());
         }
     }
 
@@ -194,7 +194,7 @@ impl TimestampRange {
     pub(crate) fn add_entry(&mut self, entry: &Entry<'_>) {
         self.add(entry.timestamp());
         self.has_counter_tombstone |=
-            matches!(entry, Entry::Cell(Cell { kind: CellKind::CounterTombstone { .. }, .. }));
+            matches!(entry, Entry::Cell(cell) if cell.is_counter_tombstone());
         self.add_deletion_time(match entry {
             Entry::Cell(cell) => cell.local_deletion_time().unwrap_or(i64::MAX),
             Entry::ColumnDeletion(_, deletion) => deletion.local_deletion_time,

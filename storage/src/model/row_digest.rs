@@ -12,9 +12,9 @@
 use twox_hash::XxHash3_64;
 
 use super::cell::Liveness;
-use super::merge::{ReadTime, canonical_row};
+use super::merge::{ReadScope, canonical_row};
 use super::row::{Entry, RowRef};
-use super::{ColumnId, ColumnSet, Deletion, DroppedColumns};
+use super::{ColumnId, Deletion};
 use crate::error::Result;
 
 /// Tell apart the parts that are not cells.
@@ -98,14 +98,13 @@ impl RowHasher {
     }
 }
 
-/// Returns the hash of a merged row in a read of `columns` at `time`, under the deletion `covering`.
+/// Returns the hash of a merged row in a read, under the deletion `covering`.
 pub(crate) fn row_digest(
-    mut hasher: RowHasher,
+    key: &[u8],
+    position: &[u8],
     row: RowRef<'_>,
     covering: Deletion,
-    time: ReadTime,
-    columns: &ColumnSet,
-    dropped_columns: &DroppedColumns,
+    ReadScope { time, columns, dropped_columns }: ReadScope<'_>,
     scratch: &mut Vec<u8>,
 ) -> Result<u64> {
     scratch.clear();
@@ -116,6 +115,7 @@ pub(crate) fn row_digest(
         return Ok(0);
     }
     let row = RowRef::parse(scratch)?;
+    let mut hasher = RowHasher::new(RowHasher::hash_key(key), position);
     let is_inserted = row.liveness().is_some_and(|liveness| liveness.is_live(time.now));
     match row.liveness() {
         Some(Liveness { timestamp, expiry, .. }) if is_inserted => {

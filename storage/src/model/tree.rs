@@ -79,14 +79,14 @@ impl<T: TreeItem> Tree<T> {
 
     /// Returns the last item with a key at or below `key`.
     pub(crate) fn floor(&self, key: &[u8]) -> Option<&T> {
-        let (items, index) = self.seek_back(key, true)?;
-        items.get(index)
+        let (leaf, index) = self.seek_back(key, true)?;
+        leaf.items().get(index)
     }
 
     /// Returns the last item with a key below `key`.
     pub(crate) fn predecessor(&self, key: &[u8]) -> Option<&T> {
-        let (items, index) = self.seek_back(key, false)?;
-        items.get(index)
+        let (leaf, index) = self.seek_back(key, false)?;
+        leaf.items().get(index)
     }
 
     /// Calls `change` with the item for `key`, whose key it must not modify. If there is none,
@@ -185,7 +185,7 @@ impl<T: TreeItem> Tree<T> {
     }
 
     /// Returns the leaf and index of the last item below `key`, or at it if `inclusive`.
-    fn seek_back_leaf(&self, key: &[u8], inclusive: bool) -> Option<(&Arc<Node<T>>, usize)> {
+    fn seek_back(&self, key: &[u8], inclusive: bool) -> Option<(&Arc<Node<T>>, usize)> {
         let mut node = self.root.as_ref()?;
         let mut left_sibling = None;
         loop {
@@ -215,10 +215,6 @@ impl<T: TreeItem> Tree<T> {
             }
         }
     }
-
-    fn seek_back(&self, key: &[u8], inclusive: bool) -> Option<(&[T], usize)> {
-        self.seek_back_leaf(key, inclusive).map(|(node, index)| (node.items(), index))
-    }
 }
 
 impl<T> Node<T> {
@@ -234,6 +230,13 @@ impl<T> Node<T> {
                         + memory::allocation_size(children.capacity() * size_of::<Arc<Node<T>>>())
                 }
             }
+    }
+
+    fn is_empty(&self) -> bool {
+        match self {
+            Node::Leaf(items) => items.is_empty(),
+            Node::Inner { children, .. } => children.is_empty(),
+        }
     }
 
     /// Returns the items of a leaf, or nothing for an inner node.
@@ -453,13 +456,4 @@ fn remove<T: TreeItem>(node: &mut Arc<Node<T>>, key: &[u8], heap_bytes: &mut usi
     };
     *heap_bytes = *heap_bytes + node_mut.heap_bytes() - bytes_before;
     removed
-}
-
-impl<T> Node<T> {
-    fn is_empty(&self) -> bool {
-        match self {
-            Node::Leaf(items) => items.is_empty(),
-            Node::Inner { children, .. } => children.is_empty(),
-        }
-    }
 }

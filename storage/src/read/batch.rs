@@ -17,7 +17,7 @@ use super::tombstones::uses_index;
 use crate::error::{Error, Result};
 use crate::model::{
     Cell, ColumnId, ColumnSet, ColumnVector, Deletion, DroppedColumns, PartitionKeyRef,
-    PositionRange, ReadTime, RowRef, ValueBounds,
+    PositionRange, ReadScope, ReadTime, RowRef, ValueBounds,
 };
 use crate::sstable::{ColumnBlock, EntryClass};
 
@@ -252,12 +252,8 @@ impl<'a> RowBatch<'a> {
         scratch.clear();
         self.source.write_row(row, scratch)?;
         let position = self.position(row)?;
-        Ok(UnfilteredRow {
-            position,
-            row: RowRef::parse(scratch)?,
-            covering: Deletion::NONE,
-            is_last: false,
-        })
+        let row = RowRef::parse(scratch)?;
+        Ok(UnfilteredRow { position, row, covering: Deletion::NONE, is_last: false })
     }
 
     /// Divides the rows into runs of rejected ones, each with the selected ones that follow it. The
@@ -411,6 +407,15 @@ impl ColumnScan {
             block_work: AtomicU64::new(0),
             unbatched_rows: AtomicU64::new(0),
         })
+    }
+
+    #[inline]
+    pub(super) fn scope(&self) -> ReadScope<'_> {
+        ReadScope {
+            time: self.time,
+            columns: &self.columns,
+            dropped_columns: &self.dropped_columns,
+        }
     }
 
     pub(super) fn record_loaded(&self, block: &ColumnBlock) {

@@ -21,7 +21,7 @@ use crate::error::Result;
 use crate::memtable::{MemIter, MemPartition};
 use crate::model::row::SMALL_ROW_BYTES;
 use crate::model::{
-    Deletion, PartitionKey, PartitionKeyRef, PositionRange, RowHasher, RowRef, Token, Unfiltered,
+    Deletion, PartitionKey, PartitionKeyRef, PositionRange, RowRef, Token, Unfiltered,
     live_row_ref, merge_rows, row_digest, sort_prefix,
 };
 use crate::sstable::EntryClass;
@@ -234,7 +234,8 @@ impl<'a> BatchMerge<'a> {
             }
             let mut group = SmallVec::<usize, 4>::from([first]);
             if open.len() > 1 && tokens[first] == second {
-                group = lowest_keys(&open, &tokens, second)?;
+                let key = |index: usize| open[index].input.key_bytes(open[index].partitions.start);
+                group = break_tie(&tokens, second, key)?;
             }
             let PartitionLane { lane, input, ref partitions, .. } = *open[group[0]];
             let mut count = 0;
@@ -462,7 +463,7 @@ impl<'a> BatchMerge<'a> {
             }
             let mut group = SmallVec::<usize, 4>::from([first]);
             if open.len() > 1 && prefixes[first] == second {
-                group = lowest_positions(&open, &prefixes, second)?;
+                group = break_tie(&prefixes, second, |index| open[index].position())?;
             }
             let is_alone = open.len() == 1;
             if let (RowLane::Block { lane, block, entries, .. }, [_]) =
@@ -695,9 +696,9 @@ impl<'a> BatchMerge<'a> {
         position: &[u8],
         PartitionScope { key, covering }: PartitionScope<'_>,
     ) -> Result<bool> {
-        let ColumnScan { time, columns, dropped_columns: dropped, .. } = self.scan;
+        let scope = self.scan.scope();
         let BatchRows { slots, loose, totals, scratch, .. } = &mut *self.rows;
-        let (stats, live_row) = live_row_ref(row, covering, *time, columns, dropped, scratch)?;
+        let (stats, live_row) = live_row_ref(row, covering, scope, scratch)?;
         let tombstones = totals.tombstones.saturating_add(stats.tombstones);
         if u64::from(tombstones) > self.limit.tombstones {
             return Ok(false);
@@ -707,8 +708,7 @@ impl<'a> BatchMerge<'a> {
             slots.push(Slot { lane: 0, row: loose.push(key, position, live_row)? });
         }
         if self.scan.has_digest {
-            let hasher = RowHasher::new(RowHasher::hash_key(key.key), position);
-            let digest = row_digest(hasher, row, covering, *time, columns, dropped, scratch)?;
+            let digest = row_digest(key.key, position, row, covering, scope, scratch)?;
             totals.digest = totals.digest.wrapping_add(digest);
         }
         Ok(true)
@@ -737,14 +737,16 @@ fn open_block<'a>(
     Ok(Some((deletion, RowLane::Block { lane, block, entries, continues: false })))
 }
 
-/// Returns, in ascending order, those of the `tied` indexes that have the lowest `key`.
-fn lowest_of<'a>(
-    tied: impl Iterator<Item = usize>,
+/// Returns, in ascending order, the lanes whose next item is the first. Several have the lowest of
+/// `heads`, which is `tie`, so their `key` decides.
+fn break_tie<'a, T: PartialEq>(
+    heads: &[T],
+    tie: T,
     key: impl Fn(usize) -> Result<&'a [u8]>,
 ) -> Result<SmallVec<usize, 4>> {
     let mut group = SmallVec::new();
     let mut lowest = None;
-    for index in tied {
+    for index in (0..heads.len()).filter(|index| heads[*index] == tie) {
         let key = key(index)?;
         if lowest.is_none_or(|lowest| key < lowest) {
             lowest = Some(key);
@@ -755,24 +757,4 @@ fn lowest_of<'a>(
         group.push(index);
     }
     Ok(group)
-}
-
-/// Returns the lanes whose next partition is the first, given that several have its `token`.
-fn lowest_keys(
-    lanes: &[&mut PartitionLane<'_>],
-    tokens: &[Token],
-    token: Token,
-) -> Result<SmallVec<usize, 4>> {
-    let tied = (0..lanes.len()).filter(|index| tokens[*index] == token);
-    lowest_of(tied, |index| lanes[index].input.key_bytes(lanes[index].partitions.start))
-}
-
-/// Returns the lanes whose next item is the first, given that several have its `prefix`.
-fn lowest_positions(
-    lanes: &[&mut RowLane<'_>],
-    prefixes: &[u128],
-    prefix: u128,
-) -> Result<SmallVec<usize, 4>> {
-    let tied = (0..lanes.len()).filter(|index| prefixes[*index] == prefix);
-    lowest_of(tied, |index| lanes[index].position())
 }

@@ -4,12 +4,10 @@
 //! the open range deletion, so it depends neither on the files nor on the batches. It covers every row,
 //! whether or not that matches a filter, since another replica's cells could make it match.
 
-use super::command::ReadCommand;
 use super::filter::RowKey;
+use super::tombstones::Marker;
 use crate::error::Result;
-use crate::model::{
-    Deletion, DroppedColumns, PartitionHeader, ReadTime, RowHasher, RowRef, row_digest,
-};
+use crate::model::{Deletion, PartitionHeader, ReadScope, ReadTime, RowHasher, RowRef, row_digest};
 
 /// The digest of the items that a read has consumed.
 #[derive(Default)]
@@ -34,22 +32,13 @@ pub(super) fn header_digest(key: &[u8], deletion: Deletion, time: ReadTime) -> u
     hasher.finish()
 }
 
-/// What decides the hash of an item.
-#[derive(Clone, Copy)]
-pub(super) struct DigestScope<'a> {
-    pub(super) header: &'a PartitionHeader,
-    pub(super) command: &'a ReadCommand,
-    pub(super) time: ReadTime,
-    pub(super) dropped_columns: &'a DroppedColumns,
-}
-
 impl ScanDigest {
     /// Passes on the injected fault of the read.
     #[cfg(any(test, feature = "fault-injection"))]
     pub(crate) fn inject(
         &mut self,
         fault: Option<crate::options::InjectedFault>,
-        command: &ReadCommand,
+        command: &super::ReadCommand,
     ) {
         if let (
             Some(crate::options::InjectedFault::DigestOnlyMatches),
@@ -71,34 +60,42 @@ impl ScanDigest {
         self.sum = self.sum.wrapping_add(digest);
     }
 
-    pub(super) fn add_header(&mut self, scope: DigestScope<'_>) -> Result<()> {
-        let PartitionHeader { key, deletion, static_row } = scope.header;
+    pub(super) fn add_header(
+        &mut self,
+        header: &PartitionHeader,
+        scope: ReadScope<'_>,
+    ) -> Result<()> {
+        let PartitionHeader { key, deletion, static_row } = header;
         self.open_deletion = Deletion::NONE;
         self.add(header_digest(&key.key, *deletion, scope.time));
         let Some(row) = static_row else { return Ok(()) };
-        self.add_row(scope, &[], RowRef::parse(row)?, *deletion)
+        self.add_row(&key.key, &[], RowRef::parse(row)?, *deletion, scope)
     }
 
     pub(super) fn add_row(
         &mut self,
-        DigestScope { header, command, time, dropped_columns }: DigestScope<'_>,
+        key: &[u8],
         position: &[u8],
         row: RowRef<'_>,
         covering: Deletion,
+        scope: ReadScope<'_>,
     ) -> Result<()> {
-        let hasher = RowHasher::new(RowHasher::hash_key(&header.key.key), position);
-        let (columns, scratch) = (&command.columns, &mut self.scratch);
-        let digest = row_digest(hasher, row, covering, time, columns, dropped_columns, scratch)?;
+        let digest = row_digest(key, position, row, covering, scope, &mut self.scratch)?;
         self.add(digest);
         Ok(())
     }
 
-    pub(super) fn add_marker(&mut self, scope: DigestScope<'_>, position: &[u8], opened: Deletion) {
-        let counts = scope.time.counts(opened, scope.header.deletion);
-        let opened = if counts { opened } else { Deletion::NONE };
+    pub(super) fn add_marker(
+        &mut self,
+        header: &PartitionHeader,
+        marker: Marker<'_>,
+        time: ReadTime,
+    ) {
+        let Marker { position, opened, .. } = marker;
+        let opened = if time.counts(opened, header.deletion) { opened } else { Deletion::NONE };
         if std::mem::replace(&mut self.open_deletion, opened) != opened {
             // A row can have the same position.
-            let mut hasher = RowHasher::new(!RowHasher::hash_key(&scope.header.key.key), position);
+            let mut hasher = RowHasher::new(!RowHasher::hash_key(&header.key.key), position);
             hasher.add_deletion(None, opened);
             self.add(hasher.finish());
         }

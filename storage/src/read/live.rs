@@ -4,15 +4,15 @@ use smallvec::SmallVec;
 
 use super::batch::{ColumnScan, RowBatch, UnfilteredRow};
 use super::command::{Flow, PartitionProgress, ReadCommand, Sink};
-use super::digest::{DigestScope, ScanDigest};
+use super::digest::ScanDigest;
 use super::filter::RowSelection;
 use super::tombstones::{Marker, TombstoneCount, uses_index};
 use super::unfiltered::Consumer;
 use crate::error::Result;
 use crate::index::IndexedRow;
 use crate::model::{
-    ColumnSet, Deletion, DroppedColumns, LiveRowStats, PartitionHeader, ReadTime, RowRef,
-    live_row_ref,
+    ColumnSet, Deletion, DroppedColumns, LiveRowStats, PartitionHeader, ReadScope, ReadTime,
+    RowRef, live_row_ref,
 };
 
 /// A [`Consumer`] that removes deleted and expired data, applies the column selection and the
@@ -51,13 +51,11 @@ pub(crate) struct LiveRowState {
 #[inline(always)]
 fn live_static_row<'a>(
     header: &'a PartitionHeader,
-    time: ReadTime,
-    columns: &ColumnSet,
-    dropped_columns: &DroppedColumns,
+    scope: ReadScope<'_>,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
     let Some(row) = &header.static_row else { return Ok((LiveRowStats::default(), None)) };
-    filter_static_row(row, header.deletion, time, columns, dropped_columns, scratch)
+    filter_static_row(row, header.deletion, scope, scratch)
 }
 
 /// Keeps the filter, which is always inlined, out of the loop over partitions without a static row.
@@ -65,12 +63,10 @@ fn live_static_row<'a>(
 fn filter_static_row<'a>(
     row: &'a [u8],
     deletion: Deletion,
-    time: ReadTime,
-    columns: &ColumnSet,
-    dropped_columns: &DroppedColumns,
+    scope: ReadScope<'_>,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
-    live_row_ref(RowRef::parse(row)?, deletion, time, columns, dropped_columns, scratch)
+    live_row_ref(RowRef::parse(row)?, deletion, scope, scratch)
 }
 
 /// Turns `Flow::Continue` into `Flow::NextPartition` if `is_complete`.
@@ -79,12 +75,25 @@ fn next_partition_if(is_complete: bool, flow: Flow) -> Flow {
     if flow == Flow::Continue && is_complete { Flow::NextPartition } else { flow }
 }
 
-impl LiveRows<'_> {
+impl<'a> LiveRows<'a> {
+    /// Returns the scope of the rows that the sink receives.
+    #[inline(always)]
+    fn emitted_scope(&self) -> ReadScope<'a> {
+        ReadScope { time: self.time, columns: self.columns, dropped_columns: self.dropped_columns }
+    }
+
+    /// Returns the scope of the command's digest and filter.
+    #[inline(always)]
+    fn command_scope(&self) -> ReadScope<'a> {
+        ReadScope { columns: &self.command.columns, ..self.emitted_scope() }
+    }
+
     /// Returns `false` if the digest ends before the row.
     #[inline(never)]
     fn add_to_digest(&mut self, header: &PartitionHeader, row: UnfilteredRow<'_>) -> Result<bool> {
-        let LiveRows { state, command, time, dropped_columns, .. } = self;
-        let digest = state.digest.as_mut().filter(|digest| !digest.is_beyond(header, row.position));
+        let scope = self.command_scope();
+        let digest =
+            self.state.digest.as_mut().filter(|digest| !digest.is_beyond(header, row.position));
         let Some(digest) = digest else { return Ok(false) };
         #[cfg(any(test, feature = "fault-injection"))]
         if let Some(filter) = &digest.injected_filter {
@@ -94,27 +103,20 @@ impl LiveRows<'_> {
                 return Ok(true);
             }
         }
-        let scope = DigestScope { header, command, time: *time, dropped_columns };
-        digest.add_row(scope, row.position, row.row, row.covering)?;
+        digest.add_row(&header.key.key, row.position, row.row, row.covering, scope)?;
         Ok(true)
     }
 
-    fn count_batch_tombstones(
+    fn count_tombstones(
         &mut self,
         header: Option<&PartitionHeader>,
         tombstones: u32,
     ) -> Result<()> {
-        if tombstones == 0 {
-            return Ok(());
-        }
-        let LiveRows { state, command, time, dropped_columns, .. } = self;
-        let scope = FilterScope { command, time: *time, dropped_columns };
-        let is_included = match header {
-            Some(header) => scope.includes_partition(header, &mut state.partition_matches)?,
-            None => true,
-        };
-        if is_included {
-            state.tombstones.add(tombstones);
+        let (command, scope) = (self.command, self.command_scope());
+        let cached = &mut self.state.partition_matches;
+        let includes = |header| includes_partition(command, scope, header, cached);
+        if tombstones > 0 && header.map_or(Ok(true), includes)? {
+            self.state.tombstones.add(tombstones);
         }
         Ok(())
     }
@@ -124,7 +126,7 @@ impl LiveRows<'_> {
         let mut scratch = Vec::new();
         for (rejected, selected) in batch.runs() {
             self.state.rows_emitted += rejected.len() as u64;
-            self.count_batch_tombstones(Some(header), batch.tombstones_in(rejected))?;
+            self.count_tombstones(Some(header), batch.tombstones_in(rejected))?;
             for row in selected {
                 let flow = self.row(header, batch.unfiltered_row(row, &mut scratch)?)?;
                 if flow != Flow::Continue {
@@ -139,16 +141,16 @@ impl LiveRows<'_> {
 impl Consumer for LiveRows<'_> {
     #[inline(always)]
     fn partition(&mut self, header: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
-        let LiveRows { state, command, time, columns, dropped_columns, sink } = self;
+        let (scope, command_scope) = (self.emitted_scope(), self.command_scope());
+        let LiveRows { state, command, sink, .. } = self;
         if let Some(recent_writes) = sink.recent_writes() {
             state.records_recent_writes = true;
             recent_writes.add_header(header)?;
         }
         if let Some(digest) = &mut state.digest {
-            digest.add_header(DigestScope { header, command, time: *time, dropped_columns })?;
+            digest.add_header(header, command_scope)?;
         }
-        let (stats, static_row) =
-            live_static_row(header, *time, columns, dropped_columns, &mut state.scratch)?;
+        let (stats, static_row) = live_static_row(header, scope, &mut state.scratch)?;
         state.tombstones.begin_partition(command);
         state.partition_matches = None;
         if stats.exists && matches!(command.selection, RowSelection::All) {
@@ -171,33 +173,27 @@ impl Consumer for LiveRows<'_> {
         if self.state.digest.is_some() && !self.add_to_digest(header, row)? {
             return Ok(Flow::Stop);
         }
-        let LiveRows { state, command, time, columns, dropped_columns, sink } = self;
+        let (scope, command_scope) = (self.emitted_scope(), self.command_scope());
+        let LiveRows { state, command, sink, .. } = self;
         if state.records_recent_writes
             && let Some(recent_writes) = sink.recent_writes()
         {
             recent_writes.add_row(row.position, row.row)?;
         }
-        let (stats, live_row) = live_row_ref(
-            row.row,
-            row.covering,
-            *time,
-            columns,
-            dropped_columns,
-            &mut state.scratch,
-        )?;
-        if stats.tombstones > 0 {
-            let scope = FilterScope { command, time: *time, dropped_columns };
-            if scope.includes_partition(header, &mut state.partition_matches)?
-                && scope.includes_row(header, row.position, live_row)?
-            {
+        let (stats, live_row) = live_row_ref(row.row, row.covering, scope, &mut state.scratch)?;
+        if stats.tombstones > 0
+            && includes_partition(command, command_scope, header, &mut state.partition_matches)?
+        {
+            let indexed =
+                IndexedRow { key: &header.key.key, position: row.position, row: live_row };
+            if includes_row(command, indexed)? {
                 state.tombstones.add(stats.tombstones);
             }
         }
         let Some(live_row) = live_row else { return Ok(Flow::Continue) };
         if !state.is_partition_started {
             let mut scratch = Vec::new();
-            let (_, static_row) =
-                live_static_row(header, *time, columns, dropped_columns, &mut scratch)?;
+            let (_, static_row) = live_static_row(header, scope, &mut scratch)?;
             state.is_partition_started = true;
             let flow = next_partition_if(command.distinct, sink.partition(&header.key, static_row));
             if flow != Flow::Continue {
@@ -248,17 +244,17 @@ impl Consumer for LiveRows<'_> {
             digest.add(batch.digest);
         }
         if batch.rows.is_empty() {
-            self.count_batch_tombstones(header, batch.tombstones)?;
+            self.count_tombstones(header, batch.tombstones)?;
             return Ok(Flow::Continue);
         }
         if let Some(header) = header {
             if self.sink.batch_options().is_none() {
                 return self.emit_selected(header, batch);
             }
-            let LiveRows { state, time, columns, dropped_columns, sink, .. } = self;
+            let scope = self.emitted_scope();
+            let LiveRows { state, sink, .. } = self;
             if !state.is_partition_started {
-                let (_, static_row) =
-                    live_static_row(header, *time, columns, dropped_columns, &mut state.scratch)?;
+                let (_, static_row) = live_static_row(header, scope, &mut state.scratch)?;
                 state.is_partition_started = true;
                 let flow = sink.partition(&header.key, static_row);
                 if flow != Flow::Continue {
@@ -272,7 +268,7 @@ impl Consumer for LiveRows<'_> {
             state.partition_rows = state.partition_rows.saturating_add(batch.row_count() as u32);
         }
         self.state.rows_emitted += batch.row_count() as u64;
-        self.count_batch_tombstones(header, batch.tombstones)?;
+        self.count_tombstones(header, batch.tombstones)?;
         let flow = self.sink.batch(batch);
         batch.source.check()?;
         Ok(flow)
@@ -282,20 +278,14 @@ impl Consumer for LiveRows<'_> {
         if let Some(recent_writes) = self.sink.recent_writes() {
             recent_writes.add_marker(marker.position, marker.opened);
         }
-        let LiveRows { state, command, time, dropped_columns, .. } = self;
-        if let Some(digest) = &mut state.digest {
+        if let Some(digest) = &mut self.state.digest {
             if digest.is_beyond(header, marker.position) {
                 return Ok(Flow::Stop);
             }
-            let scope = DigestScope { header, command, time: *time, dropped_columns };
-            digest.add_marker(scope, marker.position, marker.opened);
+            digest.add_marker(header, marker, self.time);
         }
-        let scope = FilterScope { command, time: *time, dropped_columns };
-        if marker.counts(header, command, *time)
-            && scope.includes_partition(header, &mut state.partition_matches)?
-        {
-            state.tombstones.add(1);
-        }
+        let counts = marker.counts(header, self.command, self.time);
+        self.count_tombstones(Some(header), counts.into())?;
         Ok(Flow::Continue)
     }
 
@@ -323,46 +313,32 @@ impl Consumer for LiveRows<'_> {
 }
 
 /// Decides whose tombstones count in a filtered read, although the sink does the filtering.
-struct FilterScope<'a> {
-    command: &'a ReadCommand,
-    time: ReadTime,
-    dropped_columns: &'a DroppedColumns,
+#[inline]
+fn includes_partition(
+    command: &ReadCommand,
+    scope: ReadScope<'_>,
+    header: &PartitionHeader,
+    cached: &mut Option<bool>,
+) -> Result<bool> {
+    let RowSelection::Filter(filter) = &command.selection else { return Ok(true) };
+    if let Some(is_match) = *cached {
+        return Ok(is_match);
+    }
+    let mut scratch = Vec::new();
+    let (_, row) = live_static_row(header, scope, &mut scratch)?;
+    let partition = IndexedRow { key: &header.key.key, position: &[], row };
+    let is_match = filter.matches_partition(partition)?;
+    *cached = Some(is_match);
+    Ok(is_match)
 }
 
-impl FilterScope<'_> {
-    #[inline]
-    fn includes_partition(
-        &self,
-        header: &PartitionHeader,
-        cached: &mut Option<bool>,
-    ) -> Result<bool> {
-        let RowSelection::Filter(filter) = &self.command.selection else { return Ok(true) };
-        if let Some(is_match) = *cached {
-            return Ok(is_match);
+/// Like [`includes_partition`], for a row of such a partition.
+#[inline]
+fn includes_row(command: &ReadCommand, row: IndexedRow<'_>) -> Result<bool> {
+    match &command.selection {
+        RowSelection::Filter(filter) if uses_index(&**filter) => {
+            Ok(row.row.is_some() && filter.matches_row(row)?)
         }
-        let mut scratch = Vec::new();
-        let columns = &self.command.columns;
-        let (_, row) =
-            live_static_row(header, self.time, columns, self.dropped_columns, &mut scratch)?;
-        let partition = IndexedRow { key: &header.key.key, position: &[], row };
-        let is_match = filter.matches_partition(partition)?;
-        *cached = Some(is_match);
-        Ok(is_match)
-    }
-
-    #[inline]
-    fn includes_row(
-        &self,
-        header: &PartitionHeader,
-        position: &[u8],
-        row: Option<RowRef<'_>>,
-    ) -> Result<bool> {
-        match &self.command.selection {
-            RowSelection::Filter(filter) if uses_index(&**filter) => {
-                let indexed_row = IndexedRow { key: &header.key.key, position, row };
-                Ok(row.is_some() && filter.matches_row(indexed_row)?)
-            }
-            _ => Ok(true),
-        }
+        _ => Ok(true),
     }
 }

@@ -19,8 +19,8 @@ use crate::engine::{ReadTracker, TableView};
 use crate::error::Result;
 use crate::model::row::SMALL_ROW_BYTES;
 use crate::model::{
-    ColumnSet, Deletion, DroppedColumns, LARGE_ROW_BYTES, LogPosition, ReadTime, RowKeyRef, RowRef,
-    RowVersions, canonical_row, live_row_ref, merge_rows,
+    Deletion, LARGE_ROW_BYTES, LogPosition, ReadScope, RowKeyRef, RowRef, RowVersions,
+    canonical_row, live_row_ref, merge_rows,
 };
 use crate::replica::ScanCounts;
 use crate::sstable::{Admission, CacheAccess, RowFinder, SsTable};
@@ -78,10 +78,9 @@ impl RowLookup {
     ) -> LookupStatus {
         let admission = if command.bypass_cache { Admission::Bypass } else { Admission::Lookup };
         let access = CacheAccess::for_read(context.cache, admission, &command.columns);
+        let dropped_columns = &view.dropped_columns;
         let mut resolver = RowResolver {
-            time: context.time,
-            columns: &command.columns,
-            dropped_columns: &view.dropped_columns,
+            scope: ReadScope { time: context.time, columns: &command.columns, dropped_columns },
             merged: Vec::new(),
             live: Vec::new(),
             units: 0,
@@ -170,11 +169,8 @@ impl RowGroup<'_> {
 
     fn select_sstables(&mut self, view: &TableView) {
         let RowGroup { keys, finders, .. } = self;
-        let spans = |table: &SsTable, key: &RowKeyRef<'_>| {
-            let bounds = table.stats().keys.as_ref();
-            bounds
-                .is_some_and(|(low, high)| (low.token..=high.token).contains(&key.partition.token))
-        };
+        let spans =
+            |table: &SsTable, key: &RowKeyRef<'_>| table.stats().spans_token(key.partition.token);
         finders.retain(|finder| keys.iter().any(|key| spans(finder.table(), key)));
         for key in keys.iter() {
             if finders.len() == view.sstables.list().len() {
@@ -202,9 +198,7 @@ fn is_superseded(table: &SsTable, row: &RowVersions) -> bool {
 
 /// Turns the versions of a row into its live, selected cells.
 struct RowResolver<'a> {
-    time: ReadTime,
-    columns: &'a ColumnSet,
-    dropped_columns: &'a DroppedColumns,
+    scope: ReadScope<'a>,
     merged: Vec<u8>,
     live: Vec<u8>,
     /// The work that has not been charged yet.
@@ -232,9 +226,7 @@ impl RowResolver<'_> {
                 RowRef::parse(&self.merged)?
             }
         };
-        let RowResolver { time, columns, dropped_columns, .. } = *self;
-        let (stats, live) =
-            live_row_ref(merged, row.covering, time, columns, dropped_columns, &mut self.live)?;
+        let (stats, live) = live_row_ref(merged, row.covering, self.scope, &mut self.live)?;
         self.tombstones += u64::from(stats.tombstones);
         self.units += live.map_or(0, |live| live.bytes().len() as u64 / 64);
         Ok(live)
@@ -242,7 +234,7 @@ impl RowResolver<'_> {
 
     /// Sets `merged`. Returns `false` if nothing remains.
     fn merge(&mut self, row: &RowVersions, bytes: usize) -> Result<bool> {
-        let RowResolver { time, columns, dropped_columns, .. } = *self;
+        let ReadScope { time, columns, dropped_columns } = self.scope;
         let mut projected = SmallVec::<Vec<u8>, 2>::new();
         let mut versions = SmallVec::<RowRef<'_>, 4>::new();
         for version in &row.versions {

@@ -131,7 +131,9 @@ impl RowMerger {
                 UnfilteredRef::Row { position, row: &self.merged }
             }
             UnfilteredRef::Marker { position, .. } => {
-                let (before, after) = self.marker();
+                let (closed, opened) = (self.previous_open_deletion, self.open_deletion);
+                let (before, after) =
+                    if self.reversed { (opened, closed) } else { (closed, opened) };
                 UnfilteredRef::Marker { position, before, after }
             }
             row => row,
@@ -147,15 +149,6 @@ impl RowMerger {
     /// Returns the newest deletion that covers the current row.
     pub(crate) fn covering(&self) -> Deletion {
         self.partition_deletion.newer(self.open_deletion)
-    }
-
-    /// Returns the range deletions below and above the current marker.
-    fn marker(&self) -> (Deletion, Deletion) {
-        if self.reversed {
-            (self.open_deletion, self.previous_open_deletion)
-        } else {
-            (self.previous_open_deletion, self.open_deletion)
-        }
     }
 
     /// Advances to the next row or marker and borrows it.
@@ -219,21 +212,14 @@ impl RowMerger {
                 unreachable!("every other source has been filled");
             };
             let (entries, continues) = cursor.unread_entries()?;
-            lanes.push(RowLane::Block {
-                lane: merge.add_lane(index),
-                block: cursor.block()?,
-                entries,
-                continues,
-            });
+            let lane = merge.add_lane(index);
+            lanes.push(RowLane::Block { lane, block: cursor.block()?, entries, continues });
             lane_sources.push(index);
         }
         let other_head = self.sorted_sources.last().and_then(|next| sources[*next].head());
         let end = other_head.map(UnfilteredRef::position).into_iter().chain(end).min();
-        merge.add_rows(
-            &mut lanes,
-            PartitionScope { key: key.as_ref(), covering: self.covering() },
-            end,
-        )?;
+        let scope = PartitionScope { key: key.as_ref(), covering: self.covering() };
+        merge.add_rows(&mut lanes, scope, end)?;
 
         let progress = lanes.into_iter().map(|lane| match lane {
             RowLane::Block { entries, .. } => (entries.start, None),

@@ -399,12 +399,8 @@ impl PartitionScanner {
                     continue;
                 }
             };
-            lanes.push(PartitionLane {
-                lane: merge.add_lane(index),
-                input,
-                partitions,
-                is_bounded: false,
-            });
+            let lane = merge.add_lane(index);
+            lanes.push(PartitionLane { lane, input, partitions, is_bounded: false });
         }
         let is_included = |key: PartitionKeyRef<'_>| {
             end.cmp_key(key).is_gt() && end_key.is_none_or(|end| key < end.as_ref())
@@ -458,11 +454,7 @@ impl PartitionScanner {
         is_excluded: impl Fn(usize) -> bool,
         access: &SourceAccess<'_>,
     ) -> Result<SeekStatus> {
-        let (excluded, remaining) =
-            self.participants.iter().partition(|index| is_excluded(**index));
-        self.participants = remaining;
-        let mut excluded: Vec<usize> = excluded;
-        self.to_seek.append(&mut excluded);
+        self.to_seek.extend(self.participants.extract_if(.., |index| is_excluded(*index)));
         self.finish_positioning(access)
     }
 
@@ -512,18 +504,26 @@ impl PartitionScanner {
     #[inline(always)]
     fn finish_positioning(&mut self, access: &SourceAccess<'_>) -> Result<SeekStatus> {
         if self.participants.len() > 1 {
-            self.merge_participant_headers(access)?;
+            self.merged_header = self.merge_headers(access)?;
         }
         Ok(if self.participants.is_empty() { SeekStatus::Absent } else { SeekStatus::Found })
     }
 
-    fn merge_participant_headers(&mut self, access: &SourceAccess<'_>) -> Result<()> {
+    /// Merges the partition deletions and static rows of the participants.
+    fn merge_headers(&self, access: &SourceAccess<'_>) -> Result<Option<PartitionHeader>> {
         let headers = self.participants.iter();
         let headers = headers.filter_map(|&index| self.sources[index].partition.as_ref());
-        let first = headers.clone().next();
-        let merged = first.map(|first| merge_headers(&first.key, headers, access));
-        self.merged_header = merged.transpose()?;
-        Ok(())
+        let Some(first) = headers.clone().next() else { return Ok(None) };
+        let deletion = self.newest_deletion();
+        let mut rows = Vec::new();
+        for row in headers.filter_map(|header| header.static_row.as_ref()) {
+            rows.push(RowRef::parse(row)?);
+        }
+        let mut merged = Vec::new();
+        let is_non_empty =
+            !rows.is_empty() && merge_selected(&rows, deletion, access, &mut merged)?;
+        let static_row = is_non_empty.then(|| Slice::from(merged));
+        Ok(Some(PartitionHeader { key: first.key.clone(), deletion, static_row }))
     }
 
     /// Returns the source of the current partition, if there is exactly one.
@@ -560,24 +560,6 @@ impl PartitionScanner {
         };
         header.ok_or_else(|| Error::invalid("scanner is not positioned on a partition"))
     }
-}
-
-/// Merges the partition deletions and static rows of several sources.
-fn merge_headers<'a>(
-    key: &PartitionKey,
-    headers: impl Iterator<Item = &'a PartitionHeader> + Clone,
-    access: &SourceAccess<'_>,
-) -> Result<PartitionHeader> {
-    let deletions = headers.clone().map(|header| header.deletion);
-    let deletion = deletions.fold(Deletion::NONE, Deletion::newer);
-    let mut rows = Vec::new();
-    for row in headers.filter_map(|header| header.static_row.as_ref()) {
-        rows.push(RowRef::parse(row)?);
-    }
-    let mut merged = Vec::new();
-    let is_non_empty = !rows.is_empty() && merge_selected(&rows, deletion, access, &mut merged)?;
-    let static_row = is_non_empty.then(|| Slice::from(merged));
-    Ok(PartitionHeader { key: key.clone(), deletion, static_row })
 }
 
 fn has_large_row(table: &SsTable) -> bool {

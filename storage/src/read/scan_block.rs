@@ -10,8 +10,8 @@ use super::batch::{BatchLimit, BatchSource, ColumnScan, ColumnValues, RowBatch, 
 use crate::error::{Error, Result};
 use crate::model::position::{AFTER, BEFORE};
 use crate::model::{
-    ColumnId, ColumnVector, Deletion, PartitionKeyRef, RowHasher, RowRef, Token, ValueBounds,
-    live_row_ref, row_digest,
+    ColumnId, ColumnVector, Deletion, PartitionKeyRef, RowRef, Token, ValueBounds, live_row_ref,
+    row_digest,
 };
 use crate::sstable::{BlockMask, BlockRef, ColumnBlock, EntryClass, SsTable, partition_point};
 
@@ -138,9 +138,10 @@ impl ScanBlock {
 
     /// Returns the digest of each row that is not [irregular](EntryClass::Irregular), under no deletion.
     pub(super) fn digests(&self) -> Result<&[u64]> {
-        let ColumnScan { time, columns, dropped_columns: dropped, .. } = &*self.scan;
+        let scope = self.scan.scope();
         let compute = || {
-            let by_columns = self.locate(self.columns.digests(*time, dropped))?;
+            let by_columns =
+                self.locate(self.columns.digests(scope.time, scope.dropped_columns))?;
             let mut digests = Vec::with_capacity(by_columns.len());
             let [mut stored, mut scratch] = [Vec::new(), Vec::new()];
             for (entry, digest) in by_columns.into_iter().enumerate() {
@@ -148,11 +149,10 @@ impl ScanBlock {
                     digests.push(digest.unwrap_or(0));
                     continue;
                 }
-                let key = RowHasher::hash_key(self.key_bytes(entry)?);
-                let hasher = RowHasher::new(key, self.position(entry)?);
+                let key = self.key_bytes(entry)?;
+                let position = self.position(entry)?;
                 let row = RowRef::parse(self.locate(self.columns.row(entry, &mut stored))?)?;
-                let none = Deletion::NONE;
-                digests.push(row_digest(hasher, row, none, *time, columns, dropped, &mut scratch)?);
+                digests.push(row_digest(key, position, row, Deletion::NONE, scope, &mut scratch)?);
             }
             Ok(digests)
         };
@@ -274,10 +274,9 @@ impl BatchSource for ScanBlock {
         row: usize,
         scratch: &'a mut [Vec<u8>; 2],
     ) -> Result<Option<RowRef<'a>>> {
-        let ColumnScan { time, columns, dropped_columns, .. } = &*self.scan;
         let [stored, live] = scratch;
         let row = RowRef::parse(self.locate(self.columns.row(row, stored))?)?;
-        Ok(live_row_ref(row, Deletion::NONE, *time, columns, dropped_columns, live)?.1)
+        Ok(live_row_ref(row, Deletion::NONE, self.scan.scope(), live)?.1)
     }
 
     fn write_row(&self, row: usize, out: &mut Vec<u8>) -> Result<()> {

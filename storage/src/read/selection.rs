@@ -15,17 +15,17 @@ use crate::sstable::{BlockAccess, PinnedMetadata, Probe, SsTable};
 /// Maximum number of listed partitions that an explanation checks individually.
 const KEYS_MAX: usize = 16;
 
-/// Whether a read accesses an SSTable, or why it skips it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Whether a read accesses an SSTable, or why it skips it. Later variants pass fewer checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SourceDecision {
     /// The SSTable is read.
     Read,
-    /// The partition is outside its key range.
-    SkippedByKey,
     /// Its Bloom filter excludes the partition.
     SkippedByFilter,
     /// Its clustering range does not overlap the slices.
     SkippedByPosition,
+    /// The partition is outside its key range.
+    SkippedByKey,
 }
 
 /// The sources that a read would access if it did not stop at a limit, for tracing.
@@ -46,17 +46,9 @@ impl ReadExplanation {
             }
             partitions => {
                 let keys = partitions.keys().iter().take(KEYS_MAX);
-                let decisions =
-                    keys.map(|key| match SourceDecision::for_key(table, key, command) {
-                        SourceDecision::Read if !table.may_contain(key) => {
-                            SourceDecision::SkippedByFilter
-                        }
-                        decision => decision,
-                    });
+                let decisions = keys.map(|key| SourceDecision::for_key(table, key, command));
                 // If the keys differ, report the decision that passed the most checks.
-                decisions
-                    .min_by_key(|decision| rank(*decision))
-                    .unwrap_or(SourceDecision::SkippedByKey)
+                decisions.min().unwrap_or(SourceDecision::SkippedByKey)
             }
         };
         let name = |table: &SsTable| crate::sstable::file_name(table.id());
@@ -68,13 +60,11 @@ impl ReadExplanation {
 }
 
 impl SourceDecision {
-    /// Decides by everything but the filter, which may have to be loaded.
-    #[inline]
     fn for_key(table: &SsTable, key: &PartitionKey, command: &ReadCommand) -> SourceDecision {
-        if table.spans(key) {
-            SourceDecision::for_slices(table, command)
-        } else {
-            SourceDecision::SkippedByKey
+        match SourceDecision::for_slices(table, command) {
+            _ if !table.spans(key) => SourceDecision::SkippedByKey,
+            SourceDecision::Read if !table.may_contain(key) => SourceDecision::SkippedByFilter,
+            decision => decision,
         }
     }
 
@@ -249,17 +239,17 @@ impl<'a> PartitionSelector<'a> {
             overlaps_slices(table, self.command) && !is_passed(table, start, self.command.reversed)
         };
         if !table.spans(self.key) {
-            skipped.count(SourceDecision::SkippedByKey);
+            skipped.by_key += 1;
             return None;
         }
         if matches!(need, Need::RowsFrom(start) if !is_relevant(start)) {
-            skipped.count(SourceDecision::SkippedByPosition);
+            skipped.by_position += 1;
             return None;
         }
         let mut metadata = PinnedMetadata::default();
         let probe = metadata.try_probe(table, blocks, self.key.token);
         if probe == Probe::Absent {
-            skipped.count(SourceDecision::SkippedByFilter);
+            skipped.by_filter += 1;
             return None;
         }
         Some((metadata, probe))
@@ -311,14 +301,5 @@ impl SkippedFiles {
         metrics.skipped_by_key.add(self.by_key);
         metrics.skipped_by_filter.add(self.by_filter);
         metrics.skipped_by_position.add(self.by_position);
-    }
-}
-
-fn rank(decision: SourceDecision) -> u8 {
-    match decision {
-        SourceDecision::Read => 0,
-        SourceDecision::SkippedByFilter => 1,
-        SourceDecision::SkippedByPosition => 2,
-        SourceDecision::SkippedByKey => 3,
     }
 }

@@ -146,6 +146,23 @@ impl MemtableSource {
 }
 
 impl SourceAccess<'_> {
+    /// Unwraps a cursor result. Returns `None` after recording a missing block.
+    #[inline(always)]
+    fn unwrap_or_record_miss<T>(
+        &mut self,
+        table: &LocalArc<SsTable>,
+        result: std::result::Result<T, ReadStop>,
+    ) -> Result<Option<T>> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(ReadStop::Error(error)) => Err(error),
+            Err(ReadStop::Missing(block)) => {
+                self.missing.push(table.clone(), block);
+                Ok(None)
+            }
+        }
+    }
+
     /// Reserves memory for working on a row of `bytes`, if it is large.
     #[inline]
     pub(crate) fn reserve_if_large(&self, bytes: usize) -> Result<()> {
@@ -283,27 +300,23 @@ impl MergeSource {
 
     /// Returns whether `deletion` shadows every row and range tombstone of the current partition.
     pub(super) fn is_shadowed_by(&self, deletion: Deletion) -> bool {
-        match &self.cursor {
-            SourceCursor::Memtable(source) => source
-                .partition
-                .as_ref()
-                .is_some_and(|partition| partition.is_shadowed_by(deletion)),
-            SourceCursor::SsTable(cursor) => is_fully_shadowed(cursor.table(), deletion),
-            SourceCursor::Columns(cursor) => is_fully_shadowed(cursor.table(), deletion),
+        if let Some(table) = self.sstable() {
+            return is_fully_shadowed(table, deletion);
         }
+        self.memtable_partition().is_some_and(|partition| partition.is_shadowed_by(deletion))
+    }
+
+    #[inline]
+    fn memtable_partition(&self) -> Option<&MemPartition> {
+        let SourceCursor::Memtable(source) = &self.cursor else { return None };
+        source.partition.as_ref()
     }
 
     /// Returns the newest log position in the current partition, or the start of the log for an
     /// SSTable.
     #[inline]
     pub(crate) fn newest_log_position(&self) -> LogPosition {
-        match &self.cursor {
-            SourceCursor::Memtable(source) => source
-                .partition
-                .as_ref()
-                .map_or(LogPosition::START, MemPartition::newest_log_position),
-            SourceCursor::SsTable(_) | SourceCursor::Columns(_) => LogPosition::START,
-        }
+        self.memtable_partition().map_or(LogPosition::START, MemPartition::newest_log_position)
     }
 
     /// Seeks to the partition for which the source was selected. If `command` is given, prefers
@@ -372,16 +385,13 @@ impl MergeSource {
         let header = match &mut self.cursor {
             SourceCursor::Memtable(source) => {
                 source.partition = source.next(start);
-                source.header(access)?
+                Some(source.header(access)?)
             }
             SourceCursor::Columns(cursor) => {
                 let unloaded = self.partition.as_ref().filter(|_| self.is_unloaded);
                 let bound = unloaded.map(|header| PartitionBound::AtKey(header.key.clone()));
                 let result = cursor.next_partition(access.blocks, bound.as_ref().unwrap_or(start));
-                match access.unwrap_or_record_miss(cursor.table(), result)? {
-                    Some(header) => header,
-                    None => return Ok(SeekStatus::NeedsBlocks),
-                }
+                access.unwrap_or_record_miss(cursor.table(), result)?
             }
             SourceCursor::SsTable(cursor) => {
                 let result = match &mut self.partition {
@@ -398,12 +408,10 @@ impl MergeSource {
                     },
                     None => cursor.next_partition(access.blocks, start),
                 };
-                match access.unwrap_or_record_miss(cursor.table(), result)? {
-                    Some(header) => header,
-                    None => return Ok(SeekStatus::NeedsBlocks),
-                }
+                access.unwrap_or_record_miss(cursor.table(), result)?
             }
         };
+        let Some(header) = header else { return Ok(SeekStatus::NeedsBlocks) };
         Ok(self.set_partition(header))
     }
 
@@ -542,25 +550,6 @@ impl SourceCursor {
             && let Some(rows) = &mut source.rows
         {
             rows.skip_shadowed(partition, slice);
-        }
-    }
-}
-
-impl SourceAccess<'_> {
-    /// Unwraps a cursor result. Returns `None` after recording a missing block.
-    #[inline(always)]
-    fn unwrap_or_record_miss<T>(
-        &mut self,
-        table: &LocalArc<SsTable>,
-        result: std::result::Result<T, ReadStop>,
-    ) -> Result<Option<T>> {
-        match result {
-            Ok(value) => Ok(Some(value)),
-            Err(ReadStop::Error(error)) => Err(error),
-            Err(ReadStop::Missing(block)) => {
-                self.missing.push(table.clone(), block);
-                Ok(None)
-            }
         }
     }
 }

@@ -5,7 +5,7 @@ use super::reader::PlainRows;
 use crate::error::Result;
 use crate::model::{
     ColumnId, ColumnSet, ColumnVector, Deletion, DroppedColumns, Entry, LARGE_ROW_BYTES,
-    PartitionHeader, PartitionKeyRef, ReadTime, RowRef, live_row_ref,
+    PartitionHeader, PartitionKeyRef, ReadScope, ReadTime, RowRef, live_row_ref,
 };
 use crate::read::{
     BatchSource, CellVectors, ColumnValues, Consumer, Flow, LiveRows, RowBatch, UnfilteredRow,
@@ -90,8 +90,9 @@ impl BatchSource for PageRows<'_> {
         scratch: &'a mut [Vec<u8>; 2],
     ) -> Result<Option<RowRef<'a>>> {
         let row = RowRef::parse(self.rows[row].1)?;
-        let dropped = &DroppedColumns::NONE;
-        Ok(live_row_ref(row, Deletion::NONE, self.time, self.columns, dropped, &mut scratch[0])?.1)
+        let dropped_columns = &DroppedColumns::NONE;
+        let scope = ReadScope { time: self.time, columns: self.columns, dropped_columns };
+        Ok(live_row_ref(row, Deletion::NONE, scope, &mut scratch[0])?.1)
     }
 }
 

@@ -11,8 +11,8 @@ use crate::engine::{ReadTracker, TableView};
 use crate::error::{Error, Result};
 use crate::index::IndexedRow;
 use crate::model::{
-    Deletion, DroppedColumns, LogPosition, PartitionHeader, PartitionKey, ReadTime, RowRef, Slice,
-    live_row_ref,
+    Deletion, DroppedColumns, LogPosition, PartitionHeader, PartitionKey, ReadScope, ReadTime,
+    RowRef, Slice, live_row_ref,
 };
 use crate::read::{
     BatchOptions, BlockCounts, Budget, ColumnScan, Consumer, Flow, LiveRowState, LiveRows, Marker,
@@ -355,12 +355,11 @@ impl PageConsumer<'_> {
         header: &PartitionHeader,
         (position, row, covering): (&[u8], Option<RowRef<'_>>, Deletion),
     ) -> Result<bool> {
-        let time = self.time;
         let columns = &self.command.read.columns;
+        let scope = ReadScope { time: self.time, columns, dropped_columns: self.dropped_columns };
         let progress = &mut *self.progress;
-        let dropped = self.dropped_columns;
         let scratch = &mut progress.scratch;
-        let live = row.map(|row| live_row_ref(row, covering, time, columns, dropped, scratch));
+        let live = row.map(|row| live_row_ref(row, covering, scope, scratch));
         let (stats, row) = live.transpose()?.unwrap_or_default();
         let live = IndexedRow { key: &header.key.key, position, row };
         let is_match = if position.is_empty() {

@@ -147,8 +147,8 @@ proptest! {
             let (mut out, mut scratch) = (Vec::new(), Vec::new());
             let stats = live_row(row, covering, time, columns, &dropped, &mut out).unwrap();
             prop_assert_eq!(stats, expected_stats);
-            let (stats, borrowed) =
-                live_row_ref(row, covering, time, columns, &dropped, &mut scratch).unwrap();
+            let scope = ReadScope { time, columns, dropped_columns: &dropped };
+            let (stats, borrowed) = live_row_ref(row, covering, scope, &mut scratch).unwrap();
             prop_assert_eq!((stats, borrowed.is_some()), (expected_stats, exists));
             if let Some(borrowed) = borrowed {
                 prop_assert_eq!(&entries(borrowed), &expected);

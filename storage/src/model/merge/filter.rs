@@ -13,6 +13,14 @@ use crate::model::{ColumnId, ColumnSet, Deletion, DroppedColumns, memory};
 /// In a smaller row, decoding unselected elements is cheaper than encoding the other cells again.
 const SKIP_BYTES_MIN: usize = 1024;
 
+/// What decides which parts of a row a read sees.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadScope<'a> {
+    pub(crate) time: ReadTime,
+    pub(crate) columns: &'a ColumnSet,
+    pub(crate) dropped_columns: &'a DroppedColumns,
+}
+
 /// The result of filtering a row for a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LiveRowStats {
@@ -43,7 +51,7 @@ pub fn live_row(
             out.extend_from_slice(row.bytes());
             stats
         }
-        _ => write_live(row, covering, time, columns, dropped_columns, out)?,
+        _ => write_live(row, covering, ReadScope { time, columns, dropped_columns }, out)?,
     };
     debug_assert!(stats.exists || stats.cells == 0, "a row with a live cell exists");
     if !stats.exists {
@@ -56,15 +64,13 @@ pub fn live_row(
 ///
 /// The row is `None` if it does not exist. It is canonical if all columns are selected.
 #[inline(always)]
-pub fn live_row_ref<'a>(
+pub(crate) fn live_row_ref<'a>(
     row: RowRef<'a>,
     covering: Deletion,
-    time: ReadTime,
-    columns: &ColumnSet,
-    dropped_columns: &DroppedColumns,
+    scope: ReadScope<'_>,
     scratch: &'a mut Vec<u8>,
 ) -> Result<(LiveRowStats, Option<RowRef<'a>>)> {
-    let now = time.now;
+    let ReadScope { time: ReadTime { now, .. }, columns, dropped_columns } = scope;
     // Fast path: nothing is deleted or expired, so only unselected and dropped cells are removed.
     'all_live: {
         let is_expired = row.liveness().is_some_and(|liveness| !liveness.is_live(now));
@@ -106,7 +112,7 @@ pub fn live_row_ref<'a>(
         return Ok((stats, stats.exists.then_some(row.projected(prefix_len, scratch))));
     }
     scratch.clear();
-    let stats = write_live(row, covering, time, columns, dropped_columns, scratch)?;
+    let stats = write_live(row, covering, scope, scratch)?;
     let live = if stats.exists { Some(RowRef::parse(scratch)?) } else { None };
     Ok((stats, live))
 }
@@ -164,9 +170,7 @@ fn fully_live_stats(
 fn write_live(
     row: RowRef<'_>,
     covering: Deletion,
-    time: ReadTime,
-    columns: &ColumnSet,
-    dropped_columns: &DroppedColumns,
+    ReadScope { time, columns, dropped_columns }: ReadScope<'_>,
     out: &mut Vec<u8>,
 ) -> Result<LiveRowStats> {
     memory::reserve_for_large_row(out, row.bytes().len());
@@ -245,10 +249,9 @@ pub fn purge_row(
     if deletion <= covering || !deletion.is_none() && is_purgeable(deletion) {
         deletion = Deletion::NONE;
     }
-    let is_retained = |liveness_info: &Liveness| {
-        let written_at = liveness_info.expiry.saturating_sub(i64::from(liveness_info.ttl));
-        !effective_deletion.deletes(liveness_info.timestamp)
-            && (liveness_info.is_live(now) || !can_purge(liveness_info.timestamp, written_at))
+    let is_retained = |liveness: &Liveness| {
+        !effective_deletion.deletes(liveness.timestamp)
+            && (liveness.is_live(now) || !can_purge(liveness.timestamp, liveness.written_at()))
     };
     let liveness = row.liveness().filter(is_retained);
     let original_key = newest_original_key(&[row], covering)?;
@@ -328,14 +331,11 @@ pub fn canonical_row(
     if deletion <= covering || is_past_grace(deletion.local_deletion_time) {
         deletion = Deletion::NONE;
     }
-    let mut liveness =
-        row.liveness().filter(|liveness_info| !effective_deletion.deletes(liveness_info.timestamp));
+    let mut liveness = row.liveness().filter(|info| !effective_deletion.deletes(info.timestamp));
     let mut tombstones = RowTombstones::new(time, row.deletion(), covering, liveness);
     if let Some(liveness_info) = liveness {
         stats.exists = liveness_info.is_live(now);
-        if !stats.exists
-            && is_past_grace(liveness_info.expiry.saturating_sub(i64::from(liveness_info.ttl)))
-        {
+        if !stats.exists && is_past_grace(liveness_info.written_at()) {
             liveness = None;
         }
     }
@@ -396,8 +396,7 @@ fn purge_cell<'a>(
     }
     let deleted_at = cell.local_deletion_time().unwrap_or(i64::MAX);
     // A counter tombstone shadows shards of any timestamp.
-    let is_counter_tombstone = matches!(cell.kind, CellKind::CounterTombstone { .. });
-    let shadowed_max = if is_counter_tombstone { i64::MAX } else { cell.timestamp };
+    let shadowed_max = if cell.is_counter_tombstone() { i64::MAX } else { cell.timestamp };
     if can_purge(shadowed_max, deleted_at) {
         return None;
     }

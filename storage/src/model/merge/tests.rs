@@ -193,8 +193,8 @@ proptest! {
         let time = ReadTime::at(now);
         let expected =
             live_row(row, Deletion::NONE, time, &columns, &dropped, &mut encoded).unwrap();
-        let (stats, projected) =
-            live_row_ref(row, Deletion::NONE, time, &columns, &dropped, &mut scratch).unwrap();
+        let scope = ReadScope { time, columns: &columns, dropped_columns: &dropped };
+        let (stats, projected) = live_row_ref(row, Deletion::NONE, scope, &mut scratch).unwrap();
         prop_assert_eq!((stats, projected.is_some()), (expected, expected.exists));
         if let Some(projected) = projected {
             let expected = RowRef::parse(&encoded).unwrap();

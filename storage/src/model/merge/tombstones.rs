@@ -52,8 +52,7 @@ impl RowTombstones {
         liveness: Option<Liveness>,
     ) -> RowTombstones {
         let is_expired = liveness.is_some_and(|liveness| {
-            let written_at = liveness.expiry.saturating_sub(i64::from(liveness.ttl));
-            !liveness.is_live(time.now) && written_at >= time.counted_from
+            !liveness.is_live(time.now) && liveness.written_at() >= time.counted_from
         });
         // The range deletion of a conditional batch precedes its other tombstones by a microsecond.
         // Cassandra gives them all one timestamp, so that the range deletion shadows the others.

@@ -98,21 +98,13 @@ impl RowBuilder {
         let is_next_single_cell = cell.column.0 > self.last_entry.column
             && cell.path.is_none()
             && self.deletion.is_none();
-        if !is_next_single_cell {
-            return self.push(&Entry::Cell(cell));
-        }
-        let Some(base) = self.base else {
+        let Some(base) = self.base.filter(|_| is_next_single_cell) else {
             return self.push(&Entry::Cell(cell));
         };
         // The cell is in order, and nothing can shadow it.
         self.row.put_varint(u64::from(cell.column.0 - self.last_entry.column));
         put_cell(&mut self.row, base, &cell);
-        self.last_entry = LastEntry {
-            column: cell.column.0,
-            is_cell: true,
-            path: None,
-            deletion: Deletion::NONE,
-        };
+        self.last_entry = LastEntry { column: cell.column.0, is_cell: true, ..Default::default() };
         self
     }
 
@@ -153,10 +145,7 @@ impl RowBuilder {
             }
         }
         entries.sort_by(Entry::cmp_sort_key);
-        let mut liveness = self.liveness;
-        if liveness.is_some_and(|current| self.deletion.deletes(current.timestamp)) {
-            liveness = None;
-        }
+        let liveness = self.liveness.filter(|current| !self.deletion.deletes(current.timestamp));
         let mut row = Vec::with_capacity(self.row.len() + 16);
         let original_key = self.original_key.take();
         let writer = RowWriter::new(&mut row, liveness, self.deletion, original_key.as_deref());

@@ -27,14 +27,11 @@ impl<T: TreeItem> Tree<T> {
         let entry = if start >= end {
             None
         } else if reversed {
-            self.seek_back_leaf(&end, false)
+            self.seek_back(&end, false)
         } else {
             self.seek(&start, true)
         };
-        let (leaf, index) = match entry {
-            Some((leaf, index)) => (Some(leaf.clone()), index),
-            None => (None, 0),
-        };
+        let (leaf, index) = entry.map_or((None, 0), |(leaf, index)| (Some(leaf.clone()), index));
         let mut iter = TreeIter { tree: self.clone(), start, end, reversed, leaf, index };
         iter.stop_at_bound();
         iter
@@ -91,7 +88,7 @@ impl<T: TreeItem> TreeIter<T> {
     fn next_leaf(&mut self) {
         let entry = self.peek().and_then(|last| {
             if self.reversed {
-                self.tree.seek_back_leaf(last.key(), false)
+                self.tree.seek_back(last.key(), false)
             } else {
                 self.tree.seek(last.key(), false)
             }
