@@ -77,66 +77,38 @@ impl Config {
     }
 
     pub(crate) fn validate(&self) -> Result<(), Error> {
+        let Config { ref cluster_name, fan_out, phi_threshold, nodes_max, responses_max, .. } =
+            *self;
+        let is_valid = (1..=CLUSTER_NAME_BYTES_MAX).contains(&cluster_name.len());
+        check(is_valid, "cluster_name", cluster_name, "it must be 1 to 255 bytes long")?;
+        let is_valid = self.cluster_id != Some(ClusterId::NIL);
+        check(is_valid, "cluster_id", &"zero", "it must be nonzero")?;
         let millis = self.interval.as_millis();
-        let threshold = self.phi_threshold;
-        let name_len = self.cluster_name.len();
-        let checks = [
-            (
-                (1..=CLUSTER_NAME_BYTES_MAX).contains(&name_len),
-                "cluster_name",
-                self.cluster_name.clone(),
-                "it must be 1 to 255 bytes long",
-            ),
-            (
-                self.cluster_id != Some(ClusterId::NIL),
-                "cluster_id",
-                "zero".to_owned(),
-                "it must be nonzero",
-            ),
-            (
-                (10..=60_000).contains(&millis),
-                "interval",
-                format!("{millis} ms"),
-                "it must be from 10 ms to 60 s",
-            ),
-            (
-                (1..=16).contains(&self.fan_out),
-                "fan_out",
-                self.fan_out.to_string(),
-                "it must be from 1 to 16",
-            ),
-            (
-                threshold > 0.0 && threshold <= 64.0,
-                "phi_threshold",
-                threshold.to_string(),
-                "it must be above 0 and at most 64",
-            ),
-            (
-                (MESSAGE_BYTES_MIN..=MESSAGE_BYTES_MAX).contains(&self.message_bytes_max),
-                "message_bytes_max",
-                self.message_bytes_max.to_string(),
-                "it must be from 2 KiB to 1 MiB",
-            ),
-            (
-                (1..=1_000_000).contains(&self.nodes_max),
-                "nodes_max",
-                self.nodes_max.to_string(),
-                "it must be from 1 to 1,000,000",
-            ),
-            (
-                self.responses_max >= 1,
-                "responses_max",
-                self.responses_max.to_string(),
-                "it must be at least 1",
-            ),
-        ];
-        match checks.into_iter().find(|(is_valid, ..)| !is_valid) {
-            Some((_, setting, value, requirement)) => {
-                Err(Error::Config { setting, value, requirement })
-            }
-            None => Ok(()),
-        }
+        let is_valid = (10..=60_000).contains(&millis);
+        check(is_valid, "interval", &format!("{millis} ms"), "it must be from 10 ms to 60 s")?;
+        check((1..=16).contains(&fan_out), "fan_out", &fan_out, "it must be from 1 to 16")?;
+        let is_valid = phi_threshold > 0.0 && phi_threshold <= 64.0;
+        check(is_valid, "phi_threshold", &phi_threshold, "it must be above 0 and at most 64")?;
+        let bytes = self.message_bytes_max;
+        let is_valid = (MESSAGE_BYTES_MIN..=MESSAGE_BYTES_MAX).contains(&bytes);
+        check(is_valid, "message_bytes_max", &bytes, "it must be from 2 KiB to 1 MiB")?;
+        let is_valid = (1..=1_000_000).contains(&nodes_max);
+        check(is_valid, "nodes_max", &nodes_max, "it must be from 1 to 1,000,000")?;
+        check(responses_max >= 1, "responses_max", &responses_max, "it must be at least 1")
     }
+}
+
+/// Fails with [`Error::Config`] unless the setting `is_valid`.
+pub(crate) fn check(
+    is_valid: bool,
+    setting: &'static str,
+    value: &dyn std::fmt::Display,
+    requirement: &'static str,
+) -> Result<(), Error> {
+    if !is_valid {
+        return Err(Error::Config { setting, value: value.to_string(), requirement });
+    }
+    Ok(())
 }
 
 /// The local node's initial endpoint state.

@@ -71,32 +71,20 @@ pub struct SeedResponse {
 pub struct Counters {
     /// Gossip rounds run.
     pub rounds: u64,
-    /// Exchanges started by this node.
-    pub exchanges_started: u64,
-    /// Exchanges acknowledged in time.
-    pub exchanges_acked: u64,
     /// Exchanges that timed out.
     pub exchanges_timed_out: u64,
     /// Incoming SYNs responded to.
     pub responses: u64,
     /// Incoming SYNs dropped by the per-interval limit.
     pub responses_throttled: u64,
-    /// Messages that failed to decode.
-    pub rejected_malformed: u64,
     /// Messages from another cluster.
     pub rejected_cluster: u64,
     /// Messages that arrived after their exchange ended. Their states were still applied.
     pub late_messages: u64,
     /// States whose generation is too far in the future.
     pub rejected_generation: u64,
-    /// States of quarantined nodes.
-    pub rejected_quarantined: u64,
     /// Nodes rejected because of the node limit.
     pub rejected_node_limit: u64,
-    /// Deltas rejected because they would leave a version gap.
-    pub rejected_gap: u64,
-    /// Application states that were invalid or exceeded a limit.
-    pub rejected_value: u64,
     /// Local process pauses longer than a few rounds.
     pub local_pauses: u64,
     /// Nodes convicted by the failure detector.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::delta::EndpointDelta;
 use crate::digest::{DigestWindow, GossipDigest};
-use crate::id::Generation;
+use crate::id::{Generation, HostId};
 use crate::message::{Body, Message, MessageBudget, digest_len};
 use crate::state::StateKey;
 use crate::table::Liveness;
@@ -77,16 +77,12 @@ impl Gossiper {
         match in_flight {
             Some(index) => {
                 self.pending_exchanges.swap_remove(index);
-                self.counters.exchanges_acked += 1;
                 // A response to a recent SYN proves that the peer is alive.
                 self.mark_alive(message.host, message.generation);
             }
             None => self.counters.late_messages += 1,
         }
-        let mut hint = 0;
-        for delta in deltas {
-            hint = self.apply_delta(message.host, delta, hint);
-        }
+        self.apply_deltas(message.host, deltas);
         // Send at most one ACK2 per SYN, even if the ACK is duplicated.
         if in_flight.is_none() || requests.is_empty() || self.removed {
             return;
@@ -140,12 +136,11 @@ impl Gossiper {
         Ok(())
     }
 
-    /// Applies the states requested by our ACK.
-    pub(crate) fn handle_ack2(&mut self, message: Message) {
-        let Body::Ack2 { deltas } = message.body else { return };
+    /// Applies the states of an ACK, or those that our ACK has requested.
+    pub(crate) fn apply_deltas(&mut self, sender: HostId, deltas: Vec<EndpointDelta>) {
         let mut hint = 0;
         for delta in deltas {
-            hint = self.apply_delta(message.host, delta, hint);
+            hint = self.apply_delta(sender, delta, hint);
         }
     }
 
@@ -259,15 +254,15 @@ impl Gossiper {
         let mut deltas = Vec::with_capacity(to_send.len());
         for (index, base_version) in tail.iter().chain(head) {
             let source = self.table.delta_source(*index as usize);
-            match source.delta_since(*base_version, sender_generation, budget.remaining()) {
-                Some((delta, bytes, complete)) => {
-                    budget.try_take(bytes);
-                    deltas.push(delta);
-                    if !complete {
-                        return (deltas, false);
-                    }
-                }
-                None => return (deltas, false),
+            let Some((delta, bytes, complete)) =
+                source.delta_since(*base_version, sender_generation, budget.remaining())
+            else {
+                return (deltas, false);
+            };
+            budget.try_take(bytes);
+            deltas.push(delta);
+            if !complete {
+                return (deltas, false);
             }
         }
         (deltas, true)

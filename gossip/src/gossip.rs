@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helenus_platform::random::Random;
 
-use crate::config::{Config, LocalNode, SEEDS_MAX};
+use crate::config::{Config, LocalNode, SEEDS_MAX, check};
 use crate::detector::{ActiveTime, DetectorConfig, FailureDetector};
 use crate::digest::{DigestWindow, GossipDigest};
 use crate::error::{Error, MessageError};
@@ -37,8 +37,6 @@ pub struct Gossiper {
     pub(crate) local_host: HostId,
     pub(crate) local_generation: Generation,
     pub(crate) local_address: SocketAddr,
-    /// The cached index of the local node, and the table's edit count when it was computed.
-    local_index: (usize, u64),
     /// This node's state as known to the cluster before it announced itself.
     pub(crate) previous_state: Option<PreviousState>,
     /// The highest generation that another process has claimed for our host id.
@@ -85,23 +83,10 @@ impl Gossiper {
         now: Duration,
     ) -> Result<Self, Error> {
         config.validate()?;
-        if seeds.len() > SEEDS_MAX {
-            let value = format!("{} addresses", seeds.len());
-            return Err(Error::Config {
-                setting: "seeds",
-                value,
-                requirement: "at most 64 are allowed",
-            });
-        }
-        if local.generation.0 == 0 || local.generation > Generation::MAX {
-            let setting = "generation";
-            let value = local.generation.to_string();
-            return Err(Error::Config {
-                setting,
-                value,
-                requirement: "it must be from 1 to 2^48 - 1",
-            });
-        }
+        let seed_count = format!("{} addresses", seeds.len());
+        check(seeds.len() <= SEEDS_MAX, "seeds", &seed_count, "at most 64 are allowed")?;
+        let is_valid = local.generation.0 > 0 && local.generation <= Generation::MAX;
+        check(is_valid, "generation", &local.generation, "it must be from 1 to 2^48 - 1")?;
         let interval = micros(config.interval);
         let detector_config = DetectorConfig {
             threshold: config.phi_threshold,
@@ -120,7 +105,6 @@ impl Gossiper {
             local_host: local.host,
             local_generation: local.generation,
             local_address: local.address,
-            local_index: (0, 0),
             previous_state: None,
             duplicate_generation: None,
             seeds: other_seeds,
@@ -148,20 +132,14 @@ impl Gossiper {
 
     fn insert_local(&mut self, values: Vec<(StateKey, Value)>) -> Result<(), Error> {
         let detector = FailureDetector::new(0, &self.detector_config);
-        let health = EndpointHealth {
-            detector,
-            liveness: Liveness::Up,
-            heartbeats_while_down: 0,
-            liveness_changed_at: 0,
-        };
+        let health = EndpointHealth::new(detector, Liveness::Up, 0);
         let state = HeartbeatState {
             generation: self.local_generation,
             version: 0,
             heartbeat: 0,
             app_state_version: 0,
         };
-        let index = self.table.insert(self.local_host, state, health, EndpointState::default());
-        self.local_index = (index, self.table.edit_count);
+        self.table.insert(self.local_host, state, health, EndpointState::default());
         self.set_local_state(StateKey::ADDRESS, encode_address(self.local_address))?;
         if !values.iter().any(|(key, _)| *key == StateKey::STATUS) {
             self.set_local_state(StateKey::STATUS, Status::Joining.to_value())?;
@@ -194,7 +172,8 @@ impl Gossiper {
             self.next_sweep_at = self.now.saturating_add(SWEEP_MICROS);
             self.sweep();
         }
-        self.start_exchanges();
+        let peers = self.select_peers();
+        self.exchange_with(peers);
     }
 
     /// Handles a message. `from` is the sender's advertised address, to which responses go, rather
@@ -218,12 +197,13 @@ impl Gossiper {
             self.report_duplicate_host_id(message.generation);
             return;
         }
-        match (&message.body, self.shadow.is_some()) {
-            (Body::Syn { .. }, in_shadow) => self.handle_syn(from, message, in_shadow),
-            (Body::Ack { .. }, true) => self.handle_shadow_ack(from, message),
-            (Body::Ack { .. }, false) => self.handle_ack(from, message),
-            (Body::Ack2 { .. }, true) => {}
-            (Body::Ack2 { .. }, false) => self.handle_ack2(message),
+        let in_shadow = self.shadow.is_some();
+        match message.body {
+            Body::Syn { .. } => self.handle_syn(from, message, in_shadow),
+            Body::Ack { .. } if in_shadow => self.handle_shadow_ack(from, message),
+            Body::Ack { .. } => self.handle_ack(from, message),
+            Body::Ack2 { .. } if in_shadow => {}
+            Body::Ack2 { deltas } => self.apply_deltas(message.host, deltas),
         }
     }
 
@@ -251,16 +231,8 @@ impl Gossiper {
         from: SocketAddr,
         bytes: &[u8],
     ) -> Result<(), MessageError> {
-        match Message::decode(bytes) {
-            Ok(message) => {
-                self.receive(now, from, message);
-                Ok(())
-            }
-            Err(error) => {
-                self.counters.rejected_malformed += 1;
-                Err(error)
-            }
-        }
+        self.receive(now, from, Message::decode(bytes)?);
+        Ok(())
     }
 
     /// Takes the outgoing messages and their destinations. At most 1024 are buffered.
@@ -365,13 +337,6 @@ impl Gossiper {
         self.table.find(host).is_some_and(|index| self.table.health[index].liveness == Liveness::Up)
     }
 
-    /// Returns a node's phi. It is convicted above [`Config::phi_threshold`].
-    #[must_use]
-    pub fn phi(&self, host: HostId) -> Option<f64> {
-        let index = self.table.find(host)?;
-        Some(self.table.health[index].detector.phi(self.active_time.now(), &self.detector_config))
-    }
-
     /// Returns the heartbeat status of every node, sorted by host id.
     #[must_use]
     pub fn heartbeats(&self) -> Vec<HeartbeatStatus> {
@@ -411,18 +376,15 @@ impl Gossiper {
     }
 
     /// Returns the local node's index in the table.
-    pub(crate) fn local_index(&mut self) -> usize {
-        if self.local_index.1 != self.table.edit_count {
-            let hosts = &self.table.hosts;
-            let index = hosts.partition_point(|host| *host < self.local_host);
-            debug_assert_eq!(
-                hosts.get(index),
-                Some(&self.local_host),
-                "the local node is never removed"
-            );
-            self.local_index = (index, self.table.edit_count);
-        }
-        self.local_index.0
+    pub(crate) fn local_index(&self) -> usize {
+        let hosts = &self.table.hosts;
+        let index = hosts.partition_point(|host| *host < self.local_host);
+        debug_assert_eq!(
+            hosts.get(index),
+            Some(&self.local_host),
+            "the local node is never removed"
+        );
+        index
     }
 
     pub(crate) fn new_message(&self, exchange_id: u64, shadow: bool, body: Body) -> Message {
@@ -460,11 +422,9 @@ impl Gossiper {
         let local = self.local_index();
         // In shadow mode, omit the local digest so that peers send what they know about this node.
         let skipped_index = self.shadow.is_some().then_some(local);
-        let body = Body::Syn { window: DigestWindow::ALL, digests: Arc::default() };
-        let mut budget = MessageBudget::for_message(
-            &self.new_message(u64::MAX, false, body),
-            self.config.message_bytes_max,
-        );
+        let empty = self.new_message(u64::MAX, false, Body::Ack2 { deltas: Vec::new() });
+        let full_budget = MessageBudget::for_message(&empty, self.config.message_bytes_max);
+        let mut budget = full_budget;
         let node_count = self.table.len();
         let local_generation = self.local_generation;
         let EndpointTable { hosts, heartbeat_states, .. } = &self.table;
@@ -477,10 +437,7 @@ impl Gossiper {
         {
             return (DigestWindow::ALL, all_digests.collect());
         }
-        let mut budget = MessageBudget::for_message(
-            &self.new_message(u64::MAX, false, Body::Ack2 { deltas: Vec::new() }),
-            self.config.message_bytes_max,
-        );
+        let mut budget = full_budget;
         let start = self.random.below(node_count as u64) as usize;
         let mut digests = Vec::new();
         let mut end = hosts[start];
@@ -503,7 +460,6 @@ impl Gossiper {
     /// the same generation, so that the current values supersede it.
     pub(crate) fn bump_versions_past(&mut self, version: u64) {
         if version > VERSION_MAX / 2 {
-            self.counters.rejected_gap += 1;
             return;
         }
         let index = self.local_index();

@@ -50,7 +50,6 @@ impl Gossiper {
     fn apply_same_generation(&mut self, index: usize, is_direct: bool, delta: EndpointDelta) {
         let state = &mut self.table.heartbeat_states[index];
         if delta.base_version > state.version {
-            self.counters.rejected_gap += 1;
             return;
         }
         // Versions are unique, so a heartbeat at or below the known version cannot be new.
@@ -66,7 +65,6 @@ impl Gossiper {
                 }
                 if self.table.set(index, entry).is_err() {
                     // Skip the remaining entries too, to avoid a version gap.
-                    self.counters.rejected_value += 1;
                     max_version = version - 1;
                     break;
                 }
@@ -97,7 +95,6 @@ impl Gossiper {
         delta: EndpointDelta,
     ) -> Option<(HeartbeatState, EndpointState)> {
         if delta.base_version > 0 {
-            self.counters.rejected_gap += 1;
             return None;
         }
         if self.is_too_far_ahead(delta.generation) {
@@ -108,12 +105,8 @@ impl Gossiper {
         let mut version = 0;
         let max_version = delta.max_version();
         for entry in delta.entries {
-            let entry_version = entry.version;
-            if endpoint.set(entry).is_err() {
-                self.counters.rejected_value += 1;
-                return None;
-            }
-            version = entry_version;
+            version = entry.version;
+            endpoint.set(entry).ok()?;
         }
         debug_assert!(version <= max_version);
         // The removal generation is valid only with the `Removed` status and no other state.
@@ -122,20 +115,16 @@ impl Gossiper {
         if (delta.generation == Generation::REMOVED) != (endpoint.status == Some(Status::Removed))
             || (delta.generation == Generation::REMOVED && !is_valid_removal)
         {
-            self.counters.rejected_value += 1;
             return None;
         }
-        let heartbeat = delta.heartbeat;
-        let generation = delta.generation;
-        Some((
-            HeartbeatState {
-                generation,
-                version: max_version,
-                heartbeat,
-                app_state_version: version,
-            },
-            endpoint,
-        ))
+        let EndpointDelta { generation, heartbeat, .. } = delta;
+        let state = HeartbeatState {
+            generation,
+            version: max_version,
+            heartbeat,
+            app_state_version: version,
+        };
+        Some((state, endpoint))
     }
 
     /// Adds a previously unknown node.
@@ -146,17 +135,11 @@ impl Gossiper {
             return;
         }
         if self.quarantine.contains(host, delta.generation) {
-            self.counters.rejected_quarantined += 1;
             return;
         }
         let Some((state, endpoint)) = self.build_initial_state(delta) else { return };
         let detector = FailureDetector::new(self.active_time.now(), &self.detector_config);
-        let health = EndpointHealth {
-            detector,
-            liveness: Liveness::Unknown,
-            heartbeats_while_down: 0,
-            liveness_changed_at: self.now,
-        };
+        let health = EndpointHealth::new(detector, Liveness::Unknown, self.now);
         let index = self.table.insert(host, state, health, endpoint);
         self.emit(Event::Discovered(host));
         self.on_status_change(index);
@@ -217,9 +200,7 @@ impl Gossiper {
                 self.emit(if removed { Event::Removed(host) } else { Event::Left(host) });
             }
             None if health.liveness == Liveness::Departed => {
-                health.liveness = Liveness::Unknown;
-                health.heartbeats_while_down = 0;
-                health.liveness_changed_at = self.now;
+                *health = EndpointHealth::new(health.detector, Liveness::Unknown, self.now);
             }
             None => {}
         }
@@ -230,9 +211,7 @@ impl Gossiper {
     fn check_shutdown(&mut self, index: usize) {
         let health = &mut self.table.health[index];
         if self.table.endpoints[index].is_shut_down && health.liveness == Liveness::Up {
-            health.liveness = Liveness::Down;
-            health.heartbeats_while_down = 0;
-            health.liveness_changed_at = self.now;
+            *health = EndpointHealth::new(health.detector, Liveness::Down, self.now);
             self.table.endpoints[index].view = None;
             self.emit(Event::Down(self.table.hosts[index]));
         }
@@ -301,9 +280,7 @@ impl Gossiper {
             match health.liveness {
                 Liveness::Up if index == local => {}
                 Liveness::Up if health.detector.should_convict(now) => {
-                    health.liveness = Liveness::Down;
-                    health.heartbeats_while_down = 0;
-                    health.liveness_changed_at = self.now;
+                    *health = EndpointHealth::new(health.detector, Liveness::Down, self.now);
                     self.unreachable_count += 1;
                     convicted.push(index);
                 }

@@ -37,7 +37,6 @@ use helenus_platform::codec::{Put, varint_len};
 
 use crate::delta::{EndpointDelta, encoded_len, generation_len};
 use crate::digest::{DigestWindow, GossipDigest};
-use crate::error::MessageError;
 use crate::id::{ClusterId, Generation, HostId};
 
 /// Maximum message size, in bytes.
@@ -172,11 +171,6 @@ impl Message {
         out.put_u8(VERSION);
         out.put_u32_be(crc32(&payload));
         out.put_bytes(&payload);
-    }
-
-    /// Decodes a message, which must span all of `bytes`.
-    pub fn decode(bytes: &[u8]) -> Result<Message, MessageError> {
-        decode::read_message(bytes)
     }
 }
 

@@ -50,13 +50,7 @@ impl Gossiper {
         self.exchange_with(chosen);
     }
 
-    /// Starts this round's exchanges.
-    pub(crate) fn start_exchanges(&mut self) {
-        let peers = self.select_peers();
-        self.exchange_with(peers);
-    }
-
-    fn exchange_with(&mut self, peers: Vec<SocketAddr>) {
+    pub(crate) fn exchange_with(&mut self, peers: Vec<SocketAddr>) {
         if peers.is_empty() {
             return;
         }
@@ -66,14 +60,13 @@ impl Gossiper {
         for address in peers {
             let exchange_id = self.random.next_u64() >> 32;
             self.pending_exchanges.push(PendingExchange { address, exchange_id, deadline });
-            self.counters.exchanges_started += 1;
             let digests = digests.clone();
             let syn = self.new_message(exchange_id, false, Body::Syn { window, digests });
             self.send(address, syn);
         }
     }
 
-    fn select_peers(&mut self) -> Vec<SocketAddr> {
+    pub(crate) fn select_peers(&mut self) -> Vec<SocketAddr> {
         let mut chosen = Vec::with_capacity(self.config.fan_out + 2);
         for _ in 0..self.config.fan_out.min(self.live_count) {
             chosen.extend(self.random_peer(&chosen, |liveness| liveness == Liveness::Up));

@@ -48,8 +48,7 @@ impl Quarantine {
 
     /// Returns whether this generation of `host` is quarantined.
     pub(crate) fn contains(&self, host: HostId, generation: Generation) -> bool {
-        !self.entries.is_empty()
-            && self.entries.get(&host).is_some_and(|entry| generation <= entry.generation)
+        self.entries.get(&host).is_some_and(|entry| generation <= entry.generation)
     }
 
     /// Removes expired entries.

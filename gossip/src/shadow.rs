@@ -72,7 +72,7 @@ pub(crate) struct PreviousState {
 }
 
 /// A shadow round in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ShadowRound {
     pub(crate) deadline: u64,
     responses: Vec<SeedResponse>,
@@ -84,13 +84,7 @@ pub(crate) struct ShadowRound {
 
 impl ShadowRound {
     pub(crate) fn new(deadline: u64) -> Self {
-        ShadowRound {
-            deadline,
-            responses: Vec::new(),
-            complete: false,
-            exchange_ids: Vec::new(),
-            reported: false,
-        }
+        ShadowRound { deadline, ..ShadowRound::default() }
     }
 }
 
@@ -161,11 +155,7 @@ impl Gossiper {
 
     /// Records the latest known generation of this node.
     fn record_previous_state(&mut self, delta: &EndpointDelta) {
-        let is_newer = self
-            .previous_state
-            .as_ref()
-            .is_none_or(|previous| previous.generation <= delta.generation);
-        if is_newer {
+        if self.previous_state.is_none_or(|previous| previous.generation <= delta.generation) {
             let value = |key| delta.entries.iter().find(|e| e.key == key).map(|e| &*e.value);
             self.previous_state = Some(PreviousState {
                 generation: delta.generation,
@@ -183,9 +173,8 @@ impl Gossiper {
             if let Some(status) = previous.status.filter(|status| status.is_departed()) {
                 conflicts.push(Conflict::Departed { status });
             } else if previous.generation >= self.local_generation {
-                let known_generation = previous.generation;
-                let address = previous.address;
-                conflicts.push(Conflict::Generation { known: known_generation, address });
+                let PreviousState { generation: known, address, .. } = previous;
+                conflicts.push(Conflict::Generation { known, address });
             }
         }
         for (index, endpoint) in self.table.endpoints.iter().enumerate() {

@@ -6,10 +6,10 @@
 //! a peer's copy is always such a prefix.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use helenus_platform::codec::{Put, Reader};
+use helenus_platform::codec::{CodecError, Put, Reader};
 
 use crate::error::Error;
 
@@ -150,48 +150,55 @@ impl Status {
 #[must_use]
 pub fn encode_address(address: SocketAddr) -> Value {
     let mut bytes = Vec::with_capacity(19);
+    put_address(&mut bytes, address);
+    Arc::from(bytes)
+}
+
+/// Appends `u8 4 or 6 | the IP address | u16_be port`.
+pub fn put_address(out: &mut impl Put, address: SocketAddr) {
     match address.ip() {
         IpAddr::V4(ip) => {
-            bytes.put_u8(4);
-            bytes.put_bytes(&ip.octets());
+            out.put_u8(4);
+            out.put_bytes(&ip.octets());
         }
         IpAddr::V6(ip) => {
-            bytes.put_u8(6);
-            bytes.put_bytes(&ip.octets());
+            out.put_u8(6);
+            out.put_bytes(&ip.octets());
         }
     }
-    bytes.put_u16_be(address.port());
-    Arc::from(bytes)
+    out.put_u16_be(address.port());
+}
+
+/// Reads an address written by [`put_address`].
+pub fn read_address(reader: &mut Reader<'_>) -> Result<SocketAddr, CodecError> {
+    let ip = match reader.u8()? {
+        4 => IpAddr::from(reader.array::<4>()?),
+        6 => IpAddr::from(reader.array::<16>()?),
+        _ => return Err(reader.error("an IP address")),
+    };
+    Ok(SocketAddr::new(ip, reader.u16_be()?))
 }
 
 /// Decodes an address. Returns `None` if it is malformed or not connectable.
 #[must_use]
 pub fn decode_address(value: &[u8]) -> Option<SocketAddr> {
     let mut reader = Reader::new(value);
-    let ip: IpAddr = match reader.u8().ok()? {
-        4 => Ipv4Addr::from_bits(reader.u32_be().ok()?).into(),
-        6 => Ipv6Addr::from_bits(reader.u128_be().ok()?).into(),
-        _ => return None,
-    };
-    let port = reader.u16_be().ok()?;
+    let address = read_address(&mut reader).ok()?;
+    let (ip, port) = (address.ip(), address.port());
     let usable = reader.is_empty() && port != 0 && !ip.is_unspecified() && !ip.is_multicast();
-    usable.then(|| SocketAddr::new(ip, port))
+    usable.then_some(address)
 }
 
 /// Encodes a number as a big-endian value.
 #[must_use]
 pub fn encode_u64(number: u64) -> Value {
-    let mut bytes = Vec::with_capacity(8);
-    bytes.put_u64_be(number);
-    Arc::from(bytes)
+    Arc::from(number.to_be_bytes())
 }
 
 /// Decodes a value written by [`encode_u64`].
 #[must_use]
 pub fn decode_u64(value: &[u8]) -> Option<u64> {
-    let mut reader = Reader::new(value);
-    let number = reader.u64_be().ok()?;
-    reader.is_empty().then_some(number)
+    value.try_into().ok().map(u64::from_be_bytes)
 }
 
 /// An application state with its version.

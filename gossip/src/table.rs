@@ -50,6 +50,12 @@ pub(crate) struct EndpointHealth {
     pub(crate) liveness_changed_at: u64,
 }
 
+impl EndpointHealth {
+    pub(crate) fn new(detector: FailureDetector, liveness: Liveness, now: u64) -> Self {
+        EndpointHealth { detector, liveness, heartbeats_while_down: 0, liveness_changed_at: now }
+    }
+}
+
 /// A node's application states and the fields derived from them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EndpointState {
@@ -87,8 +93,6 @@ pub(crate) struct EndpointTable {
     pub(crate) heartbeat_states: Vec<HeartbeatState>,
     pub(crate) health: Vec<EndpointHealth>,
     pub(crate) endpoints: Vec<EndpointState>,
-    /// Incremented on every insertion and removal.
-    pub(crate) edit_count: u64,
 }
 
 impl EndpointTable {
@@ -124,7 +128,6 @@ impl EndpointTable {
         self.heartbeat_states.insert(index, state);
         self.health.insert(index, health);
         self.endpoints.insert(index, endpoint);
-        self.edit_count += 1;
         index
     }
 
@@ -133,7 +136,6 @@ impl EndpointTable {
         self.heartbeat_states.remove(index);
         self.health.remove(index);
         self.endpoints.remove(index);
-        self.edit_count += 1;
     }
 
     /// Borrows a node's state for building deltas.

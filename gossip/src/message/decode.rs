@@ -22,65 +22,69 @@ const DIGEST_BYTES_MIN: usize = 18;
 /// Minimum encoded size of a non-empty delta.
 const DELTA_BYTES_MIN: usize = 20;
 
-pub(super) fn read_message(bytes: &[u8]) -> Result<Message, MessageError> {
-    if bytes.len() > MESSAGE_BYTES_MAX {
-        return Err(MessageError::TooLong(bytes.len()));
-    }
-    let mut reader = Reader::new(bytes);
-    if reader.bytes(MAGIC.len()).ok() != Some(&MAGIC[..]) {
-        return Err(MessageError::Magic);
-    }
-    match reader.u8()? {
-        VERSION => {}
-        other => return Err(MessageError::Version(other)),
-    }
-    if reader.u32_be()? != crc32(reader.rest()) {
-        return Err(MessageError::Checksum);
-    }
-    let kind = reader.u8()?;
-    let flags = reader.u8()?;
-    let allowed_flags = if kind == KIND_ACK { FLAG_SHADOW | FLAG_COMPLETE } else { FLAG_SHADOW };
-    if flags & !allowed_flags != 0 {
-        return Err(malformed(&reader, "flags"));
-    }
-    let name = reader.bytes_varint(CLUSTER_NAME_BYTES_MAX)?;
-    let cluster_name: Arc<str> = match std::str::from_utf8(name) {
-        Ok(name) if !name.is_empty() => Arc::from(name),
-        _ => return Err(malformed(&reader, "cluster name")),
-    };
-    let cluster_id = Some(reader.u128_be()?).filter(|id| *id != 0).map(ClusterId::from_u128);
-    let host = HostId::from_u128(reader.u128_be()?);
-    let generation = Generation(reader.varint()?);
-    if generation > Generation::MAX {
-        return Err(malformed(&reader, "sender generation"));
-    }
-    let exchange_id = reader.varint()?;
-    let body = match kind {
-        KIND_SYN => {
-            let window = DigestWindow {
-                start: HostId::from_u128(reader.u128_be()?),
-                end: HostId::from_u128(reader.u128_be()?),
-            };
-            let digests = read_digests(&mut reader, generation)?;
-            let is_sorted = digests.is_sorted_by(|a, b| a.host < b.host);
-            if !is_sorted || !digests.iter().all(|digest| window.contains(digest.host)) {
-                return Err(malformed(&reader, "digest order"));
-            }
-            Body::Syn { window, digests: digests.into() }
+impl Message {
+    /// Decodes a message, which must span all of `bytes`.
+    pub fn decode(bytes: &[u8]) -> Result<Message, MessageError> {
+        if bytes.len() > MESSAGE_BYTES_MAX {
+            return Err(MessageError::TooLong(bytes.len()));
         }
-        KIND_ACK => Body::Ack {
-            requests: read_digests(&mut reader, generation)?,
-            deltas: read_deltas(&mut reader, generation)?,
-            complete: flags & FLAG_COMPLETE != 0,
-        },
-        KIND_ACK2 => Body::Ack2 { deltas: read_deltas(&mut reader, generation)? },
-        _ => return Err(malformed(&reader, "message kind")),
-    };
-    if !reader.is_empty() {
-        return Err(malformed(&reader, "trailing bytes"));
+        let mut reader = Reader::new(bytes);
+        if reader.bytes(MAGIC.len()).ok() != Some(&MAGIC[..]) {
+            return Err(MessageError::Magic);
+        }
+        match reader.u8()? {
+            VERSION => {}
+            other => return Err(MessageError::Version(other)),
+        }
+        if reader.u32_be()? != crc32(reader.rest()) {
+            return Err(MessageError::Checksum);
+        }
+        let kind = reader.u8()?;
+        let flags = reader.u8()?;
+        let allowed_flags =
+            if kind == KIND_ACK { FLAG_SHADOW | FLAG_COMPLETE } else { FLAG_SHADOW };
+        if flags & !allowed_flags != 0 {
+            return Err(malformed(&reader, "flags"));
+        }
+        let name = reader.bytes_varint(CLUSTER_NAME_BYTES_MAX)?;
+        let cluster_name: Arc<str> = match std::str::from_utf8(name) {
+            Ok(name) if !name.is_empty() => Arc::from(name),
+            _ => return Err(malformed(&reader, "cluster name")),
+        };
+        let cluster_id = Some(reader.u128_be()?).filter(|id| *id != 0).map(ClusterId::from_u128);
+        let host = HostId::from_u128(reader.u128_be()?);
+        let generation = Generation(reader.varint()?);
+        if generation > Generation::MAX {
+            return Err(malformed(&reader, "sender generation"));
+        }
+        let exchange_id = reader.varint()?;
+        let body = match kind {
+            KIND_SYN => {
+                let window = DigestWindow {
+                    start: HostId::from_u128(reader.u128_be()?),
+                    end: HostId::from_u128(reader.u128_be()?),
+                };
+                let digests = read_digests(&mut reader, generation)?;
+                let is_sorted = digests.is_sorted_by(|a, b| a.host < b.host);
+                if !is_sorted || !digests.iter().all(|digest| window.contains(digest.host)) {
+                    return Err(malformed(&reader, "digest order"));
+                }
+                Body::Syn { window, digests: digests.into() }
+            }
+            KIND_ACK => Body::Ack {
+                requests: read_digests(&mut reader, generation)?,
+                deltas: read_deltas(&mut reader, generation)?,
+                complete: flags & FLAG_COMPLETE != 0,
+            },
+            KIND_ACK2 => Body::Ack2 { deltas: read_deltas(&mut reader, generation)? },
+            _ => return Err(malformed(&reader, "message kind")),
+        };
+        if !reader.is_empty() {
+            return Err(malformed(&reader, "trailing bytes"));
+        }
+        let shadow = flags & FLAG_SHADOW != 0;
+        Ok(Message { cluster_name, cluster_id, host, generation, exchange_id, shadow, body })
     }
-    let shadow = flags & FLAG_SHADOW != 0;
-    Ok(Message { cluster_name, cluster_id, host, generation, exchange_id, shadow, body })
 }
 
 fn malformed(reader: &Reader<'_>, field: &'static str) -> MessageError {

@@ -4,6 +4,7 @@ use helenus_platform::codec::Reader;
 use proptest::prelude::*;
 
 use super::*;
+use crate::error::MessageError;
 use crate::state::{StateKey, VersionedValue};
 
 const EXAMPLE: &str = include_str!("../../../docs/format/gossip.md");

@@ -116,7 +116,8 @@ fn silent_node_is_convicted_and_recovers() {
     let node = cluster.nodes[3].take();
     cluster.rounds(10);
     assert!(cluster.node(0).is_up(host(3)), "must not be convicted after 5 s");
-    assert!(cluster.node(0).phi(host(3)).unwrap() > 2.0);
+    let heartbeats = cluster.node(0).heartbeats();
+    assert!(heartbeats.iter().any(|status| status.host == host(3) && status.phi > Some(2.0)));
     cluster.rounds(10);
     for peer in 0..3 {
         assert!(!cluster.node(peer).is_up(host(3)));
