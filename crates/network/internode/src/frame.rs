@@ -16,7 +16,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use helenus_platform::checksum::crc32;
-use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::codec::{Put, Reader};
 
 use super::compression::{Codec, Codecs, Compressor, Decompressor, stream_bytes_max};
 use super::traffic::{PerKind, TrafficKind};
@@ -210,12 +210,10 @@ pub(super) fn next_frame(
     decompressor: &mut Decompressor,
 ) -> Result<Decoded, FrameError> {
     let Some(header_bytes) = input.get(..FRAME_HEADER_BYTES) else {
-        return Ok(Decoded::Incomplete {
-            missing_bytes: FRAME_HEADER_BYTES - input.len(),
-            frame_bytes: 0,
-        });
+        let missing_bytes = FRAME_HEADER_BYTES - input.len();
+        return Ok(Decoded::Incomplete { missing_bytes, frame_bytes: 0 });
     };
-    let header = Header::parse(header_bytes).map_err(|_| FrameError::Header)?;
+    let header = Header::parse(header_bytes).ok_or(FrameError::Header)?;
     let codec = header.validate(max)?;
     let end = FRAME_HEADER_BYTES + header.stored_len;
     let frame_bytes = end + codec.map_or(0, |_| header.uncompressed_len);
@@ -242,27 +240,24 @@ struct Header {
     uncompressed_len: usize,
     flags: u8,
     body_crc: u32,
-    is_checksum_valid: bool,
 }
 
 impl Header {
-    fn parse(header_bytes: &[u8]) -> Result<Header, CodecError> {
+    /// Returns `None` unless the checksum matches.
+    fn parse(header_bytes: &[u8]) -> Option<Header> {
         let mut reader = Reader::new(header_bytes);
-        let stored_len = reader.u32_be()? as usize;
-        let uncompressed_len = reader.u32_be()? as usize;
-        let flags = reader.u8()?;
-        let body_crc = reader.u32_be()?;
-        let checksummed_bytes = header_bytes.get(..reader.position()).unwrap_or_default();
-        let is_checksum_valid = reader.u32_be()? == crc32(checksummed_bytes);
-        Ok(Header { stored_len, uncompressed_len, flags, body_crc, is_checksum_valid })
+        let stored_len = reader.u32_be().ok()? as usize;
+        let uncompressed_len = reader.u32_be().ok()? as usize;
+        let flags = reader.u8().ok()?;
+        let body_crc = reader.u32_be().ok()?;
+        let checksum = crc32(header_bytes.get(..reader.position())?);
+        let header = Header { stored_len, uncompressed_len, flags, body_crc };
+        (reader.u32_be().ok()? == checksum).then_some(header)
     }
 
     /// Returns the codec of the body, if it is compressed.
     fn validate(&self, max: usize) -> Result<Option<Codec>, FrameError> {
         let Header { stored_len, uncompressed_len, flags, .. } = *self;
-        if !self.is_checksum_valid {
-            return Err(FrameError::Header);
-        }
         let codec = [Codec::Lz4, Codec::Zstd].into_iter().find(|codec| *codec as u8 == flags);
         let bytes = match codec {
             Some(Codec::Zstd) => uncompressed_len,

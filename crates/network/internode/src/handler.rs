@@ -16,6 +16,7 @@ use helenus_platform::signal::Signal;
 use helenus_telemetry::{Span, Tracer};
 
 use super::error::Failure;
+use super::handshake::NodeIdentity;
 use super::message;
 use super::verb::{Channel, Verb};
 
@@ -36,20 +37,10 @@ pub trait MessageHandler: Send + Sync {
         reply: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome;
 
-    /// Returns the commit log position up to which held responses may be sent.
-    fn watermark(&self) -> Position;
-
-    /// Starts writing the commit log up to `position`, without waiting.
-    ///
-    /// Called once per turn, before waiting for the watermark.
-    fn write_out(&self, position: Position);
-
-    /// Returns the signal that is notified when [`MessageHandler::watermark`] or
-    /// [`MessageHandler::failure`] changes.
-    fn watermark_signal(&self) -> &Signal;
-
-    /// Returns the commit log's permanent failure, if any. It replaces every response still held.
-    fn failure(&self) -> Option<Failure>;
+    /// Returns the commit log that held responses wait for. Without one, none may be held.
+    fn commit_log(&self) -> Option<&dyn CommitLog> {
+        None
+    }
 
     /// Returns whether a read or write serves no client, so that its latency is not measured.
     fn is_background(&self, _verb: Verb, _payload: &[u8]) -> bool {
@@ -60,6 +51,24 @@ pub trait MessageHandler: Send + Sync {
     fn tracer(&self) -> Option<&Tracer> {
         None
     }
+}
+
+/// The commit log that held responses wait for.
+pub trait CommitLog: Send + Sync {
+    /// Returns the commit log position up to which held responses may be sent.
+    fn watermark(&self) -> Position;
+
+    /// Starts writing the commit log up to `position`, without waiting.
+    ///
+    /// Called once per turn, before waiting for the watermark.
+    fn write_out(&self, position: Position);
+
+    /// Returns the signal that is notified when [`CommitLog::watermark`] or
+    /// [`CommitLog::failure`] changes.
+    fn watermark_signal(&self) -> &Signal;
+
+    /// Returns the commit log's permanent failure, if any. It replaces every response still held.
+    fn failure(&self) -> Option<Failure>;
 }
 
 /// The node at the other end of a connection. Without TLS, its identity is not authenticated.
@@ -77,6 +86,13 @@ pub struct Peer {
     pub feature_level: u32,
     /// The connection's channel.
     pub channel: Channel,
+}
+
+impl Peer {
+    pub(super) fn new(identity: NodeIdentity, remote: SocketAddr, channel: Channel) -> Peer {
+        let NodeIdentity { cluster_id, host_id, address, feature_level } = identity;
+        Peer { host_id, address, remote, cluster_id, feature_level, channel }
+    }
 }
 
 /// A message received from a peer.
@@ -168,11 +184,9 @@ impl<'a> ResponseWriter<'a> {
 
     /// Replaces the response with `failure`. Later writes are ignored.
     pub fn fail(&mut self, failure: &Failure) {
-        let id = self.id;
-        let start = self.start;
         if let Some(out) = &mut self.out {
-            out.truncate(start);
-            message::put_failure(out, id, failure);
+            out.truncate(self.start);
+            message::put_failure(out, self.id, failure);
         }
         self.failed = true;
     }

@@ -23,9 +23,10 @@
 //! `authentication.rs` describes CHALLENGE and PROOF.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use bytes::{Buf, BytesMut};
+use helenus_gossip::state::{put_address, read_address};
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
@@ -239,21 +240,6 @@ fn put_identity(out: &mut Vec<u8>, identity: &NodeIdentity, instance: u64) {
     put_address(out, identity.address);
 }
 
-/// Appends `u8 4 or 6 | the IP address | u16_be port`.
-pub(super) fn put_address(out: &mut impl Put, address: SocketAddr) {
-    match address.ip() {
-        IpAddr::V4(ip) => {
-            out.put_u8(4);
-            out.put_bytes(&ip.octets());
-        }
-        IpAddr::V6(ip) => {
-            out.put_u8(6);
-            out.put_bytes(&ip.octets());
-        }
-    }
-    out.put_u16_be(address.port());
-}
-
 /// Reads a host id, which must be nonzero.
 pub(super) fn read_host_id(reader: &mut Reader<'_>) -> Result<HostId, CodecError> {
     HostId(reader.array()?).non_nil().ok_or_else(|| reader.error("a host id"))
@@ -266,17 +252,6 @@ fn read_identity(reader: &mut Reader<'_>) -> Result<(NodeIdentity, u64), CodecEr
     let feature_level = reader.u32_be()?;
     let address = read_address(reader)?;
     Ok((NodeIdentity { cluster_id, host_id, address, feature_level }, instance))
-}
-
-/// Reads an address written by [`put_address`].
-pub(super) fn read_address(reader: &mut Reader<'_>) -> Result<SocketAddr, CodecError> {
-    let ip = match reader.u8()? {
-        4 => reader.bytes(4)?.first_chunk::<4>().map(|ip| IpAddr::from(*ip)),
-        6 => reader.bytes(16)?.first_chunk::<16>().map(|ip| IpAddr::from(*ip)),
-        _ => None,
-    };
-    let Some(ip) = ip else { return Err(reader.error("an IP address")) };
-    Ok(SocketAddr::new(ip, reader.u16_be()?))
 }
 
 fn parse(kind: u8, content: &[u8]) -> Result<Handshake, CodecError> {

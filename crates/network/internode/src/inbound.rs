@@ -5,42 +5,38 @@
 //! unsent or in progress, or while no memory is available for the next frame. Memory is therefore
 //! bounded regardless of the peer's behavior, and backpressure fills the peer's queue.
 
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{Either, select};
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::codec::Put;
 use helenus_platform::held_responses::HeldResponses;
 use helenus_platform::memory::MemoryPermit;
-use helenus_platform::net::Stream;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::WaiterSlot;
 use helenus_platform::stop::StopFlag;
-use helenus_telemetry::Counter;
 use helenus_telemetry::Span;
 
 use super::Target;
-use super::compression::{Compression, Decompressor};
 use super::error::{Failure, RequestError};
 use super::fragment;
-use super::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
+use super::frame::Decoded;
 use super::handler::{HandlerOutcome, IncomingMessage, MessageHandler, Response, ResponseWriter};
+use super::link::Link;
 use super::message::{Message, MessageHeader, MessageReader, RESPONSE_HEADER_BYTES, put_failure};
-use super::progress::ProgressExchange;
 use super::registry::{InboundState, Registration};
 use super::request::Request;
 use super::rpc::{Payload, Pong};
 use super::shared::Shared;
-use super::traffic::{TrafficKind, WireBytes};
-use super::traffic_meter::TrafficMeter;
+use super::traffic::TrafficKind;
 use super::verb::Verb;
 
 /// Read and dispatch rounds per poll before yielding.
@@ -101,14 +97,9 @@ pub(super) struct InboundConnection {
     shared: Arc<Shared>,
     handler: Arc<dyn MessageHandler>,
     registration: Registration,
-    stream: Box<dyn Stream>,
-    input: BytesMut,
+    link: Link,
     /// The frame being processed and its arrival time.
     frame: Option<(MessageReader, Duration)>,
-    out: FrameWriter,
-    decompressor: Decompressor,
-    traffic: TrafficMeter,
-    progress: ProgressExchange,
     /// Responses waiting for the commit log watermark, tagged with their request ids.
     held_responses: HeldResponses<(u64, TrafficKind, Option<Span>)>,
     latency: LatencySampler,
@@ -141,21 +132,14 @@ impl InboundConnection {
         shared: Arc<Shared>,
         handler: Arc<dyn MessageHandler>,
         registration: Registration,
-        stream: Box<dyn Stream>,
-        input: BytesMut,
-        compression: Compression,
+        link: Link,
     ) -> Self {
         let (completion_tx, completion_rx) = bounded(COMPLETION_QUEUE_CAPACITY);
         InboundConnection {
-            progress: ProgressExchange::new(registration.state.peer.host_id),
-            traffic: TrafficMeter::new(registration.state.peer.host_id, compression.is_enabled()),
             handler,
             registration,
-            stream,
-            input,
+            link,
             frame: None,
-            out: FrameWriter::new(compression.codecs),
-            decompressor: Decompressor::new(compression),
             held_responses: HeldResponses::default(),
             latency: LatencySampler::default(),
             completion_rx,
@@ -182,56 +166,35 @@ impl InboundConnection {
         &self.registration.state
     }
 
-    fn increment_counters(&self, counter: &AtomicU64, totals: &[Arc<Counter>; 4], amount: u64) {
-        counter.fetch_add(amount, Ordering::Relaxed);
-        self.increment_channel_total(totals, amount);
-    }
-
-    fn count_bytes(&self, counter: &AtomicU64, totals: &[WireBytes; 4], bytes: usize) {
-        counter.fetch_add(bytes as u64, Ordering::Relaxed);
-        totals[self.state().peer.channel.index()].add(bytes as u64, self.traffic.is_compressed);
-    }
-
-    fn increment_channel_total(&self, totals: &[Arc<Counter>; 4], count: u64) {
-        if let Some(total) = totals.get(self.state().peer.channel.index()) {
-            total.add(count);
-        }
-    }
-
     fn is_blocked(&self) -> bool {
         let limits = &self.shared.limits;
         self.drain_timer.is_some()
             || self.deferred_count >= limits.pending_max
             || self.deferred_bytes >= limits.response_buffer_bytes
             || self.held_responses.bytes() >= limits.response_buffer_bytes
-            || self.out.len() >= limits.response_buffer_bytes
+            || self.link.out.len() >= limits.response_buffer_bytes
     }
 
     /// Handles up to one turn's worth of messages.
     fn run_turn(&mut self) -> io::Result<TurnOutcome> {
-        let max = body_bytes_max(self.shared.limits.message_bytes_max);
         let now = self.shared.now();
         let mut handled = 0;
         while handled < self.shared.limits.turn_messages_max {
             if self.is_blocked() {
-                self.count_received(handled);
+                self.link.count_received(handled);
                 return Ok(TurnOutcome::Blocked);
             }
             let Some((messages, received_at)) = &mut self.frame else {
                 let memory = self.frame_permit.bytes().max(UNRESERVED_BYTES);
-                let next = next_frame(&mut self.input, max, memory, &mut self.decompressor);
-                match next.map_err(invalid_data)? {
+                match self.link.next_frame(memory).map_err(invalid_data)? {
                     Decoded::Body(body) => {
                         self.frame_timer = None;
                         self.frame = Some((MessageReader::new(body), now));
                         continue;
                     }
-                    Decoded::Incomplete { missing_bytes: bytes, frame_bytes: frame } => {
-                        self.count_received(handled);
-                        return Ok(TurnOutcome::NeedInput {
-                            missing_bytes: bytes,
-                            frame_bytes: frame,
-                        });
+                    Decoded::Incomplete { missing_bytes, frame_bytes } => {
+                        self.link.count_received(handled);
+                        return Ok(TurnOutcome::NeedInput { missing_bytes, frame_bytes });
                     }
                 }
             };
@@ -246,7 +209,7 @@ impl InboundConnection {
                     self.handle(&header, payload, received_at, now)
                 }
                 Some(Message::Progress(progress)) => {
-                    self.progress.receive(&self.shared, progress);
+                    self.link.receive_progress(progress);
                     continue;
                 }
                 Some(Message::Response(..) | Message::Fragment(..)) => {
@@ -256,16 +219,8 @@ impl InboundConnection {
             }
             handled += 1;
         }
-        self.count_received(handled);
+        self.link.count_received(handled);
         Ok(TurnOutcome::More)
-    }
-
-    fn count_received(&self, messages: usize) {
-        self.increment_counters(
-            &self.state().received,
-            &self.shared.metrics.received,
-            messages as u64,
-        );
     }
 
     /// Returns the message's verb, or the failure to respond with if it cannot be dispatched.
@@ -298,9 +253,11 @@ impl InboundConnection {
             if let Some(verb) = Verb::from_code(header.verb) {
                 self.shared.metrics.record_drop(verb);
             }
-            return self.increment_channel_total(&self.shared.metrics.expired_before_handling, 1);
+            let channel = self.state().peer.channel.index();
+            return self.shared.metrics.expired_before_handling[channel].increment();
         }
-        self.out.kind = Verb::from_code(header.verb).map(TrafficKind::from).unwrap_or_default();
+        self.link.out.kind =
+            Verb::from_code(header.verb).map(TrafficKind::from).unwrap_or_default();
         let verb = match self.validate(header) {
             Ok(Verb::Ping) => {
                 let pong = Pong { wall_micros: self.shared.clock.wall_micros() }.into_payload();
@@ -328,7 +285,7 @@ impl InboundConnection {
         let is_request = header.id.is_some();
         let message = IncomingMessage { verb, payload, deadline, trace, is_request };
         let peer = &self.registration.state.peer;
-        let mut reply = ResponseWriter::new(self.out.begin(), header.id);
+        let mut reply = ResponseWriter::new(self.link.out.begin(), header.id);
         let handler = &*self.handler;
         let outcome = catch_unwind(AssertUnwindSafe(|| handler.receive(peer, message, &mut reply)));
         match outcome {
@@ -339,8 +296,10 @@ impl InboundConnection {
             Ok(HandlerOutcome::Responded { hold_until }) => {
                 reply.discard();
                 // No response waits for this write, so start it now instead of leaving it buffered.
-                if let Some(position) = hold_until {
-                    handler.write_out(position);
+                if let Some(position) = hold_until
+                    && let Some(log) = handler.commit_log()
+                {
+                    log.write_out(position);
                 }
             }
             Ok(HandlerOutcome::NoResponse) => {
@@ -393,7 +352,7 @@ impl InboundConnection {
         }
     }
 
-    /// Runs a handler future on its own task.
+    /// Runs a handler future on its own task. It is cancelled when the connection closes.
     fn spawn_deferred(
         &mut self,
         id: Option<u64>,
@@ -405,22 +364,23 @@ impl InboundConnection {
         self.deferred_count += 1;
         self.deferred_bytes += payload_bytes;
         self.state().pending.store(self.deferred_count, Ordering::Relaxed);
-        let deferred = DeferredRequest {
-            future,
-            peer: self.state().peer.address,
-            closed: self.closed.clone(),
-            slot: WaiterSlot::default(),
-            shared: self.shared.clone(),
-        };
+        let peer = self.state().peer.address;
+        let closed = self.closed.clone();
+        let shared = self.shared.clone();
         let completion_tx = self.completion_tx.clone();
-        let kind = self.out.kind;
+        let kind = self.link.out.kind;
         let task = async move {
-            if let Some(response) = deferred.await {
-                // Sending fails only if the connection has closed, so the response is not needed.
-                let completed =
-                    CompletedRequest { id, kind, deadline, payload_bytes, response, span };
-                let _ = completion_tx.send(completed).await;
-            }
+            let handled = AssertUnwindSafe(future).catch_unwind();
+            let response = match select(closed.triggered(), handled).await {
+                Either::Left(_) => return,
+                Either::Right((Ok(response), _)) => response,
+                Either::Right((Err(_), _)) => {
+                    Response { result: Err(record_panic(&shared, peer)), hold_until: None }
+                }
+            };
+            // Sending fails only if the connection has closed, so the response is not needed.
+            let completed = CompletedRequest { id, kind, deadline, payload_bytes, response, span };
+            let _ = completion_tx.send(completed).await;
         };
         self.shared.spawn_isolated("internode request", self.state().peer.channel, Box::pin(task));
     }
@@ -433,11 +393,12 @@ impl InboundConnection {
         hold_until: Option<u64>,
         span: Option<Span>,
     ) {
-        self.increment_counters(&self.state().sent, &self.shared.metrics.sent, 1);
+        self.link.count_sent(1);
         let id = id.unwrap_or_default();
-        let kind = self.out.kind;
-        let out = self.out.begin();
-        let held_until = hold_until.filter(|until| *until > self.handler.watermark());
+        let kind = self.link.out.kind;
+        let out = self.link.out.begin();
+        let watermark = || self.handler.commit_log().map_or(0, |log| log.watermark());
+        let held_until = hold_until.filter(|until| *until > watermark());
         if held_until.is_none() {
             self.latency.finish(Some(id), &self.shared);
         }
@@ -456,8 +417,8 @@ impl InboundConnection {
                             self.held_responses.push(&message, until, (id, kind, span.clone()))
                         }
                         None => {
-                            self.out.begin().extend_from_slice(&message);
-                            self.out.end();
+                            self.link.out.begin().extend_from_slice(&message);
+                            self.link.out.end();
                         }
                     }
                 }
@@ -470,7 +431,7 @@ impl InboundConnection {
                 );
                 out.truncate(start);
             }
-            None => self.out.end(),
+            None => self.link.out.end(),
         }
     }
 
@@ -484,7 +445,7 @@ impl InboundConnection {
         if id.is_none() {
             return;
         }
-        let mut reply = ResponseWriter::new(self.out.begin(), id);
+        let mut reply = ResponseWriter::new(self.link.out.begin(), id);
         match result {
             Ok(payload) => reply.put_bytes(payload),
             Err(failure) => reply.fail(failure),
@@ -498,7 +459,7 @@ impl InboundConnection {
     fn poll_completions(&mut self, context: &mut Context<'_>) -> bool {
         while self.deferred_count > 0 {
             let limit = self.shared.limits.response_buffer_bytes;
-            if self.out.len() >= limit || self.held_responses.bytes() >= limit {
+            if self.link.out.len() >= limit || self.held_responses.bytes() >= limit {
                 return true;
             }
             let Poll::Ready(Some(completed)) = self.completion_rx.poll_recv(context) else {
@@ -508,11 +469,11 @@ impl InboundConnection {
             self.deferred_bytes -= completed.payload_bytes.min(self.deferred_bytes);
             self.state().pending.store(self.deferred_count, Ordering::Relaxed);
             if completed.id.is_some() && completed.deadline <= self.shared.now() {
-                self.increment_channel_total(&self.shared.metrics.late_responses, 1);
+                self.shared.metrics.late_responses[self.state().peer.channel.index()].increment();
                 self.latency.finish(completed.id, &self.shared);
                 continue;
             }
-            self.out.kind = completed.kind;
+            self.link.out.kind = completed.kind;
             let Response { result, hold_until } = completed.response;
             self.write_response(completed.id, result.as_deref(), hold_until, completed.span);
         }
@@ -525,55 +486,37 @@ impl InboundConnection {
         if self.held_responses.is_empty() {
             return;
         }
-        self.handler.write_out(self.held_responses.max_position());
+        let Some(log) = self.handler.commit_log() else { return };
+        log.write_out(self.held_responses.max_position());
         self.release_up_to_watermark();
-        if !self.held_responses.is_empty() {
-            self.handler.watermark_signal().register(&mut self.watermark_slot, waker);
+        if !self.held_responses.is_empty()
+            && let Some(log) = self.handler.commit_log()
+        {
+            log.watermark_signal().register(&mut self.watermark_slot, waker);
             self.release_up_to_watermark();
         }
     }
 
     fn release_up_to_watermark(&mut self) {
+        let Some(log) = self.handler.commit_log() else { return };
         // Read the failure first: positions reached before the log failed are still valid.
-        let failure = self.handler.failure();
-        self.held_responses.release(self.handler.watermark(), |message, (id, kind, span)| {
-            self.out.kind = *kind;
+        let failure = log.failure();
+        self.held_responses.release(log.watermark(), |message, (id, kind, span)| {
+            self.link.out.kind = *kind;
             self.latency.finish(Some(*id), &self.shared);
             span.iter().for_each(Span::end);
-            self.out.begin().extend_from_slice(message);
-            self.out.end();
+            self.link.out.begin().extend_from_slice(message);
+            self.link.out.end();
         });
         if let Some(failure) = failure {
             for (id, _, span) in self.held_responses.discard_all() {
                 for span in span.iter() {
                     span.fail(failure.text.to_string());
                 }
-                put_failure(self.out.begin(), id, &failure);
-                self.out.end();
+                put_failure(self.link.out.begin(), id, &failure);
+                self.link.out.end();
             }
         }
-    }
-
-    /// Writes as much as possible and returns whether the output is empty.
-    fn write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        self.progress.append(&self.shared, &mut self.out);
-        self.traffic.finish_frames(&self.shared, &mut self.out);
-        while self.out.len() > 0 {
-            match self.stream.poll_write(context, self.out.bytes()) {
-                Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
-                Poll::Ready(Ok(sent)) => {
-                    self.out.advance(sent);
-                    self.count_bytes(
-                        &self.state().sent_bytes,
-                        &self.shared.metrics.sent_bytes,
-                        sent,
-                    );
-                }
-                Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending => return Ok(false),
-            }
-        }
-        Ok(true)
     }
 
     fn should_close(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
@@ -635,7 +578,7 @@ impl InboundConnection {
         self.drain_timer.is_some()
             && self.deferred_count == 0
             && self.held_responses.is_empty()
-            && self.out.len() == 0
+            && self.link.out.len() == 0
     }
 
     /// Reserves memory for a frame of `bytes`. On failure, `waker` is woken when some is freed.
@@ -673,24 +616,23 @@ impl InboundConnection {
         }
         // Do not read beyond the reserved memory.
         let max = if is_large { missing_bytes } else { READ_BYTES.max(missing_bytes) };
-        let bytes_read = ready!(self.stream.poll_read(context, &mut self.input, max))?;
+        let bytes_read = ready!(self.link.poll_read(context, max))?;
         self.state().record_activity(self.shared.now());
-        let counter = &self.state().received_bytes;
-        self.count_bytes(counter, &self.shared.metrics.received_bytes, bytes_read);
         Poll::Ready(Ok(bytes_read > 0))
     }
 
-    fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(super) fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         for _ in 0..ROUNDS_MAX {
             if self.should_close(context)? {
-                return self.stream.poll_shutdown(context);
+                return self.link.stream.poll_shutdown(context);
             }
             let turn = self.run_turn()?;
             let has_more_completions = self.poll_completions(context);
             self.release_held_responses(context.waker());
-            let is_written = self.write(context)?;
+            self.link.finish_frames();
+            let is_written = self.link.write(context)?;
             if self.is_drained() {
-                return self.stream.poll_shutdown(context);
+                return self.link.stream.poll_shutdown(context);
             }
             match turn {
                 _ if has_more_completions && is_written && !self.is_blocked() => {}
@@ -719,53 +661,14 @@ fn invalid_data(error: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error.to_string())
 }
 
-impl Future for InboundConnection {
-    type Output = io::Result<()>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_io(context)
-    }
-}
-
 impl Drop for InboundConnection {
     fn drop(&mut self) {
         self.closed.trigger();
         self.shared.receive_memory.freed().unregister(&mut self.memory_slot);
         self.shared.tasks.stop_flag().unregister(&mut self.stop_slot);
-        self.handler.watermark_signal().unregister(&mut self.watermark_slot);
-    }
-}
-
-/// A deferred handler future that is cancelled when its connection closes.
-struct DeferredRequest {
-    future: BoxFuture<'static, Response>,
-    peer: SocketAddr,
-    closed: Arc<StopFlag>,
-    slot: WaiterSlot,
-    shared: Arc<Shared>,
-}
-
-impl Future for DeferredRequest {
-    type Output = Option<Response>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Response>> {
-        let this = &mut *self;
-        if this.closed.poll(&mut this.slot, context.waker()) {
-            return Poll::Ready(None);
+        if let Some(log) = self.handler.commit_log() {
+            log.watermark_signal().unregister(&mut self.watermark_slot);
         }
-        match catch_unwind(AssertUnwindSafe(|| this.future.as_mut().poll(context))) {
-            Ok(polled) => polled.map(Some),
-            Err(_) => {
-                let result = Err(record_panic(&this.shared, this.peer));
-                Poll::Ready(Some(Response { result, hold_until: None }))
-            }
-        }
-    }
-}
-
-impl Drop for DeferredRequest {
-    fn drop(&mut self) {
-        self.closed.unregister(&mut self.slot);
     }
 }
 

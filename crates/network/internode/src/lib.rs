@@ -48,6 +48,7 @@ mod handler;
 mod handshake;
 mod inbound;
 mod limits;
+mod link;
 mod listener;
 mod message;
 mod metrics;
@@ -64,7 +65,6 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod traffic;
-mod traffic_meter;
 mod verb;
 mod verb_registry;
 
@@ -83,7 +83,8 @@ pub use compression::{Codecs, CompressionScope};
 pub use error::{Failure, RejectReason, Rejection, RequestError};
 pub use frame::{FRAME_BYTES_TARGET, FRAME_HEADER_BYTES, FrameError};
 pub use handler::{
-    HandlerOutcome, IncomingMessage, MessageHandler, Peer, Position, Response, ResponseWriter,
+    CommitLog, HandlerOutcome, IncomingMessage, MessageHandler, Peer, Position, Response,
+    ResponseWriter,
 };
 pub use handshake::{Handshake, Hello, NodeIdentity, SUPPORTED_VERSIONS, VersionRange, Welcome};
 pub use limits::Limits;
@@ -97,7 +98,7 @@ pub use service::Internode;
 pub use status::{ConnectionInfo, ConnectionState, Direction};
 pub use traffic::{Location, RackTraffic};
 pub use verb::{Channel, Verb};
-pub use verb_registry::{CommitLog, VerbRegistry};
+pub use verb_registry::VerbRegistry;
 
 /// Platform services used by internode messaging.
 #[derive(Clone)]

@@ -14,6 +14,7 @@ use super::error::{RejectReason, Rejection};
 use super::handler::{MessageHandler, Peer};
 use super::handshake::{Handshake, Hello, Welcome, validate_hello};
 use super::inbound::InboundConnection;
+use super::link::Link;
 use super::registry::{Registration, register};
 use super::shared::Shared;
 use super::verb::Channel;
@@ -92,17 +93,12 @@ async fn serve(
     }
     let channel = peer.channel;
     let owner = shared.clone();
+    let counters = registration.state.counters.clone();
+    let link = Link::new(shared.clone(), &peer, counters, stream, input, compression);
     let task = async move {
         // Its timers belong to the executor on which it is created.
-        let connection = InboundConnection::new(
-            owner.clone(),
-            handler,
-            registration,
-            stream,
-            input,
-            compression,
-        );
-        if let Err(error) = connection.await {
+        let mut connection = InboundConnection::new(owner.clone(), handler, registration, link);
+        if let Err(error) = poll_fn(move |context| connection.poll_io(context)).await {
             log_disconnect(&owner, &peer, &error);
         }
     };
@@ -124,14 +120,7 @@ fn admit(
     let welcome = validate_hello(&identity, shared.instance, compression.codecs, hello)?;
     let channel = Channel::from_code(hello.channel)
         .ok_or_else(|| Rejection::new(RejectReason::UnknownChannel, "unknown channel"))?;
-    let peer = Peer {
-        host_id: hello.identity.host_id,
-        address: hello.identity.address,
-        remote,
-        cluster_id: hello.identity.cluster_id,
-        feature_level: hello.identity.feature_level,
-        channel,
-    };
+    let peer = Peer::new(hello.identity, remote, channel);
     let registration =
         register(&shared.registry, &shared.limits, shared.now(), peer, hello.instance)?;
     // Fencing closes only registered connections, so it may have missed this one.

@@ -26,12 +26,13 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use helenus_gossip::HostId;
+use helenus_gossip::state::{put_address, read_address};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_telemetry::SpanContext;
 use minicbor::{Decode, Encode};
 
 use super::error::Failure;
-use super::handshake::{put_address, read_address, read_host_id};
+use super::handshake::read_host_id;
 
 const ONE_WAY: u8 = 1;
 const REQUEST: u8 = 2;

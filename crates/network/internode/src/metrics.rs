@@ -183,18 +183,12 @@ impl InternodeMetrics {
     }
 
     pub(super) fn record_queue_time(&self, verb: Verb, queue_time: Duration) {
-        let index = Verb::ALL.iter().position(|candidate| *candidate == verb);
-        if let Some(histogram) = index.and_then(|index| self.queue_time.get(index)) {
-            histogram.record(queue_time);
-        }
+        self.queue_time[verb.index()].record(queue_time);
     }
 
     /// Counts a dropped message by verb. The caller also counts it by channel and reason.
     pub(super) fn record_drop(&self, verb: Verb) {
-        let index = Verb::ALL.iter().position(|candidate| *candidate == verb);
-        if let Some(counter) = index.and_then(|index| self.dropped_verbs.get(index)) {
-            counter.increment();
-        }
+        self.dropped_verbs[verb.index()].increment();
     }
 
     /// Returns the bytes sent since startup, by rack and kind.
@@ -204,11 +198,11 @@ impl InternodeMetrics {
 
     /// Returns per-verb statistics since startup.
     pub fn verb_stats(&self) -> Vec<VerbStats> {
-        let per_verb = Verb::ALL.into_iter().zip(&self.dropped_verbs).zip(&self.queue_time);
-        let to_stats =
-            |((verb, dropped), queue_time): ((Verb, &Arc<Counter>), &Arc<LatencyHistogram>)| {
-                VerbStats { verb, dropped: dropped.get(), queue_time: queue_time.snapshot() }
-            };
-        per_verb.map(to_stats).collect()
+        let stats = |verb: Verb| VerbStats {
+            verb,
+            dropped: self.dropped_verbs[verb.index()].get(),
+            queue_time: self.queue_time[verb.index()].snapshot(),
+        };
+        Verb::ALL.map(stats).into()
     }
 }

@@ -24,9 +24,9 @@ use super::frame::FRAME_BYTES_TARGET;
 use super::handler::Peer;
 use super::message::ForwardTarget;
 use super::pending::{PendingRequest, PendingRequests};
-use super::request::{ForwardingInfo, ResponseCallback};
+use super::request::{Callback, ForwardingInfo};
 use super::shared::Shared;
-use super::status::{ConnectionInfo, ConnectionState, Direction};
+use super::status::{ConnectionCounters, ConnectionInfo, ConnectionState, Direction};
 use super::verb::{Channel, Verb};
 use socket::CloseReason;
 
@@ -50,17 +50,15 @@ pub(super) struct OutgoingMessage {
 }
 
 impl OutgoingMessage {
+    pub(super) fn new(verb: Verb, payload: Bytes, deadline: Duration) -> Self {
+        let forward_to = Vec::new();
+        let queued_at = Duration::ZERO;
+        OutgoingMessage { verb, payload, deadline, trace: None, id: None, forward_to, queued_at }
+    }
+
     fn accounted_bytes(&self) -> usize {
         self.payload.len() + MESSAGE_OVERHEAD
     }
-}
-
-/// The destination of a request's response.
-pub(super) struct ReplyTo {
-    pub(super) callback: Option<Arc<dyn ResponseCallback>>,
-    pub(super) tag: u32,
-    /// Additional recipients that also respond.
-    pub(super) forwarding: Option<ForwardingInfo>,
 }
 
 enum LinkState {
@@ -102,18 +100,6 @@ struct OutboundState {
     last_used_at: Duration,
 }
 
-/// Per-connection counters.
-#[derive(Default)]
-pub(super) struct ConnectionCounters {
-    pub(super) sent: AtomicU64,
-    pub(super) sent_bytes: AtomicU64,
-    pub(super) received: AtomicU64,
-    pub(super) received_bytes: AtomicU64,
-    pub(super) dropped: AtomicU64,
-    pub(super) timeouts: AtomicU64,
-    pub(super) opened: AtomicU64,
-}
-
 pub(super) struct OutboundConnection {
     pub(super) target: Target,
     pub(super) channel: Channel,
@@ -122,7 +108,7 @@ pub(super) struct OutboundConnection {
     pub(super) channel_bytes: Arc<Counter>,
     may_compress: bool,
     state: Mutex<OutboundState>,
-    pub(super) counters: ConnectionCounters,
+    pub(super) counters: Arc<ConnectionCounters>,
 }
 
 /// Whether a sender must arrange for [`OutboundConnection::flush`].
@@ -135,7 +121,7 @@ pub(super) enum Flush {
 pub(super) enum EnqueueError {
     Error(RequestError),
     /// The connection was removed from the table. Retry with a fresh lookup.
-    Removed(Box<(OutgoingMessage, Option<ReplyTo>)>),
+    Removed(Box<(OutgoingMessage, Option<Callback>)>),
 }
 
 impl OutboundConnection {
@@ -164,27 +150,25 @@ impl OutboundConnection {
             is_probing: false,
             last_used_at: shared.now(),
         };
-        let counters = ConnectionCounters::default();
-        let state = Mutex::new(state);
         Arc::new(OutboundConnection {
             target,
             channel,
             shared,
             channel_bytes,
             may_compress,
-            state,
-            counters,
+            state: Mutex::new(state),
+            counters: Arc::default(),
         })
     }
 
-    /// Enqueues a message, connecting if necessary. If `defer_flush` is set, the task is not woken
-    /// until [`OutboundConnection::flush`].
+    /// Enqueues a message, connecting if necessary. With [`Callback::defer_flush`], the task is not
+    /// woken until [`OutboundConnection::flush`].
     pub(super) fn send(
         self: &Arc<Self>,
         mut message: OutgoingMessage,
-        reply_to: Option<ReplyTo>,
-        defer_flush: bool,
+        reply_to: Option<Callback>,
     ) -> Result<Flush, EnqueueError> {
+        let defer_flush = reply_to.as_ref().is_some_and(|callback| callback.defer_flush);
         let now = self.shared.now();
         let mut state = self.state.lock();
         if matches!(state.link, LinkState::Removed) {
@@ -194,9 +178,9 @@ impl OutboundConnection {
         state.last_used_at = now;
         let had_deadlines = state.has_deadlines();
         let accounted_bytes = message.accounted_bytes();
-        if let Some(ReplyTo { callback, tag, forwarding: forwarded }) = reply_to {
-            message.id = Some(state.pending.add(callback, tag, message.deadline));
-            if let Some(ForwardingInfo { callback, nodes, deadline }) = forwarded {
+        if let Some(Callback { handler, tag, forwarding, .. }) = reply_to {
+            message.id = Some(state.pending.add(Some(handler), tag, message.deadline));
+            if let Some(ForwardingInfo { callback, nodes, deadline }) = forwarding {
                 let forward = |(target, tag): (Target, u32)| {
                     let id = state.pending.add(Some(callback.clone()), tag, deadline);
                     let host_id = target.host_id.unwrap_or(HostId::NIL);
@@ -286,7 +270,7 @@ impl OutboundConnection {
         }
         let metrics = &self.shared.metrics;
         if message.deadline <= now {
-            self.increment_counters(&self.counters.dropped, &metrics.expired_before_sending, 1);
+            self.count_dropped(&metrics.expired_before_sending, 1);
             metrics.record_drop(message.verb);
             return Err(RequestError::Timeout);
         }
@@ -304,7 +288,7 @@ impl OutboundConnection {
             || node_bytes > limits.node_queue_bytes
             || state.pending.len() >= limits.requests_max
         {
-            self.increment_counters(&self.counters.dropped, &metrics.queue_full, 1);
+            self.count_dropped(&metrics.queue_full, 1);
             metrics.record_drop(message.verb);
             return Err(RequestError::QueueFull);
         }
@@ -315,10 +299,12 @@ impl OutboundConnection {
     fn increment_counters(&self, counter: &AtomicU64, totals: &[Arc<Counter>; 4], count: u64) {
         if count > 0 {
             counter.fetch_add(count, Ordering::Relaxed);
-            if let Some(total) = totals.get(self.channel.index()) {
-                total.add(count);
-            }
+            totals[self.channel.index()].add(count);
         }
+    }
+
+    fn count_dropped(&self, reason: &[Arc<Counter>; 4], count: u64) {
+        self.increment_counters(&self.counters.dropped, reason, count);
     }
 
     fn on_connected(&self, peer: Peer) {
@@ -379,12 +365,7 @@ impl OutboundConnection {
             state.waker = Some(waker.clone());
         }
         drop(state);
-        let metrics = &self.shared.metrics;
-        self.increment_counters(
-            &self.counters.dropped,
-            &metrics.expired_before_sending,
-            expired_count,
-        );
+        self.count_dropped(&self.shared.metrics.expired_before_sending, expired_count);
         Ok(())
     }
 
@@ -411,11 +392,6 @@ impl OutboundConnection {
             (state.waker, state.awaiting_response_since) = (None, None);
         }
         is_idle
-    }
-
-    /// Returns the time of the last enqueue.
-    fn last_used_at(&self) -> Duration {
-        self.state.lock().last_used_at
     }
 
     /// Handles a lost or failed connection: drops the queue and fails in-flight requests.
@@ -453,14 +429,8 @@ impl OutboundConnection {
             (state.pending.take_all(), dropped_count, state.last_error.clone())
         };
         let metrics = &self.shared.metrics;
-        self.increment_counters(
-            &self.counters.dropped,
-            &metrics.dropped_on_disconnect,
-            dropped_count as u64,
-        );
-        if let Some(counter) = metrics.connections_failed.get(self.channel.index()) {
-            counter.increment();
-        }
+        self.count_dropped(&metrics.dropped_on_disconnect, dropped_count as u64);
+        metrics.connections_failed[self.channel.index()].increment();
         for request in failed_requests {
             let error = match close_reason {
                 CloseReason::Stopped => RequestError::Stopped,
@@ -540,11 +510,7 @@ impl OutboundConnection {
             waker.wake();
         }
         let metrics = &self.shared.metrics;
-        self.increment_counters(
-            &self.counters.dropped,
-            &metrics.expired_before_sending,
-            dropped_count,
-        );
+        self.count_dropped(&metrics.expired_before_sending, dropped_count);
         let timeouts =
             expired.iter().skip(initial_len).filter(|request| request.callback.is_some()).count();
         self.increment_counters(&self.counters.timeouts, &metrics.timeouts, timeouts as u64);
@@ -573,17 +539,8 @@ impl OutboundConnection {
         state.is_probing = true;
         let deadline = now + limits.liveness_timeout;
         let id = Some(state.pending.add(None, 0, deadline));
-        let payload = Bytes::new();
-        let forward_to = Vec::new();
-        let probe = OutgoingMessage {
-            verb: Verb::Ping,
-            payload,
-            deadline,
-            trace: None,
-            id,
-            forward_to,
-            queued_at: now,
-        };
+        let ping = OutgoingMessage::new(Verb::Ping, Bytes::new(), deadline);
+        let probe = OutgoingMessage { id, queued_at: now, ..ping };
         self.add_queued_bytes(state, probe.accounted_bytes());
         state.queue.push_back(probe);
         if state.is_blocked { None } else { state.waker.take() }
@@ -606,12 +563,8 @@ impl OutboundConnection {
             _ if state.backoff.failures() > 0 => (ConnectionState::Down, expected_id),
             _ => (ConnectionState::Idle, expected_id),
         };
-        let counters = &self.counters;
         ConnectionInfo {
-            direction: Direction::Outbound,
-            address: self.target.address,
             host_id,
-            channel: self.channel,
             state: connection_state,
             reason: (connection_state == ConnectionState::Down)
                 .then(|| state.last_error.to_string()),
@@ -619,13 +572,7 @@ impl OutboundConnection {
             queued: state.queue.len(),
             queued_bytes: state.queued_bytes,
             pending: state.pending.len(),
-            sent: counters.sent.load(Ordering::Relaxed),
-            sent_bytes: counters.sent_bytes.load(Ordering::Relaxed),
-            received: counters.received.load(Ordering::Relaxed),
-            received_bytes: counters.received_bytes.load(Ordering::Relaxed),
-            dropped: counters.dropped.load(Ordering::Relaxed),
-            timeouts: counters.timeouts.load(Ordering::Relaxed),
-            opened: counters.opened.load(Ordering::Relaxed),
+            ..self.counters.info(Direction::Outbound, self.target, self.channel)
         }
     }
 }

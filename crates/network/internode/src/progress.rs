@@ -10,9 +10,6 @@ use helenus_gossip::HostId;
 use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
-use super::frame::FrameWriter;
-use super::message;
-use super::shared::Shared;
 use crate::message::DurableProgress;
 
 const PEERS_MAX: usize = 16_384;
@@ -20,14 +17,14 @@ const PEERS_MAX: usize = 16_384;
 const RUNS_PER_PEER_MAX: usize = 4;
 
 #[derive(Default)]
-struct PeerRun {
+pub(super) struct PeerRun {
     generation: u64,
     position: AtomicU64,
     epoch: AtomicU64,
 }
 
 impl PeerRun {
-    fn advance(&self, progress: DurableProgress) {
+    pub(super) fn advance(&self, progress: DurableProgress) {
         for (known, reported) in
             [(&self.position, progress.position), (&self.epoch, progress.epoch)]
         {
@@ -75,7 +72,13 @@ impl ProgressTracker {
         self.run(host, progress.generation).advance(progress);
     }
 
-    fn run(&self, host: HostId, generation: u64) -> Arc<PeerRun> {
+    /// Returns this node's progress, once it is published, with the metadata at `epoch`.
+    pub(super) fn local(&self, epoch: u64) -> Option<DurableProgress> {
+        let LocalRun { generation, position } = self.local.get()?;
+        Some(DurableProgress { generation: *generation, position: position(), epoch })
+    }
+
+    pub(super) fn run(&self, host: HostId, generation: u64) -> Arc<PeerRun> {
         let mut peers = self.peers.lock();
         if peers.len() >= PEERS_MAX {
             peers.pop_first();
@@ -90,42 +93,5 @@ impl ProgressTracker {
         let run = Arc::new(PeerRun { generation, ..PeerRun::default() });
         runs.push(run.clone());
         run
-    }
-}
-
-/// Sends and receives progress on one connection. Takes a lock only for the first report.
-pub(super) struct ProgressExchange {
-    peer: HostId,
-    peer_run: Option<Arc<PeerRun>>,
-    sent: DurableProgress,
-}
-
-impl ProgressExchange {
-    pub(super) fn new(peer: HostId) -> Self {
-        ProgressExchange { peer, peer_run: None, sent: DurableProgress::default() }
-    }
-
-    /// Appends this node's progress to the open frame. It never causes a write of its own.
-    pub(super) fn append(&mut self, shared: &Shared, out: &mut FrameWriter) {
-        if out.open_body_len() == 0 {
-            return;
-        }
-        let Some(local) = shared.progress.local.get() else { return };
-        let progress = DurableProgress {
-            generation: local.generation,
-            position: (local.position)(),
-            epoch: shared.admission.epoch(),
-        };
-        if progress != self.sent {
-            message::put_progress(out.begin(), progress);
-            out.end();
-            self.sent = progress;
-        }
-    }
-
-    pub(super) fn receive(&mut self, shared: &Shared, progress: DurableProgress) {
-        // A connection ends with the peer's process, so its generation is constant.
-        let find_run = || shared.progress.run(self.peer, progress.generation);
-        self.peer_run.get_or_insert_with(find_run).advance(progress);
     }
 }

@@ -10,9 +10,11 @@ use helenus_platform::net::ConnectionSlots;
 use helenus_platform::stop::StopFlag;
 use parking_lot::Mutex;
 
+use super::Target;
 use super::error::{RejectReason, Rejection};
 use super::handler::Peer;
 use super::limits::Limits;
+use super::status::{ConnectionCounters, ConnectionInfo, ConnectionState, Direction};
 
 /// The shared state of an inbound connection.
 pub(super) struct InboundState {
@@ -22,10 +24,7 @@ pub(super) struct InboundState {
     last_received_ms: AtomicU64,
     /// Triggered to close the connection.
     pub(super) close: StopFlag,
-    pub(super) received: AtomicU64,
-    pub(super) received_bytes: AtomicU64,
-    pub(super) sent: AtomicU64,
-    pub(super) sent_bytes: AtomicU64,
+    pub(super) counters: Arc<ConnectionCounters>,
     pub(super) pending: AtomicUsize,
     pub(super) is_paused: AtomicBool,
 }
@@ -43,6 +42,17 @@ impl InboundState {
         Duration::from_millis(
             millis(now).saturating_sub(self.last_received_ms.load(Ordering::Relaxed)),
         )
+    }
+
+    pub(super) fn info(&self) -> ConnectionInfo {
+        let peer = Target { address: self.peer.address, host_id: Some(self.peer.host_id) };
+        let is_paused = self.is_paused.load(Ordering::Relaxed);
+        ConnectionInfo {
+            state: if is_paused { ConnectionState::Paused } else { ConnectionState::Up },
+            pending: self.pending.load(Ordering::Relaxed),
+            opened: 1,
+            ..self.counters.info(Direction::Inbound, peer, self.peer.channel)
+        }
     }
 }
 
@@ -90,13 +100,10 @@ pub(super) fn register(
 ) -> Result<Registration, Rejection> {
     let mut connections = registry.connections.lock();
     let is_full = connections.len() >= limits.connections_max;
-    let same_host = |state: &&Arc<InboundState>| state.peer.host_id == peer.host_id;
-    let other_instances: Vec<Arc<InboundState>> = connections
-        .values()
-        .filter(same_host)
-        .filter(|state| state.instance != instance)
-        .cloned()
-        .collect();
+    let is_other_instance = |state: &&Arc<InboundState>| {
+        state.peer.host_id == peer.host_id && state.instance != instance
+    };
+    let other_instances: Vec<_> = connections.values().filter(is_other_instance).cloned().collect();
     let conflict = other_instances.iter().find(|state| {
         let is_different_address =
             state.peer.address != peer.address || state.peer.remote.ip() != peer.remote.ip();
@@ -108,7 +115,9 @@ pub(super) fn register(
         return Err(host_id_in_use(&peer, conflict));
     }
     if is_full {
-        return Err(too_many_connections(limits));
+        let text =
+            format!("limit of {} inbound internode connections reached", limits.connections_max);
+        return Err(Rejection::new(RejectReason::TooManyConnections, text));
     }
     let id = registry.last_id.fetch_add(1, Ordering::SeqCst);
     let state = Arc::new(InboundState {
@@ -116,10 +125,7 @@ pub(super) fn register(
         instance,
         last_received_ms: AtomicU64::new(millis(now)),
         close: StopFlag::default(),
-        received: AtomicU64::new(0),
-        received_bytes: AtomicU64::new(0),
-        sent: AtomicU64::new(0),
-        sent_bytes: AtomicU64::new(0),
+        counters: Arc::default(),
         pending: AtomicUsize::new(0),
         is_paused: AtomicBool::new(false),
     });
@@ -143,12 +149,5 @@ fn host_id_in_use(peer: &Peer, conflict: &InboundState) -> Rejection {
             conflict.peer.address,
             conflict.peer.remote.ip()
         ),
-    )
-}
-
-fn too_many_connections(limits: &Limits) -> Rejection {
-    Rejection::new(
-        RejectReason::TooManyConnections,
-        format!("limit of {} inbound internode connections reached", limits.connections_max),
     )
 }

@@ -93,12 +93,6 @@ pub struct ForwardingInfo {
     pub deadline: Duration,
 }
 
-impl std::fmt::Debug for ForwardingInfo {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("ForwardingInfo").field("nodes", &self.nodes).finish_non_exhaustive()
-    }
-}
-
 #[derive(Default)]
 struct ResponseState {
     response: Option<Result<Bytes, RequestError>>,

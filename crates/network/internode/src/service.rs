@@ -18,13 +18,12 @@ use super::handshake::NodeIdentity;
 use super::limits::Limits;
 use super::listener;
 use super::message::FORWARD_TARGETS_MAX;
-use super::metrics::{InternodeMetrics, VerbStats};
-use super::outbound::ReplyTo;
+use super::metrics::InternodeMetrics;
 use super::progress::ProgressTracker;
-use super::request::{Call, Callback, Request, ResponseFuture};
+use super::request::{Call, Callback, ForwardingInfo, Request, ResponseFuture};
 use super::rpc::{BASE_LEVEL, Payload, Ping, Rpc};
 use super::shared::Shared;
-use super::status::{self, ConnectionInfo};
+use super::status::ConnectionInfo;
 use super::traffic::Location;
 use super::verb::Verb;
 use super::{Platform, Target};
@@ -112,16 +111,10 @@ impl Internode {
     where
         R: Rpc<Response: Payload> + Payload,
     {
-        let Callback { handler, tag, defer_flush, forwarding } = callback;
-        if let Some(forwarding) = &forwarding {
-            debug_assert!(
-                (1..=FORWARD_TARGETS_MAX).contains(&forwarding.nodes.len()),
-                "{forwarding:?}"
-            );
+        if let Some(ForwardingInfo { nodes, .. }) = &callback.forwarding {
+            debug_assert!((1..=FORWARD_TARGETS_MAX).contains(&nodes.len()), "{nodes:?}");
         }
-        let request = self.encode(request, deadline, trace)?;
-        let reply_to = ReplyTo { callback: Some(handler), tag, forwarding };
-        self.shared.enqueue(target, request, Some(reply_to), defer_flush)
+        self.shared.enqueue(target, self.encode(request, deadline, trace)?, Some(callback))
     }
 
     /// Sends a one-way message, or a request whose response is not needed.
@@ -135,7 +128,7 @@ impl Internode {
     pub fn send<R: Rpc + Payload>(&self, target: &Target, message: R) -> Result<(), RequestError> {
         let deadline = self.deadline(self.shared.limits.one_way_timeout);
         let request = self.encode(message, deadline, None)?;
-        self.shared.enqueue(target, request, None, false)
+        self.shared.enqueue(target, request, None)
     }
 
     #[inline]
@@ -258,10 +251,8 @@ impl Internode {
     /// is open.
     pub fn peer(&self, target: &Target) -> Option<Peer> {
         let connections = self.shared.outbound_connections();
-        connections
-            .iter()
-            .filter(|connection| connection.target == *target)
-            .find_map(|connection| connection.peer())
+        let mut matching = connections.iter().filter(|connection| connection.target == *target);
+        matching.find_map(|connection| connection.peer())
     }
 
     /// Returns the status of every connection, outbound first.
@@ -269,12 +260,7 @@ impl Internode {
         let connections = self.shared.outbound_connections();
         let outbound = connections.iter().map(|connection| connection.info());
         let inbound = self.shared.registry.connections();
-        outbound.chain(inbound.iter().map(|state| status::inbound_info(state))).collect()
-    }
-
-    /// Returns per-verb statistics since startup.
-    pub fn verb_stats(&self) -> Vec<VerbStats> {
-        self.shared.metrics.verb_stats()
+        outbound.chain(inbound.iter().map(|state| state.info())).collect()
     }
 
     /// Returns the metrics of all connections.

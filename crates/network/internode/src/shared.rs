@@ -22,13 +22,13 @@ use super::compression::{
     Codecs, Compression, CompressionScope, STREAM_MEMORY_BYTES, stream_bytes_max,
 };
 use super::error::RequestError;
-use super::handshake::{Hello, NodeIdentity, SUPPORTED_VERSIONS};
+use super::handshake::NodeIdentity;
 use super::limits::Limits;
 use super::metrics::InternodeMetrics;
-use super::outbound::{EnqueueError, Flush, OutboundConnection, OutgoingMessage, ReplyTo};
+use super::outbound::{EnqueueError, Flush, OutboundConnection, OutgoingMessage};
 use super::progress::ProgressTracker;
 use super::registry::InboundRegistry;
-use super::request::{Request, ResponseFuture, ResponseSlot, TracedCallback};
+use super::request::{Callback, Request, ResponseFuture, ResponseSlot, TracedCallback};
 use super::traffic::Location;
 use super::verb::{Channel, Verb};
 use super::{Platform, Target};
@@ -200,31 +200,12 @@ impl Shared {
         compression
     }
 
-    pub(super) fn hello(
-        &self,
-        expected_host_id: Option<HostId>,
-        channel: Channel,
-        codecs: Codecs,
-    ) -> Hello {
-        Hello {
-            versions: SUPPORTED_VERSIONS,
-            identity: self.identity(),
-            instance: self.instance,
-            expected_host_id,
-            channel: channel as u8,
-            codecs,
-            cluster_name_crc: self.admission.cluster_name_crc(),
-            nonce: None,
-        }
-    }
-
-    /// Enqueues a message on its connection. If `defer_flush` is set, the calling thread must flush.
+    /// Enqueues a message on its connection. If the callback defers the flush, this thread must do it.
     pub(super) fn enqueue(
         self: &Arc<Self>,
         target: &Target,
         request: Request,
-        mut reply_to: Option<ReplyTo>,
-        defer_flush: bool,
+        mut reply_to: Option<Callback>,
     ) -> Result<(), RequestError> {
         if self.tasks.is_stopping() {
             return Err(RequestError::Stopped);
@@ -236,11 +217,8 @@ impl Shared {
         }
         let channel = self.channel_for(verb, payload.len());
         let trace = trace.map(|parent| start_span(&parent, verb, target, &mut reply_to));
-        let id = None;
-        let forward_to = Vec::new();
-        let queued_at = Duration::ZERO;
         let mut message =
-            OutgoingMessage { verb, payload, deadline, trace, id, forward_to, queued_at };
+            OutgoingMessage { trace, ..OutgoingMessage::new(verb, payload, deadline) };
         let index = match channel {
             Channel::Normal => token as usize % self.limits.connections_per_peer,
             Channel::Large if verb.channel() == Channel::Urgent => URGENT_LARGE_INDEX,
@@ -253,7 +231,7 @@ impl Shared {
                 self.add_connection(key);
                 continue;
             };
-            match connection.send(message, reply_to, defer_flush) {
+            match connection.send(message, reply_to) {
                 Ok(Flush::Needless) => return Ok(()),
                 Ok(Flush::Due) => {
                     let unflushed = self.unflushed.local();
@@ -274,8 +252,7 @@ impl Shared {
     /// Enqueues a request and returns a future for its response.
     pub(super) fn request(self: &Arc<Self>, target: &Target, request: Request) -> ResponseFuture {
         let slot = Arc::new(ResponseSlot::default());
-        let reply_to = ReplyTo { callback: Some(slot.clone()), tag: 0, forwarding: None };
-        let queued = self.enqueue(target, request, Some(reply_to), false);
+        let queued = self.enqueue(target, request, Some(Callback::new(slot.clone(), 0)));
         ResponseFuture(queued.map(|()| slot).map_err(Some))
     }
 
@@ -344,14 +321,14 @@ fn start_span(
     parent: &Span,
     verb: Verb,
     target: &Target,
-    reply_to: &mut Option<ReplyTo>,
+    reply_to: &mut Option<Callback>,
 ) -> Box<SpanContext> {
     let span = parent.child(format!("internode.{}", verb.name()), SpanKind::Client);
     span.set("network.peer.address", target.address.ip().to_string());
     span.set("network.peer.port", u64::from(target.address.port()));
     let context = Box::new(span.context());
-    if let Some(callback) = reply_to.as_mut().and_then(|reply_to| reply_to.callback.as_mut()) {
-        *callback = Arc::new(TracedCallback(span, callback.clone()));
+    if let Some(Callback { handler, .. }) = reply_to {
+        *handler = Arc::new(TracedCallback(span, handler.clone()));
     }
     context
 }

@@ -1,13 +1,13 @@
 //! Connection status for operators.
 
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use helenus_gossip::HostId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::Target;
 use super::error::Rejection;
-use super::registry::InboundState;
 use super::verb::Channel;
 
 /// The side that opened a connection.
@@ -98,25 +98,44 @@ fn read_host_id<'de, D: Deserializer<'de>>(input: D) -> Result<Option<HostId>, D
     Ok(Some(HostId::from_u128(id)))
 }
 
-pub(super) fn inbound_info(state: &InboundState) -> ConnectionInfo {
-    let is_paused = state.is_paused.load(Relaxed);
-    ConnectionInfo {
-        direction: Direction::Inbound,
-        address: state.peer.address,
-        host_id: Some(state.peer.host_id),
-        channel: state.peer.channel,
-        state: if is_paused { ConnectionState::Paused } else { ConnectionState::Up },
-        reason: None,
-        rejection: None,
-        queued: 0,
-        queued_bytes: 0,
-        pending: state.pending.load(Relaxed),
-        sent: state.sent.load(Relaxed),
-        sent_bytes: state.sent_bytes.load(Relaxed),
-        received: state.received.load(Relaxed),
-        received_bytes: state.received_bytes.load(Relaxed),
-        dropped: 0,
-        timeouts: 0,
-        opened: 1,
+/// The counters of one connection.
+#[derive(Default)]
+pub(super) struct ConnectionCounters {
+    pub(super) sent: AtomicU64,
+    pub(super) sent_bytes: AtomicU64,
+    pub(super) received: AtomicU64,
+    pub(super) received_bytes: AtomicU64,
+    pub(super) dropped: AtomicU64,
+    pub(super) timeouts: AtomicU64,
+    pub(super) opened: AtomicU64,
+}
+
+impl ConnectionCounters {
+    /// Returns the status of a connection that is up, and has nothing queued or pending.
+    pub(super) fn info(
+        &self,
+        direction: Direction,
+        peer: Target,
+        channel: Channel,
+    ) -> ConnectionInfo {
+        ConnectionInfo {
+            direction,
+            address: peer.address,
+            host_id: peer.host_id,
+            channel,
+            state: ConnectionState::Up,
+            reason: None,
+            rejection: None,
+            queued: 0,
+            queued_bytes: 0,
+            pending: 0,
+            sent: self.sent.load(Relaxed),
+            sent_bytes: self.sent_bytes.load(Relaxed),
+            received: self.received.load(Relaxed),
+            received_bytes: self.received_bytes.load(Relaxed),
+            dropped: self.dropped.load(Relaxed),
+            timeouts: self.timeouts.load(Relaxed),
+            opened: self.opened.load(Relaxed),
+        }
     }
 }

@@ -126,6 +126,12 @@ impl MessageHandler for TestHandler {
         (self.handler_fn)(message, reply)
     }
 
+    fn commit_log(&self) -> Option<&dyn CommitLog> {
+        Some(self)
+    }
+}
+
+impl CommitLog for TestHandler {
     fn watermark(&self) -> Position {
         self.watermark.load(Ordering::SeqCst)
     }
@@ -245,7 +251,7 @@ impl TestNode {
             deadline,
             trace: None,
         };
-        self.internode.shared.enqueue(&target(to), request, None, false)
+        self.internode.shared.enqueue(&target(to), request, None)
     }
 
     /// Returns the first outbound connection on `channel`.

@@ -172,6 +172,11 @@ impl Verb {
     pub fn is_allowed_before_membership(self) -> bool {
         matches!(self, Verb::Ping | Verb::Gossip | Verb::Join | Verb::UpgradeStatus)
     }
+
+    /// Returns the position in [`Verb::ALL`].
+    pub(super) fn index(self) -> usize {
+        Verb::ALL.iter().take_while(|verb| **verb != self).count()
+    }
 }
 
 #[cfg(test)]

@@ -4,12 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::encoding::DecodeError;
-use helenus_platform::signal::Signal;
 use helenus_telemetry::Tracer;
 
 use super::error::Failure;
 use super::handler::{
-    HandlerOutcome, IncomingMessage, MessageHandler, Peer, Position, ResponseWriter,
+    CommitLog, HandlerOutcome, IncomingMessage, MessageHandler, Peer, ResponseWriter,
 };
 use super::responder::{Caller, Responder, Served};
 use super::rpc::{Payload, Rpc};
@@ -20,22 +19,6 @@ const HANDLER_SLOTS: usize = 256;
 
 type VerbHandler =
     Box<dyn Fn(&Peer, IncomingMessage, &mut ResponseWriter<'_>) -> Served + Send + Sync>;
-
-/// The commit log that held responses wait for. See [`MessageHandler`] for the contract of each
-/// method.
-pub trait CommitLog: Send + Sync {
-    /// Returns the position up to which held responses may be sent.
-    fn watermark(&self) -> Position;
-
-    /// Starts writing the log up to `position`, without waiting.
-    fn write_out(&self, position: Position);
-
-    /// Returns the signal that is notified when the watermark or the failure changes.
-    fn watermark_signal(&self) -> &Signal;
-
-    /// Returns the log's permanent failure, if any.
-    fn failure(&self) -> Option<Failure>;
-}
 
 type BackgroundFilter = Box<dyn Fn(Verb, &[u8]) -> bool + Send + Sync>;
 
@@ -52,9 +35,6 @@ pub struct VerbRegistry {
     tracer: OnceLock<Arc<Tracer>>,
     background_filter: OnceLock<BackgroundFilter>,
     commit_log: OnceLock<Box<dyn CommitLog>>,
-    /// Used until the commit log is set. No response is held before then, so no waiter ever
-    /// switches from this signal to the log's.
-    placeholder_signal: Signal,
 }
 
 impl Default for VerbRegistry {
@@ -65,15 +45,7 @@ impl Default for VerbRegistry {
             tracer: OnceLock::new(),
             background_filter: OnceLock::new(),
             commit_log: OnceLock::new(),
-            placeholder_signal: Signal::default(),
         }
-    }
-}
-
-impl std::fmt::Debug for VerbRegistry {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let registered = Verb::ALL.into_iter().filter(|verb| self.handler(*verb).is_some());
-        formatter.debug_set().entries(registered).finish()
     }
 }
 
@@ -175,22 +147,8 @@ impl MessageHandler for VerbRegistry {
         HandlerOutcome::RESPONDED
     }
 
-    fn watermark(&self) -> Position {
-        self.commit_log.get().map_or(0, |log| log.watermark())
-    }
-
-    fn write_out(&self, position: Position) {
-        if let Some(log) = self.commit_log.get() {
-            log.write_out(position);
-        }
-    }
-
-    fn watermark_signal(&self) -> &Signal {
-        self.commit_log.get().map_or(&self.placeholder_signal, |log| log.watermark_signal())
-    }
-
-    fn failure(&self) -> Option<Failure> {
-        self.commit_log.get()?.failure()
+    fn commit_log(&self) -> Option<&dyn CommitLog> {
+        self.commit_log.get().map(|log| &**log)
     }
 
     fn is_background(&self, verb: Verb, payload: &[u8]) -> bool {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::{
-    Call, Channel, Encoded, Failure, HandlerOutcome, Handshake, Hello, IncomingMessage, Internode,
-    InternodeMetrics, Limits, MessageHandler, NodeIdentity, Payload, Peer, Platform, Position,
+    Call, Channel, Encoded, HandlerOutcome, Handshake, Hello, IncomingMessage, Internode,
+    InternodeMetrics, Limits, MessageHandler, NodeIdentity, Payload, Peer, Platform,
     ResponseWriter, SUPPORTED_VERSIONS, Target, Welcome,
 };
 use helenus_platform::clock::ManualClock;
@@ -18,7 +18,6 @@ use helenus_platform::codec::Put;
 use helenus_platform::net::{Network, SimNetwork, Stream, write_all};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{Runtime, SimRuntime};
-use helenus_platform::signal::Signal;
 use helenus_replica::read_message::{ReadRequest, ReadResponse};
 use helenus_telemetry::Registry;
 
@@ -37,7 +36,6 @@ fn identity(number: u8) -> NodeIdentity {
 /// A handler that echoes each request and checks the message size limit.
 #[derive(Default)]
 struct EchoHandler {
-    signal: Signal,
     handled: Mutex<usize>,
 }
 
@@ -52,20 +50,6 @@ impl MessageHandler for EchoHandler {
         *self.handled.lock().expect("the mutex is not poisoned") += 1;
         reply.put_bytes(&message.payload);
         if message.is_request { HandlerOutcome::RESPONDED } else { HandlerOutcome::NoResponse }
-    }
-
-    fn watermark(&self) -> Position {
-        0
-    }
-
-    fn write_out(&self, _position: Position) {}
-
-    fn watermark_signal(&self) -> &Signal {
-        &self.signal
-    }
-
-    fn failure(&self) -> Option<Failure> {
-        None
     }
 }
 

@@ -1,31 +1,28 @@
 //! Outbound connection task: connects, performs the handshake, writes queued messages in batches
 //! and reads responses.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use helenus_platform::net::Stream;
+use futures_util::future::{Either, select};
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::WaiterSlot;
 
 use super::{OutboundConnection, OutgoingMessage};
-use crate::compression::{Compression, Decompressor};
+use crate::compression::Compression;
 use crate::error::{Failure, Rejection, RequestError};
 use crate::fragment::Reassembler;
-use crate::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
+use crate::frame::Decoded;
 use crate::handler::Peer;
-use crate::handshake::validate_welcome;
+use crate::handshake::{Hello, SUPPORTED_VERSIONS, validate_welcome};
+use crate::link::Link;
 use crate::message::{self, Message, MessageHeader, MessageReader};
 use crate::pending::PendingRequest;
-use crate::progress::ProgressExchange;
-use crate::shared::Shared;
-use crate::traffic_meter::TrafficMeter;
 
 /// Write and read rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
@@ -64,19 +61,14 @@ impl CloseReason {
 
 /// Connects and drives the socket until it closes.
 pub(super) async fn run(connection: Arc<OutboundConnection>) {
-    let connect_result = with_timeout(
-        &connection.shared,
-        connection.shared.limits.connect_timeout,
-        connect(&connection),
-    )
-    .await;
-    let close_reason = match connect_result {
-        Ok(Ok((stream, input, peer, compression))) => {
-            connection.on_connected(peer.clone());
+    let close_reason = match connect_in_time(&connection).await {
+        Ok((link, peer)) => {
+            connection.on_connected(peer);
             tracing::debug!(peer = %connection.target.address, channel = connection.channel.name(), "connected");
-            SocketTask::new(connection.clone(), stream, input, compression, &peer).await
+            let mut task = SocketTask::new(connection.clone(), link);
+            poll_fn(|context| task.poll_io(context).unwrap_or_else(Poll::Ready)).await
         }
-        Ok(Err(close_reason)) | Err(close_reason) => close_reason,
+        Err(close_reason) => close_reason,
     };
     if !matches!(close_reason, CloseReason::Idle) {
         log_close(&connection, &close_reason);
@@ -113,45 +105,39 @@ fn log_close(connection: &OutboundConnection, close_reason: &CloseReason) {
     }
 }
 
-/// Runs `future` until it completes, `limit` elapses or the node shuts down.
-async fn with_timeout<T>(
-    shared: &Shared,
-    limit: Duration,
-    future: impl Future<Output = T>,
-) -> Result<T, CloseReason> {
-    let mut future = std::pin::pin!(future);
-    let mut timeout = shared.runtime.sleep(limit);
-    let mut slot = WaiterSlot::default();
-    let result = poll_fn(|context| {
-        if shared.tasks.stop_flag().poll(&mut slot, context.waker()) {
-            return Poll::Ready(Err(CloseReason::Stopped));
-        }
-        if let Poll::Ready(result) = future.as_mut().poll(context) {
-            return Poll::Ready(Ok(result));
-        }
-        timeout.as_mut().poll(context).map(|()| {
+/// Connects, unless the timeout elapses or the node shuts down first.
+async fn connect_in_time(connection: &OutboundConnection) -> Result<(Link, Peer), CloseReason> {
+    let shared = &connection.shared;
+    let limit = shared.limits.connect_timeout;
+    let connecting = pin!(connect(connection));
+    match shared.tasks.unless_stopped(select(connecting, shared.runtime.sleep(limit))).await {
+        Ok(Either::Left((result, _))) => result,
+        Ok(Either::Right(_)) => {
             Err(CloseReason::Failed(Arc::from(format!("no handshake response within {limit:?}"))))
-        })
-    })
-    .await;
-    shared.tasks.stop_flag().unregister(&mut slot);
-    result
+        }
+        Err(_) => Err(CloseReason::Stopped),
+    }
 }
 
-type EstablishedConnection = (Box<dyn Stream>, BytesMut, Peer, Compression);
-
-async fn connect(connection: &OutboundConnection) -> Result<EstablishedConnection, CloseReason> {
+async fn connect(connection: &OutboundConnection) -> Result<(Link, Peer), CloseReason> {
     let shared = &connection.shared;
     let address = connection.target.address;
-    let mut stream = match shared.network.connect(address).await {
-        Ok(stream) => stream,
-        Err(error) => return Err(CloseReason::io("cannot connect", &error)),
-    };
+    let stream = shared.network.connect(address).await;
+    let mut stream = stream.map_err(|error| CloseReason::io("cannot connect", &error))?;
     let mut compression = Compression::default();
     if connection.may_compress {
         compression = shared.compression_for(connection.target.host_id, None);
     }
-    let hello = shared.hello(connection.target.host_id, connection.channel, compression.codecs);
+    let hello = Hello {
+        versions: SUPPORTED_VERSIONS,
+        identity: shared.identity(),
+        instance: shared.instance,
+        expected_host_id: connection.target.host_id,
+        channel: connection.channel as u8,
+        codecs: compression.codecs,
+        cluster_name_crc: shared.admission.cluster_name_crc(),
+        nonce: None,
+    };
     let mut input = BytesMut::new();
     let authentication = &shared.limits.authentication;
     let response = authentication.initiate(&mut *stream, &mut input, hello, &*shared.random).await;
@@ -171,27 +157,16 @@ async fn connect(connection: &OutboundConnection) -> Result<EstablishedConnectio
     };
     validate_welcome(&hello, &welcome).map_err(CloseReason::Rejected)?;
     shared.admission.check(welcome.identity.host_id).map_err(CloseReason::Rejected)?;
-    let peer = Peer {
-        host_id: welcome.identity.host_id,
-        address: welcome.identity.address,
-        remote: address,
-        cluster_id: welcome.identity.cluster_id,
-        feature_level: welcome.identity.feature_level,
-        channel: connection.channel,
-    };
+    let peer = Peer::new(welcome.identity, address, connection.channel);
     compression.restrict(welcome.codecs);
-    Ok((stream, input, peer, compression))
+    let counters = connection.counters.clone();
+    Ok((Link::new(shared.clone(), &peer, counters, stream, input, compression), peer))
 }
 
 /// Drives the socket of an established connection.
 struct SocketTask {
     connection: Arc<OutboundConnection>,
-    stream: Box<dyn Stream>,
-    input: BytesMut,
-    writer: FrameWriter,
-    decompressor: Decompressor,
-    traffic: TrafficMeter,
-    progress: ProgressExchange,
+    link: Link,
     batch: Vec<OutgoingMessage>,
     /// Scratch buffers: the ids, results and matching requests of received responses.
     response_ids: Vec<u64>,
@@ -207,25 +182,14 @@ struct SocketTask {
 }
 
 impl SocketTask {
-    fn new(
-        connection: Arc<OutboundConnection>,
-        stream: Box<dyn Stream>,
-        input: BytesMut,
-        compression: Compression,
-        peer: &Peer,
-    ) -> Self {
+    fn new(connection: Arc<OutboundConnection>, link: Link) -> Self {
         let idle_timeout = connection.shared.limits.idle_timeout;
         // Computed before the timer is created, so the timer cannot fire before it.
         let idle_deadline = connection.shared.now() + idle_timeout;
         let idle_timer = connection.shared.runtime.sleep(idle_timeout);
         SocketTask {
             connection,
-            stream,
-            input,
-            writer: FrameWriter::new(compression.codecs),
-            traffic: TrafficMeter::new(peer.host_id, compression.is_enabled()),
-            decompressor: Decompressor::new(compression),
-            progress: ProgressExchange::new(peer.host_id),
+            link,
             batch: Vec::new(),
             response_ids: Vec::new(),
             results: Vec::new(),
@@ -240,13 +204,13 @@ impl SocketTask {
 
     /// Encodes the next batch of queued messages and returns whether there were any.
     fn encode_batch(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
-        let is_written = self.writer.len() == 0;
+        let is_written = self.link.out.len() == 0;
         self.connection.next_batch(&mut self.batch, is_written, context.waker())?;
         if self.batch.is_empty() {
             return Ok(false);
         }
         let now = self.connection.shared.now();
-        let count = self.batch.len() as u64;
+        let count = self.batch.len();
         for message in self.batch.drain(..) {
             let header = MessageHeader {
                 verb: message.verb as u8,
@@ -255,52 +219,20 @@ impl SocketTask {
                 trace: message.trace,
                 forward_to: message.forward_to,
             };
-            message::put_request(self.writer.begin(), &header, &message.payload);
-            self.writer.kind = message.verb.into();
-            self.writer.end();
+            message::put_request(self.link.out.begin(), &header, &message.payload);
+            self.link.out.kind = message.verb.into();
+            self.link.out.end();
         }
-        self.progress.append(&self.connection.shared, &mut self.writer);
-        self.traffic.finish_frames(&self.connection.shared, &mut self.writer);
-        self.connection.increment_counters(
-            &self.connection.counters.sent,
-            &self.connection.shared.metrics.sent,
-            count,
-        );
-        Ok(true)
-    }
-
-    /// Writes as much as possible and returns whether the output is empty.
-    fn write(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
-        while self.writer.len() > 0 {
-            match self.stream.poll_write(context, self.writer.bytes()) {
-                Poll::Ready(Ok(0)) => {
-                    return Err(CloseReason::io("cannot write", &io::ErrorKind::WriteZero.into()));
-                }
-                Poll::Ready(Ok(sent)) => {
-                    let connection = &self.connection;
-                    connection.counters.sent_bytes.fetch_add(sent as u64, Ordering::Relaxed);
-                    let total = &connection.shared.metrics.sent_bytes[connection.channel.index()];
-                    total.add(sent as u64, self.traffic.is_compressed);
-                    self.writer.advance(sent);
-                }
-                Poll::Ready(Err(error)) => return Err(CloseReason::io("cannot write", &error)),
-                Poll::Pending => return Ok(false),
-            }
-        }
+        self.link.finish_frames();
+        self.link.count_sent(count);
         Ok(true)
     }
 
     /// Dispatches the responses in every complete frame.
     fn dispatch_responses(&mut self) -> Result<(), CloseReason> {
-        let max = body_bytes_max(self.connection.shared.limits.message_bytes_max);
-        loop {
-            let body = match next_frame(&mut self.input, max, usize::MAX, &mut self.decompressor) {
-                Ok(Decoded::Body(body)) => body,
-                Ok(Decoded::Incomplete { .. }) => break,
-                Err(error) => return Err(corruption_error(&error)),
-            };
+        while let Decoded::Body(body) = self.link.next_frame(usize::MAX).map_err(corruption)? {
             let mut messages = MessageReader::new(body);
-            while let Some(message) = messages.next().map_err(|error| corruption_error(&error))? {
+            while let Some(message) = messages.next().map_err(corruption)? {
                 match message {
                     Message::Response(id, result) => {
                         self.response_ids.push(id);
@@ -313,25 +245,15 @@ impl SocketTask {
                             self.results.push(Err(failure));
                         }
                     }
-                    Message::Progress(progress) => {
-                        self.progress.receive(&self.connection.shared, progress);
-                    }
+                    Message::Progress(progress) => self.link.receive_progress(progress),
                     Message::Request(..) => {
-                        return Err(corruption_error(
-                            &"unexpected request on an outbound connection",
-                        ));
+                        return Err(corruption("unexpected request on an outbound connection"));
                     }
                 }
             }
         }
         self.connection.on_responses(&self.response_ids, &mut self.requests);
-        let metrics = &self.connection.shared.metrics;
-        let count = self.response_ids.len() as u64;
-        self.connection.increment_counters(
-            &self.connection.counters.received,
-            &metrics.received,
-            count,
-        );
+        self.link.count_received(self.response_ids.len());
         self.response_ids.clear();
         for (request, result) in self.requests.drain(..).zip(self.results.drain(..)) {
             if let Some(request) = request {
@@ -357,30 +279,22 @@ impl SocketTask {
         }
         for _ in 0..ROUNDS_MAX {
             // Nothing is dequeued while the socket is full.
-            let was_full = self.writer.len() > 0;
+            let was_full = self.link.out.len() > 0;
             let has_batch = self.encode_batch(context)?;
-            let is_written = self.write(context)?;
-            match self.stream.poll_read(context, &mut self.input, READ_BYTES) {
+            let written = self.link.write(context);
+            let is_written = written.map_err(|error| CloseReason::io("cannot write", &error))?;
+            match self.link.poll_read(context, READ_BYTES) {
                 Poll::Ready(Ok(0)) => {
                     return Err(CloseReason::Failed(Arc::from("peer closed the connection")));
                 }
-                Poll::Ready(Ok(bytes_read)) => {
-                    let OutboundConnection { counters, shared, channel, .. } = &*self.connection;
-                    counters.received_bytes.fetch_add(bytes_read as u64, Ordering::Relaxed);
-                    let total = &shared.metrics.received_bytes[channel.index()];
-                    total.add(bytes_read as u64, self.traffic.is_compressed);
-                    self.dispatch_responses()?;
-                }
+                Poll::Ready(Ok(_)) => self.dispatch_responses()?,
                 Poll::Ready(Err(error)) => return Err(CloseReason::io("cannot read", &error)),
                 // Poll the queue again, to fetch more messages or to register as idle.
                 Poll::Pending if (has_batch || was_full) && is_written => {}
-                Poll::Pending => {
-                    return Ok(if self.poll_idle(is_new_waker, context) {
-                        Poll::Ready(CloseReason::Idle)
-                    } else {
-                        Poll::Pending
-                    });
+                Poll::Pending if self.poll_idle(is_new_waker, context) => {
+                    return Ok(Poll::Ready(CloseReason::Idle));
                 }
+                Poll::Pending => return Ok(Poll::Pending),
             }
         }
         context.waker().wake_by_ref();
@@ -396,7 +310,7 @@ impl SocketTask {
             return false;
         }
         while self.idle_timer.as_mut().poll(context).is_ready() {
-            let idle_time = now.saturating_sub(self.connection.last_used_at());
+            let idle_time = now.saturating_sub(self.connection.state.lock().last_used_at);
             let remaining = shared.limits.idle_timeout.saturating_sub(idle_time);
             if remaining.is_zero() && self.connection.try_close_idle() {
                 return true;
@@ -409,16 +323,8 @@ impl SocketTask {
     }
 }
 
-fn corruption_error(error: &dyn std::fmt::Display) -> CloseReason {
+fn corruption(error: impl std::fmt::Display) -> CloseReason {
     CloseReason::Corrupt(Arc::from(error.to_string()))
-}
-
-impl Future for SocketTask {
-    type Output = CloseReason;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CloseReason> {
-        self.poll_io(context).unwrap_or_else(Poll::Ready)
-    }
 }
 
 impl Drop for SocketTask {

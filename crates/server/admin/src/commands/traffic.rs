@@ -333,8 +333,8 @@ impl Command for TpStats {
     type Output = PoolStats;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let verbs =
-            node.membership.internode().map_or_else(Vec::new, |internode| internode.verb_stats());
+        let internode = node.membership.internode();
+        let verbs = internode.map_or_else(Vec::new, |internode| internode.metrics().verb_stats());
         let name = |stats: &VerbStats| stats.verb.name().to_owned();
         Ok(Reply::Done(PoolStats {
             pools: pool_rows(node),

@@ -82,7 +82,7 @@ fn new_level_usage(node: &Node) -> Option<String> {
 }
 
 fn sent_new_verb(node: &Node) -> Option<Verb> {
-    let mut stats = node.internode()?.verb_stats();
+    let mut stats = node.internode()?.metrics().verb_stats();
     stats.retain(|stats| stats.queue_time.count() > 0);
     stats.iter().map(|stats| stats.verb).find(|verb| NEW_VERBS.contains(verb))
 }
