@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use cql_lite::wire::ProtocolVersion;
 use helenus_platform::collections::SortedMap;
-use helenus_platform::net::{ConnectionSlots, TlsSession};
+use helenus_platform::net::ConnectionSlots;
 use helenus_request::identity::Identity;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::connection::ResumeSchedule;
 
@@ -130,27 +130,9 @@ impl ClientRegistration {
         requests.store(requests.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Records the result of STARTUP.
-    pub(super) fn set_options(&self, version: ProtocolVersion, options: &Arc<[(String, String)]>) {
-        let mut state = self.entry.state.lock();
-        state.version = version;
-        state.options = options.clone();
-    }
-
-    pub(super) fn set_ready(&self, identity: &Identity) {
-        let mut state = self.entry.state.lock();
-        state.is_ready = true;
-        state.identity = identity.clone();
-    }
-
-    pub(super) fn set_tls(&self, session: &TlsSession) {
-        let mut state = self.entry.state.lock();
-        state.tls_protocol = Some(session.protocol);
-        state.tls_cipher_suite = Some(session.cipher_suite);
-    }
-
-    pub(super) fn set_keyspace(&self, keyspace: &Arc<str>) {
-        self.entry.state.lock().keyspace = Some(keyspace.clone());
+    /// Returns the entry, for the connection to update.
+    pub(super) fn state(&self) -> MutexGuard<'_, ClientState> {
+        self.entry.state.lock()
     }
 }
 
@@ -172,7 +154,7 @@ mod tests {
         let second = clients.register(address(2));
         second.count_request();
         second.count_request();
-        second.set_ready(&Identity::Anonymous);
+        second.state().is_ready = true;
         drop(first);
         let all = clients.snapshot();
         assert_eq!(all.len(), 1);

@@ -50,12 +50,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use cql_lite::wire::frame::EVENT_STREAM;
-use cql_lite::wire::{
-    ErrorBody, EventKind, FrameHeader, ProtocolVersion, Response, ResponseWriter,
-};
+use cql_lite::wire::{ErrorBody, EventKind, FrameHeader, ProtocolVersion, Response};
 use helenus_platform::budget::Budget;
 use helenus_platform::clock::Clock;
-use helenus_platform::cpu_shares::{CpuShares, LevelId};
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::signal::WaiterSlot;
 use helenus_request::workload::TableRecorder;
@@ -63,24 +60,24 @@ use helenus_request::workload::TableRecorder;
 pub(super) use backoff::ResumeSchedule;
 pub(super) use deferred::{CompletedRequest, DeferredRequest};
 pub(super) use expensive::ExpensiveRequest;
-pub use handshake::CQL_VERSION;
 pub(super) use offload::OffloadedBatch;
 
 use crate::authenticator::{Authenticator, Refusal};
 use crate::clients::{ClientRegistration, Clients};
 use crate::events::{EventHub, Subscription};
-use crate::handler::{Client, Handler};
+use crate::handler::{Client, DeferredResponse, Handler};
 use crate::limits::Limits;
 use crate::memory::{ConnectionReservation, ResponseMemory};
 use crate::metrics::ServerMetrics;
 use admission::Admission;
 use backlog::Backlog;
+use dispatch::WrittenResponse;
 use expensive::ExpensiveQueue;
 use in_flight::InFlight;
 use input::{Decoded, Input};
 use login::{LOGIN_FRAME_BYTES_MAX, Login};
 use offload::Offload;
-use output::Output;
+use output::{Output, put_error};
 pub use shedding::shed_error;
 
 /// Fixed budget cost of every request.
@@ -110,12 +107,6 @@ pub struct Services {
     pub clock: Arc<dyn Clock>,
     /// Server metrics.
     pub metrics: Arc<ServerMetrics>,
-}
-
-impl std::fmt::Debug for Services {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Services").field("limits", &self.limits).finish_non_exhaustive()
-    }
 }
 
 /// The outcome of a turn.
@@ -155,10 +146,9 @@ enum ConnectionStage {
 }
 
 /// The state machine of one client connection.
-#[derive(Debug)]
 pub struct Connection {
-    services: Services,
-    client: Client,
+    pub(super) services: Services,
+    pub(super) client: Client,
     stage: ConnectionStage,
     login: Login,
     input: Input,
@@ -171,7 +161,7 @@ pub struct Connection {
     admission: Admission,
     in_flight: InFlight,
     /// The time at which the current request started.
-    now: Duration,
+    pub(super) now: Duration,
     turn_started_at: Duration,
     subscription: Option<(Subscription, Vec<EventKind>)>,
     registration: ClientRegistration,
@@ -185,7 +175,7 @@ pub struct Connection {
     has_unsent_output: bool,
     memory_slot: WaiterSlot,
     /// Total bytes received and sent.
-    transferred_bytes: u64,
+    pub(super) transferred_bytes: u64,
 }
 
 impl Connection {
@@ -221,7 +211,7 @@ impl Connection {
             },
             stage: ConnectionStage::AwaitingStartup,
             login: Login::default(),
-            input: Input::new(),
+            input: Input::default(),
             scratch: Vec::new(),
             offload: Offload::default(),
             expensive: ExpensiveQueue::default(),
@@ -276,7 +266,7 @@ impl Connection {
         self.turn_started_at = self.now;
         self.reserved_read_bytes = 0;
         self.backlog.resume(self.now);
-        self.offload.start_turn(self.now);
+        self.offload.load.advance(self.now);
         let outcome = self.process_frames();
         self.offload.seal_batch(&self.services, &mut self.in_flight);
         outcome
@@ -338,35 +328,9 @@ impl Connection {
         !self.is_closing() && !self.is_blocked()
     }
 
-    /// Returns the cached time of the latest turn or request.
-    pub(super) fn now(&self) -> Duration {
-        self.now
-    }
-
     /// Returns how long the latest turn has run.
     pub(super) fn turn_time(&self) -> Duration {
         self.now.saturating_sub(self.turn_started_at)
-    }
-
-    /// Returns whether any request is deferred or running on another thread.
-    pub(super) fn has_requests_in_flight(&self) -> bool {
-        self.in_flight.count() > 0
-    }
-
-    pub(super) fn has_held_responses(&self) -> bool {
-        self.output.has_held()
-    }
-
-    pub(super) fn metrics(&self) -> &ServerMetrics {
-        &self.services.metrics
-    }
-
-    pub(super) fn cpu_shares(&self) -> Option<Arc<CpuShares>> {
-        self.services.handler.cpu_shares()
-    }
-
-    pub(super) fn level(&self) -> LevelId {
-        self.client.id.level()
     }
 
     /// Applies the client's current service level to its further requests.
@@ -381,6 +345,15 @@ impl Connection {
         self.admission.is_throttled = is_throttled;
     }
 
+    /// Returns whether any request is deferred or running on another thread.
+    pub(super) fn has_requests_in_flight(&self) -> bool {
+        self.in_flight.count() > 0
+    }
+
+    pub(super) fn has_held_responses(&self) -> bool {
+        self.output.has_held()
+    }
+
     /// Returns the limits that apply to this connection.
     pub fn limits(&self) -> &Limits {
         &self.services.limits
@@ -393,7 +366,7 @@ impl Connection {
 
     /// Drains the newly deferred requests. Pass each result to [`Connection::complete`].
     pub(super) fn drain_new_deferred(&mut self) -> std::vec::Drain<'_, DeferredRequest> {
-        self.in_flight.drain_new_deferred()
+        self.in_flight.new_deferred.drain(..)
     }
 
     /// Accepts the response of a deferred request.
@@ -405,28 +378,13 @@ impl Connection {
         if let Some(saved) = restart {
             return self.queue_expensive(*saved);
         }
+        let DeferredResponse { stream, frame, hold_until, keyspace, .. } = response;
         let latency = self.now.saturating_sub(timing.started_at);
-        self.in_flight.record_response(
-            &self.services.limits,
-            self.now,
-            latency,
-            response.frame.len(),
-        );
+        self.in_flight.record_response(&self.services.limits, self.now, latency, frame.len());
         let start = self.output.ready.len();
-        self.output.put(response.frame);
+        self.output.put(frame);
         self.account_memory();
-        self.finish_response(
-            start,
-            response.stream,
-            response.hold_until,
-            response.keyspace,
-            timing,
-        );
-    }
-
-    /// Flushes the internode messages queued during this turn.
-    pub fn end_turn(&self) {
-        self.services.handler.end_turn();
+        self.finish_response(start, WrittenResponse { stream, hold_until, keyspace, timing });
     }
 
     /// Starts the turn's commit log write and releases held responses up to the watermark. If any
@@ -464,7 +422,7 @@ impl Connection {
     /// Returns the bytes to send. Report progress with [`Connection::record_sent`].
     pub fn output(&mut self) -> &[u8] {
         self.output.flush();
-        self.output.wire()
+        &self.output.wire
     }
 
     /// Records that `bytes` were appended to [`Connection::input`].
@@ -491,7 +449,7 @@ impl Connection {
             header.body_bytes,
             self.body_bytes_max()
         );
-        self.respond_error(header, &ErrorBody::invalid(message));
+        self.respond(header.stream, &Response::Error(ErrorBody::invalid(message)));
         if !self.is_ready() {
             self.close();
         }
@@ -504,9 +462,7 @@ impl Connection {
         if !self.needs_login() {
             tracing::warn!(client = %self.client.address, "closing connection: {message}");
         }
-        let mut writer = ResponseWriter::new(&mut self.output.ready, self.client.version, 0);
-        writer.error(&ErrorBody::protocol(message));
-        writer.finish();
+        put_error(&mut self.output.ready, self.client.version, 0, &ErrorBody::protocol(message));
         self.close();
     }
 }

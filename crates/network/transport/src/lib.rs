@@ -9,8 +9,6 @@ mod clients;
 pub mod config;
 mod connection;
 mod events;
-#[cfg(test)]
-mod fake;
 mod handler;
 mod limits;
 mod listener;
@@ -20,11 +18,13 @@ mod metrics;
 mod share;
 mod socket;
 #[cfg(test)]
+mod test_support;
+#[cfg(test)]
 mod tests;
 
 pub use authenticator::{Authenticator, Refusal};
 pub use clients::{ClientState, Clients};
-pub use connection::{CQL_VERSION, Connection, Services, TurnOutcome, shed_error};
+pub use connection::{Connection, Services, TurnOutcome, shed_error};
 pub use events::{AddressTranslator, EventHub, Lagged, RETAINED_EVENTS, Subscription};
 pub use handler::{
     Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position, error_code,

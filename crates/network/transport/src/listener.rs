@@ -42,12 +42,6 @@ impl Acceptor {
     }
 }
 
-impl std::fmt::Debug for Acceptor {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Acceptor").finish_non_exhaustive()
-    }
-}
-
 struct Shared {
     services: Services,
     /// The tasks of in-process connections. Stopped only with the whole server.
@@ -55,12 +49,6 @@ struct Shared {
     admission: Arc<Admission>,
     /// Rate-limits log messages about rejected connections.
     log_limiter: LogRateLimiter,
-}
-
-impl std::fmt::Debug for Server {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Server").field("address", &self.address).finish_non_exhaustive()
-    }
 }
 
 impl Server {

@@ -154,18 +154,12 @@ impl ServerMetrics {
     pub(super) fn record_response(&self, timing: &RequestTiming, now: Duration) {
         let latency = now.saturating_sub(timing.started_at);
         timing.observation.finish(latency);
-        let by_operation = self.latency.get(timing.kind as usize);
-        if let Some(histogram) =
-            by_operation.and_then(|histograms| histograms.get(timing.operation_type as usize))
-        {
-            histogram.record(latency);
-        }
+        self.latency[timing.kind as usize][timing.operation_type as usize].record(latency);
     }
 
     /// Returns the number of completed requests of one operation type.
     pub fn completed(&self, operation_type: OperationType) -> u64 {
-        let histograms = self.latency.iter().filter_map(|kind| kind.get(operation_type as usize));
-        histograms.map(|histogram| histogram.count()).sum()
+        self.latency.iter().map(|kind| kind[operation_type as usize].count()).sum()
     }
 
     /// Returns the latencies of one operation type since startup, in nanoseconds.

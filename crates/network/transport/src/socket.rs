@@ -83,7 +83,7 @@ impl ConnectionTask {
         let startup_timer =
             Some(server_tasks.runtime().sleep(connection.limits().config.startup_timeout));
         ConnectionTask {
-            cpu_shares: connection.cpu_shares().map(LocalArc::from),
+            cpu_shares: connection.services.handler.cpu_shares().map(LocalArc::from),
             share: None,
             stream,
             connection,
@@ -239,10 +239,9 @@ impl ConnectionTask {
             if output.is_empty() {
                 return Ok(true);
             }
-            match self.stream.poll_write(context, output) {
-                Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
-                Poll::Ready(Ok(sent)) => self.connection.record_sent(sent),
-                Poll::Ready(Err(error)) => return Err(error),
+            match self.stream.poll_write(context, output)? {
+                Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Poll::Ready(sent) => self.connection.record_sent(sent),
                 Poll::Pending => return Ok(false),
             }
         }
@@ -251,7 +250,7 @@ impl ConnectionTask {
     /// Schedules a wake-up for the end of the connection's backoff.
     fn arm_backoff_timer(&mut self, context: &mut Context<'_>) {
         let Some(remaining) = self.connection.remaining_backoff() else { return };
-        let now = self.connection.now();
+        let now = self.connection.now;
         if self.backoff_timer.as_ref().is_none_or(|(_, deadline)| *deadline != now + remaining) {
             self.backoff_timer =
                 Some((self.server_tasks.runtime().sleep(remaining), now + remaining));
@@ -268,10 +267,10 @@ impl ConnectionTask {
         self.connection.prepare_to_park(self.is_paused);
         let mut idle_for = Duration::ZERO;
         if let Some(idle_check) = &self.idle_check {
-            if self.connection.now() < idle_check.deadline {
+            if self.connection.now < idle_check.deadline {
                 return Ok(());
             }
-            if self.connection.transferred_bytes() == idle_check.transferred_bytes {
+            if self.connection.transferred_bytes == idle_check.transferred_bytes {
                 self.connection.release_buffers();
                 idle_for = idle_check.idle_for + IDLE_CHECK_INTERVAL;
             }
@@ -279,7 +278,7 @@ impl ConnectionTask {
             if idle_for >= self.connection.limits().config.stall_timeout
                 && self.connection.is_starving_others()
             {
-                self.connection.metrics().stalled.increment();
+                self.connection.services.metrics.stalled.increment();
                 let message = "client stalled while memory was low";
                 return Err(io::Error::new(io::ErrorKind::TimedOut, message));
             }
@@ -291,8 +290,8 @@ impl ConnectionTask {
             }
             self.idle_check = Some(IdleCheck {
                 _timer: timer,
-                deadline: self.connection.now() + IDLE_CHECK_INTERVAL,
-                transferred_bytes: self.connection.transferred_bytes(),
+                deadline: self.connection.now + IDLE_CHECK_INTERVAL,
+                transferred_bytes: self.connection.transferred_bytes,
                 idle_for,
             });
         }
@@ -317,7 +316,7 @@ impl ConnectionTask {
             self.connection.set_throttled(false);
             return self.poll_io(context);
         }
-        let level = self.connection.level();
+        let level = self.connection.client.id.level();
         let threads = self.connection.limits().request_threads;
         self.share.take_if(|share| share.task.level != level);
         let new_share = || ConnectionShare::new(shares.clone(), version, level, threads);
@@ -350,7 +349,7 @@ impl ConnectionTask {
             busy_time += self.connection.turn_time();
             self.connection.poll_login(context);
             self.start_deferred(context);
-            self.connection.end_turn();
+            self.connection.services.handler.end_turn();
             self.connection.release_held_responses(context.waker());
             let all_sent = self.write(context)?;
             self.connection.record_write(all_sent);

@@ -20,7 +20,7 @@ use helenus_platform::net::{MemoryNetwork, Network, TokioNetwork};
 use helenus_platform::runtime::{Runtime, SimRuntime, TokioRuntime};
 use helenus_telemetry::Registry;
 
-use super::fake::{FakeHandler, VOID, error_message};
+use super::test_support::{FakeHandler, VOID, error_message};
 use super::*;
 use crate::config::LimitsConfig;
 

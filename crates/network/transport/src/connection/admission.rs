@@ -61,7 +61,7 @@ impl Admission {
             return Verdict::HeldUp;
         }
         // No service level lets a write outlive the tombstones that shadow it.
-        let is_too_old = self.shedder.level_timeout().is_some()
+        let is_too_old = self.shedder.level_timeout.is_some()
             && delay > *services.limits.write_timeout
             && services.clients.is_held_up(delay + backlog.delay_by_client())
             && !is_read();

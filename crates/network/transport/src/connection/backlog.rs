@@ -39,7 +39,7 @@ struct Arrival {
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     chunks: VecDeque<(BytesMut, Arrival)>,
-    buffer_bytes: usize,
+    pub(super) buffer_bytes: usize,
     /// The arrival of the last bytes passed to the decoder, which complete all its frames.
     current: Arrival,
     /// When the socket was last empty, or `None` while the connection waits for input.
@@ -61,10 +61,6 @@ struct InputInterval {
 }
 
 impl Backlog {
-    pub(super) fn buffer_bytes(&self) -> usize {
-        self.buffer_bytes
-    }
-
     /// Stops the clock until [`Backlog::resume`].
     pub(super) fn suspend(&mut self, now: Duration) {
         if !self.may_hold_up_unread() {

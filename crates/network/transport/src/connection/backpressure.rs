@@ -3,7 +3,7 @@
 use std::task::Waker;
 use std::time::Duration;
 
-use cql_lite::wire::{ErrorBody, Request};
+use cql_lite::wire::{ErrorBody, Request, Response};
 
 use super::admission::Verdict;
 use super::input::Input;
@@ -17,7 +17,7 @@ const READ_BYTES_MIN: usize = 4 << 10;
 impl Connection {
     pub(super) fn buffer_bytes(&self) -> usize {
         self.input.buffer_bytes()
-            + self.backlog.buffer_bytes()
+            + self.backlog.buffer_bytes
             + self.output.buffer_bytes()
             + self.scratch.capacity()
     }
@@ -36,8 +36,7 @@ impl Connection {
         let response_bytes = held_bytes + self.output.unsent_bytes();
         // Batches bound and reserve their own output.
         let deferred_count = self.in_flight.count() - self.offload.requests;
-        let expected_bytes =
-            deferred_count.saturating_mul(self.in_flight.expected_response_bytes());
+        let expected_bytes = deferred_count.saturating_mul(self.in_flight.expected_response_bytes);
         if deferred_count > 0
             && response_bytes.saturating_add(expected_bytes)
                 >= limits.config.connection_bytes_in_flight_max
@@ -96,8 +95,7 @@ impl Connection {
         let is_small = self.output.ready.len().saturating_sub(start) <= SMALL_RESPONSE_BYTES;
         if is_small {
             self.reservation.force_grow(buffer_bytes);
-        }
-        if !is_small {
+        } else {
             self.response_memory.record_rejection();
         }
         is_small
@@ -118,7 +116,7 @@ impl Connection {
                 && !self.try_reserve_read(missing_bytes)
                 && let Some(header) = self.input.skip_partial()
             {
-                self.respond_error(&header, &overloaded_error());
+                self.respond(header.stream, &Response::Error(overloaded_error()));
                 return ReadCapacity::Rejected;
             }
             self.services.memory.freed().register(&mut self.memory_slot, waker);
@@ -148,10 +146,9 @@ impl Connection {
     /// Returns whether a blocked connection can proceed. If memory is low, `waker` is woken when
     /// some is freed.
     pub(crate) fn poll_unblocked(&mut self, waker: &Waker) -> bool {
-        if !self.services.memory.is_low() {
-            return self.can_make_progress();
+        if self.services.memory.is_low() {
+            self.services.memory.freed().register(&mut self.memory_slot, waker);
         }
-        self.services.memory.freed().register(&mut self.memory_slot, waker);
         self.can_make_progress()
     }
 
@@ -169,17 +166,12 @@ impl Connection {
         self.input.release_buffers();
         self.output.release_buffers();
         self.scratch = Vec::new();
-        self.in_flight.release_buffers();
+        self.in_flight.new_deferred = Vec::new();
         self.reservation.shrink(self.buffer_bytes() + self.reserved_read_bytes);
     }
 
     pub(crate) fn has_buffers(&self) -> bool {
         self.buffer_bytes() > 0
-    }
-
-    /// Returns the total bytes received and sent.
-    pub(crate) fn transferred_bytes(&self) -> u64 {
-        self.transferred_bytes
     }
 
     /// Returns whether this connection is waiting for its client while holding memory that other

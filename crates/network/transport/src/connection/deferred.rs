@@ -1,7 +1,6 @@
 //! Deferred requests: handler futures that outlast a turn and are polled by the socket task.
 
 use std::any::Any;
-use std::fmt;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
@@ -39,18 +38,11 @@ pub(crate) struct CompletedRequest {
     pub(super) has_panicked: bool,
 }
 
-impl fmt::Debug for DeferredRequest {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("DeferredRequest").field("stream", &self.stream).finish()
-    }
-}
-
 impl Future for DeferredRequest {
     type Output = CompletedRequest;
 
     /// Converts a panic into an error response.
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CompletedRequest> {
-        let version = self.version;
         let stream = self.stream;
         let future = self.future.as_mut();
         match catch_unwind(AssertUnwindSafe(|| future.poll(context))) {
@@ -68,13 +60,11 @@ impl Future for DeferredRequest {
             }
             Ok(Poll::Pending) => Poll::Pending,
             Err(panic) => {
-                let mut detached = DetachedResponse::new(version, stream);
-                let error = panic_error(panic.as_ref(), self.client);
-                detached.with_writer(|writer| writer.error(&error));
-                let response = DeferredResponse::new(detached, None);
+                let response = self.error_response(&panic_error(panic.as_ref(), self.client));
+                let timing = self.timing.clone();
                 Poll::Ready(CompletedRequest {
                     response,
-                    timing: self.timing.clone(),
+                    timing,
                     restart: None,
                     has_panicked: true,
                 })
@@ -90,8 +80,12 @@ impl DeferredRequest {
         if reservation.try_resize(response.frame.capacity()) {
             return DeferredResponse { reservation: Some(reservation), ..response };
         }
+        self.error_response(&overloaded_error())
+    }
+
+    fn error_response(&self, error: &ErrorBody) -> DeferredResponse {
         let mut detached = DetachedResponse::new(self.version, self.stream);
-        detached.with_writer(|writer| writer.error(&overloaded_error()));
+        detached.with_writer(|writer| writer.error(error));
         DeferredResponse::new(detached, None)
     }
 }

@@ -15,6 +15,7 @@ use helenus_telemetry::{OperationType, TraceParent};
 use super::Services;
 use super::deferred::{DeferredRequest, panic_error};
 use super::expensive::SavedRequest;
+use super::output::put_error;
 use crate::handler::{Client, ConnectionContext, HandlerOutcome, Position};
 use crate::memory::{BASE_BYTES, ConnectionReservation, ResponseMemory};
 use crate::metrics::{RequestKind, RequestTiming};
@@ -38,7 +39,6 @@ pub(super) struct AdmittedRequest {
 }
 
 /// The result of [`Dispatcher::dispatch`].
-#[derive(Debug)]
 pub(super) enum Dispatched {
     Responded(WrittenResponse),
     Deferred(DeferredRequest),
@@ -89,9 +89,7 @@ impl Dispatcher<'_> {
         output: &mut BytesMut,
     ) -> Dispatched {
         let AdmittedRequest { stream, kind, started_at, .. } = request;
-        let mut out = ResponseWriter::new(output, self.client.version, stream);
-        out.error(error);
-        out.finish();
+        put_error(output, self.client.version, stream, error);
         let timing = RequestTiming {
             kind,
             operation_type: OperationType::default(),

@@ -30,7 +30,7 @@ pub(super) struct SavedRequest {
 }
 
 /// A connection's expensive requests.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct ExpensiveQueue {
     waiting: VecDeque<Box<ExpensiveRequest>>,
     is_running: bool,
@@ -43,45 +43,9 @@ impl ExpensiveQueue {
     pub(super) fn blocks_connection(&self) -> bool {
         self.non_reads > 0
     }
-
-    /// Queues a request for the workers. `level_timeout` is that of the client's service level.
-    fn push(
-        &mut self,
-        services: &Services,
-        client: &Client,
-        response_memory: &Arc<ResponseMemory>,
-        level_timeout: Option<Duration>,
-        now: Duration,
-        saved: SavedRequest,
-    ) {
-        if !saved.is_read {
-            self.non_reads += 1;
-        }
-        let mut reservation = ConnectionReservation::new(&services.memory);
-        reservation.force_grow(BASE_BYTES + saved.body.len());
-        let limits = &services.limits;
-        let configured = (*limits.read_timeout).max(*limits.write_timeout);
-        // A write that waited for longer could outlive the tombstones that shadow it.
-        let wait_max = match level_timeout {
-            Some(timeout) if saved.is_read => timeout,
-            _ => configured,
-        };
-        self.waiting.push_back(Box::new(ExpensiveRequest {
-            services: services.clone(),
-            client: Client { keyspace: saved.keyspace.clone(), ..client.clone() },
-            response_memory: response_memory.clone(),
-            saved,
-            queued_at: now,
-            wait_max,
-            reservation,
-            result: None,
-            output: BytesMut::new(),
-        }));
-    }
 }
 
 /// A request that moves to a worker and back.
-#[derive(Debug)]
 pub(crate) struct ExpensiveRequest {
     services: Services,
     client: Client,
@@ -133,10 +97,31 @@ impl ExpensiveRequest {
 impl Connection {
     /// Queues a request for the workers. Until it returns, it counts as deferred.
     pub(super) fn queue_expensive(&mut self, saved: SavedRequest) {
-        let Connection { services, client, response_memory, .. } = self;
+        let services = &self.services;
         self.in_flight.add(1, &services.metrics);
-        let level_timeout = self.admission.shedder.level_timeout();
-        self.expensive.push(services, client, response_memory, level_timeout, self.now, saved);
+        if !saved.is_read {
+            self.expensive.non_reads += 1;
+        }
+        let mut reservation = ConnectionReservation::new(&services.memory);
+        reservation.force_grow(BASE_BYTES + saved.body.len());
+        let limits = &services.limits;
+        let configured = (*limits.read_timeout).max(*limits.write_timeout);
+        // A write that waited for longer could outlive the tombstones that shadow it.
+        let wait_max = match self.admission.shedder.level_timeout {
+            Some(timeout) if saved.is_read => timeout,
+            _ => configured,
+        };
+        self.expensive.waiting.push_back(Box::new(ExpensiveRequest {
+            services: services.clone(),
+            client: Client { keyspace: saved.keyspace.clone(), ..self.client.clone() },
+            response_memory: self.response_memory.clone(),
+            saved,
+            queued_at: self.now,
+            wait_max,
+            reservation,
+            result: None,
+            output: BytesMut::new(),
+        }));
     }
 
     /// Returns a request to run, unless one is running or its response could not be sent.

@@ -4,17 +4,13 @@
 use std::time::Duration;
 
 use cql_lite::wire::frame::{Opcode, put_legacy_frame};
-use cql_lite::wire::{
-    Compression, ErrorBody, ProtocolVersion, ResponseWriter, unsupported_version_message,
-};
+use cql_lite::wire::{Compression, ErrorBody, ProtocolVersion, unsupported_version_message};
 use cql_lite::wire::{Response, segment::SegmentMode};
 use helenus_platform::codec::Put;
+use helenus_request::CQL_VERSION;
 
 use super::input::Framing;
-use super::output::Output;
-
-/// The supported CQL version.
-pub const CQL_VERSION: &str = "3.4.7";
+use super::output::{Output, put_error};
 
 /// The settings negotiated by STARTUP.
 pub(super) struct NegotiatedSettings {
@@ -112,7 +108,5 @@ pub(super) fn reject_version(version: u8, stream: i16, output: &mut Output) {
         output.ready.put_bytes(&frame);
         return;
     }
-    let mut writer = ResponseWriter::new(&mut output.ready, ProtocolVersion::LATEST, stream);
-    writer.error(&error);
-    writer.finish();
+    put_error(&mut output.ready, ProtocolVersion::LATEST, stream, &error);
 }

@@ -11,14 +11,13 @@ use crate::limits::Limits;
 use crate::metrics::ServerMetrics;
 
 /// Counts a connection's deferred, offloaded and expensive requests, and limits their number.
-#[derive(Debug)]
 pub(super) struct InFlight {
     count: usize,
     /// Deferred requests that have not been handed to the socket task yet.
-    new_deferred: Vec<DeferredRequest>,
+    pub(super) new_deferred: Vec<DeferredRequest>,
     concurrency: ConcurrencyLimit,
     /// Estimated size of the next deferred response, based on recent ones.
-    expected_response_bytes: usize,
+    pub(super) expected_response_bytes: usize,
 }
 
 impl InFlight {
@@ -33,10 +32,6 @@ impl InFlight {
 
     pub(super) fn count(&self) -> usize {
         self.count
-    }
-
-    pub(super) fn expected_response_bytes(&self) -> usize {
-        self.expected_response_bytes
     }
 
     /// Counts `count` more requests, here and for the node.
@@ -59,10 +54,6 @@ impl InFlight {
         self.new_deferred.push(request);
     }
 
-    pub(super) fn drain_new_deferred(&mut self) -> std::vec::Drain<'_, DeferredRequest> {
-        self.new_deferred.drain(..)
-    }
-
     /// Records the latency and the size of the response to a request that was just removed.
     ///
     /// The estimated size rises to a large response immediately and halves with each smaller one.
@@ -82,13 +73,9 @@ impl InFlight {
     pub(super) fn is_at_limit(&self, services: &Services, client: ClientId) -> bool {
         let Services { limits, metrics, handler, .. } = services;
         self.count > 0
-            && (self.count >= self.concurrency.get().min(limits.config.deferred_max)
+            && (self.count >= self.concurrency.limit.min(limits.config.deferred_max)
                 || usize::try_from(metrics.deferred.get())
                     .is_ok_and(|count| count >= limits.config.node_deferred_max)
                 || handler.is_backlogged(client))
-    }
-
-    pub(super) fn release_buffers(&mut self) {
-        self.new_deferred = Vec::new();
     }
 }

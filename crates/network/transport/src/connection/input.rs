@@ -13,9 +13,10 @@ const READ_BYTES: usize = 16 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
 
 /// The framing layer in use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Framing {
     /// Frames follow one another directly.
+    #[default]
     Unsegmented,
     /// Frames are wrapped in segments (v5, after STARTUP).
     Segments(SegmentMode),
@@ -36,9 +37,10 @@ pub(super) enum Decoded {
     Corrupt(WireError),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Input {
-    framing: Framing,
+    /// The framing of subsequent input.
+    pub(super) framing: Framing,
     /// Bytes as read from the network.
     raw: BytesMut,
     /// Payloads of decoded segments.
@@ -50,21 +52,6 @@ pub(super) struct Input {
 }
 
 impl Input {
-    pub(super) fn new() -> Self {
-        Input {
-            framing: Framing::Unsegmented,
-            raw: BytesMut::new(),
-            envelopes: BytesMut::new(),
-            is_last_segment_partial: false,
-            bytes_to_skip: 0,
-        }
-    }
-
-    /// Switches the framing for subsequent input.
-    pub(super) fn set_framing(&mut self, framing: Framing) {
-        self.framing = framing;
-    }
-
     /// Returns the buffer to append network bytes to.
     pub(super) fn raw(&mut self) -> &mut BytesMut {
         &mut self.raw

@@ -35,17 +35,13 @@ impl Login {
     }
 }
 
-impl std::fmt::Debug for Login {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Login").field("failures", &self.failures).finish_non_exhaustive()
-    }
-}
-
 impl Connection {
     /// Records the socket's TLS session. Call before the turn that processes STARTUP.
     pub(crate) fn set_tls(&mut self, session: Option<&TlsSession>) {
         if let (None, Some(session)) = (&self.login.tls, session) {
-            self.registration.set_tls(session);
+            let mut state = self.registration.state();
+            state.tls_protocol = Some(session.protocol);
+            state.tls_cipher_suite = Some(session.cipher_suite);
             self.login.tls = Some(session.clone());
         }
     }
@@ -115,7 +111,10 @@ impl Connection {
     }
 
     fn finish_login(&mut self, identity: Identity) {
-        self.registration.set_ready(&identity);
+        let mut state = self.registration.state();
+        state.is_ready = true;
+        state.identity = identity.clone();
+        drop(state);
         self.client.identity = identity;
         self.refresh_service_level();
         self.stage = ConnectionStage::Ready;

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use cql_lite::wire::{FrameHeader, Request};
+use cql_lite::wire::Request;
 use helenus_platform::budget::Budget;
 use helenus_platform::meter::WorkClass;
 use helenus_telemetry::OperationType;
@@ -50,7 +50,7 @@ const RUN_OUTPUT_BYTES_MAX: usize = 256 << 10;
 
 /// Measures a connection's execution time, both inline and offloaded.
 #[derive(Debug, Default)]
-struct LoadMeter {
+pub(super) struct LoadMeter {
     window_start: Duration,
     busy_time: Duration,
     reads: Load,
@@ -68,7 +68,7 @@ struct Load {
 }
 
 impl LoadMeter {
-    fn advance(&mut self, now: Duration) {
+    pub(super) fn advance(&mut self, now: Duration) {
         let elapsed = now.saturating_sub(self.window_start);
         if elapsed < LOAD_WINDOW {
             return;
@@ -85,7 +85,7 @@ impl LoadMeter {
         }
     }
 
-    fn record(&mut self, operation_type: OperationType, requests: u32, time: Duration) {
+    pub(super) fn record(&mut self, operation_type: OperationType, requests: u32, time: Duration) {
         self.busy_time += time;
         let load = match operation_type {
             OperationType::Read | OperationType::Range => &mut self.reads,
@@ -98,9 +98,9 @@ impl LoadMeter {
 }
 
 /// A connection's offloading state.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Offload {
-    load: LoadMeter,
+    pub(super) load: LoadMeter,
     /// The batch being filled. Always `None` between turns.
     open: Option<OffloadedBatch>,
     /// Batches waiting for the socket task to spawn them.
@@ -120,15 +120,6 @@ pub(super) struct Offload {
 }
 
 impl Offload {
-    pub(super) fn start_turn(&mut self, now: Duration) {
-        self.load.advance(now);
-    }
-
-    /// Records the execution time of an inline request.
-    pub(super) fn record_inline(&mut self, operation_type: OperationType, time: Duration) {
-        self.load.record(operation_type, 1, time);
-    }
-
     /// Returns the timestamp of a write that may be offloaded, or raises the barrier if `request` must
     /// wait for such writes.
     #[inline]
@@ -157,19 +148,15 @@ impl Offload {
         dispatcher: &Dispatcher<'_>,
         deferred: &mut InFlight,
         request: AdmittedRequest,
-        header: &FrameHeader,
+        frame_bytes: usize,
         body: &[u8],
         decoded: &Request<'_>,
     ) -> bool {
         let Some(batch_requests) = self.load.batch_requests else { return false };
         let Dispatcher { services, client, memory, .. } = *dispatcher;
+        let buffered_requests = self.pipelined_bytes / frame_bytes;
         let has_batch = self.open.is_some()
-            || self.should_open_batch(
-                services,
-                deferred,
-                batch_requests,
-                self.pipelined_bytes / header.frame_bytes(),
-            );
+            || self.should_open_batch(services, deferred, batch_requests, buffered_requests);
         let has_writes = self.load.offloads_writes;
         if !has_batch
             || body.len() > BATCH_REQUEST_BYTES_MAX
@@ -253,7 +240,6 @@ impl Offload {
 }
 
 /// Reads or commutative writes of one connection that execute together on another task.
-#[derive(Debug)]
 pub(crate) struct OffloadedBatch {
     /// Such a batch always runs to its end, even if the client has left.
     pub(crate) has_writes: bool,

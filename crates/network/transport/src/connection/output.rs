@@ -11,9 +11,10 @@ use helenus_platform::held_responses::HeldResponses;
 use helenus_platform::signal::WaiterSlot;
 use helenus_request::workload::TableRecorder;
 
+use super::dispatch::WrittenResponse;
 use super::input::Framing;
 use super::{Services, handshake};
-use crate::handler::{Client, Position, error_code};
+use crate::handler::{Client, error_code};
 use crate::metrics::{RequestTiming, ServerMetrics};
 
 /// A buffer that grew beyond this size is freed once it is empty.
@@ -24,34 +25,18 @@ const COPY_THRESHOLD_BYTES: usize = 16 << 10;
 const OVERLOADED_CODE: [u8; 4] = [0, 0, 0x10, 0x01];
 const WRITE_TIMEOUT_CODE: u32 = 0x1100;
 
-/// A byte queue that frees its memory after a burst.
-#[derive(Debug, Default)]
-struct ByteQueue {
-    bytes: BytesMut,
-    /// Peak length since allocation.
-    peak: usize,
-}
-
-impl ByteQueue {
-    fn pop(&mut self, bytes: usize) {
-        self.bytes.advance(bytes.min(self.bytes.len()));
-        if self.bytes.is_empty() && self.peak > RETAINED_BUFFER_BYTES {
-            *self = ByteQueue::default();
-        }
-    }
-}
-
-#[derive(Debug)]
 pub(super) struct Output {
     framing: Framing,
     /// Per-frame body compression (v3, v4).
-    compression: Option<Compression>,
+    pub(super) compression: Option<Compression>,
     /// Frames that are ready to send.
     pub(super) ready: BytesMut,
     /// Responses waiting for the commit log watermark, tagged with their stream ids and timings.
     held: HeldResponses<(i16, RequestTiming)>,
     /// Encoded bytes for the network.
-    wire: ByteQueue,
+    pub(super) wire: BytesMut,
+    /// The peak length of `wire` since its allocation.
+    wire_peak: usize,
     watermark_slot: WaiterSlot,
     /// Records request latency per table.
     tables: TableRecorder,
@@ -64,7 +49,8 @@ impl Output {
             compression: None,
             ready: BytesMut::new(),
             held: HeldResponses::default(),
-            wire: ByteQueue::default(),
+            wire: BytesMut::new(),
+            wire_peak: 0,
             watermark_slot: WaiterSlot::default(),
             tables,
         }
@@ -75,10 +61,6 @@ impl Output {
         self.flush();
         self.framing = framing;
         self.compression = compression;
-    }
-
-    pub(super) fn compression(&self) -> Option<Compression> {
-        self.compression
     }
 
     /// Appends a frame to `ready`, moving a large one instead of copying it if possible.
@@ -102,27 +84,6 @@ impl Output {
         self.ready = BytesMut::from(self.ready.get(..start).unwrap_or_default());
     }
 
-    /// Holds the finished frame at offset `start` of `ready` until the commit log watermark reaches
-    /// `until`.
-    fn hold(&mut self, start: usize, until: Position, stream: i16, timing: RequestTiming) {
-        let frame = self.ready.get(start..).unwrap_or_default();
-        self.held.push(frame, until, (stream, timing));
-        self.ready.truncate(start);
-    }
-
-    /// Replaces every held response with `error` and returns their number.
-    fn fail_held(&mut self, error: &ErrorBody, version: ProtocolVersion) -> usize {
-        let discarded = self.held.discard_all();
-        let count = discarded.len();
-        for (stream, timing) in discarded {
-            timing.observation.record_error(error.kind.code());
-            let mut writer = ResponseWriter::new(&mut self.ready, version, stream);
-            writer.error(error);
-            writer.finish();
-        }
-        count
-    }
-
     pub(super) fn has_held(&self) -> bool {
         !self.held.is_empty()
     }
@@ -134,7 +95,7 @@ impl Output {
     /// Returns the total capacity of the buffers.
     pub(super) fn buffer_bytes(&self) -> usize {
         // The bytes that were sent stay allocated, but no longer count as capacity.
-        let wire_bytes = self.wire.bytes.capacity().max(self.wire.peak);
+        let wire_bytes = self.wire.capacity().max(self.wire_peak);
         self.ready.capacity() + wire_bytes + self.held.capacity()
     }
 
@@ -143,8 +104,9 @@ impl Output {
         if self.ready.is_empty() {
             self.ready = BytesMut::new();
         }
-        if self.wire.bytes.is_empty() {
-            self.wire = ByteQueue::default();
+        if self.wire.is_empty() {
+            self.wire = BytesMut::new();
+            self.wire_peak = 0;
         }
         self.held.free_if_empty();
         self.tables.release_cache();
@@ -152,7 +114,7 @@ impl Output {
 
     /// Returns the bytes that are ready but not yet sent.
     pub(super) fn unsent_bytes(&self) -> usize {
-        self.ready.len() + self.wire.bytes.len()
+        self.ready.len() + self.wire.len()
     }
 
     /// Encodes the ready frames for the network.
@@ -160,15 +122,14 @@ impl Output {
         if self.ready.is_empty() {
             return;
         }
-        let wire = &mut self.wire;
         match self.framing {
-            Framing::Unsegmented if wire.bytes.is_empty() => {
-                std::mem::swap(&mut self.ready, &mut wire.bytes);
+            Framing::Unsegmented if self.wire.is_empty() => {
+                std::mem::swap(&mut self.ready, &mut self.wire);
             }
-            Framing::Unsegmented => wire.bytes.extend_from_slice(&self.ready),
-            Framing::Segments(mode) => wrap_envelopes(&self.ready, mode, &mut wire.bytes),
+            Framing::Unsegmented => self.wire.extend_from_slice(&self.ready),
+            Framing::Segments(mode) => wrap_envelopes(&self.ready, mode, &mut self.wire),
         }
-        wire.peak = wire.peak.max(wire.bytes.len());
+        self.wire_peak = self.wire_peak.max(self.wire.len());
         self.ready.clear();
         if self.ready.capacity() > RETAINED_BUFFER_BYTES {
             self.ready = BytesMut::new();
@@ -183,31 +144,31 @@ impl Output {
         let frame = self.ready.get(start..).unwrap_or_default().to_vec();
         self.ready.truncate(start);
         self.flush();
-        split_envelope(&frame, mode, &mut self.wire.bytes);
-        self.wire.peak = self.wire.peak.max(self.wire.bytes.len());
-    }
-
-    /// Returns the encoded bytes.
-    pub(super) fn wire(&self) -> &[u8] {
-        &self.wire.bytes
+        split_envelope(&frame, mode, &mut self.wire);
+        self.wire_peak = self.wire_peak.max(self.wire.len());
     }
 
     /// Discards the first `bytes` after they have been sent.
     pub(super) fn record_sent(&mut self, bytes: usize) {
-        self.wire.pop(bytes);
+        self.wire.advance(bytes.min(self.wire.len()));
+        if self.wire.is_empty() && self.wire_peak > RETAINED_BUFFER_BYTES {
+            self.wire = BytesMut::new();
+            self.wire_peak = 0;
+        }
     }
 
-    /// Counts the response at offset `start` if it is an error, and adapts it to the client's
-    /// driver.
+    /// Completes the response at offset `start`, and holds it if the commit log has yet to reach
+    /// `hold_until`. An error is counted, and adapted to the client's driver.
     #[inline]
-    pub(super) fn check_error(
+    pub(super) fn send_or_hold(
         &mut self,
         services: &Services,
         client: &Client,
+        now: Duration,
         start: usize,
-        hold_until: Option<Position>,
-        timing: &RequestTiming,
+        response: WrittenResponse,
     ) {
+        let WrittenResponse { stream, hold_until, timing, .. } = response;
         if let Some(code) = self.count_error(start, &services.metrics) {
             timing.observation.record_error(code);
             // The Java driver 4 does not read the contention count that ends a `CAS` timeout. In a
@@ -221,35 +182,15 @@ impl Output {
                 self.flush_split(start);
             }
         }
-    }
-
-    /// Completes the response at offset `start`, and holds it if the commit log has yet to reach
-    /// `hold_until`.
-    #[inline]
-    pub(super) fn send_or_hold(
-        &mut self,
-        services: &Services,
-        now: Duration,
-        start: usize,
-        stream: i16,
-        hold_until: Option<Position>,
-        timing: RequestTiming,
-    ) {
         self.finish_frame(start);
-        match hold_until.filter(|until| *until > services.handler.watermark()) {
-            Some(until) => {
-                timing.observation.wait_for_commit_log(until);
-                self.hold(start, until, stream, timing);
-            }
-            None => {
-                self.tables.record(
-                    &timing.tables,
-                    timing.operation_type,
-                    now.saturating_sub(timing.started_at),
-                    now,
-                );
-                services.metrics.record_response(&timing, now);
-            }
+        if let Some(until) = hold_until.filter(|until| *until > services.handler.watermark()) {
+            timing.observation.wait_for_commit_log(until);
+            self.held.push(self.ready.get(start..).unwrap_or_default(), until, (stream, timing));
+            self.ready.truncate(start);
+        } else {
+            let latency = now.saturating_sub(timing.started_at);
+            self.tables.record(&timing.tables, timing.operation_type, latency, now);
+            services.metrics.record_response(&timing, now);
         }
     }
 
@@ -307,8 +248,11 @@ impl Output {
             services.metrics.record_response(timing, now);
         });
         if let Some(error) = failure {
-            let failed_count = self.fail_held(&error, version);
-            services.metrics.errors.add(failed_count as u64);
+            for (stream, timing) in self.held.discard_all() {
+                timing.observation.record_error(error.kind.code());
+                put_error(&mut self.ready, version, stream, &error);
+                services.metrics.errors.increment();
+            }
         }
     }
 
@@ -316,4 +260,16 @@ impl Output {
     pub(super) fn unregister(&mut self, services: &Services) {
         services.handler.watermark_signal().unregister(&mut self.watermark_slot);
     }
+}
+
+/// Appends an error frame to `out`.
+pub(super) fn put_error(
+    out: &mut BytesMut,
+    version: ProtocolVersion,
+    stream: i16,
+    error: &ErrorBody,
+) {
+    let mut writer = ResponseWriter::new(out, version, stream);
+    writer.error(error);
+    writer.finish();
 }

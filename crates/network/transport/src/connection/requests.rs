@@ -6,7 +6,7 @@ use cql_lite::wire::compression::decompress_body;
 use cql_lite::wire::frame::{Direction, flags};
 use cql_lite::wire::{
     ErrorBody, EventKind, FrameHeader, Opcode, ProtocolVersion, Request, RequestBody, Response,
-    ResponseWriter, StatementSource, decode_request,
+    StatementSource, decode_request,
 };
 use helenus_platform::budget::Budget;
 use helenus_platform::meter::WorkClass;
@@ -14,11 +14,11 @@ use helenus_platform::meter::WorkClass;
 use super::deferred::DeferredRequest;
 use super::dispatch::{AdmittedRequest, Dispatched, Dispatcher, WrittenResponse};
 use super::input::Framing;
+use super::output::put_error;
 use super::{Connection, ConnectionStage, handshake};
-use crate::handler::Position;
 use crate::memory::overloaded_error;
 use crate::metadata_refresh::MetadataRefresh;
-use crate::metrics::{RequestKind, RequestTiming};
+use crate::metrics::RequestKind;
 
 /// Maximum retained capacity of the decompression buffer.
 const RETAINED_SCRATCH_BYTES: usize = 128 << 10;
@@ -29,7 +29,7 @@ impl Connection {
         self.offload.pipelined_bytes = self.input.len().saturating_sub(header.frame_bytes());
         let buffer = self.input.take();
         if let Err(error) = self.decode_and_execute(&header, buffer.body(&header), budget) {
-            self.respond_error(&header, &error);
+            self.respond(header.stream, &Response::Error(error));
         }
         // A request that waits for earlier writes is decoded again afterwards.
         let consumed = if self.offload.is_at_barrier { 0 } else { header.frame_bytes() };
@@ -53,7 +53,7 @@ impl Connection {
         if !compressed {
             return self.execute(version, header, opcode, body, budget);
         }
-        let Some(compression) = self.output.compression() else {
+        let Some(compression) = self.output.compression else {
             return Err(ErrorBody::protocol(
                 "received a compressed frame on a connection without compression",
             ));
@@ -135,19 +135,14 @@ impl Connection {
         let decoded = decode_request(version, header.flags, opcode, body)
             .map_err(|error| ErrorBody::protocol(error.to_string()))?;
         match &decoded.request {
-            Request::Startup(options) => self.handle_startup(version, header.stream, options),
-            Request::Options => {
-                self.respond(header.stream, &handshake::supported_response());
-                Ok(())
-            }
+            Request::Startup(options) => self.handle_startup(version, header.stream, options)?,
+            Request::Options => self.respond(header.stream, &handshake::supported_response()),
             Request::AuthResponse(token) => {
                 self.handle_auth_response(header.stream, token.unwrap_or_default());
-                Ok(())
             }
             Request::Register(kinds) => {
                 self.register_for_events(kinds);
                 self.respond(header.stream, &Response::Ready);
-                Ok(())
             }
             _ => {
                 self.check_statement(&decoded.request, body.len())?;
@@ -171,31 +166,10 @@ impl Connection {
                     started_at: self.now,
                     timestamp,
                 };
-                let dispatcher = Dispatcher {
-                    services: &self.services,
-                    client: &self.client,
-                    memory: &self.response_memory,
-                    class: WorkClass::Inline,
-                };
-                if !self.offload.try_add(
-                    &dispatcher,
-                    &mut self.in_flight,
-                    request,
-                    header,
-                    body,
-                    &decoded.request,
-                ) {
-                    self.execute_inline(request, body, &decoded, budget);
-                } else if self.offload.should_end_turn(
-                    &self.services,
-                    &self.in_flight,
-                    header.frame_bytes(),
-                ) {
-                    *budget = Budget::new(0);
-                }
-                Ok(())
+                self.offload_or_execute(request, header.frame_bytes(), body, &decoded, budget);
             }
         }
+        Ok(())
     }
 
     /// Enforces the statement length limit.
@@ -245,9 +219,11 @@ impl Connection {
         self.client.metadata_refresh = MetadataRefresh::for_client(version, &negotiated.options);
         self.client.driver_timeout = handshake::driver_timeout(&negotiated.options);
         self.client.options = negotiated.options.into();
-        self.registration.set_options(version, &self.client.options);
+        let mut state = self.registration.state();
+        state.version = version;
+        state.options = self.client.options.clone();
         self.output.set_framing(negotiated.framing, negotiated.compression);
-        self.input.set_framing(negotiated.framing);
+        self.input.framing = negotiated.framing;
         debug_assert!(version.has_segments() || negotiated.framing == Framing::Unsegmented);
         Ok(())
     }
@@ -263,25 +239,30 @@ impl Connection {
         }
     }
 
-    fn execute_inline(
+    fn offload_or_execute(
         &mut self,
         request: AdmittedRequest,
+        frame_bytes: usize,
         bytes: &[u8],
         body: &RequestBody<'_>,
         budget: &mut Budget,
     ) {
-        let start = self.output.ready.len();
-        let services = &self.services;
-        let client = &self.client;
-        let memory = &self.response_memory;
+        let Connection { services, client, response_memory: memory, offload, in_flight, .. } = self;
         let dispatcher = Dispatcher { services, client, memory, class: WorkClass::Inline };
+        if offload.try_add(&dispatcher, in_flight, request, frame_bytes, bytes, &body.request) {
+            if offload.should_end_turn(services, in_flight, frame_bytes) {
+                *budget = Budget::new(0);
+            }
+            return;
+        }
+        let start = self.output.ready.len();
         let result = dispatcher.dispatch(request, bytes, body, budget, &mut self.output.ready);
         self.now = self.services.clock.monotonic();
         if let Dispatched::Responded(WrittenResponse { timing, .. })
         | Dispatched::Deferred(DeferredRequest { timing, .. }) = &result
         {
             let elapsed = self.now.saturating_sub(request.started_at);
-            self.offload.record_inline(timing.operation_type, elapsed);
+            self.offload.load.record(timing.operation_type, 1, elapsed);
         }
         self.accept(start, result);
     }
@@ -292,46 +273,31 @@ impl Connection {
         match result {
             Dispatched::Deferred(request) => self.in_flight.defer(request, &self.services.metrics),
             Dispatched::Expensive(saved) => self.queue_expensive(*saved),
-            Dispatched::Responded(WrittenResponse { stream, hold_until, keyspace, timing }) => {
-                if self.try_reserve_response(start) {
-                    return self.finish_response(start, stream, hold_until, keyspace, timing);
+            Dispatched::Responded(mut response) => {
+                if !self.try_reserve_response(start) {
+                    self.output.discard_frame(start);
+                    let error = overloaded_error();
+                    put_error(&mut self.output.ready, self.client.version, response.stream, &error);
+                    response = WrittenResponse { hold_until: None, keyspace: None, ..response };
                 }
-                self.output.discard_frame(start);
-                let version = self.client.version;
-                let mut out = ResponseWriter::new(&mut self.output.ready, version, stream);
-                out.error(&overloaded_error());
-                out.finish();
-                self.finish_response(start, stream, None, None, timing);
+                self.finish_response(start, response);
             }
         }
     }
 
     /// Sends or holds the response at offset `start` of the ready frames.
-    pub(super) fn finish_response(
-        &mut self,
-        start: usize,
-        stream: i16,
-        hold_until: Option<Position>,
-        keyspace: Option<String>,
-        timing: RequestTiming,
-    ) {
-        if let Some(keyspace) = keyspace {
+    pub(super) fn finish_response(&mut self, start: usize, mut response: WrittenResponse) {
+        if let Some(keyspace) = response.keyspace.take() {
             // The open batch has a copy of the previous keyspace.
             self.offload.seal_batch(&self.services, &mut self.in_flight);
             let keyspace: Arc<str> = Arc::from(keyspace);
-            self.registration.set_keyspace(&keyspace);
+            self.registration.state().keyspace = Some(keyspace.clone());
             self.client.keyspace = Some(keyspace);
         }
-        let Connection { output, services, client, now, .. } = self;
-        output.check_error(services, client, start, hold_until, &timing);
-        output.send_or_hold(services, *now, start, stream, hold_until, timing);
+        self.output.send_or_hold(&self.services, &self.client, self.now, start, response);
     }
 
     pub(super) fn respond(&mut self, stream: i16, response: &Response) {
         self.output.respond(self.client.version, stream, response, &self.services.metrics);
-    }
-
-    pub(super) fn respond_error(&mut self, header: &FrameHeader, error: &ErrorBody) {
-        self.respond(header.stream, &Response::Error(error.clone()));
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct LoadShedder {
     /// its backlog grows.
     shedding: Option<Shedding>,
     /// Replaces the configured timeouts, if the client's service level says how long it waits.
-    level_timeout: Option<Duration>,
+    pub(super) level_timeout: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -83,10 +83,6 @@ impl LoadShedder {
         if level_timeout != self.level_timeout {
             *self = LoadShedder { level_timeout, ..LoadShedder::default() };
         }
-    }
-
-    pub(super) fn level_timeout(&self) -> Option<Duration> {
-        self.level_timeout
     }
 
     /// Returns whether to execute a request that has been queued for `delay`.
@@ -142,7 +138,7 @@ impl LoadShedder {
 /// inherent, as for transactions across data centers.
 #[derive(Debug)]
 pub(super) struct ConcurrencyLimit {
-    limit: usize,
+    pub(super) limit: usize,
     window_start: Duration,
     latency_min: Duration,
     in_flight_max: usize,
@@ -152,10 +148,6 @@ impl ConcurrencyLimit {
     pub(super) fn new(limits: &Limits, now: Duration) -> Self {
         let limit = limits.config.deferred_max.max(CONCURRENCY_MIN);
         ConcurrencyLimit { limit, window_start: now, latency_min: Duration::MAX, in_flight_max: 0 }
-    }
-
-    pub(super) fn get(&self) -> usize {
-        self.limit
     }
 
     /// Records the latency of a completed request, which was one of `in_flight`.

@@ -15,7 +15,7 @@ use cql_lite::wire::{
 
 use super::*;
 use crate::config::LimitsConfig;
-use crate::fake::{VOID, error_message};
+use crate::test_support::{VOID, error_message};
 use harness::Harness;
 
 /// Returns every protocol version, with and without compression.

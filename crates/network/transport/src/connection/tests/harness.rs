@@ -7,7 +7,7 @@ use helenus_platform::clock::ManualClock;
 use helenus_telemetry::Registry;
 
 use super::super::*;
-use crate::fake::FakeHandler;
+use crate::test_support::FakeHandler;
 
 /// A connection and a client codec, wired together in memory.
 pub(super) struct Harness {
