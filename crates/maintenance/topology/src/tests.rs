@@ -58,7 +58,7 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<ClusterContext>, Coordina
         timestamps: Arc::new(TimestampGenerator::new(clock.clone(), 0)),
         counter_id: Arc::new(LocalCounterId::new(CounterId { host: [1; 16], generation: 1 })),
         address: ([127, 0, 0, 1], 7000).into(),
-        view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(&Default::default()),
+        view_metrics: helenus_coordinator::views::ViewMetrics::new(&Default::default()),
     };
     let coordinator = Coordinator::new(services, Timeouts::default(), None);
     let context = ClusterContext {

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
+use cql_lite::wire::{Consistency, WriteType};
 use helenus_cluster::members::MemberState;
 use helenus_cluster::placement::{self, ReplicaNode};
 use helenus_cluster::speculative_retry::SpeculativeRetry;
@@ -25,7 +25,7 @@ use helenus_replica::{LocalReplica, ReplicaError, WriteWaitQueue, batchlog};
 use helenus_request::context::RequestContext;
 use helenus_request::error::Error;
 
-use crate::error::CoordinatorError;
+use crate::error::{CoordinatorError, response_counts, write_timeout};
 use crate::read::ReadServices;
 
 /// The number of nodes that store a batch, if the data center has that many live peers.
@@ -160,14 +160,9 @@ impl Batchlog<'_> {
             holders.extend_from_slice(retry.contact(spare_count));
         }
         // Any node that stored the batch will replay it, so it may still be applied.
-        let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
         let consistency = if block_for == 1 { Consistency::One } else { Consistency::Two };
-        let received = to_i32(stored.len());
-        let block_for = to_i32(block_for);
-        let counts = ResponseCounts { consistency, received, block_for };
-        let write_type = WriteType::BatchLog;
-        let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
-        Err(Error::new(kind, format!("Operation timed out - received only {received} responses.")))
+        let counts = response_counts(consistency, stored.len(), block_for);
+        Err(write_timeout(counts, WriteType::BatchLog))
     }
 
     /// Removes a completed batch without waiting. A lost removal only causes an idempotent replay.
@@ -193,7 +188,8 @@ impl Batchlog<'_> {
         let mut count = 0;
         loop {
             let now = self.clock.wall_micros();
-            let batches = batchlog::stored_batches(self.replica, now, before_micros)?;
+            let is_due = |batch: &batchlog::Batch<'_>| batch.created_micros < before_micros;
+            let batches = batchlog::select_batches(self.replica, now, is_due)?;
             if batches.is_empty() {
                 return Ok(count);
             }

@@ -21,7 +21,6 @@ use crate::write::{WriteMode, WriteOptions};
 const REPLAY_AGE_IN_TIMEOUTS: u32 = 2;
 
 /// Replays the abandoned batches in this node's batchlog.
-#[derive(Debug)]
 pub struct BatchlogReplayer {
     coordinator: Arc<Coordinator>,
     replayed: Arc<Counter>,

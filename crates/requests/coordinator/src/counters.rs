@@ -24,6 +24,7 @@ pub use leader::{CounterUpdate, register_verbs};
 pub use message::{CounterMutation, LeaderResponse, unassigned_counter_id};
 
 use self::candidates::LeaderCandidates;
+use super::error::write_timeout;
 use super::requests::Coordinator;
 use super::update::{PendingUpdate, UpdateParams, UpdateStart};
 use super::write::{CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, WriteStart, indeterminate_error};
@@ -95,16 +96,16 @@ impl CounterWriter<'_> {
     }
 
     fn forward_to_counter_leaders(self, records: Vec<Vec<u8>>) -> Result<WriteStart> {
-        let CounterWriter { context, params, .. } = self;
-        let unanswered = self.coordinator.unanswered_writes.enter();
-        self.coordinator.check_open()?;
+        let CounterWriter { coordinator, context, params } = self;
+        let unanswered = coordinator.unanswered_writes.enter();
+        coordinator.check_open()?;
         let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-        let counts = self.coordinator.check_replicas(
-            &self.coordinator.metadata.state(),
+        let counts = coordinator.check_replicas(
+            &coordinator.metadata.state(),
             &slices,
             params.consistency,
         )?;
-        let coordinator = self.coordinator.clone();
+        let coordinator = coordinator.clone();
         let context = context.clone();
         Ok(WriteStart::from_future(async move {
             let _unanswered = unanswered;
@@ -115,28 +116,24 @@ impl CounterWriter<'_> {
     }
 
     async fn forward_counter_mutation(self, record: &[u8]) -> Result<Option<LogPosition>> {
-        let CounterWriter { context, params, .. } = self;
+        let CounterWriter { coordinator, context, params } = self;
         let consistency = params.consistency;
         let no_network = || Error::server("internode messaging is not available");
-        let peers = self.coordinator.peers().ok_or_else(no_network)?;
+        let peers = coordinator.peers().ok_or_else(no_network)?;
         let mutation = MutationRef::parse(record).map_err(storage_error)?;
         for _ in 0..REPLAN_ATTEMPTS_MAX {
-            let state = self.coordinator.metadata.state();
-            let placement = self.coordinator.locator.placement(&state, mutation.keyspace())?;
-            if self.coordinator.is_counter_leader(&mutation)? {
+            let state = coordinator.metadata.state();
+            let placement = coordinator.locator.placement(&state, mutation.keyspace())?;
+            if coordinator.is_counter_leader(&mutation)? {
                 let outcome = Box::pin(self.apply_as_leader(record)).await?;
                 return outcome.write?.outcome().await;
             }
             let token = mutation.key().token;
-            let mut leaders = LeaderCandidates::new(
-                &peers.reads,
-                &*self.coordinator.random,
-                &placement,
-                token,
-                consistency,
-            );
+            let random = &*coordinator.random;
+            let mut leaders =
+                LeaderCandidates::new(&peers.reads, random, &placement, token, consistency);
             let block_for =
-                || self.coordinator.initial_response_counts(&[record], consistency).block_for;
+                || coordinator.initial_response_counts(&[record], consistency).block_for;
             if leaders.is_empty() {
                 let required = block_for();
                 let kind = ErrorKind::Unavailable { consistency, required, alive: 0 };
@@ -158,7 +155,7 @@ impl CounterWriter<'_> {
                 };
                 let address = leader.target.address.ip();
                 context.trace_event(|| format!("Sending COUNTER_MUTATION message to {address}"));
-                let timeout = context.timeout_or(self.coordinator.timeouts.counter_write);
+                let timeout = context.timeout_or(coordinator.timeouts.counter_write);
                 let deadline = context.deadline.min(peers.internode.deadline(timeout));
                 let trace = context.trace.as_ref();
                 match peers.internode.call(&leader.target, request.encode(), deadline, trace).await
@@ -167,16 +164,14 @@ impl CounterWriter<'_> {
                     Ok(LeaderResponse(result)) => return result.map(|()| None),
                     Err(error) if was_not_applied(&error) => {}
                     Err(error) => {
-                        peers
-                            .reads
-                            .latencies
-                            .mark_stale(&leader.host_id, self.coordinator.clock.monotonic());
+                        let now = coordinator.clock.monotonic();
+                        peers.reads.latencies.mark_stale(&leader.host_id, now);
                         return Err(to_client_error(leader, &error, consistency, block_for()));
                     }
                 }
             }
             // No candidate accepted the update. The ring may have changed.
-            self.coordinator.metadata.wait_for_epoch(state.epoch + 1, CATCH_UP_TIMEOUT).await;
+            coordinator.metadata.wait_for_epoch(state.epoch + 1, CATCH_UP_TIMEOUT).await;
         }
         Err(Error::overloaded("no replica is accepting the counter update; try again"))
     }
@@ -240,8 +235,7 @@ fn to_client_error(
         let kind = ErrorKind::WriteFailure { counts, failures, write_type };
         return Error::new(kind, format!("{message} ({})", remote_failure.text));
     }
-    let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
-    Error::new(kind, "Operation timed out - received only 0 responses.")
+    write_timeout(counts, write_type)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 
+use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_internode::RequestError;
 use helenus_replica::ReplicaError;
 use helenus_request::error::Error;
@@ -70,4 +71,19 @@ impl From<CoordinatorError> for Error {
             error => Error::server(error.to_string()),
         }
     }
+}
+
+pub(crate) fn response_counts(
+    consistency: Consistency,
+    received: usize,
+    block_for: usize,
+) -> ResponseCounts {
+    let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
+    ResponseCounts { consistency, received: to_i32(received), block_for: to_i32(block_for) }
+}
+
+/// Returns Cassandra's error for a write to which too few replicas have responded in time.
+pub(crate) fn write_timeout(counts: ResponseCounts, write_type: WriteType) -> Error {
+    let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
+    Error::new(kind, format!("Operation timed out - received only {} responses.", counts.received))
 }

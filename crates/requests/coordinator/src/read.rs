@@ -103,12 +103,6 @@ pub struct ReadServices {
     pub metrics: Arc<ReadMetrics>,
 }
 
-impl std::fmt::Debug for ReadServices {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("ReadServices")
-    }
-}
-
 /// A replica that a read may contact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadReplica {

@@ -14,7 +14,6 @@ use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_replica::{LocalReplica, Workers, WriteWaitQueue};
-use helenus_telemetry::Registry;
 
 use super::counter_id::LocalCounterId;
 use super::drain::{DrainProgress, WriteGuard};
@@ -25,8 +24,7 @@ use super::read::{ReadPlanner, ReadServices};
 use super::timestamps::TimestampGenerator;
 use crate::config::Timeouts;
 use crate::timeouts::ReplacedTimeouts;
-use crate::views::{StalePartitions, ViewReadMetrics};
-use crate::write::PointerMetrics;
+use crate::views::{StalePartitions, ViewMetrics};
 
 /// Services that a node needs to work with peers.
 #[derive(Clone)]
@@ -67,8 +65,8 @@ pub struct LocalServices {
     pub write_queue: WriteWaitQueue,
     /// This node's internode address, reported as the failed replica when a local read fails.
     pub address: SocketAddr,
-    /// Metrics of reads of materialized views.
-    pub view_read_metrics: ViewReadMetrics,
+    /// Metrics of materialized views.
+    pub view_metrics: ViewMetrics,
 }
 
 /// Executes client requests against their replicas.
@@ -97,19 +95,12 @@ pub struct Coordinator {
     pub(super) in_flight_writes: WriteBarrier<DrainProgress>,
     /// The writes that a peer has yet to answer. They may store hints even after their outcome.
     pub(super) unanswered_writes: WriteBarrier<()>,
-    pub(super) pointer_metrics: PointerMetrics,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
-    pub(super) view_read_metrics: ViewReadMetrics,
+    pub(super) view_metrics: ViewMetrics,
     pub(super) stale_partitions: StalePartitions,
     /// `None` on a standalone node.
     peers: Option<Peers>,
-}
-
-impl std::fmt::Debug for Coordinator {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Coordinator").finish_non_exhaustive()
-    }
 }
 
 impl Coordinator {
@@ -142,9 +133,8 @@ impl Coordinator {
             has_deferred_writes: AtomicBool::new(false),
             in_flight_writes: WriteBarrier::default(),
             unanswered_writes: WriteBarrier::default(),
-            pointer_metrics: PointerMetrics::default(),
             is_closed: AtomicBool::new(false),
-            view_read_metrics: services.view_read_metrics,
+            view_metrics: services.view_metrics,
             stale_partitions: StalePartitions::default(),
             peers,
         }
@@ -173,11 +163,6 @@ impl Coordinator {
     #[inline]
     pub fn begin_write(&self) -> WriteGuard {
         self.in_flight_writes.enter()
-    }
-
-    /// Exports the counters of the writes to materialized views through `registry`.
-    pub fn register_metrics(&self, registry: &Registry) {
-        self.pointer_metrics.register(registry);
     }
 
     /// Returns the view partitions in which this coordinator's reads have met many stale pointers.

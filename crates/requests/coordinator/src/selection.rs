@@ -699,15 +699,22 @@ impl PartitionRows {
         id: CounterId,
     ) -> Result<Option<Shard>> {
         let Some(row) = self.row(position) else { return Ok(None) };
-        for entry in RowRef::parse(row).map_err(storage_error)?.entries() {
-            if let Entry::Cell(cell) = entry.map_err(storage_error)?
-                && cell.column == column
-            {
-                return counter::find(cell.value, id).map_err(storage_error);
-            }
-        }
-        Ok(None)
+        let row = RowRef::parse(row).map_err(storage_error)?;
+        let Some(shards) = cell_value(row, column)? else { return Ok(None) };
+        counter::find(shards, id).map_err(storage_error)
     }
+}
+
+/// Returns the value of a single-cell column in a row of live cells.
+pub(crate) fn cell_value(row: RowRef<'_>, column: ColumnId) -> Result<Option<&[u8]>> {
+    for entry in row.entries() {
+        if let Entry::Cell(cell) = entry.map_err(storage_error)?
+            && cell.column == column
+        {
+            return Ok(Some(cell.value));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the live part of the merged `versions` of a row, or `None` if it has none.
@@ -723,14 +730,8 @@ fn merge_live<'a>(
     }
     let time = ReadTime { now, counted_from: i64::MAX };
     let mut live = Vec::new();
-    live_row(
-        RowRef::parse(&merged)?,
-        covering,
-        time,
-        &ColumnSet::All,
-        &DroppedColumns::NONE,
-        &mut live,
-    )?;
+    let merged = RowRef::parse(&merged)?;
+    live_row(merged, covering, time, &ColumnSet::All, &DroppedColumns::NONE, &mut live)?;
     Ok((!live.is_empty()).then_some(live))
 }
 

@@ -12,12 +12,6 @@ pub struct TimestampGenerator {
     last: AtomicI64,
 }
 
-impl std::fmt::Debug for TimestampGenerator {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("TimestampGenerator").field("last", &self.last()).finish()
-    }
-}
-
 impl TimestampGenerator {
     /// Creates a generator that starts above `floor`, the highest timestamp that a previous run may
     /// have issued.
@@ -36,12 +30,7 @@ impl TimestampGenerator {
     /// timestamps in the future.
     pub fn next_from(&self, earliest: i64) -> i64 {
         let next_after = |last: i64| earliest.max(last.saturating_add(1));
-        let previous = self
-            .last
-            .try_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next_after(last)));
-        match previous {
-            Ok(last) | Err(last) => next_after(last),
-        }
+        next_after(self.last.update(Ordering::Relaxed, Ordering::Relaxed, next_after))
     }
 
     /// Continues from the current time, even if later timestamps have been issued.

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
+use cql_lite::wire::{Consistency, ErrorKind, WriteType};
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
@@ -16,6 +16,7 @@ use helenus_storage::model::TableId;
 use helenus_storage::{Budget, ReadStatus};
 
 use crate::drain::WriteGuard;
+use crate::error::response_counts;
 use crate::locks::{LockKey, PartitionGuard};
 use crate::read::{Read, ReadParams, ReadTask, RequestMonitor};
 use crate::requests::Coordinator;
@@ -291,9 +292,8 @@ pub fn lock_timeout(
     let keyspace = selection.first().map(|partition| partition.keyspace);
     let placement = keyspace.and_then(|id| coordinator.locator.placement(&state, id).ok());
     let required = placement.map_or(1, |placement| placement.block_for(consistency).total());
-    let block_for = i32::try_from(required).unwrap_or(i32::MAX);
     let kind = ErrorKind::WriteTimeout {
-        counts: ResponseCounts { consistency, received: 0, block_for },
+        counts: response_counts(consistency, 0, required),
         write_type,
         contentions: (write_type == WriteType::Cas).then_some(0),
     };

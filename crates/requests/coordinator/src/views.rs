@@ -14,7 +14,7 @@ mod sweep_reads;
 pub use pointer_list::Pointer;
 pub use pointer_read::ViewPosition;
 pub use pointers::{pointer_deletion, pointer_mutation};
-pub use reader::ViewReadMetrics;
+pub use reader::ViewMetrics;
 pub use scan_replicas::ScanReplicas;
 pub use stale_partitions::{STALE_POINTERS_TO_REPORT, StalePartitions, StaleSlice};
 pub use sweep_reads::{PointerPage, StalePointers, SweepReader};

@@ -36,7 +36,6 @@ use super::requests::{Coordinator, Peers};
 
 pub(crate) use attempt::WriteAttempt;
 pub use plan::WriteRoute;
-pub(crate) use pointer_write::PointerMetrics;
 use response_handler::{ReplicationOutcome, WriteResponseHandler};
 
 /// Maximum wait for this node to observe a ring change.

@@ -216,19 +216,6 @@ pub fn is_closed(state: &ClusterState, host: &HostId) -> bool {
     }
 }
 
-/// Returns up to 128 batches created before `before_micros`. Blocks on disk I/O.
-///
-/// # Errors
-///
-/// Fails if the table cannot be read.
-pub fn stored_batches(
-    replica: &LocalReplica,
-    now_micros: i64,
-    before_micros: i64,
-) -> Result<Vec<StoredBatch>, ReplicaError> {
-    select_batches(replica, now_micros, |batch| batch.created_micros < before_micros)
-}
-
 /// Returns up to 128 batches that are selected or malformed. Blocks on disk I/O.
 ///
 /// # Errors
@@ -281,7 +268,7 @@ mod tests {
     }
 
     fn batches(replica: &LocalReplica, before_micros: i64) -> Vec<StoredBatch> {
-        stored_batches(replica, 5_000_000, before_micros).unwrap()
+        select_batches(replica, 5_000_000, |batch| batch.created_micros < before_micros).unwrap()
     }
 
     #[test]

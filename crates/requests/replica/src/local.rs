@@ -41,12 +41,6 @@ pub struct LocalReplica {
     outbox: Option<Arc<Outbox>>,
 }
 
-impl std::fmt::Debug for LocalReplica {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("LocalReplica")
-    }
-}
-
 impl LocalReplica {
     /// Creates the replica that stores its data in `engine`.
     pub fn new(engine: Engine, metadata: Arc<Metadata>) -> LocalReplica {

@@ -210,12 +210,6 @@ pub struct Outbox {
     is_recovered: AtomicBool,
 }
 
-impl std::fmt::Debug for Outbox {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("Outbox")
-    }
-}
-
 impl Outbox {
     /// Creates the outbox. `start_count` must exceed that of every earlier start of this node.
     pub fn new(
@@ -320,23 +314,17 @@ impl Outbox {
     /// See [`Outbox::append`].
     pub fn append_resync(&self, id: QueueId) -> Result<Option<LogPosition>> {
         let captured_micros = self.clock.wall_micros();
-        let entry = |generation| OutboxEntry {
-            generation,
-            captured_micros,
-            mutation: &[],
-            is_oversized: false,
+        let Some(generation) = generation(&self.metadata.state(), id.table) else {
+            return Ok(None);
         };
-        let entry = generation(&self.metadata.state(), id.table).map(entry);
-        entry.map(|entry| self.append(id, &entry)).transpose()
+        let entry = OutboxEntry { generation, captured_micros, mutation: &[], is_oversized: false };
+        self.append(id, &entry).map(Some)
     }
 
     fn write(&self, records: &[Vec<u8>]) -> Result<LogPosition> {
         let records: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-        match self
-            .engine
-            .write_as_of(&records, u64::MAX, RequestTime::EXEMPT, false)
-            .map_err(ReplicaError::Write)?
-        {
+        let outcome = self.engine.write_as_of(&records, u64::MAX, RequestTime::EXEMPT, false);
+        match outcome.map_err(ReplicaError::Write)? {
             WriteOutcome::Done { position } => Ok(position),
             WriteOutcome::Full => Err(ReplicaError::MemtablesFull),
         }

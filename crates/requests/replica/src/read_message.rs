@@ -110,16 +110,12 @@ impl ReadRequest {
         let mut reader = Reader::new(payload);
         let version = reader.u8()?;
         if version != READ_MESSAGE_VERSION {
-            return Err(Error::new(
-                if version > READ_MESSAGE_VERSION {
-                    ErrorKind::NewerFormat
-                } else {
-                    ErrorKind::Corrupt
-                },
-                format!(
-                    "unsupported read request version {version}, expected {READ_MESSAGE_VERSION}"
-                ),
-            ));
+            let is_newer = version > READ_MESSAGE_VERSION;
+            let kind = if is_newer { ErrorKind::NewerFormat } else { ErrorKind::Corrupt };
+            let message = format!(
+                "unsupported read request version {version}, expected {READ_MESSAGE_VERSION}"
+            );
+            return Err(Error::new(kind, message));
         }
         let placement_epoch = reader.u64_le()?;
         let kind = reader.u8()?;

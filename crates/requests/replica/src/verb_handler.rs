@@ -261,13 +261,8 @@ impl ReplicaVerbHandler {
         responder: Responder<'_, '_, Encoded<ReadResponse>>,
     ) -> Served {
         let mut context = request_context(caller);
-        let request = match ReadRequest::decode(request) {
-            Ok(request) => request,
-            Err(error) => {
-                let error = ReplicaError::malformed("read request", error);
-                return Err(reject(&context, error));
-            }
-        };
+        let request = ReadRequest::decode(request)
+            .map_err(|error| reject(&context, ReplicaError::malformed("read request", error)))?;
         context.client = request.client;
         let kind = request.kind;
         let span = self.replica.trace_read(&context, &request.command.read);
@@ -301,9 +296,9 @@ impl ReplicaVerbHandler {
                 let handler = self.clone();
                 return responder.defer_held(async move {
                     let catch_up_result = handler.catch_up(&context, required).await;
-                    if let Err(error) = catch_up_result.and_then(|()| handler.validate(&request)) {
-                        return Err(reject(&context, error));
-                    }
+                    catch_up_result
+                        .and_then(|()| handler.validate(&request))
+                        .map_err(|error| reject(&context, error))?;
                     let read = ReplicaRead::new(request.command);
                     handler.read_deferred(context, kind, read, ReadStatus::Yield, span).await
                 });
@@ -470,10 +465,7 @@ fn conclude(
     context: &RequestContext,
     result: Result<LogPosition, ReplicaError>,
 ) -> Result<Position, Failure> {
-    let position = match result {
-        Ok(position) => position,
-        Err(error) => return Err(reject(context, error)),
-    };
+    let position = result.map_err(|error| reject(context, error))?;
     if let (Some(span), Some(peer)) = (&context.trace, context.origin) {
         span.event(format!("Enqueuing response to /{peer}"));
     }

@@ -43,12 +43,6 @@ pub struct Workers {
     expensive: BlockingPool,
 }
 
-impl std::fmt::Debug for Workers {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Workers").finish_non_exhaustive()
-    }
-}
-
 impl Workers {
     /// Creates the pools, each with a queue of `queue_capacity` tasks.
     ///

@@ -147,7 +147,6 @@ impl Node {
         let tracer =
             Arc::new(Tracer::new(platform.clock.clone(), platform.random.clone(), &registry));
         let data_path = open_data_path(&platform, &config, &store, &membership, &registry)?;
-        data_path.coordinator.register_metrics(&registry);
         let requests = RequestState {
             statements: Arc::new(StatementCache::new(config.cache.prepared_statements_cache_size)),
             running: Arc::default(),
@@ -566,7 +565,7 @@ fn open_data_path(
         timestamps: store.timestamps.clone(),
         counter_id: store.counter_id.clone(),
         address: membership.addresses.internode,
-        view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(registry),
+        view_metrics: helenus_coordinator::views::ViewMetrics::new(registry),
     };
     #[cfg(feature = "server")]
     if let Some(messaging) = membership.messaging() {

@@ -53,22 +53,13 @@ impl<'a> LeaderCandidates<'a> {
                 && (node.is_local_dc || !is_local)
             {
                 let rank = reads.rank(&node.host_id, now);
-                candidates.push(Candidate {
-                    node,
-                    rank,
-                    tie_breaker: random.next_u64(),
-                    has_declined: false,
-                });
+                let tie_breaker = random.next_u64();
+                candidates.push(Candidate { node, rank, tie_breaker, has_declined: false });
             }
         }
         candidates.sort_indirect_by_key(|candidate| {
-            (
-                candidate.tier(),
-                candidate.rank.sickness,
-                candidate.rank.is_stale,
-                !candidate.node.is_near,
-                candidate.tie_breaker,
-            )
+            let Candidate { node, rank, tie_breaker, .. } = *candidate;
+            (candidate.tier(), rank.sickness, rank.is_stale, !node.is_near, tie_breaker)
         });
         LeaderCandidates { reads, candidates }
     }

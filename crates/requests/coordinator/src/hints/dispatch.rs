@@ -115,28 +115,14 @@ impl HintDispatch {
     pub fn next_batches(&mut self, now: Duration) -> Vec<ScheduledBatch> {
         let in_flight = self.targets.values().filter(|target| target.is_in_flight).count();
         let free_slots = IN_FLIGHT_MAX.saturating_sub(in_flight);
-        let last_served = self.last_served;
-        let later_targets = self
-            .targets
-            .iter()
-            .filter(|(id, _)| last_served.is_none_or(|last_served| **id > last_served));
-        let earlier_targets = self
-            .targets
-            .iter()
-            .filter(|(id, _)| last_served.is_some_and(|last_served| **id <= last_served));
-        let due_targets: Vec<HostId> = later_targets
-            .chain(earlier_targets)
-            .filter(|(_, target)| target.is_ready() && target.not_before <= now)
-            .map(|(id, _)| *id)
-            .take(free_slots)
-            .collect();
-        let mut batches = Vec::with_capacity(due_targets.len());
-        for id in due_targets {
+        let is_due = |target: &TargetState| target.is_ready() && target.not_before <= now;
+        let mut due: Vec<_> =
+            self.targets.iter_mut().filter(|(_, target)| is_due(target)).collect();
+        let earlier_count = due.partition_point(|(id, _)| Some(**id) <= self.last_served);
+        due.rotate_left(earlier_count);
+        let mut batches = Vec::new();
+        for (&id, target) in due.into_iter().take(free_slots) {
             self.last_served = Some(id);
-            let Some(target) = self.targets.get_mut(&id) else {
-                debug_assert!(false, "a due target is known");
-                continue;
-            };
             target.is_in_flight = true;
             // Shrink the batch: the target may accept a smaller one, and a failed probe should be
             // cheap.

@@ -53,7 +53,7 @@ pub(super) async fn write_pointers(
     if postponed.is_empty() {
         return Some(ready);
     }
-    coordinator.pointer_metrics.postponed_hints.add(postponed.len() as u64);
+    coordinator.view_metrics.postponed_hints.add(postponed.len() as u64);
     // After a failure, a leaving node transfers the batch to a peer.
     if transfer::is_leaving(state, &hints.local_host) {
         return None;

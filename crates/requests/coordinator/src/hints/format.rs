@@ -176,8 +176,7 @@ impl Header {
             return Err(HintFileError::UnsupportedVersion { path, found: version, supported });
         }
         let flags = reader.u16_le().map_err(codec_error)?;
-        let mut target = [0; 16];
-        target.copy_from_slice(reader.bytes(16).map_err(codec_error)?);
+        let target = reader.array().map_err(codec_error)?;
         let sequence = reader.u64_le().map_err(codec_error)?;
         let nonce = reader.u32_le().map_err(codec_error)?;
         let mut encryption = None;

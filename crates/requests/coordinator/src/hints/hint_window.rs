@@ -43,12 +43,6 @@ impl Downtime {
     }
 }
 
-impl std::fmt::Debug for DowntimeTracker {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("DowntimeTracker").field("count", &self.peers.lock().len()).finish()
-    }
-}
-
 fn file_name(target: HostId, seconds: u32) -> String {
     format!("{:032x}-{seconds:08x}.away", target.as_u128())
 }

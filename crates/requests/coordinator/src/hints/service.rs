@@ -25,7 +25,7 @@ use helenus_storage::Downtime;
 use helenus_storage::model::MutationRef;
 use parking_lot::Mutex;
 
-use super::dispatch::HintDispatch;
+use super::dispatch::{HintDispatch, ScheduledBatch};
 use super::flush_tracker::FlushTracker;
 use super::format::HintFileError;
 use super::hint_window::DowntimeTracker;
@@ -174,12 +174,6 @@ pub(crate) fn has_outlived_grace(
         age_seconds >= i64::from(options.gc_grace_seconds)
             || options.expired_until(now_micros).is_some_and(|until| created_micros <= until)
     })
-}
-
-impl std::fmt::Debug for Hints {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Hints").field("stats", &self.stats).finish_non_exhaustive()
-    }
 }
 
 impl Hints {
@@ -422,7 +416,7 @@ impl Hints {
             }
             self.process_delivery_results(&mut dispatch, now);
             for batch in dispatch.next_batches(now) {
-                self.send_batch(&coordinator, &mut dispatch, batch.target, batch.bytes_max, now);
+                self.send_batch(&coordinator, &mut dispatch, batch, now);
             }
             self.round_ended.notify_all();
             let wake_time = dispatch.wake_at().map_or(next_flush, |time| time.min(next_flush));
@@ -439,11 +433,8 @@ impl Hints {
         let is_leaving = transfer::is_leaving(state, &self.local_host);
         for member in state.members.all().filter(|member| member.host_id != self.local_host) {
             let target = member.host_id;
-            if member.state == MemberState::Left {
-                self.downtime.clear(&target);
-                // Its hints are redirected to the current replicas.
-                dispatch.mark_up(target, now);
-            } else if self.context.liveness.is_up(&member.host_id) {
+            // The hints of a member that has left are redirected to the current replicas.
+            if member.state == MemberState::Left || self.context.liveness.is_up(&target) {
                 self.downtime.clear(&target);
                 dispatch.mark_up(target, now);
             } else {
@@ -511,8 +502,7 @@ impl Hints {
         self: &Arc<Self>,
         coordinator: &Arc<Coordinator>,
         dispatch: &mut HintDispatch,
-        target: HostId,
-        bytes_max: u64,
+        ScheduledBatch { target, bytes_max }: ScheduledBatch,
         now: Duration,
     ) {
         // Reload the state: the preceding flush may have been slow.

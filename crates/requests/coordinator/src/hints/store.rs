@@ -245,27 +245,15 @@ impl HintStore {
             };
             files.next_sequence = files.next_sequence.max(sequence.saturating_add(1));
             let bytes = entry.len;
-            files.targets.entry(target).or_default().files.push_back(HintFile {
-                sequence,
-                path,
-                bytes,
-                first_hint_micros,
-                write_epoch_min: 0,
-            });
+            let file = HintFile { sequence, path, bytes, first_hint_micros, write_epoch_min: 0 };
+            files.targets.entry(target).or_default().files.push_back(file);
             pending.targets.entry(target).or_default().stored_bytes += bytes;
         }
         let files = Mutex::new(files);
         let pending = Mutex::new(pending);
         let window = Mutex::new(options.config.window);
-        Ok(HintStore {
-            disk,
-            random,
-            options,
-            window,
-            files,
-            pending,
-            reported_backlog: Mutex::default(),
-        })
+        let reported_backlog = Mutex::default();
+        Ok(HintStore { disk, random, options, window, files, pending, reported_backlog })
     }
 
     /// Returns the hint window.

@@ -1,10 +1,12 @@
 //! Errors of replicated reads.
 
-use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
+use cql_lite::wire::{Consistency, ErrorKind};
 
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::{ReplicaError, storage_error};
 use helenus_request::error::Error;
+
+use crate::error::response_counts;
 
 /// Reason a replicated read failed. Counts follow Cassandra's conventions.
 #[derive(Debug)]
@@ -62,21 +64,16 @@ impl ReadError {
     /// Converts to the client-facing error.
     #[must_use]
     pub fn into_error(self, consistency: Consistency) -> Error {
-        let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
         match self {
             ReadError::Timeout { received, block_for, data_present } => {
-                let received = to_i32(received);
-                let block_for = to_i32(block_for);
-                let counts = ResponseCounts { consistency, received, block_for };
+                let counts = response_counts(consistency, received, block_for);
                 let message = format!("Operation timed out - received only {received} responses.");
                 Error::new(ErrorKind::ReadTimeout { counts, data_present }, message)
             }
             ReadError::Failure { received, block_for, data_present, failures, cause } => {
                 let (failures, mut message) = failure::describe_failures(received, &failures);
                 message.extend(cause.map(|cause| format!(" ({cause})")));
-                let received = to_i32(received);
-                let block_for = to_i32(block_for);
-                let counts = ResponseCounts { consistency, received, block_for };
+                let counts = response_counts(consistency, received, block_for);
                 Error::new(ErrorKind::ReadFailure { counts, failures, data_present }, message)
             }
             ReadError::Overloaded => Error::overloaded("too many replicas are overloaded"),

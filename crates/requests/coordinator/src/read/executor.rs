@@ -190,11 +190,8 @@ impl ReadExecutor {
             let replica = &self.contacts.replicas[input];
             let mut speculate_at = None;
             if !replica.is_self {
-                speculate_at = context.speculation_deadline(
-                    replica,
-                    &self.base_command.read.partitions,
-                    sent_at,
-                );
+                let partitions = &self.base_command.read.partitions;
+                speculate_at = context.speculation_deadline(replica, partitions, sent_at);
             } else if let Some(read) = suspended_read.take() {
                 let host_id = replica.host_id;
                 self.local_read =
@@ -352,8 +349,7 @@ impl ReadExecutor {
         let speculate_at = round.next_speculation().filter(|_| has_spare);
         let is_pending_local = |request: &ReplicaPageRequest| {
             let contact = self.contacts.replicas.get(request.contact);
-            matches!(request.state, RequestState::Pending)
-                && contact.is_some_and(|contact| contact.is_self)
+            request.is_pending() && contact.is_some_and(|contact| contact.is_self)
         };
         speculate_at.or_else(|| round.requests.iter().any(is_pending_local).then_some(deadline))
     }
@@ -442,11 +438,8 @@ impl ReadExecutor {
         let data_input = inputs.iter().find(is_self).or(inputs.first()).copied();
         let mut local_request = None;
         for input in inputs {
-            let kind = if uses_digests && Some(input) != data_input {
-                ReadKind::Digest
-            } else {
-                ReadKind::Page
-            };
+            let is_digest = uses_digests && Some(input) != data_input;
+            let kind = if is_digest { ReadKind::Digest } else { ReadKind::Page };
             let Some(contact) = self.inputs.get(input).copied() else {
                 debug_assert!(false, "every merge input has a contact");
                 continue;
@@ -586,8 +579,7 @@ impl ReadExecutor {
         loop {
             let Some(round) = &mut self.round else { return };
             let is_overdue = |request: &&mut ReplicaPageRequest| {
-                matches!(request.state, RequestState::Pending)
-                    && request.speculate_at.is_some_and(|deadline| deadline <= now)
+                request.is_pending() && request.speculate_at.is_some_and(|deadline| deadline <= now)
             };
             let Some(overdue) = round.requests.iter_mut().find(is_overdue) else { return };
             overdue.speculate_at = None;
@@ -613,9 +605,7 @@ impl ReadExecutor {
         context: &mut ReadContext,
     ) {
         let Some(round) = &mut self.round else { return };
-        let Some(request) = round.requests.iter_mut().find(|request| request.tag == tag) else {
-            return;
-        };
+        let Some(request) = round.request_mut(tag) else { return };
         let Some(contact) = self.contacts.replicas.get(request.contact) else {
             debug_assert!(false, "a request was sent to a contact");
             return;
@@ -690,8 +680,7 @@ impl ReadExecutor {
         if let (Some(span), Some(_)) = (&local.span, local.read.page()) {
             helenus_replica::trace_blocks(span, local.read.block_counts());
         }
-        let request =
-            self.round.as_mut()?.requests.iter_mut().find(|request| request.tag == local.tag)?;
+        let request = self.round.as_mut()?.request_mut(local.tag)?;
         let tag = local.tag;
         match outcome {
             Ok(ReadStatus::Yield) if !is_from_pool && !local.read.is_restarted() => {
@@ -701,11 +690,9 @@ impl ReadExecutor {
             Ok(status @ (ReadStatus::Yield | ReadStatus::NeedsBlocks(_))) => {
                 if !is_from_pool && let Some(contact) = self.contacts.replicas.get(request.contact)
                 {
-                    request.speculate_at = context.speculation_deadline(
-                        contact,
-                        &self.base_command.read.partitions,
-                        request.sent_at,
-                    );
+                    let partitions = &self.base_command.read.partitions;
+                    request.speculate_at =
+                        context.speculation_deadline(contact, partitions, request.sent_at);
                 }
                 let can_shed = !self.spares.is_empty() && context.speculation_enabled();
                 let ReadContext { services, responses, request, .. } = &*context;
@@ -731,9 +718,7 @@ impl ReadExecutor {
 
     fn on_local_failure(&mut self, tag: u32, error: ReplicaError, context: &mut ReadContext) {
         let Some(round) = &mut self.round else { return };
-        let Some(request) = round.requests.iter_mut().find(|request| request.tag == tag) else {
-            return;
-        };
+        let Some(request) = round.request_mut(tag) else { return };
         request.state = RequestState::Failed;
         let input = request.input;
         let contact = request.contact;
@@ -873,8 +858,7 @@ impl ReadExecutor {
         }
         let Some(round) = self.round.take() else { return Vec::new() };
         for request in &round.requests {
-            let has_failed = matches!(request.state, RequestState::Failed);
-            if !has_failed && !self.inputs.contains(&request.contact) {
+            if !request.has_failed() && !self.inputs.contains(&request.contact) {
                 self.spares.push(request.contact);
             }
         }

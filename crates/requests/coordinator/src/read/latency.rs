@@ -93,12 +93,6 @@ pub struct LatencyTracker {
     pub(super) probe_ended: Signal,
 }
 
-impl std::fmt::Debug for LatencyTracker {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Latencies").field("hosts", &self.hosts.load().len()).finish()
-    }
-}
-
 #[derive(Default)]
 struct HostLatency {
     /// Recent latencies in microseconds.
@@ -296,19 +290,14 @@ impl LatencyTracker {
         speculation: SpeculativeRetryPolicy,
         timeout: Duration,
     ) -> Option<Duration> {
+        let percentile = |percent| self.percentile_delay(host_id, percent, timeout);
         match speculation {
             SpeculativeRetryPolicy::Never => None,
             SpeculativeRetryPolicy::Always => Some(Duration::ZERO),
             SpeculativeRetryPolicy::Fixed(delay) => Some(delay),
-            SpeculativeRetryPolicy::Percentile(percent) => {
-                Some(self.percentile_delay(host_id, percent, timeout))
-            }
-            SpeculativeRetryPolicy::Min(percent, delay) => {
-                Some(self.percentile_delay(host_id, percent, timeout).min(delay))
-            }
-            SpeculativeRetryPolicy::Max(percent, delay) => {
-                Some(self.percentile_delay(host_id, percent, timeout).max(delay))
-            }
+            SpeculativeRetryPolicy::Percentile(percent) => Some(percentile(percent)),
+            SpeculativeRetryPolicy::Min(percent, delay) => Some(percentile(percent).min(delay)),
+            SpeculativeRetryPolicy::Max(percent, delay) => Some(percentile(percent).max(delay)),
         }
     }
 

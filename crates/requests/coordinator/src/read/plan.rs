@@ -122,12 +122,6 @@ pub struct ReadPlanner {
     pub(crate) reads: Option<Arc<ReadServices>>,
 }
 
-impl std::fmt::Debug for ReadPlanner {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("ReadPlanner").finish_non_exhaustive()
-    }
-}
-
 /// Whether a read must list its subreads and record trace events, which a point read does not.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tracing {
@@ -327,7 +321,12 @@ impl ReadPlanner {
                 return Ok(Route::Point(plan));
             }
         }
-        let is_local = |key: &PartitionKey| self.can_read_locally(&placement, &block_for, key);
+        // One response must suffice, and this node must be a replica.
+        let is_local = |key: &PartitionKey| {
+            block_for.total() <= 1
+                && (placement.is_local_only()
+                    || is_local_replica(&placement, placement.replicas(key.token.0)))
+        };
         let is_all_local = match &command.partitions {
             Partitions::Single(key) => is_local(key),
             Partitions::Many(keys) => keys.iter().all(is_local),
@@ -381,12 +380,16 @@ impl ReadPlanner {
     ) -> Result<Vec<Subread>> {
         let block_for = placement.block_for(consistency);
         let groups = match &command.partitions {
-            Partitions::Single(key) => {
-                self.group_keys(placement, &block_for, consistency, std::slice::from_ref(key))?
-            }
-            Partitions::Many(keys) => self.group_keys(placement, &block_for, consistency, keys)?,
             Partitions::Range { start, end } => {
                 self.group_ranges(placement, &block_for, consistency, merge_ranges, (start, end))?
+            }
+            listed => {
+                let mut groups = ReplicaGroups::new();
+                for key in listed.keys() {
+                    let nodes = self.live_replicas(placement, &block_for, consistency, key)?;
+                    add_key(&mut groups, key, nodes);
+                }
+                groups
             }
         };
         let now = self.clock.monotonic();
@@ -515,21 +518,6 @@ impl ReadPlanner {
                 && !self.locator.conditions(&self.metadata.host_id()).impairs_reads()))
     }
 
-    /// Returns whether one response suffices and this node is a replica of `key`.
-    fn can_read_locally(
-        &self,
-        placement: &Placement,
-        block_for: &BlockFor,
-        key: &PartitionKey,
-    ) -> bool {
-        if block_for.total() > 1 {
-            return false;
-        }
-        let local = placement.local_index();
-        let natural = || &placement.replicas(key.token.0).natural;
-        placement.is_local_only() || local.is_some_and(|local| natural().contains(&local))
-    }
-
     /// Returns the live replicas of `key`, or Unavailable if they are too few.
     fn live_replicas(
         &self,
@@ -547,20 +535,6 @@ impl ReadPlanner {
         }
         placement.ensure_available(consistency, block_for, &nodes)?;
         Ok(nodes)
-    }
-
-    fn group_keys(
-        &self,
-        placement: &Placement,
-        block_for: &BlockFor,
-        consistency: Consistency,
-        keys: &[PartitionKey],
-    ) -> Result<ReplicaGroups> {
-        let mut groups = ReplicaGroups::new();
-        for key in keys {
-            add_key(&mut groups, key, self.live_replicas(placement, block_for, consistency, key)?);
-        }
-        Ok(groups)
     }
 
     /// Merges adjacent ranges as far as [`ReplicaGroup::try_extend`] allows.

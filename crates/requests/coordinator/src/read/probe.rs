@@ -162,11 +162,8 @@ impl ReadServices {
                 let received_at = clock.monotonic();
                 let position = batchlog::remove(&replica, &PROBE_BATCH_ID, 0)?;
                 replica.wait_until_logged(position).await?;
-                workers
-                    .disk()
-                    .run_for(ClientId::BACKGROUND, || ())
-                    .await
-                    .map_err(ReplicaError::Pool)?;
+                let disk_turn = workers.disk().run_for(ClientId::BACKGROUND, || ());
+                disk_turn.await.map_err(ReplicaError::Pool)?;
                 let disk_micros = micros(clock.monotonic().saturating_sub(received_at));
                 Ok(ProbeResponse { disk_micros })
             };
@@ -237,13 +234,8 @@ impl ReadServices {
             sent_at: now,
         });
         let callback = Callback::new(handler.clone(), 0);
-        let result = self.internode.call_with(
-            &peer.target,
-            HealthProbe,
-            now + PROBE_TIMEOUT,
-            None,
-            callback,
-        );
+        let deadline = now + PROBE_TIMEOUT;
+        let result = self.internode.call_with(&peer.target, HealthProbe, deadline, None, callback);
         if let Err(error) = result {
             handler.respond(0, Err(error));
         }

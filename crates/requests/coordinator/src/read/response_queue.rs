@@ -6,7 +6,7 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use helenus_internode::{RequestError, ResponseCallback};
 use helenus_platform::runtime::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::local::LocalRead;
@@ -38,18 +38,14 @@ struct Inbox {
 }
 
 impl ResponseQueue {
-    fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.0.lock()
-    }
-
     /// Drains the queued responses in arrival order.
     pub(super) fn take(&self) -> TaggedResponses {
-        std::mem::take(&mut self.inbox().responses)
+        std::mem::take(&mut self.0.lock().responses)
     }
 
     /// Drops all queued and future responses.
     pub(super) fn close(&self) {
-        let mut inbox = self.inbox();
+        let mut inbox = self.0.lock();
         inbox.is_closed = true;
         let responses = std::mem::take(&mut inbox.responses);
         drop(inbox);
@@ -58,13 +54,13 @@ impl ResponseQueue {
 
     /// Returns whether the read has ended.
     pub(super) fn is_closed(&self) -> bool {
-        self.inbox().is_closed
+        self.0.lock().is_closed
     }
 
     /// Queues the response to request `tag`.
     pub(super) fn push(&self, tag: u32, response: ReplicaResponse) {
         let waker = {
-            let mut inbox = self.inbox();
+            let mut inbox = self.0.lock();
             if inbox.is_closed {
                 return;
             }
@@ -79,7 +75,7 @@ impl ResponseQueue {
     /// Waits for a response or for `timer` to fire. Cancel safe.
     pub(super) async fn wait(&self, mut timer: Option<BoxFuture<'static, ()>>) {
         poll_fn(|context| {
-            let mut inbox = self.inbox();
+            let mut inbox = self.0.lock();
             if !inbox.responses.is_empty() {
                 return Poll::Ready(());
             }

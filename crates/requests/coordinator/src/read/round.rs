@@ -61,6 +61,20 @@ pub(super) struct ReplicaPageRequest {
 }
 
 impl ReplicaPageRequest {
+    pub(super) fn is_pending(&self) -> bool {
+        matches!(self.state, RequestState::Pending)
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        matches!(self.state, RequestState::Failed)
+    }
+
+    /// Returns the contact and its page, if it has returned one.
+    fn page(&self) -> Option<(usize, &Slice)> {
+        let RequestState::Page(page) = &self.state else { return None };
+        Some((self.contact, page))
+    }
+
     fn has_response(&self) -> bool {
         matches!(self.state, RequestState::Page(_) | RequestState::Digest(_))
     }
@@ -115,10 +129,14 @@ impl Round {
         self.requests.iter().find(|request| request.input == input && request.has_response())
     }
 
+    pub(super) fn request_mut(&mut self, tag: u32) -> Option<&mut ReplicaPageRequest> {
+        self.requests.iter_mut().find(|request| request.tag == tag)
+    }
+
     /// Returns whether another replica has made `request` unnecessary, and its own has not failed.
     pub(super) fn is_redundant(&self, request: &ReplicaPageRequest) -> bool {
         !self.counts_any_response
-            && !matches!(request.state, RequestState::Failed)
+            && !request.has_failed()
             && self.response(request.input).is_some_and(|other| other.tag != request.tag)
     }
 
@@ -128,10 +146,13 @@ impl Round {
 
     /// Returns whether an input whose replicas have all failed may yet take over one from another.
     fn may_free_replica(&self) -> bool {
-        let states = self.requests.iter().map(|request| &request.state);
-        let usable = states.clone().filter(|state| !matches!(state, RequestState::Failed)).count();
+        let usable = self.requests.iter().filter(|request| !request.has_failed()).count();
         usable >= self.needed_pages.len()
-            && states.into_iter().any(|state| matches!(state, RequestState::Pending))
+            && self.requests.iter().any(ReplicaPageRequest::is_pending)
+    }
+
+    fn requests_for(&self, input: usize) -> impl Iterator<Item = &ReplicaPageRequest> {
+        self.requests.iter().filter(move |request| request.input == input)
     }
 
     /// Evaluates the round, given that `block_for` responses are required.
@@ -140,32 +161,19 @@ impl Round {
     }
 
     fn digest_status(&self, block_for: usize) -> RoundStatus {
-        let has_responded = |request: &&ReplicaPageRequest| self.counts(request);
-        let received = self.requests.iter().filter(has_responded).count();
-        let pending = self
-            .requests
-            .iter()
-            .filter(|request| matches!(request.state, RequestState::Pending))
-            .count();
+        let responses = self.requests.iter().filter(|request| self.counts(request));
+        let received = responses.clone().count();
+        let pending = self.requests.iter().filter(|request| request.is_pending()).count();
+        if received + pending < block_for {
+            return RoundStatus::Failed(received);
+        }
         if received < block_for {
-            return if received + pending < block_for {
-                RoundStatus::Failed(received)
-            } else {
-                RoundStatus::Waiting
-            };
+            return RoundStatus::Waiting;
         }
         // At most `block_for - 1` digests are requested, so one of these responses is a page.
-        let page =
-            self.requests.iter().filter(has_responded).find_map(|request| match &request.state {
-                RequestState::Page(page) => Some((request.contact, page)),
-                _ => None,
-            });
+        let page = responses.clone().find_map(ReplicaPageRequest::page);
         let Some((data_replica, page)) = page else { return RoundStatus::Failed(received) };
-        let other_responses = self
-            .requests
-            .iter()
-            .filter(has_responded)
-            .filter(|request| request.contact != data_replica);
+        let other_responses = responses.filter(|request| request.contact != data_replica);
         let other_responses = other_responses.take(block_for - 1);
         let expected_digest = digest(page);
         let matches_page = |request: &ReplicaPageRequest| match &request.state {
@@ -188,18 +196,10 @@ impl Round {
         let mut pages = Vec::with_capacity(self.needed_pages.len());
         let mut has_failed = false;
         for page_request in &self.needed_pages {
-            let requests =
-                || self.requests.iter().filter(|request| request.input == page_request.replica);
-            let page = requests().find_map(|request| match &request.state {
-                RequestState::Page(page) => Some((request.contact, page.clone())),
-                _ => None,
-            });
-            match page {
-                Some(page) => pages.push(page),
-                None => {
-                    has_failed |=
-                        !requests().any(|request| matches!(request.state, RequestState::Pending))
-                }
+            let requests = || self.requests_for(page_request.replica);
+            match requests().find_map(ReplicaPageRequest::page) {
+                Some((contact, page)) => pages.push((contact, page.clone())),
+                None => has_failed |= !requests().any(ReplicaPageRequest::is_pending),
             }
         }
         let missing = self.needed_pages.len() - pages.len();
@@ -216,9 +216,7 @@ impl Round {
             self.requests.iter().filter(|request| self.counts(request)).count()
         } else {
             let has_page = |page_request: &&PageRequest| {
-                let mut requests =
-                    self.requests.iter().filter(|request| request.input == page_request.replica);
-                requests.any(|request| matches!(request.state, RequestState::Page(_)))
+                self.requests_for(page_request.replica).any(|request| request.page().is_some())
             };
             let received = self.needed_pages.iter().filter(has_page).count();
             block_for.saturating_sub(self.needed_pages.len() - received)
@@ -227,13 +225,12 @@ impl Round {
 
     /// Returns whether any data response has arrived.
     pub(super) fn has_page(&self) -> bool {
-        self.requests.iter().any(|request| matches!(request.state, RequestState::Page(_)))
+        self.requests.iter().any(|request| request.page().is_some())
     }
 
     /// Returns the earliest speculative retry time among pending requests.
     pub(super) fn next_speculation(&self) -> Option<Duration> {
-        let pending =
-            self.requests.iter().filter(|request| matches!(request.state, RequestState::Pending));
+        let pending = self.requests.iter().filter(|request| request.is_pending());
         pending.filter_map(|request| request.speculate_at).min()
     }
 }

@@ -268,12 +268,10 @@ impl Read {
             return Err(error);
         }
         match &mut self.path {
-            ReadPath::Local(cursor) => Ok(Poll::Ready(coordinator.replica.read_rows(
-                &self.command,
-                cursor,
-                sink,
-                budget,
-            )?)),
+            ReadPath::Local(cursor) => {
+                let status = coordinator.replica.read_rows(&self.command, cursor, sink, budget)?;
+                Ok(Poll::Ready(status))
+            }
             ReadPath::Point(read) => {
                 let services = &coordinator.require_peers()?.reads;
                 if let Some(status) = read.try_read(services, &self.command, sink, budget)? {
@@ -519,14 +517,8 @@ impl Coordinator {
                 ReadPath::Local(params.cursor(&command))
             }
         };
-        Ok(Read {
-            keyspace,
-            consistency: params.consistency,
-            command,
-            path,
-            pending_error: None,
-            _span: span,
-        })
+        let consistency = params.consistency;
+        Ok(Read { keyspace, consistency, command, path, pending_error: None, _span: span })
     }
 
     /// Like [`Self::read`], but from exactly the replicas that `scan` has chosen. `command` must

@@ -14,7 +14,7 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::StaticMatches;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{
-    ColumnId, ColumnSet, Entry, PartitionKey, RowBuilder, RowKeyRef, RowRef, Slice,
+    ColumnSet, Entry, PartitionKey, RowBuilder, RowKeyRef, RowRef, Slice,
 };
 use helenus_storage::read::{LookupKeys, LookupStatus, RowKey, RowList, RowLookup};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
@@ -22,7 +22,7 @@ use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSele
 use super::pointer_list::{ListedPointer, PointerList};
 use super::reader::ViewReader;
 use crate::read::{Read, ReadParams};
-use crate::selection::row_range;
+use crate::selection::{cell_value, row_range};
 
 /// Rows up to this size in total need no reservation.
 const UNRESERVED_BYTES: usize = 64 << 10;
@@ -438,18 +438,6 @@ impl Sink for BaseRows {
     fn end_partition(&mut self) -> Flow {
         Flow::Continue
     }
-}
-
-/// Returns the value of a single-cell column in a row of live cells.
-fn cell_value(row: RowRef<'_>, column: ColumnId) -> Result<Option<&[u8]>> {
-    for entry in row.entries() {
-        if let Entry::Cell(cell) = entry.map_err(storage_error)?
-            && cell.column == column
-        {
-            return Ok(Some(cell.value));
-        }
-    }
-    Ok(None)
 }
 
 /// Copies a row of live cells, and replaces the client's encoding of its clustering values.

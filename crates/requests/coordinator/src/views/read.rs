@@ -418,8 +418,8 @@ impl ViewRead {
         }
         let stale = count - rows.matches - rows.filtered;
         let ViewReader { coordinator, request, mapping, .. } = &*self.reader;
-        coordinator.view_read_metrics.pointers.add(count as u64);
-        coordinator.view_read_metrics.stale_pointers.add(stale as u64);
+        coordinator.view_metrics.pointers.add(count as u64);
+        coordinator.view_metrics.stale_pointers.add(stale as u64);
         request.trace_event(|| {
             let base = format!("{}.{}", mapping.base.keyspace, mapping.base.name);
             format!("Fetched the rows of {count} view pointers from {base}; {stale} were stale")

@@ -15,20 +15,23 @@ use super::scan_replicas::ScanReplicas;
 use crate::read::{Read, ReadParams, SerialReader};
 use crate::requests::Coordinator;
 
-/// Metrics of the clients' reads of materialized views.
+/// Metrics of the reads of materialized views, and of the writes to tables that have views.
 #[derive(Clone, Debug)]
-pub struct ViewReadMetrics {
+pub struct ViewMetrics {
     /// Pointers whose base rows were fetched.
     pub pointers: Arc<Counter>,
     /// Those among them whose base row did not match.
     pub stale_pointers: Arc<Counter>,
+    pub(crate) pointer_writes: Arc<Counter>,
+    pub(crate) renewals: Arc<Counter>,
+    pub(crate) postponed_hints: Arc<Counter>,
 }
 
-impl ViewReadMetrics {
+impl ViewMetrics {
     /// Registers the metrics.
-    pub fn new(registry: &Registry) -> ViewReadMetrics {
+    pub fn new(registry: &Registry) -> ViewMetrics {
         let counter = |name, help| registry.counter(name, help, Vec::new());
-        ViewReadMetrics {
+        ViewMetrics {
             pointers: counter(
                 "helenus_view_pointers_read_total",
                 "Pointers whose base rows this coordinator fetched for reads of views.",
@@ -36,6 +39,19 @@ impl ViewReadMetrics {
             stale_pointers: counter(
                 "helenus_view_stale_pointers_read_total",
                 "Pointers that reads of views skipped because their base row did not match.",
+            ),
+            pointer_writes: counter(
+                "helenus_view_pointer_writes_total",
+                "View pointers that this coordinator has written before their base rows.",
+            ),
+            renewals: counter(
+                "helenus_view_fenced_writes_total",
+                "Writes, hints and batches whose view pointers were written again after a fence.",
+            ),
+            postponed_hints: counter(
+                "helenus_view_postponed_hints_total",
+                "Deliveries of hints that were postponed because their view pointers could not be \
+                 written.",
             ),
         }
     }

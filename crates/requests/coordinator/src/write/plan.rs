@@ -11,7 +11,7 @@ use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::{KeyspaceId, MutationRef, Token};
 
-use super::response_handler::to_i32;
+use crate::error::response_counts;
 use crate::read::Verification;
 use crate::requests::Coordinator;
 
@@ -131,9 +131,9 @@ impl Coordinator {
         for record in records {
             let plan = self.plan_write(self.locate(state, record)?, consistency);
             plan.ensure_available(consistency)?;
-            block_for = block_for.max(to_i32(plan.block_for.total()));
+            block_for = block_for.max(plan.block_for.total());
         }
-        Ok(ResponseCounts { consistency, received: 0, block_for })
+        Ok(response_counts(consistency, 0, block_for))
     }
 
     /// Returns whether enough replicas of `record` have just passed a health probe from this node.
@@ -181,7 +181,7 @@ impl Coordinator {
         let state = self.metadata.state();
         let locations = records.iter().filter_map(|record| self.locate(&state, record).ok());
         let plans = locations.map(|location| self.plan_write(location, consistency));
-        let block_for = plans.map(|plan| to_i32(plan.block_for.total())).max().unwrap_or(1);
-        ResponseCounts { consistency, received: 0, block_for }
+        let block_for = plans.map(|plan| plan.block_for.total()).max().unwrap_or(1);
+        response_counts(consistency, 0, block_for)
     }
 }

@@ -18,7 +18,6 @@ use helenus_replica::tables_of;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::{LogPosition, RequestStamp, TableId};
-use helenus_telemetry::{Counter, Registry};
 use smallvec::SmallVec;
 
 use super::response_handler::{MUTATIONS_MAX, PerMutation};
@@ -28,40 +27,6 @@ use super::{
 use crate::locks::PartitionGuard;
 use crate::requests::Coordinator;
 use crate::views::pointers::{PointerLimits, PointerSource, Pointers, WriteStage};
-
-/// Counters of the writes to tables that have views.
-#[derive(Default)]
-pub(crate) struct PointerMetrics {
-    pointers: Arc<Counter>,
-    renewals: Arc<Counter>,
-    pub(crate) postponed_hints: Arc<Counter>,
-}
-
-impl PointerMetrics {
-    /// Exports the counters through `registry`.
-    pub(crate) fn register(&self, registry: &Registry) {
-        let register = |name, help, counter: &Arc<Counter>| {
-            let counter = counter.clone();
-            let collect = move || vec![(Vec::new(), counter.get() as f64)];
-            registry.callback(name, help, collect);
-        };
-        register(
-            "helenus_view_pointer_writes_total",
-            "View pointers that this coordinator has written before their base rows.",
-            &self.pointers,
-        );
-        register(
-            "helenus_view_fenced_writes_total",
-            "Writes, hints and batches whose view pointers were written again after a fence.",
-            &self.renewals,
-        );
-        register(
-            "helenus_view_postponed_hints_total",
-            "Deliveries of hints that were postponed because their view pointers could not be written.",
-            &self.postponed_hints,
-        );
-    }
-}
 
 impl Coordinator {
     /// Writes the view pointers of `records`, which are to be written later with `options`.
@@ -179,7 +144,7 @@ impl WriteAttempt<'_> {
         self.context.trace_event(|| format!("Appending {} view pointers", pointers.count));
         let position = self.append(&combined)?;
         drop(permit);
-        coordinator.pointer_metrics.pointers.add(pointers.count as u64);
+        coordinator.view_metrics.pointer_writes.add(pointers.count as u64);
         Ok(Some(position))
     }
 
@@ -203,7 +168,7 @@ impl WriteAttempt<'_> {
         Box::pin(async move {
             let WriteAttempt { coordinator, context, .. } = *self;
             context.trace_event(|| "A materialized view was fenced during the write".to_owned());
-            coordinator.pointer_metrics.renewals.increment();
+            coordinator.view_metrics.renewals.increment();
             coordinator.metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await;
             self.write_pointers(WriteStage::Started).await
         })
@@ -290,7 +255,7 @@ impl WriteAttempt<'_> {
         let attempt =
             WriteAttempt { records: &records, write_epoch: state.epoch, options, ..*self };
         let write = attempt.try_start(&mut None)?;
-        self.coordinator.pointer_metrics.pointers.add(pointers.count as u64);
+        self.coordinator.view_metrics.pointer_writes.add(pointers.count as u64);
         Ok(write)
     }
 

@@ -20,6 +20,7 @@ use helenus_storage::model::MutationRef;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
+use crate::error::{response_counts, write_timeout};
 use crate::hints::{Hints, NewHint};
 use crate::read::ReadServices;
 
@@ -60,9 +61,13 @@ impl MutationState {
     /// Records that the local replica rejected the mutation.
     pub(super) fn mark_local_failed(&mut self) {
         for local in std::mem::take(&mut self.acked) {
-            let address = self.placement.node(local).map(|node| node.target.address);
-            self.failures.extend(address.map(|address| (address, failure_reason::UNKNOWN)));
+            self.add_failure(local, failure_reason::UNKNOWN);
         }
+    }
+
+    fn add_failure(&mut self, node_index: NodeIndex, reason: u16) {
+        self.failures
+            .extend(self.placement.node(node_index).map(|node| (node.target.address, reason)));
     }
 
     /// Updates the status once the consistency level is met or unreachable.
@@ -157,13 +162,8 @@ impl WriteResponseHandler {
     }
 
     fn mutation_response_counts(&self, mutation: &MutationState) -> ResponseCounts {
-        let received =
-            to_i32(mutation.placement.count_toward(&mutation.block_for, &mutation.acked));
-        ResponseCounts {
-            consistency: self.consistency,
-            received,
-            block_for: to_i32(mutation.block_for.total()),
-        }
+        let received = mutation.placement.count_toward(&mutation.block_for, &mutation.acked);
+        response_counts(self.consistency, received, mutation.block_for.total())
     }
 
     /// Returns the response counts of the first unsatisfied mutation.
@@ -180,10 +180,7 @@ impl WriteResponseHandler {
         let counts = self.mutation_response_counts(mutation);
         let write_type = self.write_type;
         if mutation.failures.is_empty() {
-            let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
-            let received = counts.received;
-            let message = format!("Operation timed out - received only {received} responses.");
-            return Error::new(kind, message);
+            return write_timeout(counts, write_type);
         }
         let acked = mutation.placement.count_toward(&mutation.block_for, &mutation.acked);
         let (failures, message) = failure::describe_failures(acked, &mutation.failures);
@@ -245,11 +242,7 @@ impl WriteResponseHandler {
                     is_truncated = failure.code == failure::TRUNCATED;
                     mutation.is_truncated |= is_truncated;
                     mutation.is_plan_stale |= is_truncated || failure.code == failure::STALE_RING;
-                    let address =
-                        mutation.placement.node(node_index).map(|node| node.target.address);
-                    mutation
-                        .failures
-                        .extend(address.map(|address| (address, failure::reason(failure.code))));
+                    mutation.add_failure(node_index, failure::reason(failure.code));
                 }
                 if !is_truncated && !failure::is_permanent(&error) {
                     self.store_hint(mutation, node_index);
@@ -276,11 +269,6 @@ impl ResponseCallback for WriteResponseHandler {
             waker.wake();
         }
     }
-}
-
-/// Converts a replica count for use in an error.
-pub(super) fn to_i32(count: usize) -> i32 {
-    i32::try_from(count).unwrap_or(i32::MAX)
 }
 
 /// Maximum number of partitions in one write. A tag has 16 bits for the mutation's index.

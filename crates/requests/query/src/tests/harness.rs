@@ -18,7 +18,7 @@ use helenus_cluster::transport::{AlwaysUp, NoTransport};
 use helenus_consensus::Paxos;
 use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::read::RequestMonitor;
-use helenus_coordinator::views::ViewReadMetrics;
+use helenus_coordinator::views::ViewMetrics;
 use helenus_coordinator::{Coordinator, LocalCounterId, LocalServices, TimestampGenerator};
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::{Clock, ManualClock};
@@ -201,7 +201,7 @@ impl TestNode {
             timestamps,
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             address: ([127, 0, 0, 1], 7000).into(),
-            view_read_metrics: ViewReadMetrics::new(&Default::default()),
+            view_metrics: ViewMetrics::new(&Default::default()),
         };
         let coordinator = Arc::new(Coordinator::new(local.clone(), Timeouts::default(), None));
         let hash_pool = helenus_auth::HashPool::new(
