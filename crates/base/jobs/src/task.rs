@@ -126,12 +126,6 @@ struct RegistryState {
     is_shut_down: bool,
 }
 
-impl fmt::Debug for TaskRegistry {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("TaskRegistry")
-    }
-}
-
 impl TaskRegistry {
     /// Creates an empty registry.
     #[must_use]

@@ -236,38 +236,6 @@ config_section! {
     }
 }
 
-impl GuardrailConfig {
-    /// Returns whether any guardrail applies to individual cell values.
-    #[must_use]
-    pub fn checks_values(&self) -> bool {
-        self.column_value_size.is_enabled()
-            || self.collection_size.is_enabled()
-            || self.items_per_collection.is_enabled()
-            || self.sai_string_term_size.is_enabled()
-            || self.sai_frozen_term_size.is_enabled()
-            || self.sai_vector_term_size.is_enabled()
-    }
-
-    /// Returns whether a SELECT must be checked before execution.
-    #[must_use]
-    pub fn checks_reads(&self) -> bool {
-        !self.allow_filtering_enabled
-            || !self.group_by_enabled
-            || !self.read_consistency_levels_warned.is_empty()
-            || !self.read_consistency_levels_disallowed.is_empty()
-    }
-
-    /// Returns whether a modification must be checked for more than a timestamp in the future.
-    #[must_use]
-    pub fn checks_writes(&self) -> bool {
-        !self.user_timestamps_enabled
-            || !self.read_before_write_list_operations_enabled
-            || self.minimum_timestamp.is_enabled()
-            || !self.write_consistency_levels_warned.is_empty()
-            || !self.write_consistency_levels_disallowed.is_empty()
-    }
-}
-
 /// A node's guardrail configuration, with precomputed flags for skipping disabled checks.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Guardrails {
@@ -275,7 +243,7 @@ pub struct Guardrails {
     pub limits: GuardrailConfig,
     /// Whether any `SELECT` guardrail is enabled.
     pub checks_reads: bool,
-    /// Whether any modification guardrail is enabled.
+    /// Whether a modification must be checked for more than a timestamp in the future.
     pub checks_writes: bool,
     /// Whether any value guardrail is enabled.
     pub checks_values: bool,
@@ -285,12 +253,22 @@ impl Guardrails {
     /// Creates the guardrails for a configuration.
     #[must_use]
     pub fn new(limits: GuardrailConfig) -> Guardrails {
-        Guardrails {
-            checks_reads: limits.checks_reads(),
-            checks_writes: limits.checks_writes(),
-            checks_values: limits.checks_values(),
-            limits,
-        }
+        let checks_reads = !limits.allow_filtering_enabled
+            || !limits.group_by_enabled
+            || !limits.read_consistency_levels_warned.is_empty()
+            || !limits.read_consistency_levels_disallowed.is_empty();
+        let checks_writes = !limits.user_timestamps_enabled
+            || !limits.read_before_write_list_operations_enabled
+            || limits.minimum_timestamp.is_enabled()
+            || !limits.write_consistency_levels_warned.is_empty()
+            || !limits.write_consistency_levels_disallowed.is_empty();
+        let checks_values = limits.column_value_size.is_enabled()
+            || limits.collection_size.is_enabled()
+            || limits.items_per_collection.is_enabled()
+            || limits.sai_string_term_size.is_enabled()
+            || limits.sai_frozen_term_size.is_enabled()
+            || limits.sai_vector_term_size.is_enabled();
+        Guardrails { limits, checks_reads, checks_writes, checks_values }
     }
 }
 

@@ -85,12 +85,6 @@ struct TraceState {
     duration: Option<Duration>,
 }
 
-impl std::fmt::Debug for Trace {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Trace").field("request", &self.request).finish_non_exhaustive()
-    }
-}
-
 impl Trace {
     /// Returns the request, if the trace is retained and this node coordinates it.
     pub fn request(&self) -> Option<&TracedRequest> {
@@ -215,12 +209,6 @@ pub struct Tracer {
     sessions: Mutex<VecDeque<Arc<Trace>>>,
     /// This node's parts of the sessions that peers coordinate.
     replica_traces: Mutex<VecDeque<Arc<Trace>>>,
-}
-
-impl std::fmt::Debug for Tracer {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("Tracer")
-    }
 }
 
 impl Tracer {

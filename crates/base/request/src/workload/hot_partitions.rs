@@ -110,12 +110,6 @@ struct SamplerState {
     sessions: Vec<(Arc<[TableId]>, PartitionCounts)>,
 }
 
-impl std::fmt::Debug for PartitionSampler {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("PartitionSampler")
-    }
-}
-
 impl PartitionSampler {
     /// Creates a sampler without counts.
     pub fn new(clock: Arc<dyn Clock>) -> PartitionSampler {

@@ -76,12 +76,6 @@ pub struct TableRecorder {
     cached: Option<Cache<Arc<SharedTableMap>, Arc<TableMap>>>,
 }
 
-impl std::fmt::Debug for TableRecorder {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("TableRecorder")
-    }
-}
-
 impl TableRecorder {
     /// Creates a recorder that writes to `shared`.
     pub fn new(shared: Arc<TableLatencies>) -> TableRecorder {
