@@ -14,8 +14,10 @@ use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::NewHint;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
+use helenus_platform::murmur3;
 use helenus_platform::net::Latency;
 use helenus_platform::runtime::Runtime;
+use helenus_replica::batchlog;
 use helenus_sim::SimCluster;
 
 use super::{decommission, insert_mutation, messages_sent, two_dc_cluster};
@@ -379,6 +381,24 @@ fn single_node_data_center_uses_local_batchlog() {
         "BEGIN BATCH INSERT INTO k.t (a) VALUES (1); INSERT INTO k.t (a) VALUES (2); APPLY BATCH";
     cluster.execute(0, cql, Consistency::LocalOne).unwrap();
     assert_eq!(rows_on(&cluster, 0), 2);
+}
+
+#[test]
+fn batches_that_cannot_be_replayed_do_not_block_the_others() {
+    let cluster = SimCluster::new(29, 2).start_all();
+    cluster.create_keyspace("k", 2);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
+    let node = cluster.node(0);
+    let mutation = insert_mutation(&node, 1);
+    let mut ids: Vec<_> = (0..300_u128).map(u128::to_be_bytes).collect();
+    ids.sort_by_key(|id| murmur3::token(id));
+    for id in &ids {
+        // All but the last in the batchlog wait for metadata that never arrives.
+        let epoch = if Some(id) == ids.last() { node.metadata().epoch() } else { u64::MAX };
+        let entry = batchlog::encode(cluster.clock.wall_micros(), epoch, &[&mutation]);
+        batchlog::store(&node.services().replica, &[id, entry.as_slice()].concat()).unwrap();
+    }
+    cluster.run_until("the last batch is replayed", || rows_on(&cluster, 1) == 1);
 }
 
 #[test]
