@@ -144,7 +144,7 @@ fn token(name: &str) -> Token {
 }
 
 fn fill(mutations: impl Iterator<Item = impl AsRef<[u8]>>) -> Memtable {
-    let memtable = Memtable::new(TABLE, SHARDS, LogPosition::START);
+    let memtable = Memtable::new(TABLE, SHARDS);
     for (position, bytes) in (0..).zip(mutations) {
         let mutation = MutationRef::parse(bytes.as_ref()).unwrap();
         for update in mutation.tables() {

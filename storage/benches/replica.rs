@@ -101,7 +101,7 @@ fn compare(criterion: &mut Criterion, name: &str, partitions: u32, rows: u8) {
                 let result = engine.read_replica(&mut read, &mut Budget::UNLIMITED.clone());
                 assert!(matches!(result, Ok(ReadStatus::Done)));
                 black_box(if digest {
-                    read.digest().map(|d| d as usize)
+                    read.page().map(|page| helenus_storage::replica::digest(page) as usize)
                 } else {
                     read.page().map(<[u8]>::len)
                 });

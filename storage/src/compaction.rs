@@ -29,7 +29,6 @@ mod unified;
 mod window;
 
 pub use cuts::RingBoundaries;
-pub(crate) use disk_space::DiskSpace;
 pub(crate) use expiry::DataBounds;
 pub(crate) use job::CompactionJob;
 pub(crate) use output::ShardedWriter;

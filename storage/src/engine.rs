@@ -23,7 +23,6 @@
 mod archive;
 mod cleanup;
 mod clock;
-mod commit_log;
 mod compaction_scheduler;
 mod compactions;
 mod corruption;
@@ -33,6 +32,7 @@ mod digest;
 mod disk_status;
 mod encryption;
 mod export;
+#[cfg(any(test, feature = "fault-injection"))]
 mod fault_injection;
 mod flush;
 mod flush_scheduler;
@@ -61,19 +61,17 @@ mod verify;
 mod withhold;
 mod write;
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
 use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::Disk;
 use helenus_platform::io_budget::IoBudget;
-use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
 
 pub use clock::{Downtime, TrustedClock};
-pub use commit_log::LogHandle;
 pub use compactions::{AbortedCompactions, Compactions, FinishedCompaction, RunningCompaction};
 pub use corruption::CorruptSsTable;
 pub use delayed_writes::RequestTime;
@@ -82,11 +80,10 @@ pub use disk_status::SpaceShortage;
 pub use indexes::IndexStatus;
 pub use ingest::{Ingest, IngestOutcome};
 pub use integrity::Integrity;
-pub use job::{Job, JobKind, JobStep};
+pub use job::{Job, JobKind};
 pub use late_writes::UnrepairedData;
 pub use layout::CompressionStats;
-pub use operations::ReadTracker;
-pub use operations::TableLatencies;
+pub use operations::{ReadTracker, TableLatencies};
 pub use quarantine::{Quarantine, QuarantineReport, SalvageMode};
 pub use range_export::{ExportMode, ExportedFile, RangeExport};
 pub use scan::{ScanOptions, SpanScanner, SpanSink};
@@ -95,35 +92,32 @@ pub use stats::{Statistics, TableStats};
 pub(crate) use table::TableView;
 pub use write::WriteOutcome;
 
-use crate::compaction::{CompactionJob, DiskSpace};
 use crate::error::{Error, ErrorKind, Result, table_not_found};
 use crate::log::CommitLog;
+pub use crate::log::LogHandle;
 use crate::manifest::{Edit, Manifest};
 use crate::metrics::Metrics;
-use crate::model::{KeyspaceId, LogPosition, ReadTime, RowRef, TableId, Token};
-use crate::options::{BlockLayout, Compression, Options, TableOptions};
+use crate::model::{LogPosition, ReadTime, RowRef, TableId};
+use crate::options::{BlockLayout, Compression, Options};
 use crate::read::{
     BlockList, Budget, Cursor, Flow, LookupKeys, LookupStatus, ReadCommand, ReadContext,
     ReadExplanation, ReadStatus, RowLookup, Sink,
 };
 use crate::replica::ReplicaRead;
 use crate::sstable::{BlockCache, FileCache, SsTable, WriterOptions};
+pub use crate::worklist::JobStep;
 use crate::worklist::Worklists;
 pub(crate) use clock::PurgeTime;
 use compaction_scheduler::CompactionScheduler;
 pub(crate) use corruption::UnreadableSsTable;
-use flush::FlushJob;
 pub(crate) use flush::sstable_added_edits;
 use flush_scheduler::FlushScheduler;
-use indexes::IndexBuildJob;
 pub(crate) use indexes::UnindexedOutput;
-use job::JobState;
 use lifecycle::Lifecycle;
-pub(crate) use memory::MemtablePool;
+use memory::MemtablePool;
 use registry::TableRegistry;
-pub(crate) use sstable_set::ReadOrder;
+pub(crate) use sstable_set::{ReadOrder, total_bytes};
 pub(crate) use table::{CompactionState, Table};
-use verify::VerifyJob;
 
 /// A handle to an open data directory. Cheap to clone.
 ///
@@ -161,7 +155,8 @@ pub(crate) struct EngineInner {
     pub(crate) metrics: Metrics,
     pub(crate) tables: TableRegistry,
     pub(crate) compactions: CompactionScheduler,
-    pub(crate) disk_space: DiskSpace,
+    /// Input bytes that running compactions have yet to process.
+    pub(crate) compacting_bytes: Arc<AtomicU64>,
     space_shortage: disk_status::ShortageCell,
     /// Set once any table is incomplete or withheld, so that healthy nodes skip the lookup.
     has_had_incomplete: AtomicBool,
@@ -222,7 +217,7 @@ impl EngineInner {
         if self.manifest.state().log_gaps == positions {
             return Ok(());
         }
-        self.commit(vec![Edit::LogGaps { positions }])
+        self.commit(vec![Edit::LogGaps(positions)])
     }
 
     pub(crate) fn disk(&self) -> &dyn Disk {
@@ -267,13 +262,13 @@ impl EngineInner {
     fn with_clock_and_log_edits(&self, mut edits: Vec<Edit>) -> Vec<Edit> {
         let time = self.purge_clock.now();
         if !time.is_suspended {
-            edits.push(Edit::TrustedTime { seconds: time.seconds });
+            edits.push(Edit::TrustedTime(time.seconds));
         }
         let doubt = self.purge_clock.doubt();
         if self.manifest.state().clock_doubt != Some(doubt) {
             edits.push(Edit::ClockDoubt(doubt));
         }
-        edits.push(Edit::LogDurable { position: self.log.durable() });
+        edits.push(Edit::LogDurable(self.log.durable()));
         edits
     }
 
@@ -324,33 +319,6 @@ impl EngineInner {
 }
 
 impl Engine {
-    /// Opens a data directory, initializing it if empty, and replays its commit log.
-    ///
-    /// `tables` lists all existing tables. A table that is on disk but not listed is not served,
-    /// and its data is kept until `drop_table` is called.
-    pub fn open(
-        options: Options,
-        disk: Arc<dyn Disk>,
-        clock: Arc<dyn Clock>,
-        random: Arc<dyn Random>,
-        tables: &[(TableId, KeyspaceId, TableOptions)],
-    ) -> Result<Engine> {
-        let inner = open::open(options, disk, clock, random, tables)?;
-        Ok(Engine { inner })
-    }
-
-    /// Looks for files of a newer release in `dir` and `log_dir`, without changing any.
-    ///
-    /// It reads the manifest, the headers of the commit log, and as much of each SSTable as
-    /// [`Engine::open`] does. That method also rejects such files, but may have written by then.
-    ///
-    /// # Errors
-    ///
-    /// Only [`ErrorKind::NewerFormat`].
-    pub fn check_formats(disk: Arc<dyn Disk>, dir: &Path, log_dir: &Path) -> Result<()> {
-        open::check_formats(disk, dir, log_dir)
-    }
-
     /// Returns the positions of the commit log.
     #[inline]
     pub fn commit_log(&self) -> LogHandle<'_> {
@@ -379,50 +347,6 @@ impl Engine {
     #[inline]
     pub fn purge_clock(&self) -> &TrustedClock {
         &self.inner.purge_clock
-    }
-
-    /// Creates a table, or updates its options if it already exists. Blocks on disk I/O.
-    pub fn create_table(
-        &self,
-        table: TableId,
-        keyspace: KeyspaceId,
-        options: TableOptions,
-    ) -> Result<()> {
-        self.inner.create_table(table, keyspace, options)
-    }
-
-    /// Changes a table's options.
-    pub fn alter_table(&self, table: TableId, options: TableOptions) -> Result<()> {
-        self.inner.alter_table(table, options)
-    }
-
-    /// Drops a table and its data. Succeeds if the table does not exist. Blocks on disk I/O.
-    pub fn drop_table(&self, table: TableId) -> Result<()> {
-        self.inner.drop_table(table)
-    }
-
-    /// Removes all data written to a table so far, and ignores later writes whose `as_of` is before
-    /// `truncated_at` (see [`Engine::write_as_of`]). Blocks on disk I/O.
-    pub fn truncate(&self, table: TableId, truncated_at: u64) -> Result<()> {
-        self.inner.truncate(table, truncated_at)
-    }
-
-    /// Restores a table's truncation time after opening. The engine does not persist it.
-    pub fn restore_truncation_time(&self, table: TableId, truncated_at: u64) -> Result<()> {
-        self.inner.restore_truncation_time(table, truncated_at)
-    }
-
-    /// Removes the table's current data in the given inclusive token ranges. Later writes are kept.
-    ///
-    /// Reads may return the removed data until [`Engine::has_pending_cleanup`] returns `false`.
-    /// Blocks on disk I/O.
-    pub fn cleanup(&self, table: TableId, tokens: &[(Token, Token)]) -> Result<()> {
-        self.inner.cleanup(table, tokens)
-    }
-
-    /// Returns whether data removed by [`Engine::cleanup`] still awaits a flush or compaction.
-    pub fn has_pending_cleanup(&self, table: TableId) -> Result<bool> {
-        self.inner.has_pending_cleanup(table)
     }
 
     /// Writes mutations atomically, as one commit log record.
@@ -458,7 +382,7 @@ impl Engine {
 
     /// Returns the maximum total size of one write's mutations: half a commit log segment.
     pub fn write_bytes_max(&self) -> usize {
-        self.inner.log.record_bytes_max()
+        self.inner.log.record_bytes_max
     }
 
     /// Resumes a read from `cursor` until the budget is exhausted. Never blocks.
@@ -508,7 +432,7 @@ impl Engine {
         if view.is_withheld || !view.incomplete.is_empty() || !view.unreadable.is_empty() {
             return LookupStatus::NeedsRead;
         }
-        if !lookup.tracker.is_counted() {
+        if !lookup.tracker.is_counted {
             inner.metrics.reads.add(1);
         }
         table.begin_read(&mut lookup.tracker, &command.partitions, &*inner.clock);
@@ -533,7 +457,7 @@ impl Engine {
         let mut tracker = read.tracker;
         if !read.iterator.is_suspended() {
             read.command().read.validate()?;
-            if !tracker.is_counted() {
+            if !tracker.is_counted {
                 inner.metrics.reads.add(1);
             }
         }
@@ -636,48 +560,9 @@ impl Engine {
     ///
     /// Fails if the engine is closed, or if no segment can be created.
     pub fn switch_log_segment(&self) -> Result<()> {
-        let _close_guard = self.inner.lifecycle.block_close();
-        self.inner.lifecycle.check_not_closed()?;
+        let _close_guard = self.inner.lifecycle.keep_open()?;
         self.inner.log.switch_segment()?;
         self.inner.recycle_log()
-    }
-
-    /// Returns the next job of the given kind, if one is due.
-    pub fn next_job(&self, kind: JobKind) -> Option<Job> {
-        let inner = &self.inner;
-        if inner.lifecycle.is_closed() {
-            return None;
-        }
-        let job_state = match kind {
-            JobKind::LogSync => Some(JobState::LogSync),
-            JobKind::Flush => {
-                let claim = inner.flushes.claim_next(&inner.tables, &inner.log);
-                claim.map(|claim| JobState::Flush(Box::new(FlushJob::new(claim))))
-            }
-            JobKind::Compaction if inner.files.has_unused() => Some(JobState::Deletion),
-            JobKind::Compaction => inner.compactions.next_job(&inner.tables, |table, state| {
-                let job = CompactionJob::plan(inner, table, state)?;
-                Some(JobState::Compaction(Box::new(job)))
-            }),
-            JobKind::IndexBuild => {
-                IndexBuildJob::claim_next(inner).map(|job| JobState::IndexBuild(Box::new(job)))
-            }
-            JobKind::Verification => {
-                VerifyJob::claim_next(&inner.tables, &inner.worklists.verification)
-                    .map(|job| JobState::Verification(Box::new(job)))
-            }
-        };
-        job_state.map(|job_state| Job::new(&self.inner, job_state))
-    }
-
-    /// Returns the signal notified when a job of the given kind may be available.
-    pub fn work_signal(&self, kind: JobKind) -> &Signal {
-        match kind {
-            JobKind::LogSync => self.inner.log.work_signal(),
-            JobKind::Flush => &self.inner.flushes.signal,
-            JobKind::Compaction | JobKind::IndexBuild => &self.inner.worklists.compaction_signal,
-            JobKind::Verification => &self.inner.verify_signal,
-        }
     }
 
     /// Requests a background flush of one table, or of all tables.
@@ -802,20 +687,16 @@ impl Engine {
     /// Does not flush memtables, since replay is fast. Waits for job steps running on other
     /// threads.
     pub fn close(&self) -> Result<()> {
-        self.close_with(|| {
-            // Record the segment list to detect files that go missing before the next open.
-            let files = open::log_files(self.inner.manifest.directory(), &self.inner.options)?;
-            self.inner.commit(vec![Edit::LogClosed { files }])
-        })
+        self.close_with(true)
     }
 
     /// Like [`Engine::close`], but does not write to the manifest, whose state in memory a panic may
     /// have left inconsistent.
     pub fn close_after_panic(&self) -> Result<()> {
-        self.close_with(|| Ok(()))
+        self.close_with(false)
     }
 
-    fn close_with(&self, after_log_closed: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn close_with(&self, records_log_files: bool) -> Result<()> {
         let inner = &self.inner;
         if !inner.lifecycle.begin_close() {
             return Ok(());
@@ -825,7 +706,12 @@ impl Engine {
         inner.verify_signal.notify_all();
         inner.memory.progress_signal.notify_all();
         let _exclusive = inner.lifecycle.exclude_writers();
-        let result = inner.log.close().and_then(|()| after_log_closed());
+        let mut result = inner.log.close();
+        if result.is_ok() && records_log_files {
+            // Record the segment list to detect files that go missing before the next open.
+            let files = open::log_files(inner.manifest.directory(), &inner.options);
+            result = files.and_then(|files| inner.commit(vec![Edit::LogClosed(files)]));
+        }
         while inner.files.delete_unused() {}
         inner.manifest.directory().unlock();
         result

@@ -2,7 +2,7 @@
 //!
 //! [`CommitLog::append`] only copies the record into a buffer. A single worker calls
 //! [`CommitLog::sync_step`] to write and sync. In periodic mode, callers of
-//! [`CommitLog::append_deferred`] write the buffer themselves. The `written` and `durable`
+//! [`CommitLog::submit_deferred`] write the buffer themselves. The `written` and `durable`
 //! watermarks track progress, and a write is acknowledged once the watermark for the durability
 //! mode reaches the end of its record. Records are opaque: serialized mutations plus the ids of the
 //! tables they touch.
@@ -11,7 +11,7 @@
 //! `append_window` (appending from many threads), `worker` (writing and syncing),
 //! `inline_write` (writing without the worker), `segment` (files), `recovery` (finding
 //! the end of the log), `replay` (reading records), `retention` (segment retention), `reader`
-//! (reading for the archive), `inspect` (text dump).
+//! (reading for the archive), `handle` (what other crates may do), `inspect` (text dump).
 
 use std::ops::Range;
 use std::path::Path;
@@ -32,6 +32,7 @@ mod append_lock;
 mod append_window;
 mod chain;
 mod format;
+mod handle;
 mod inline_write;
 mod inspect;
 mod options;
@@ -44,23 +45,23 @@ mod tail;
 mod worker;
 
 pub(crate) use chain::check_segment_header;
-pub use format::is_unencrypted;
+pub use format::{LogRecord, is_unencrypted};
+pub use handle::LogHandle;
 pub use inspect::inspect;
 pub use options::{
     Durability, GROUP_INTERVAL_DEFAULT, GROUP_INTERVAL_MAX, LogOptions, PERIODIC_SYNC_DEFAULT,
     PERIODIC_WRITE_INTERVAL_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
 };
-pub use replay::{LogRecord, Records, Replay, ReplaySegment};
+pub use replay::{Records, Replay, ReplaySegment};
 pub(crate) use segment::parse_segment_name;
-pub use worker::SyncStep;
 
 use append_lock::AppendLock;
 use append_window::TryAppendError;
 use format::RecordPrefix;
 use retention::{SealedSegment, SealedSegments};
 use segment::SegmentStore;
-use tail::{AppendRejection, LogState, Tail};
-use worker::{Worker, log_failed};
+use tail::{LogState, Placement, Tail, log_failed};
+use worker::Worker;
 
 /// A commit log that is open for writing.
 pub struct CommitLog {
@@ -68,16 +69,17 @@ pub struct CommitLog {
     durability: Durability,
     segment_bytes: u64,
     starts_small: bool,
-    record_bytes_max: usize,
+    /// The maximum total mutation size of one record.
+    pub(crate) record_bytes_max: usize,
     clock: Arc<dyn Clock>,
     store: SegmentStore,
     recovered_end: LogPosition,
-    pub(crate) recovered_data_end: LogPosition,
+    recovered_data_end: LogPosition,
     /// The position of this run's first group.
-    pub(crate) run_start: LogPosition,
+    run_start: LogPosition,
     /// See [`InjectedFault::SkipLogSync`](crate::options::InjectedFault::SkipLogSync).
     #[cfg(any(test, feature = "fault-injection"))]
-    pub(crate) skips_syncs: bool,
+    skips_syncs: bool,
 
     // Internally synchronized.
     written: AtomicU64,
@@ -143,8 +145,9 @@ impl CommitLog {
         let position = recovered.active.data_start();
         debug_assert!(position > recovered.end, "log positions are never reused");
         let tail = Tail::new(recovered.active, options.buffer_bytes_max);
-        let replay =
-            Replay::new(recovered.retained, recovered.skipped_errors, options, &sealed_segments);
+        let register = |retained| ReplaySegment::register(retained, options, &sealed_segments);
+        let segments = recovered.retained.into_iter().map(register).collect();
+        let replay = Replay { segments, skipped: recovered.skipped_errors };
         let log = CommitLog {
             durability: options.durability,
             segment_bytes: options.segment_bytes,
@@ -175,6 +178,11 @@ impl CommitLog {
         Ok((log, replay))
     }
 
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub(crate) fn with_injected_fault(self, fault: Option<crate::options::InjectedFault>) -> Self {
+        CommitLog { skips_syncs: fault == Some(crate::options::InjectedFault::SkipLogSync), ..self }
+    }
+
     /// Atomically appends one record of `mutations`, which touch `tables`.
     ///
     /// `on_append` receives the record's end position once. A [`CommitLog::with_lock`] whose
@@ -188,20 +196,10 @@ impl CommitLog {
         self.append_if(mutations, tables, || true, on_append, true)
     }
 
-    /// Like [`CommitLog::append`], but does not wake the worker. The caller must call
-    /// [`CommitLog::submit_deferred`] afterwards; one call covers any number of records.
-    pub fn append_deferred<T>(
-        &self,
-        mutations: &[&[u8]],
-        tables: &[TableId],
-        on_append: impl FnMut(LogPosition) -> T,
-    ) -> Result<AppendOutcome<T>> {
-        self.append_if(mutations, tables, || true, on_append, false)
-    }
-
     /// Appends only if `precondition` holds, with no [`CommitLog::with_lock`] in between. The append
-    /// is deferred unless `wake_worker` is set.
-    pub(crate) fn append_if<T>(
+    /// is deferred unless `wake_worker` is set: the caller must then call
+    /// [`CommitLog::submit_deferred`], and one call covers any number of records.
+    pub fn append_if<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
@@ -233,14 +231,14 @@ impl CommitLog {
                 if !precondition() {
                     return Ok(AppendOutcome::PreconditionFailed);
                 }
-                match tail.append(&prefix, mutations, tables, &self.sealed_segments) {
-                    Ok(extent) => finish(extent),
-                    Err(AppendRejection::SegmentTooSmall) => {
+                match tail.append(&prefix, mutations, tables, &self.sealed_segments)? {
+                    Placement::At(extent) => finish(extent),
+                    Placement::Full => return Ok(AppendOutcome::Full),
+                    Placement::SegmentTooSmall => {
                         drop(tail);
                         self.work_signal.notify_all();
                         return Ok(AppendOutcome::Full);
                     }
-                    Err(rejection) => return map_rejection(rejection),
                 }
             }
         };
@@ -262,7 +260,7 @@ impl CommitLog {
     /// before it, and later ones start at or after it.
     pub fn with_lock<T>(&self, action: impl FnOnce(LogPosition) -> T) -> T {
         let tail = self.tail.lock_against_preconditions();
-        action(LogPosition(tail.position()))
+        action(LogPosition(tail.position))
     }
 
     /// Returns the position up to which records are in the page cache and survive a process crash.
@@ -277,33 +275,10 @@ impl CommitLog {
         LogPosition(self.durable.load(Ordering::SeqCst))
     }
 
-    /// Returns the position at which recovery found the end of the previous run's log.
-    #[must_use]
-    pub fn recovered_end(&self) -> LogPosition {
-        self.recovered_end
-    }
-
     /// Returns the watermark that responses wait for in this log's durability mode.
     #[must_use]
     pub fn acknowledged_position(&self) -> LogPosition {
         if self.durability.acknowledges_after_sync() { self.durable() } else { self.written() }
-    }
-
-    /// Returns whether [`CommitLog::acknowledged_position`] implies durability.
-    #[must_use]
-    pub fn acknowledges_after_sync(&self) -> bool {
-        self.durability.acknowledges_after_sync()
-    }
-
-    /// Submits the records up to `position`, and has them synced promptly even in periodic mode.
-    /// Concurrent requests share a sync.
-    pub fn request_sync(&self, position: LogPosition) {
-        self.submit_deferred(position);
-        if !self.acknowledges_after_sync()
-            && self.sync_requested.fetch_max(position.0, Ordering::SeqCst) < position.0
-        {
-            self.work_signal.notify_all();
-        }
     }
 
     /// Returns the signal notified when a watermark advances, a segment is allocated or the log
@@ -330,26 +305,6 @@ impl CommitLog {
     /// Records that fit in the active segment are still accepted.
     pub fn next_segment_error(&self) -> Option<Arc<Error>> {
         self.tail.next_segment_error()
-    }
-
-    /// Asks for a small segment with space for `bytes` of mutations, if a whole one could not be
-    /// created. Returns `false` if none is needed, or if the last such request has failed too.
-    pub fn request_small_segment(&self, bytes: u64) -> bool {
-        let mut tail = self.tail.lock();
-        if tail.next_segment_error().is_none() {
-            return false;
-        }
-        tail.small_segment.wanted_bytes = tail.small_segment.wanted_bytes.max(bytes);
-        let has_failed = tail.small_segment.has_failed;
-        drop(tail);
-        self.work_signal.notify_all();
-        !has_failed
-    }
-
-    /// Returns the maximum total mutation size of one record.
-    #[must_use]
-    pub fn record_bytes_max(&self) -> usize {
-        self.record_bytes_max
     }
 
     /// Removes the segments whose dirty intervals have all been flushed to durable SSTables, and
@@ -410,27 +365,16 @@ impl CommitLog {
     }
 
     fn gaps_without(&self, removed: &[SealedSegment]) -> SortedSet<LogPosition> {
-        let links = self.predecessor_links();
-        let is_removed = |base: &u64| removed.iter().any(|sealed| sealed.base == *base);
-        let remaining: SortedMap<u64, Option<u64>> =
-            links.into_iter().filter(|(base, _)| !is_removed(base)).collect();
-        let predecessors = remaining.values().flatten();
-        predecessors
-            .filter(|base| !remaining.contains_key(base))
-            .map(|base| LogPosition(*base))
-            .collect()
+        let mut links = SortedMap::from_iter(self.predecessor_links());
+        links.retain(|base, _| !removed.iter().any(|sealed| sealed.base == *base));
+        let missing = links.values().flatten().filter(|base| !links.contains_key(base));
+        missing.map(|base| LogPosition(*base)).collect()
     }
 
     /// Returns the positions of the oldest dirty segment and up to 64 of the tables that pin it.
     #[must_use]
     pub fn oldest_dirty(&self) -> Option<(Range<LogPosition>, Vec<TableId>)> {
         self.sealed_segments.oldest_dirty()
-    }
-
-    /// Returns the used bytes of all segments.
-    pub(crate) fn used_bytes(&self) -> u64 {
-        let tail = self.tail.lock();
-        tail.position() - tail.active().base() + self.sealed_segments.used_bytes()
     }
 
     /// Returns the number of `fdatasync` calls for records since the log was opened.
@@ -459,14 +403,6 @@ impl CommitLog {
         self.watermark_signal.notify_all();
     }
 
-    fn check_open(&self) -> Result<()> {
-        match &self.tail.lock().state {
-            LogState::Open => Ok(()),
-            LogState::Closed => Err(closed_error()),
-            LogState::Failed(error) => Err(log_failed(error)),
-        }
-    }
-
     /// Marks the log as permanently failed and returns the error for the caller. The first cause is
     /// retained.
     fn fail(&self, error: Error) -> Error {
@@ -482,21 +418,3 @@ impl CommitLog {
 /// Maximum overhead (table ids and lengths) of a maximum-size record. Such a record and all headers
 /// still fit in the smallest segment.
 const RECORD_FRAMING_MAX: usize = 256;
-
-fn closed_error() -> Error {
-    Error::new(ErrorKind::Closed, "the commit log is closed")
-}
-
-fn map_rejection<T>(rejection: AppendRejection) -> Result<AppendOutcome<T>> {
-    match rejection {
-        AppendRejection::Full | AppendRejection::SegmentTooSmall => Ok(AppendOutcome::Full),
-        AppendRejection::NoSegment(cause) => {
-            let is_full = cause.kind() == ErrorKind::DiskFull;
-            let resource = if is_full { "disk space" } else { "file descriptor" };
-            let message = format!("no {resource} for a new commit log segment: {cause}");
-            Err(Error::new(cause.kind(), message))
-        }
-        AppendRejection::Closed => Err(closed_error()),
-        AppendRejection::Failed(cause) => Err(log_failed(&cause)),
-    }
-}

@@ -13,7 +13,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use helenus_platform::disk::Disk;
@@ -22,7 +22,7 @@ use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) use directory::Directory;
-pub(crate) use edit::{ClockDoubt, Edit, LateTombstones, LateWrites};
+pub(crate) use edit::{ClockDoubt, Edit, LateTombstones, LateWrites, PendingCleanup, TableEdit};
 pub use inspect::{inspect, inspect_current, inspect_format};
 pub(crate) use intervals::IntervalSet;
 pub(crate) use state::{ManifestState, SsTableState};
@@ -96,7 +96,9 @@ impl Manifest {
     ) -> Result<Manifest> {
         let directory = Directory::open(disk, path)?;
         let loaded = if directory.is_uninitialized()? {
-            LoadedManifest::initial(initial_state(random.as_ref()))
+            let mut initial = LoadedManifest::default();
+            initial.state.instance = random.next_u64().to_be_bytes();
+            initial
         } else {
             file::load_active_manifest(&directory)?
         };
@@ -171,11 +173,9 @@ impl Manifest {
             Ok(()) => {}
             Err(AppendError::Aborted(error)) => return Err(error),
             Err(AppendError::Indeterminate(error)) => {
-                let message = error.to_string();
-                let kind = error.kind();
-                let location = error.location().clone();
+                let copy = Error::new(error.kind(), error.to_string()).at(error.location().clone());
                 writer.failure = Some(Arc::new(error));
-                return Err(Error::new(kind, message).at(location));
+                return Err(copy);
             }
         }
         let state = Arc::new(state);
@@ -243,7 +243,7 @@ impl Manifest {
         let mut writer = self.writer.lock();
         if writer.next_id >= self.state().reserved_id_limit {
             let next = writer.next_id + ID_RESERVATION_BATCH;
-            self.commit_locked(&mut writer, &[Edit::ReserveIds { next }])?;
+            self.commit_locked(&mut writer, &[Edit::ReserveIds(next)])?;
         }
         let sequence = writer.next_id;
         writer.next_id += 1;
@@ -275,24 +275,17 @@ impl ManifestState {
     }
 }
 
-fn initial_state(random: &dyn Random) -> ManifestState {
-    ManifestState { instance: random.next_u64().to_be_bytes(), ..ManifestState::default() }
-}
-
 /// Deletes obsolete manifest files. CURRENT must already durably name `number`.
 fn remove_other_manifests(directory: &Directory, number: u64) -> Result<()> {
     let path = &directory.path;
     let entries =
         directory.disk.list(path).map_err(|e| Error::io("listing the data directory", path, e))?;
-    let old_paths: Vec<PathBuf> = entries
-        .iter()
-        .filter(|entry| {
-            file::parse_name(&entry.name).is_some_and(|other_number| other_number != number)
-        })
-        .map(|entry| path.join(&entry.name))
-        .collect();
-    for path in &old_paths {
-        directory.disk.remove(path).map_err(|e| Error::io("removing an old manifest", path, e))?;
+    for entry in entries {
+        if file::parse_name(&entry.name).is_some_and(|other| other != number) {
+            let path = path.join(&entry.name);
+            let result = directory.disk.remove(&path);
+            result.map_err(|e| Error::io("removing an old manifest", &path, e))?;
+        }
     }
     Ok(())
 }

@@ -64,7 +64,6 @@ const ENTRY_BYTES: usize = 50;
 pub struct Memtable {
     // Immutable.
     table: TableId,
-    created_at: LogPosition,
     /// Number of high token bits that select the shard.
     shard_bits: u32,
     // Internally synchronized.
@@ -94,24 +93,13 @@ struct ShardState {
 }
 
 impl Memtable {
-    /// Creates an empty memtable for writes from log position `created_at` onwards. The shard count
-    /// is rounded up to a power of two.
-    pub fn new(table: TableId, shard_count: usize, created_at: LogPosition) -> Memtable {
+    /// Creates an empty memtable. The shard count is rounded up to a power of two.
+    pub fn new(table: TableId, shard_count: usize) -> Memtable {
         let shard_count = shard_count.clamp(1, SHARDS_MAX).next_power_of_two();
         let shard_bits = shard_count.ilog2();
         let shards = (0..shard_count).map(|number| Shard::new(number as u64, shard_bits)).collect();
         let (bytes, indexes) = Default::default();
-        Memtable { table, created_at, shard_bits, bytes, shards, indexes }
-    }
-
-    /// Returns the table id.
-    pub fn table(&self) -> TableId {
-        self.table
-    }
-
-    /// Returns the log position at which the memtable was created.
-    pub fn created_at(&self) -> LogPosition {
-        self.created_at
+        Memtable { table, shard_bits, bytes, shards, indexes }
     }
 
     /// Atomically applies a partition update that was logged at `position`. Nothing is applied on
@@ -262,7 +250,7 @@ impl Memtable {
 
     /// Returns the number of partitions.
     pub fn partitions(&self) -> usize {
-        self.sum(|shard| &shard.partitions)
+        self.shards.iter().map(|shard| shard.partitions.load(Ordering::Relaxed)).sum()
     }
 
     /// Estimates the number of partitions with tokens up to `token`. Exact unless the token's shard
@@ -294,10 +282,6 @@ impl Memtable {
     pub fn max_timestamp(&self) -> i64 {
         let maximums = self.shards.iter().map(|shard| shard.timestamp_max.load(Ordering::Relaxed));
         maximums.max().unwrap_or(i64::MIN)
-    }
-
-    fn sum(&self, counter: impl Fn(&Shard) -> &AtomicUsize) -> usize {
-        self.shards.iter().map(|shard| counter(shard).load(Ordering::Relaxed)).sum()
     }
 
     /// Flips the sign bit and takes the high bits, so that shard order matches token order.
@@ -438,18 +422,7 @@ impl ShardState {
         let mut colliding =
             self.colliding.range((from, Bound::Unbounded)).map(|((token, _), slot)| (*token, slot));
         let colliding = colliding.find(|(token, slot)| is_after(*token, slot));
-        match (primary, colliding) {
-            (Some(primary_entry), Some(colliding_entry)) => {
-                let order =
-                    |(token, slot): &(Token, &StoredPartition)| (*token, slot.key().to_vec());
-                Some(if order(&primary_entry) <= order(&colliding_entry) {
-                    primary_entry
-                } else {
-                    colliding_entry
-                })
-            }
-            (primary_entry, colliding_entry) => primary_entry.or(colliding_entry),
-        }
+        primary.into_iter().chain(colliding).min_by_key(|&(token, slot)| (token, slot.key()))
     }
 }
 

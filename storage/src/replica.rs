@@ -20,14 +20,14 @@ mod reconcile;
 mod run;
 mod writer;
 
-pub use command::{DigestEnd, PagingPosition, ReplicaCommand};
+pub use command::{DigestEnd, PageRequest, PagingPosition, ReplicaCommand};
 pub use command_codec::{COMMAND_ITEMS_MAX, COMMAND_VERSION};
 pub use page::{PAGE_BYTES_MAX, PAGE_VERSION, digest};
 pub use plain_page::emit_plain_page;
 pub use protection::FilteringProtection;
 pub use read_repair::ReadRepair;
 pub use reader::{PageEnd, PageItem, PageReader};
-pub use reconcile::{PageRequest, ReconcileStatus, Reconciliation};
+pub use reconcile::{ReconcileStatus, Reconciliation};
 pub use run::{ReplicaRead, ScanCounts};
 
 pub use crate::read::PartitionProgress;

@@ -1,12 +1,24 @@
 //! The tables that background work must look at, so that its cost does not grow with idle tables.
 
 use std::ops::Bound;
+use std::time::Duration;
 
 use helenus_platform::collections::SortedMap;
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
 use crate::model::TableId;
+
+/// The outcome of one step of background work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobStep {
+    /// Call again.
+    Again,
+    /// Call again at this monotonic time, or when `work_signal` is notified.
+    WaitUntil(Duration),
+    /// The job has finished.
+    Done,
+}
 
 /// An engine's worklists. Each holds at least the tables that its field describes.
 #[derive(Default)]

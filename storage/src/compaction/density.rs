@@ -1,7 +1,8 @@
 //! SSTable density: file size divided by the fraction of the token ring that the file covers.
 
-use helenus_platform::collections::{IndirectSort, SortedMap};
+use helenus_platform::collections::SortedMap;
 
+use super::overlaps::overlapping_groups;
 use super::strategy::Candidate;
 
 /// Below this partition count, the key range is not a reliable estimate of ring coverage.
@@ -34,22 +35,11 @@ pub(super) fn density(candidate: &Candidate) -> f64 {
 
 /// Returns the density of the merged output, assuming no overwrites.
 pub(super) fn merged_density(candidates: &[&Candidate]) -> f64 {
-    let mut spans: Vec<(i64, i64)> =
-        candidates.iter().map(|c| (c.token_min.0, c.token_max.0)).collect();
-    spans.sort_indirect();
     let mut covered_fraction = 0.0;
-    let mut current_span: Option<(i64, i64)> = None;
-    for (start, end) in spans {
-        current_span = Some(match current_span {
-            Some((from, to)) if start <= to => (from, to.max(end)),
-            Some((from, to)) => {
-                covered_fraction += span_fraction(from, to);
-                (start, end)
-            }
-            None => (start, end),
-        });
+    for group in overlapping_groups(candidates.to_vec()) {
+        let last = group.iter().map(|file| file.token_max.0).fold(i64::MIN, i64::max);
+        covered_fraction += span_fraction(group[0].token_min.0, last);
     }
-    covered_fraction += current_span.map_or(0.0, |(from, to)| span_fraction(from, to));
     let fraction = candidates.iter().map(|c| ring_fraction(c)).fold(covered_fraction, f64::max);
     let bytes: u64 = candidates.iter().map(|c| c.file_bytes).sum();
     if fraction > 0.0 { bytes as f64 / fraction } else { 0.0 }

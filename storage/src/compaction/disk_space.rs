@@ -4,7 +4,7 @@
 //! without enough space would fill the disk and starve flushes and the commit log.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use helenus_platform::collections::IndirectSort;
 
@@ -12,31 +12,13 @@ use super::expiry::DataBounds;
 use super::overlaps::IntervalTree;
 use super::planner::find_sstables;
 use super::strategy::{Plan, Reason};
-use crate::engine::{MemtablePool, Table};
+use crate::engine::{EngineInner, Table};
 use crate::error::{Error, ErrorKind, Result};
-use crate::manifest::Manifest;
 use crate::model::SsTableId;
 use crate::options::Compression;
 use crate::sstable::SsTable;
 
-/// Tracks the disk space reserved for flushes, the commit log and running compactions.
-pub(crate) struct DiskSpace {
-    manifest: Arc<Manifest>,
-    memory: Arc<MemtablePool>,
-    segment_bytes: u64,
-    /// Input bytes that running compactions have yet to process.
-    pub(super) compacting_bytes: Arc<AtomicU64>,
-}
-
-impl DiskSpace {
-    pub(crate) fn new(
-        manifest: Arc<Manifest>,
-        memory: Arc<MemtablePool>,
-        segment_bytes: u64,
-    ) -> DiskSpace {
-        DiskSpace { manifest, memory, segment_bytes, compacting_bytes: Arc::default() }
-    }
-
+impl EngineInner {
     /// Removes the largest inputs from `plan` until the output fits on disk. Omitted inputs are left
     /// for a later compaction. `candidates` must contain all inputs, and be sorted by id.
     ///
@@ -64,7 +46,7 @@ impl DiskSpace {
             .map(|file| (file.id(), output_bytes(file), DataBounds::from_sstable(file)))
             .collect();
         let needed_bytes: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
-        let available = self.available_bytes();
+        let available = self.available_disk_bytes();
         let selected = select_fitting(files, available);
         let is_all_or_nothing = matches!(plan.reason, Reason::Manual | Reason::Split);
         if selected.len() < plan.inputs.len() && is_all_or_nothing || selected.is_empty() {
@@ -81,12 +63,12 @@ impl DiskSpace {
 
     /// Returns the free disk space, minus reservations for memtable flushes, one commit log segment and
     /// running compactions.
-    pub(crate) fn available_bytes(&self) -> u64 {
+    pub(crate) fn available_disk_bytes(&self) -> u64 {
         let directory = self.manifest.directory();
         // If free space is unknown, proceed and let the write fail on a full disk.
         let free = directory.disk.free_bytes(&directory.path).unwrap_or(u64::MAX);
         let compacting = self.compacting_bytes.load(Ordering::Relaxed);
-        let reserved = self.memory.bytes() as u64 + self.segment_bytes + compacting;
+        let reserved = self.memory.bytes() as u64 + self.options.segment_bytes + compacting;
         free.saturating_sub(reserved)
     }
 }

@@ -18,10 +18,10 @@ use super::shadowed::ShadowedData;
 use super::strategy::{Plan, Reason};
 use crate::engine::{
     CompactionState, EngineInner, FinishedCompaction, JobStep, Table, TableView, UnindexedOutput,
-    sstable_added_edits,
+    sstable_added_edits, total_bytes,
 };
 use crate::error::{Error, ErrorKind, Result};
-use crate::manifest::Edit;
+use crate::manifest::{Edit, TableEdit};
 use crate::model::{LogPosition, PartitionKey, SsTableId};
 use crate::read::Budget;
 use crate::sstable::{BlockAccess, BlockingAccess, PinnedMetadata, SsTable};
@@ -84,32 +84,25 @@ impl CompactionJob {
         );
         debug_assert!(plan.shards >= 1, "the output has at least one shard");
         compactions.compacting_sstables.extend(&plan.inputs);
-        let files = inputs.iter().map(Arc::as_ref);
-        let total_remaining = shared.disk_space.compacting_bytes.clone();
+        let remaining = shared.compacting_bytes.clone();
         let progress =
-            Arc::new(CompactionProgress::new(&plan, files, &*shared.clock, total_remaining));
+            Arc::new(CompactionProgress::new(plan.reason, &inputs, &*shared.clock, remaining));
         compactions.running.push(progress.clone());
-        let shared = shared.clone();
-        let table = table.clone();
-        let rewriter = None;
-        let cleanup_count = 0;
-        let charged_bytes = 0;
-        let flushes_before = shared.metrics.flushes.get();
         Some(CompactionJob {
-            shared,
-            table,
+            shared: shared.clone(),
+            table: table.clone(),
             plan,
             inputs,
             checked_view: Weak::new(),
             progress,
             space_error,
-            rewriter,
+            rewriter: None,
             filters: OverlapFilters::default(),
             output: None,
-            cleanup_count,
-            charged_bytes,
+            cleanup_count: 0,
+            charged_bytes: 0,
             resume_at: Duration::ZERO,
-            flushes_before,
+            flushes_before: shared.metrics.flushes.get(),
             full_plans_before,
             is_behind: false,
         })
@@ -140,11 +133,8 @@ impl CompactionJob {
     }
 
     fn advance(&mut self, shared: &Arc<EngineInner>, budget: &mut Budget) -> Result<JobStep> {
-        if self.is_stale() {
-            // The inputs were truncated or dropped. Dropping the job deletes its partial output.
-            return Ok(JobStep::Done);
-        }
-        if self.progress.is_stopped() {
+        // Stale inputs were truncated or dropped. Dropping the job deletes its partial output.
+        if self.is_stale() || self.progress.is_stopped() {
             return Ok(JobStep::Done);
         }
         if let Some(error) = self.space_error.take() {
@@ -239,12 +229,9 @@ impl CompactionJob {
             // Pieces that are too small to cut again still merge into a piece.
             options.shards = self.inputs.iter().map(|file| file.header().shards).min().unwrap_or(0);
         }
-        let manifest = shared.manifest.clone();
-        let cache = shared.cache.clone();
-        let mut output = ShardedWriter::new(manifest, cache, options, self.plan.shards);
-        if let Some(cuts) = cuts {
-            output.cut_at(cuts);
-        }
+        let mut output =
+            ShardedWriter::new(&shared.manifest, &shared.cache, options, self.plan.shards);
+        output.cuts = cuts;
         self.cleanup_count = self.table.cleanup_count.load(Ordering::SeqCst);
         let state = shared.manifest.state();
         let cleanup_ranges = |id| state.cleanup_ranges_in_sstable(self.table.id, id);
@@ -326,17 +313,19 @@ impl CompactionJob {
             return Ok(());
         }
         let is_expiry = self.plan.reason == Reason::Expired;
+        let inputs = &self.plan.inputs;
         debug_assert!(
             is_expiry
-                || shared.manifest.state().tables.get(&table.id).is_none_or(|state| self
-                    .plan
-                    .inputs
-                    .iter()
-                    .all(|id| state.needs_cleanup(*id))),
+                || shared
+                    .manifest
+                    .state()
+                    .tables
+                    .get(&table.id)
+                    .is_none_or(|state| inputs.iter().all(|id| state.needs_cleanup(*id))),
             "live data is dropped only by a recorded cleanup"
         );
         if is_expiry {
-            let is_input = |id| self.plan.inputs.binary_search(&id).is_ok();
+            let is_input = |id| inputs.binary_search(&id).is_ok();
             let planner = CompactionPlanner::new(shared, table);
             if planner.droppable_sstables(&table.view.load(), &is_input).len() < self.inputs.len() {
                 return Ok(());
@@ -358,7 +347,8 @@ impl CompactionJob {
 
     fn removal_edits(&self, shared: &EngineInner) -> Vec<Edit> {
         let input_ids = self.plan.inputs.iter();
-        let removals = input_ids.map(|&id| Edit::RemoveSsTable { table: self.table.id, id });
+        let removals =
+            input_ids.map(|&id| Edit::Table(self.table.id, TableEdit::RemoveSsTable(id)));
         removals.chain(shared.purge_horizon_edit(&self.table)).collect()
     }
 
@@ -405,7 +395,6 @@ impl CompactionJob {
             }
         }
         drop(compactions);
-        let total_bytes = |files: &[Arc<SsTable>]| files.iter().map(|file| file.file_bytes()).sum();
         shared.metrics.compactions.add(1);
         shared.metrics.compaction_bytes_read.add(total_bytes(&self.inputs));
         shared.metrics.compaction_bytes_written.add(total_bytes(&files));
@@ -501,15 +490,18 @@ fn purge_policy_fn<'a>(
     move |key| {
         let gc_before = past_grace.min(table.settled_before(key.token, key.token, &time));
         has_applied_writes.set(has_applied_writes.get() || table.has_applied_admitted_writes());
-        let min_overlap_timestamp = if shared.skips_overlap_check() {
-            None
-        } else if !has_purgeable_data || !table.ingests.is_empty() || !has_applied_writes.get() {
-            // A tombstone may also shadow data that is about to be ingested or applied.
-            Some(i64::MIN)
-        } else {
-            let may_contain = |file: &SsTable| filters.may_contain(table, file, blocks, key);
-            min_overlap_timestamp(&table.view.load(), inputs, key, now, may_contain)
-        };
+        #[cfg(any(test, feature = "fault-injection"))]
+        if shared.options.injected_fault == Some(crate::options::InjectedFault::PurgeTooEarly) {
+            return PurgePolicy { now, gc_before, min_overlap_timestamp: None };
+        }
+        let min_overlap_timestamp =
+            if !has_purgeable_data || !table.ingests.is_empty() || !has_applied_writes.get() {
+                // A tombstone may also shadow data that is about to be ingested or applied.
+                Some(i64::MIN)
+            } else {
+                let may_contain = |file: &SsTable| filters.may_contain(table, file, blocks, key);
+                min_overlap_timestamp(&table.view.load(), inputs, key, now, may_contain)
+            };
         PurgePolicy { now, gc_before, min_overlap_timestamp }
     }
 }

@@ -1,9 +1,6 @@
 //! Sharded SSTable output of a flush or compaction.
 
-use std::path::PathBuf;
 use std::sync::Arc;
-
-use helenus_platform::disk::Disk;
 
 use super::cuts::RingBoundaries;
 use super::shards::last_token_of_shard;
@@ -14,15 +11,13 @@ use crate::sstable::{BlockCache, SsTable, SsTableWriter, WriterOptions};
 
 /// Writes new SSTables for one table. Deletes them if dropped before `finish`.
 pub(crate) struct ShardedWriter {
-    disk: Arc<dyn Disk>,
-    dir: PathBuf,
     manifest: Arc<Manifest>,
     cache: Arc<BlockCache>,
     options: WriterOptions,
     /// Number of equal token ranges; output files are split at their boundaries.
     shards: u32,
     /// Further boundaries at which files are split.
-    cuts: Option<RingBoundaries>,
+    pub(super) cuts: Option<RingBoundaries>,
     /// The open file, and the highest token that it may hold.
     writer: Option<(Token, SsTableWriter)>,
     finished_files: Vec<Arc<SsTable>>,
@@ -31,20 +26,15 @@ pub(crate) struct ShardedWriter {
 
 impl ShardedWriter {
     pub(crate) fn new(
-        manifest: Arc<Manifest>,
-        cache: Arc<BlockCache>,
+        manifest: &Arc<Manifest>,
+        cache: &Arc<BlockCache>,
         mut options: WriterOptions,
         shards: u32,
     ) -> ShardedWriter {
         options.shards = options.shards.max(shards);
-        let directory = manifest.directory();
-        let disk = directory.disk.clone();
-        let dir = directory.table_dir(options.table);
         ShardedWriter {
-            disk,
-            dir,
-            manifest,
-            cache,
+            manifest: manifest.clone(),
+            cache: cache.clone(),
             options,
             shards: shards.max(1),
             cuts: None,
@@ -56,13 +46,7 @@ impl ShardedWriter {
 
     /// Returns a writer of other files with the same options.
     pub(super) fn sibling(&self) -> ShardedWriter {
-        let manifest = self.manifest.clone();
-        ShardedWriter::new(manifest, self.cache.clone(), self.options.clone(), self.shards)
-    }
-
-    /// Also splits the output at `cuts`.
-    pub(super) fn cut_at(&mut self, cuts: RingBoundaries) {
-        self.cuts = Some(cuts);
+        ShardedWriter::new(&self.manifest, &self.cache, self.options.clone(), self.shards)
     }
 
     /// Starts a partition, switching to a new file at a shard boundary.
@@ -99,7 +83,9 @@ impl ShardedWriter {
                 options.shards = self.shards.max(cuts.equivalent_shards(token));
             }
             debug_assert!(token <= last, "a file's shard holds its first partition");
-            let writer = SsTableWriter::create(&self.disk, &self.dir, id, options)?;
+            let directory = self.manifest.directory();
+            let dir = directory.table_dir(options.table);
+            let writer = SsTableWriter::create(&directory.disk, &dir, id, options)?;
             self.writer = Some((last, writer));
         }
         Ok(())
@@ -165,7 +151,7 @@ impl Drop for ShardedWriter {
             let _ = writer.abandon();
         }
         for table in &self.finished_files {
-            let _ = self.disk.remove(table.path());
+            let _ = self.manifest.directory().disk.remove(table.path());
         }
     }
 }

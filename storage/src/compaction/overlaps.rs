@@ -6,14 +6,13 @@ use super::strategy::Candidate;
 use crate::model::Token;
 use crate::options::OverlapInclusion;
 
-/// SSTables selected for compaction, with their maximum overlap depth.
+/// SSTables selected for compaction. The length of `core` is their maximum overlap depth.
 #[derive(Debug)]
 pub(super) struct Bucket<'a> {
     /// SSTables that all overlap at one token.
     pub(super) core: Vec<&'a Candidate>,
     /// `core`, plus the SSTables added by the overlap inclusion method.
     pub(super) members: Vec<&'a Candidate>,
-    pub(super) depth: usize,
 }
 
 /// Returns the bucket with the greatest overlap depth, if that is at least `threshold`.
@@ -44,7 +43,7 @@ pub(super) fn deepest_bucket<'a>(
         }
     };
     debug_assert!(members.len() >= core.len(), "a bucket includes its core");
-    Some(Bucket { depth: core.len(), core, members })
+    Some(Bucket { core, members })
 }
 
 /// Returns the first token at which the weights of the inclusive `ranges` have their highest sum,
@@ -214,7 +213,7 @@ mod tests {
             (OverlapInclusion::Transitive, &[1, 2, 3, 4, 5]),
         ] {
             let bucket = deepest_bucket(&files, 3, inclusion).unwrap();
-            assert_eq!((ids(&bucket.members), bucket.depth), (expected.to_vec(), 3));
+            assert_eq!((ids(&bucket.members), bucket.core.len()), (expected.to_vec(), 3));
         }
     }
 
@@ -239,7 +238,10 @@ mod tests {
             let mut oldest = Vec::new();
             for file in &files {
                 let found = Vec::from_iter(tree.overlapping(file.tokens()).map(|n| files[n]));
-                let expected = Vec::from_iter(files.iter().copied().filter(|f| f.overlaps(file)));
+                let overlaps = |other: &&Candidate| {
+                    other.token_min <= file.token_max && file.token_min <= other.token_max
+                };
+                let expected = Vec::from_iter(files.iter().copied().filter(overlaps));
                 assert_eq!(ids(&found), ids(&expected));
                 oldest.push(*file);
                 if depth(&oldest) > 3 {

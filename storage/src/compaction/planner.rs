@@ -1,16 +1,14 @@
 //! Selection of a table's next compaction.
 
-use std::cell::LazyCell;
-use std::cell::OnceCell;
+use std::cell::{LazyCell, OnceCell};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use helenus_platform::clock::Clock;
 use helenus_platform::collections::{IndirectSort, SortedSet};
 
-use super::disk_space::{DiskSpace, select_fitting};
+use super::disk_space::select_fitting;
 use super::expiry::{
     DataBounds, ExpiredSsTable, Expiry, droppable_sstables, has_live_data, rewrite_inputs,
     shadowed_timestamp_max,
@@ -20,12 +18,10 @@ use super::request::CompactionRequest;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
 use super::unified::UnifiedStrategy;
 use super::window::TimeWindowStrategy;
-use crate::engine::{CompactionState, EngineInner, PurgeTime, Table, TableView, TrustedClock};
+use crate::engine::{CompactionState, EngineInner, PurgeTime, Table, TableView};
 use crate::error::Error;
-use crate::manifest::Manifest;
-use crate::metrics::Metrics;
 use crate::model::{SsTableId, Token};
-use crate::options::{Options, StrategyOptions};
+use crate::options::StrategyOptions;
 use crate::sstable::SsTable;
 
 /// Increase in the purgeable ratio required before a tombstone compaction of a file is retried.
@@ -45,17 +41,10 @@ const ROW_VERSION_BYTES_MAX: u64 = 64 << 20;
 
 /// Chooses among a table's cleanups, requested compactions, expired SSTables and strategy.
 pub(crate) struct CompactionPlanner<'a> {
+    engine: &'a EngineInner,
     table: &'a Table,
-    options: &'a Options,
-    clock: &'a dyn Clock,
-    purge_clock: &'a TrustedClock,
     /// Read once, instead of several times for each SSTable.
     now: OnceCell<PurgeTime>,
-    manifest: &'a Manifest,
-    disk_space: &'a DiskSpace,
-    metrics: &'a Metrics,
-    /// The most that a read may hold for the versions of a row.
-    readable_row_bytes: u64,
 }
 
 /// A plan with its input files.
@@ -67,24 +56,12 @@ pub(super) struct PlannedCompaction {
 }
 
 impl<'a> CompactionPlanner<'a> {
-    pub(crate) fn new(shared: &'a EngineInner, table: &'a Table) -> CompactionPlanner<'a> {
-        let EngineInner { options, clock, purge_clock, manifest, disk_space, .. } = shared;
-        let readable_row_bytes = shared.cache.large_rows().row_bytes_max() as u64;
-        CompactionPlanner {
-            table,
-            options,
-            clock: &**clock,
-            purge_clock,
-            now: OnceCell::new(),
-            manifest,
-            disk_space,
-            metrics: &shared.metrics,
-            readable_row_bytes,
-        }
+    pub(crate) fn new(engine: &'a EngineInner, table: &'a Table) -> CompactionPlanner<'a> {
+        CompactionPlanner { engine, table, now: OnceCell::new() }
     }
 
     fn now(&self) -> &PurgeTime {
-        self.now.get_or_init(|| self.purge_clock.now())
+        self.now.get_or_init(|| self.engine.purge_clock.now())
     }
 
     /// Plans the most urgent compaction that is not already running.
@@ -109,7 +86,7 @@ impl<'a> CompactionPlanner<'a> {
         }
         let view = self.table.view.load_full();
         let mut available = Vec::from_iter(view.sstables.recent());
-        self.metrics.sstables_planned.add(available.len() as u64);
+        self.engine.metrics.sstables_planned.add(available.len() as u64);
         available.retain(|file| {
             !compactions.compacting_sstables.contains(&file.id())
                 && !compactions.excluded_until.contains_key(&file.id())
@@ -121,8 +98,8 @@ impl<'a> CompactionPlanner<'a> {
             !plan.reason.drops_inputs(),
             "only a full plan can tell that a file is droppable"
         );
-        limit_row_versions(&mut plan, &available, self.readable_row_bytes);
-        self.disk_space.trim_plan_to_fit(self.table, &mut plan, &available).ok()?;
+        limit_row_versions(&mut plan, &available, self.engine);
+        self.engine.trim_plan_to_fit(self.table, &mut plan, &available).ok()?;
         let inputs = find_sstables(&available, &plan.inputs).cloned().collect();
         Some(PlannedCompaction { plan, inputs, space_error: None })
     }
@@ -131,10 +108,11 @@ impl<'a> CompactionPlanner<'a> {
         // Load the view under the lock, because files replaced by a finished compaction are no
         // longer marked busy.
         let view = self.table.view.load_full();
-        let now = self.clock.monotonic();
+        let now = self.engine.clock.monotonic();
         compactions.excluded_until.retain(|id, until| now < *until && view.contains(*id));
-        let needs_cleanup =
-            |id| !self.manifest.state().cleanup_ranges_in_sstable(self.table.id, id).is_empty();
+        let needs_cleanup = |id| {
+            !self.engine.manifest.state().cleanup_ranges_in_sstable(self.table.id, id).is_empty()
+        };
         let is_available = |sstable: &&Arc<SsTable>| {
             let id = sstable.id();
             let is_excluded = compactions.excluded_until.contains_key(&id) && !needs_cleanup(id);
@@ -147,7 +125,7 @@ impl<'a> CompactionPlanner<'a> {
             available.is_sorted_by_key(|file| file.id()),
             "inputs are found by binary search"
         );
-        self.metrics.sstables_planned.add(view.sstables().len() as u64);
+        self.engine.metrics.sstables_planned.add(view.sstables().len() as u64);
         let mut rejected_plan = None;
         let (plan, space_error) = loop {
             let is_low_on_space = rejected_plan.is_some();
@@ -156,8 +134,8 @@ impl<'a> CompactionPlanner<'a> {
                 break rejected_plan.or_else(|| self.cleanup_blocked_on_space(&available))?;
             };
             let planned_inputs: SortedSet<SsTableId> = plan.inputs.iter().copied().collect();
-            limit_row_versions(&mut plan, &available, self.readable_row_bytes);
-            let fit_result = self.disk_space.trim_plan_to_fit(self.table, &mut plan, &available);
+            limit_row_versions(&mut plan, &available, self.engine);
+            let fit_result = self.engine.trim_plan_to_fit(self.table, &mut plan, &available);
             let has_running_compactions = !compactions.running.is_empty();
             let requested = compactions.requested.front_mut().filter(|entry| entry.is_automatic());
             match (fit_result, requested) {
@@ -186,7 +164,7 @@ impl<'a> CompactionPlanner<'a> {
 
     /// Returns the files that still need cleanup, smallest first.
     fn sstables_needing_cleanup<'f>(&self, files: &[&'f Arc<SsTable>]) -> Vec<&'f Arc<SsTable>> {
-        let state = self.manifest.state();
+        let state = self.engine.manifest.state();
         let Some(state) = state.tables.get(&self.table.id) else { return Vec::new() };
         let mut files = files.to_vec();
         files.retain(|file| state.needs_cleanup(file.id()));
@@ -196,9 +174,9 @@ impl<'a> CompactionPlanner<'a> {
 
     /// Returns whether a cleanup removes all partitions of the file.
     fn is_unowned(&self, file: &SsTable) -> bool {
-        let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(file);
-        let ranges = self.manifest.state().cleanup_ranges_in_sstable(self.table.id, file.id());
-        ranges.covers((token_min, token_max))
+        let ranges =
+            self.engine.manifest.state().cleanup_ranges_in_sstable(self.table.id, file.id());
+        ranges.covers(DataBounds::from_sstable(file).tokens())
     }
 
     /// Returns the cleanup plan for the smallest affected file and its error, if it does not fit on
@@ -209,7 +187,7 @@ impl<'a> CompactionPlanner<'a> {
     ) -> Option<(Plan, Option<Error>)> {
         let smallest = self.sstables_needing_cleanup(available).into_iter().next()?;
         let mut plan = Plan::new(&[&candidate(smallest)], 1, Reason::Cleanup);
-        let error = self.disk_space.trim_plan_to_fit(self.table, &mut plan, available).err()?;
+        let error = self.engine.trim_plan_to_fit(self.table, &mut plan, available).err()?;
         Some((plan, Some(error)))
     }
 
@@ -232,8 +210,7 @@ impl<'a> CompactionPlanner<'a> {
             // Do not let flushed SSTables accumulate while a long request is running.
             let strategy = self.strategy();
             let now = self.now().seconds;
-            let candidates: Vec<Candidate> =
-                unclaimed(compactions).into_iter().map(|file| candidate(file)).collect();
+            let candidates = Vec::from_iter(unclaimed(compactions).iter().map(|f| candidate(f)));
             if strategy.pending_compactions(&candidates, now) > PREEMPTION_THRESHOLD
                 && let Some(plan) = strategy.plan_without_reclaim(&candidates, now)
             {
@@ -249,10 +226,8 @@ impl<'a> CompactionPlanner<'a> {
             return Some(Plan { inputs, shards: 1, reason: Reason::Unowned });
         }
         for file in needing_cleanup {
-            let file = candidate(file);
-            let shards = self.strategy().shard_count(&[&file]);
-            let mut plan = Plan::new(&[&file], shards, Reason::Cleanup);
-            if self.disk_space.trim_plan_to_fit(self.table, &mut plan, available).is_ok() {
+            let mut plan = self.strategy().plan_merge(&[&candidate(file)], Reason::Cleanup);
+            if self.engine.trim_plan_to_fit(self.table, &mut plan, available).is_ok() {
                 return Some(plan);
             }
         }
@@ -342,11 +317,7 @@ impl<'a> CompactionPlanner<'a> {
             let over_threshold = candidates.iter().filter(|file| file.purgeable_ratio > ratio_max);
             let most_purgeable =
                 over_threshold.max_by(|a, b| a.purgeable_ratio.total_cmp(&b.purgeable_ratio))?;
-            Some(Plan::new(
-                &[most_purgeable],
-                strategy.shard_count(&[most_purgeable]),
-                Reason::Tombstones,
-            ))
+            Some(strategy.plan_merge(&[most_purgeable], Reason::Tombstones))
         })
     }
 
@@ -359,7 +330,7 @@ impl<'a> CompactionPlanner<'a> {
     ) -> Option<Plan> {
         let interval =
             self.table.options.load().compaction.expired_check_seconds.max(0).unsigned_abs();
-        let now = self.clock.monotonic();
+        let now = self.engine.clock.monotonic();
         let last_check = compactions.last_expired_check;
         if last_check.is_some_and(|last_check| now < last_check + Duration::from_secs(interval)) {
             return None;
@@ -399,7 +370,7 @@ impl<'a> CompactionPlanner<'a> {
         if due.is_empty() {
             return None;
         }
-        let available_bytes = self.disk_space.available_bytes();
+        let available_bytes = self.engine.available_disk_bytes();
         due.retain(|file| file.remaining_bytes() <= available_bytes);
         let due = due.into_iter().max_by_key(|file| file.expired_bytes())?;
         let ids = rewrite_inputs(due, &files, available_bytes);
@@ -407,7 +378,7 @@ impl<'a> CompactionPlanner<'a> {
         let inputs: Vec<Candidate> = inputs.map(|file| candidate(file)).collect();
         debug_assert_eq!(inputs.len(), ids.len(), "a rewrite takes only available files");
         let inputs: Vec<&Candidate> = inputs.iter().collect();
-        Some(Plan::new(&inputs, self.strategy().shard_count(&inputs), Reason::ExpiredRows))
+        Some(self.strategy().plan_merge(&inputs, Reason::ExpiredRows))
     }
 
     fn is_rewrite_due(
@@ -456,7 +427,7 @@ impl<'a> CompactionPlanner<'a> {
     ) -> Vec<SsTableId> {
         let mut expired = Vec::new();
         let mut live = Vec::new();
-        let now = self.now().before(self.options.expiry_margin_seconds);
+        let now = self.now().before(self.engine.options.expiry_margin_seconds);
         for file in view.sstables() {
             let bounds = DataBounds::from_sstable(file);
             if has_live_data(file, now) {
@@ -506,7 +477,7 @@ impl<'a> CompactionPlanner<'a> {
     fn past_grace_before(&self) -> i64 {
         let time = self.now();
         let past_grace = time.past_grace_before(&self.table.options.load());
-        past_grace.min(time.before(self.options.expiry_margin_seconds))
+        past_grace.min(time.before(self.engine.options.expiry_margin_seconds))
     }
 
     /// Estimates the file's tombstones that are past their grace period but wait for a repair.
@@ -519,10 +490,10 @@ impl<'a> CompactionPlanner<'a> {
     pub(crate) fn strategy(&self) -> Box<dyn Strategy> {
         match &self.table.options.load().compaction.strategy {
             StrategyOptions::Unified(options) => {
-                Box::new(UnifiedStrategy::new(options, self.options))
+                Box::new(UnifiedStrategy::new(options, &self.engine.options))
             }
             StrategyOptions::TimeWindow(options) => {
-                Box::new(TimeWindowStrategy::new(options, self.options))
+                Box::new(TimeWindowStrategy::new(options, &self.engine.options))
             }
         }
     }
@@ -696,12 +667,12 @@ pub(crate) fn candidate(sstable: &SsTable) -> Candidate {
 
 /// Removes inputs from a compaction until the versions of any row fit in memory. At least two
 /// remain. A requested compaction then takes several stages, so it gets the higher limit of a read.
-fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>], readable_row_bytes: u64) {
+fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>], engine: &EngineInner) {
     let mut bytes_max = match plan.reason {
         Reason::Overlap | Reason::Duplicates | Reason::Window | Reason::ExpiredRows => {
             ROW_VERSION_BYTES_MAX
         }
-        Reason::Manual | Reason::Split => readable_row_bytes,
+        Reason::Manual | Reason::Split => engine.cache.large_rows().row_bytes_max() as u64,
         _ => return,
     };
     let mut files = Vec::new();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helenus_platform::clock::Clock;
 
-use super::strategy::{Plan, Reason};
+use super::strategy::Reason;
 use crate::model::Token;
 use crate::sstable::SsTable;
 
@@ -35,16 +35,16 @@ pub(crate) struct CompactionProgress {
 }
 
 impl CompactionProgress {
-    pub(super) fn new<'a>(
-        plan: &Plan,
-        inputs: impl Iterator<Item = &'a SsTable>,
+    pub(super) fn new(
+        reason: Reason,
+        inputs: &[Arc<SsTable>],
         clock: &dyn Clock,
         total_remaining: Arc<AtomicU64>,
     ) -> CompactionProgress {
         let mut progress = CompactionProgress {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
-            reason: plan.reason,
-            sstable_count: plan.inputs.len(),
+            reason,
+            sstable_count: inputs.len(),
             started_monotonic: clock.monotonic(),
             started_at: clock.wall_micros(),
             token_min: i64::MAX,
@@ -54,7 +54,7 @@ impl CompactionProgress {
             is_stopped: AtomicBool::new(false),
             total_remaining,
         };
-        for input in inputs.filter(|input| plan.inputs.contains(&input.id())) {
+        for input in inputs {
             progress.bytes_total += input.file_bytes();
             if let Some((first, last)) = &input.stats().keys {
                 progress.token_min = progress.token_min.min(first.token.0);
@@ -97,12 +97,11 @@ impl CompactionProgress {
 
 impl Drop for CompactionProgress {
     fn drop(&mut self) {
+        let remaining = self.bytes_total - self.bytes_completed();
         debug_assert!(
-            self.total_remaining.load(Ordering::Relaxed)
-                >= self.bytes_total - *self.bytes_completed.get_mut(),
+            self.total_remaining.load(Ordering::Relaxed) >= remaining,
             "a compaction releases only the space that it reserved"
         );
-        self.total_remaining
-            .fetch_sub(self.bytes_total - *self.bytes_completed.get_mut(), Ordering::Relaxed);
+        self.total_remaining.fetch_sub(remaining, Ordering::Relaxed);
     }
 }

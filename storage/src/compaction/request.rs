@@ -6,8 +6,9 @@
 //! deleted separately. Flushed SSTables span the whole ring and would join all groups into one; if
 //! they are a small fraction of the data, they are first split at shard boundaries.
 
-use helenus_platform::collections::{IndirectSort, SortedSet};
+use helenus_platform::collections::SortedSet;
 
+use super::overlaps::overlapping_groups;
 use super::shards::shard_for_token;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
 use crate::model::{SsTableId, Token};
@@ -30,9 +31,7 @@ impl CompactionScope {
     fn includes(&self, file: &Candidate) -> bool {
         match self {
             CompactionScope::All => true,
-            CompactionScope::Tokens(start, end) => {
-                intersects((file.token_min, file.token_max), *start, *end)
-            }
+            CompactionScope::Tokens(start, end) => intersects(file.tokens(), *start, *end),
             CompactionScope::Files(files) => files.contains(&file.id),
         }
     }
@@ -77,13 +76,8 @@ impl CompactionRequest {
             "an operator's request is never completed in part"
         );
         let files: SortedSet<SsTableId> = plan.inputs.iter().copied().collect();
-        let scope = CompactionScope::Files(files.clone());
-        CompactionRequest {
-            scope,
-            reason: plan.reason,
-            remaining: Some(files),
-            split_outputs: SortedSet::new(),
-        }
+        let request = CompactionRequest::new(CompactionScope::Files(files.clone()));
+        CompactionRequest { reason: plan.reason, remaining: Some(files), ..request }
     }
 
     /// Returns whether the set of inputs has been resolved.
@@ -144,17 +138,8 @@ impl CompactionRequest {
 
     /// Returns the group of transitively overlapping SSTables with the lowest tokens.
     fn next_group<'a>(&self, available: &'a [Candidate]) -> Vec<&'a Candidate> {
-        let mut files: Vec<&Candidate> =
-            available.iter().filter(|file| self.includes_input(file.id)).collect();
-        files.sort_indirect_by_key(|file| file.token_min);
-        let mut end = Token(i64::MIN);
-        let group_end = files.iter().enumerate().position(|(index, file)| {
-            let is_disjoint = index > 0 && file.token_min > end;
-            end = end.max(file.token_max);
-            is_disjoint
-        });
-        files.truncate(group_end.unwrap_or(files.len()));
-        files
+        let files = available.iter().filter(|file| self.includes_input(file.id));
+        overlapping_groups(files.collect()).into_iter().next().unwrap_or_default()
     }
 
     fn plan_group(&self, files: &[&Candidate], strategy: &dyn Strategy) -> Plan {

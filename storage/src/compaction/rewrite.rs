@@ -135,8 +135,7 @@ impl Rewriter {
         blocks.reserve(self.output.pending_bytes())?;
         while !budget.is_exhausted() {
             // Block access is blocking here, so no block is ever reported missing.
-            let mut missing = BlockList::default();
-            let mut access = SourceAccess { blocks, missing: &mut missing };
+            let mut access = SourceAccess { blocks, missing: &mut BlockList::default() };
             if self.current.is_some() {
                 let step = self.merger.step(&mut self.scanner.sources, &mut access)?;
                 self.handle_step(step, &access, purger, budget)?;
@@ -244,8 +243,8 @@ impl Rewriter {
             is_started: false,
             open_deletion: Deletion::NONE,
         };
-        if current.header.static_row.is_some() || !current.header.deletion.is_none() {
-            let deletion = current.header.deletion;
+        let deletion = current.header.deletion;
+        if current.header.static_row.is_some() || !deletion.is_none() {
             if let Some(encoded) = current.header.static_row.take() {
                 let row = RowRef::parse(&encoded)?;
                 let purge = current.row_policy(purger, None, row, budget)?;
@@ -257,15 +256,13 @@ impl Rewriter {
                 memory::recycle(&mut self.scratch);
             }
             current.header.deletion = current.purge_deletion(purger, deletion, budget)?;
-            if current.header.static_row.is_some() || !current.header.deletion.is_none() {
-                let result = current.ensure_started(&mut self.output);
-                current.header.static_row = None;
-                // Set this even on failure, so that `current_key` identifies the failing partition.
-                self.current = Some(current);
-                return result;
-            }
         }
-        self.current = Some(current);
+        // Set this even on failure, so that `current_key` identifies the failing partition.
+        let current = self.current.insert(current);
+        if current.header.static_row.is_some() || !current.header.deletion.is_none() {
+            current.ensure_started(&mut self.output)?;
+            current.header.static_row = None;
+        }
         Ok(())
     }
 

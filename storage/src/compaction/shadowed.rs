@@ -114,8 +114,7 @@ impl<'a> ShadowedData<'a> {
         if self.is_unknown {
             return Ok(policy);
         }
-        let mut missing = BlockList::default();
-        let mut access = SourceAccess { blocks: self.blocks, missing: &mut missing };
+        let mut access = SourceAccess { blocks: self.blocks, missing: &mut BlockList::default() };
         let mut min_overlap_timestamp = None;
         for older in &mut self.sources {
             if older.timestamp_min > tombstones.timestamp_max {
@@ -176,8 +175,7 @@ impl<'a> ShadowedData<'a> {
         if self.is_unknown {
             return Ok(());
         }
-        let mut missing = BlockList::default();
-        let mut access = SourceAccess { blocks: self.blocks, missing: &mut missing };
+        let mut access = SourceAccess { blocks: self.blocks, missing: &mut BlockList::default() };
         for (mut source, timestamp_min) in candidates {
             budget.spend_row(0);
             source.seek(key, None, &mut access)?;

@@ -37,11 +37,6 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Returns whether the token ranges intersect.
-    pub fn overlaps(&self, other: &Candidate) -> bool {
-        self.token_min <= other.token_max && other.token_min <= self.token_max
-    }
-
     pub(super) fn tokens(&self) -> (Token, Token) {
         (self.token_min, self.token_max)
     }
@@ -112,6 +107,11 @@ pub trait Strategy: Send + Sync {
 
     /// Returns the shard count for the output of merging `inputs`.
     fn shard_count(&self, inputs: &[&Candidate]) -> u32;
+
+    /// Returns the plan that merges `inputs` into [`Strategy::shard_count`] shards.
+    fn plan_merge(&self, inputs: &[&Candidate], reason: Reason) -> Plan {
+        Plan::new(inputs, self.shard_count(inputs), reason)
+    }
 
     /// Returns the window of an SSTable with this maximum timestamp, if the strategy has windows.
     fn time_window(&self, _timestamp_max: i64) -> Option<i64> {

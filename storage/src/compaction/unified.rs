@@ -104,9 +104,7 @@ impl UnifiedStrategy {
             if levels.len() <= level {
                 levels.resize(level + 1, Vec::new());
             }
-            if let Some(files) = levels.get_mut(level) {
-                files.push(candidate);
-            }
+            levels[level].push(candidate);
         }
         debug_assert_eq!(
             levels.iter().map(Vec::len).sum::<usize>(),
@@ -135,7 +133,7 @@ impl Strategy for UnifiedStrategy {
         let bytes_min = self.base_bytes.saturating_mul(flushes as u64);
         let plan_reclaim = |ratio_max| {
             let inputs = most_duplicated(candidates, bytes_min, ratio_max)?;
-            Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Duplicates))
+            Some(self.plan_merge(&inputs, Reason::Duplicates))
         };
         // The estimate is costly, and usually finds nothing even at the lower ratio.
         let reclaim_plan = plan_reclaim(DUPLICATE_RATIO_MAX);
@@ -152,7 +150,7 @@ impl Strategy for UnifiedStrategy {
             Some((level, bucket))
         });
         let (level, bucket) = eligible_buckets
-            .max_by_key(|(level, bucket)| (bucket.depth, std::cmp::Reverse(*level)))?;
+            .max_by_key(|(level, bucket)| (bucket.core.len(), std::cmp::Reverse(*level)))?;
         // Merging fewer SSTables than the threshold would not promote them to the next level.
         let depth_max = self.overlap_max.max(self.threshold(level));
         let mut inputs = oldest_within_depth(bucket.members, depth_max);
@@ -161,7 +159,7 @@ impl Strategy for UnifiedStrategy {
             inputs.truncate(INPUTS_MAX);
         }
         debug_assert!(inputs.len() >= 2, "rewriting one file would not reduce the overlap");
-        Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Overlap))
+        Some(self.plan_merge(&inputs, Reason::Overlap))
     }
 
     fn shard_count(&self, inputs: &[&Candidate]) -> u32 {

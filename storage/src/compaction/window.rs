@@ -90,7 +90,7 @@ impl TimeWindowStrategy {
             if is_worth_merging(run_bytes, &others) {
                 let inputs = oldest_within_depth(group, self.options.files_max.max(2));
                 debug_assert!(inputs.len() >= 2, "a closed window's lone run is left alone");
-                return Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Window));
+                return Some(self.plan_merge(&inputs, Reason::Window));
             }
             groups.extend(overlapping_groups(others));
         }
@@ -99,7 +99,7 @@ impl TimeWindowStrategy {
         while let [_, .., largest] = files[..] {
             if is_worth_merging(largest.file_bytes, &files[..files.len() - 1]) {
                 files.truncate(self.options.files_max.max(2));
-                return Some(Plan::new(&files, self.shard_count(&files), Reason::Window));
+                return Some(self.plan_merge(&files, Reason::Window));
             }
             files.pop();
         }

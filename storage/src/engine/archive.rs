@@ -18,7 +18,7 @@ impl EngineInner {
         let space_bytes = match &self.options.log_dir {
             // Unflushed segments may fill half of that disk.
             Some(dir) => self.disk().total_bytes(dir).unwrap_or(u64::MAX) / 2,
-            None => self.disk_space.available_bytes(),
+            None => self.available_disk_bytes(),
         };
         let bytes_max = self.options.archive_bytes_max.min(space_bytes / 2);
         // A reader that keeps up needs the segment in which it stopped, and the next one.
@@ -40,8 +40,7 @@ impl Engine {
     ///
     /// Fails if the engine is closed or the commit log has failed.
     pub fn sync_log_tail(&self) -> Result<LogPosition> {
-        let _close_guard = self.inner.lifecycle.block_close();
-        self.inner.lifecycle.check_not_closed()?;
+        let _close_guard = self.inner.lifecycle.keep_open()?;
         self.inner.log.sync_to_tail()
     }
 
@@ -51,8 +50,7 @@ impl Engine {
     ///
     /// Fails if the engine is closed or a segment cannot be recycled.
     pub fn release_log(&self, position: LogPosition) -> Result<()> {
-        let _close_guard = self.inner.lifecycle.block_close();
-        self.inner.lifecycle.check_not_closed()?;
+        let _close_guard = self.inner.lifecycle.keep_open()?;
         self.inner.log.set_archived(position);
         self.inner.recycle_log()
     }

@@ -8,26 +8,31 @@
 //! inside a range is unlinked, and any other affected one is rewritten.
 //!
 //! Reads do not filter, so the caller must not read the ranges until
-//! [`EngineInner::has_pending_cleanup`] returns `false`.
+//! [`Engine::has_pending_cleanup`] returns `false`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::MutexGuard;
 
-use super::{EngineInner, Table, TableView};
+use super::memory::MemtableHandle;
+use super::{Engine, EngineInner, Table, TableView};
 use crate::error::{Error, ErrorKind, Result};
-use crate::manifest::Edit;
-use crate::memtable::Memtable;
+use crate::manifest::{Edit, PendingCleanup, TableEdit};
 use crate::model::{LogPosition, PartitionBound, SsTableId, TableId, Token};
 use crate::read::{BlockList, MergeSource, SourceAccess};
 use crate::sstable::{BlockingAccess, SsTable};
 
-impl EngineInner {
-    pub(super) fn cleanup(&self, id: TableId, tokens: &[(Token, Token)]) -> Result<()> {
-        let _close_guard = self.lifecycle.block_close();
-        self.lifecycle.check_open()?;
-        let table = self.tables.get(id)?;
+impl Engine {
+    /// Removes the table's current data in the given inclusive token ranges. Later writes are kept.
+    ///
+    /// Reads may return the removed data until [`Engine::has_pending_cleanup`] returns `false`.
+    /// Blocks on disk I/O.
+    pub fn cleanup(&self, id: TableId, tokens: &[(Token, Token)]) -> Result<()> {
+        let inner = &self.inner;
+        let _close_guard = inner.lifecycle.block_close();
+        inner.lifecycle.check_open()?;
+        let table = inner.tables.get(id)?;
         let change_guard = table.lock_view();
         if table.view.load().is_withheld {
             // Its snapshot claims the ranges that this node had then, and all data goes afterwards.
@@ -36,31 +41,73 @@ impl EngineInner {
         table.ingests.record_cleanup(tokens);
         table.recent_inputs.clear();
         let view = table.view.load_full();
-        let sstables = self.sstables_overlapping(&table, &view, tokens);
-        let mut memtables = view.flushing.iter().chain([&view.active]);
-        let is_in_memory = memtables
-            .any(|handle| !handle.is_quiescent() || memtable_overlaps(&handle.memtable, tokens));
+        let sstables = inner.sstables_overlapping(&table, &view, tokens);
+        let is_in_memory = view.handles().any(|handle| may_overlap(handle, tokens));
         if !is_in_memory && sstables.is_empty() {
             return Ok(());
         }
-        let position = self.separate_later_writes(&table, &change_guard);
+        let position = inner.separate_later_writes(&table, &change_guard);
         debug_assert!(
-            self.manifest
+            inner
+                .manifest
                 .state()
                 .tables
                 .get(&id)
                 .is_none_or(|state| state.last_cleanup_position() <= position),
             "cleanups are recorded in log order"
         );
-        let tokens = tokens.to_vec();
-        self.commit(vec![Edit::Cleanup { table: id, position, tokens, sstables }])?;
+        let cleanup = PendingCleanup { position, tokens: tokens.to_vec(), sstables };
+        inner.commit(vec![Edit::Table(id, TableEdit::Cleanup(cleanup))])?;
         table.cleanup_count.fetch_add(1, Ordering::SeqCst);
         drop(change_guard);
-        self.flushes.signal.notify_all();
-        self.compactions.schedule(&table);
+        inner.flushes.signal.notify_all();
+        inner.compactions.schedule(&table);
         Ok(())
     }
 
+    /// Returns whether data removed by [`Engine::cleanup`] still awaits a flush or compaction.
+    pub fn has_pending_cleanup(&self, id: TableId) -> Result<bool> {
+        let inner = &self.inner;
+        let _close_guard = inner.lifecycle.keep_open()?;
+        let table = inner.tables.get(id)?;
+        let _change_guard = table.lock_view();
+        let state = inner.manifest.state();
+        let table_state =
+            state.tables.get(&id).filter(|table_state| !table_state.cleanups.is_empty());
+        let Some(table_state) = table_state else { return Ok(false) };
+        let view = table.view.load();
+        let position = table_state.last_cleanup_position();
+        if let Some(file) = view.sstables().iter().find(|file| table_state.needs_cleanup(file.id()))
+        {
+            if let Some(cause) = table.corruption.cause(file.id()) {
+                let message = "cannot clean up a corrupt SSTable; quarantine it first";
+                let error = Error::new(ErrorKind::Corrupt, format!("{message}: {cause}"));
+                return Err(error.at_file(file.path(), None).in_table(table.name()));
+            }
+            return Ok(true);
+        }
+        // After a restart, replay has put the data into the active memtable.
+        if view.active.may_contain_up_to(position) {
+            inner.flushes.request([&table]);
+            return Ok(true);
+        }
+        if view.flushing.iter().any(|handle| handle.start < position) {
+            return Ok(true);
+        }
+        if view.unreadable.iter().any(|file| table_state.needs_cleanup(file.id)) {
+            // Keep the cleanup record, since the file may be restored with the stale partitions.
+            return Ok(false);
+        }
+        // Everything up to `position` is flushed. Mark it covered, so that replay does not restore
+        // the partitions.
+        let covered_edit =
+            Edit::Table(id, TableEdit::FlushedInterval(LogPosition::START, position));
+        inner.commit(vec![covered_edit, Edit::Table(id, TableEdit::CleanupComplete(position))])?;
+        Ok(false)
+    }
+}
+
+impl EngineInner {
     /// Switches memtables, so that existing data is flushed separately from later writes. Returns
     /// the log position between the two.
     pub(super) fn separate_later_writes(
@@ -95,10 +142,10 @@ impl EngineInner {
             })
         };
         let readable_ids = view.sstables().iter().filter(contains_tokens).map(|file| file.id());
-        let may_overlap = |(lowest, highest): (Token, Token)| {
+        let overlaps = |(lowest, highest): (Token, Token)| {
             tokens.iter().any(|(start, end)| *start <= highest && lowest <= *end)
         };
-        let unreadable = view.unreadable.iter().filter(|file| may_overlap(file.tokens()));
+        let unreadable = view.unreadable.iter().filter(|file| overlaps(file.tokens));
         readable_ids.chain(unreadable.map(|file| file.id)).collect()
     }
 
@@ -106,57 +153,17 @@ impl EngineInner {
     pub(crate) fn next_token(&self, file: &Arc<SsTable>, start: Token) -> Result<Option<Token>> {
         let mut source = MergeSource::from_sstable(file);
         let blocks = BlockingAccess::new(Some(&self.cache));
-        let mut missing = BlockList::default();
-        let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };
+        let mut access = SourceAccess { blocks: &blocks, missing: &mut BlockList::default() };
         source.seek_next(&PartitionBound::Before(start), &mut access)?;
         Ok(source.key().map(|key| key.token))
     }
-
-    pub(super) fn has_pending_cleanup(&self, id: TableId) -> Result<bool> {
-        let _close_guard = self.lifecycle.block_close();
-        self.lifecycle.check_not_closed()?;
-        let table = self.tables.get(id)?;
-        let _change_guard = table.lock_view();
-        let state = self.manifest.state();
-        let table_state =
-            state.tables.get(&id).filter(|table_state| !table_state.cleanups.is_empty());
-        let Some(table_state) = table_state else { return Ok(false) };
-        let view = table.view.load();
-        let position = table_state.last_cleanup_position();
-        if let Some(file) = view.sstables().iter().find(|file| table_state.needs_cleanup(file.id()))
-        {
-            if let Some(cause) = table.corruption.cause(file.id()) {
-                let message = "cannot clean up a corrupt SSTable; quarantine it first";
-                let error = Error::new(ErrorKind::Corrupt, format!("{message}: {cause}"));
-                return Err(error.at_file(file.path(), None).in_table(table.name()));
-            }
-            return Ok(true);
-        }
-        // After a restart, replay has put the data into the active memtable.
-        if view.active.may_contain_up_to(position) {
-            self.flushes.request([&table]);
-            return Ok(true);
-        }
-        if view.flushing.iter().any(|handle| handle.start < position) {
-            return Ok(true);
-        }
-        if view.unreadable.iter().any(|file| table_state.needs_cleanup(file.id)) {
-            // Keep the cleanup record, since the file may be restored with the stale partitions.
-            return Ok(false);
-        }
-        // Everything up to `position` is flushed. Mark it covered, so that replay does not restore
-        // the partitions.
-        let covered_edit =
-            Edit::FlushedInterval { table: id, start: LogPosition::START, end: position };
-        self.commit(vec![covered_edit, Edit::CleanupComplete { table: id, position }])?;
-        Ok(false)
-    }
 }
 
-pub(super) fn memtable_overlaps(memtable: &Memtable, tokens: &[(Token, Token)]) -> bool {
-    tokens.iter().any(|(start, end)| {
-        let mut partitions = Vec::new();
-        memtable.next_partitions(&PartitionBound::Before(*start), &mut partitions, 1);
-        partitions.first().is_some_and(|partition| partition.key().token <= *end)
-    })
+/// Returns whether the memtable has a partition in these ranges, or a writer that may add one.
+pub(super) fn may_overlap(handle: &MemtableHandle, tokens: &[(Token, Token)]) -> bool {
+    let overlaps = |(start, end): &(Token, Token)| {
+        let next = handle.memtable.next_partition(&PartitionBound::Before(*start));
+        next.is_some_and(|(key, _)| key.token <= *end)
+    };
+    !handle.is_quiescent() || tokens.iter().any(overlaps)
 }

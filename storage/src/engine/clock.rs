@@ -213,8 +213,7 @@ impl TrustedClock {
         let mut state = self.state.lock();
         let now = ClockReading::now(self.clock.as_ref());
         let seconds = self.observe(&mut state, now);
-        let probation_start = now.monotonic - PROBATION_SECONDS;
-        let mut doubted_seconds = state.jumped_since(probation_start);
+        let mut doubted_seconds = state.jumped_since(now.monotonic - PROBATION_SECONDS);
         if let Some(confirmed) = self.startup.confirmed_at(now.monotonic) {
             doubted_seconds = doubted_seconds.max(seconds.saturating_sub(confirmed));
         }
@@ -243,8 +242,7 @@ impl TrustedClock {
         let wall_micros = self.clock.wall_micros();
         let now = ClockReading::now(self.clock.as_ref());
         let mut seconds = self.observe(&mut state, now);
-        let probation_start = now.monotonic - PROBATION_SECONDS;
-        seconds -= state.jumped_since(probation_start);
+        seconds -= state.jumped_since(now.monotonic - PROBATION_SECONDS);
         match (downtime, self.startup.confirmed_at(now.monotonic)) {
             (Downtime::Trusted, _) => seconds += state.untrusted_downtime,
             (Downtime::Doubted, Some(confirmed)) => seconds = seconds.min(confirmed),

@@ -34,6 +34,8 @@ pub(crate) struct CompactionScheduler {
     pub(crate) ring: ArcSwapOption<RingBoundaries>,
     /// No other lock is acquired while this one is held.
     state: Mutex<State>,
+    /// Likewise.
+    pub(super) history: Mutex<VecDeque<FinishedCompaction>>,
 }
 
 /// Times are on the monotonic clock.
@@ -41,26 +43,21 @@ pub(crate) struct CompactionScheduler {
 struct State {
     postponed_until: SortedMap<TableId, Duration>,
     last_full_scan: Option<Duration>,
-    history: VecDeque<FinishedCompaction>,
 }
 
 impl CompactionScheduler {
     pub(super) fn new(clock: Arc<dyn Clock>, worklists: Arc<Worklists>) -> CompactionScheduler {
         let io_budget = IoBudget::new(clock.clone());
-        let ring = ArcSwapOption::empty();
-        CompactionScheduler { clock, worklists, io_budget, ring, state: Mutex::default() }
+        let (ring, state, history) = Default::default();
+        CompactionScheduler { clock, worklists, io_budget, ring, state, history }
     }
 
     pub(crate) fn record_finished(&self, compaction: FinishedCompaction) {
-        let history = &mut self.state.lock().history;
+        let history = &mut self.history.lock();
         if history.len() == HISTORY_MAX {
             history.pop_front();
         }
         history.push_back(compaction);
-    }
-
-    pub(super) fn history(&self) -> Vec<FinishedCompaction> {
-        self.state.lock().history.clone().into()
     }
 
     /// Schedules the table for re-evaluation after its SSTables or options have changed.

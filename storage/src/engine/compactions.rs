@@ -9,8 +9,7 @@ use helenus_platform::io_budget::Work;
 
 use super::EngineInner;
 use crate::compaction::{
-    Candidate, CompactionPlanner, CompactionProgress, CompactionScope, Reason, RingBoundaries,
-    candidate,
+    Candidate, CompactionPlanner, CompactionScope, Reason, RingBoundaries, candidate,
 };
 use crate::error::Result;
 use crate::model::{TableId, Token};
@@ -70,30 +69,6 @@ pub struct AbortedCompactions {
     pub failed: u64,
     /// Compactions stopped by an operator.
     pub stopped: u64,
-}
-
-impl RunningCompaction {
-    fn from_progress(
-        table: TableId,
-        progress: &CompactionProgress,
-        now: Duration,
-    ) -> RunningCompaction {
-        let elapsed = now.saturating_sub(progress.started_monotonic);
-        let fraction_done = progress.bytes_completed() as f64 / progress.bytes_total.max(1) as f64;
-        let remaining = (fraction_done >= ESTIMATE_PROGRESS_MIN)
-            .then(|| elapsed.mul_f64((1.0 - fraction_done) / fraction_done));
-        RunningCompaction {
-            id: progress.id,
-            table,
-            reason: progress.reason,
-            sstables: progress.sstable_count,
-            bytes: progress.bytes_total,
-            bytes_done: progress.bytes_completed(),
-            started_at: progress.started_at,
-            elapsed,
-            remaining,
-        }
-    }
 }
 
 impl EngineInner {
@@ -180,7 +155,7 @@ impl Compactions<'_> {
 
     /// Returns the last 256 compactions since the engine was opened, oldest first.
     pub fn history(self) -> Vec<FinishedCompaction> {
-        self.inner.compactions.history()
+        self.inner.compactions.history.lock().clone().into()
     }
 
     /// Returns all running compactions, oldest first.
@@ -188,12 +163,24 @@ impl Compactions<'_> {
         let now = self.inner.clock.monotonic();
         let mut running = Vec::new();
         for table in self.inner.tables.load().values() {
-            let table_compactions = &table.compactions().running;
-            running.extend(
-                table_compactions
-                    .iter()
-                    .map(|entry| RunningCompaction::from_progress(table.id, entry, now)),
-            );
+            for progress in &table.compactions().running {
+                let elapsed = now.saturating_sub(progress.started_monotonic);
+                let bytes_done = progress.bytes_completed();
+                let fraction_done = bytes_done as f64 / progress.bytes_total.max(1) as f64;
+                let remaining = (fraction_done >= ESTIMATE_PROGRESS_MIN)
+                    .then(|| elapsed.mul_f64((1.0 - fraction_done) / fraction_done));
+                running.push(RunningCompaction {
+                    id: progress.id,
+                    table: table.id,
+                    reason: progress.reason,
+                    sstables: progress.sstable_count,
+                    bytes: progress.bytes_total,
+                    bytes_done,
+                    started_at: progress.started_at,
+                    elapsed,
+                    remaining,
+                });
+            }
         }
         running.sort_indirect_by_key(|entry| entry.id);
         running

@@ -27,49 +27,27 @@ pub(crate) struct UnreadableSsTable {
     pub(crate) path: PathBuf,
     /// Size recorded in the manifest.
     pub(crate) file_bytes: u64,
-    /// Tokens of the first and last partition. Unknown for some older files.
-    tokens: Option<(Token, Token)>,
+    /// Tokens of the first and last partition, or the whole ring for some older files.
+    pub(crate) tokens: (Token, Token),
     /// Kind of the error that prevented opening.
-    kind: ErrorKind,
-    cause: String,
+    pub(super) kind: ErrorKind,
+    pub(super) cause: String,
 }
 
 impl UnreadableSsTable {
-    pub(super) fn new(
-        id: SsTableId,
-        path: PathBuf,
-        file_bytes: u64,
-        tokens: Option<(Token, Token)>,
-        cause: &Error,
-    ) -> Arc<UnreadableSsTable> {
-        Arc::new(UnreadableSsTable {
-            id,
-            path,
-            file_bytes,
-            tokens,
-            kind: cause.kind(),
-            cause: cause.to_string(),
-        })
-    }
-
-    /// Returns the file's token range, or the whole ring if unknown.
-    pub(crate) fn tokens(&self) -> (Token, Token) {
-        self.tokens.unwrap_or((Token(i64::MIN), Token(i64::MAX)))
-    }
-
     /// Returns conservative bounds, since the file's minimum timestamp is unknown.
     pub(crate) fn bounds(&self) -> DataBounds {
-        let (token_min, token_max) = self.tokens();
+        let (token_min, token_max) = self.tokens;
         DataBounds { token_min, token_max, timestamp_min: i64::MIN }
     }
 
     pub(crate) fn may_contain(&self, token: Token) -> bool {
-        let (first, last) = self.tokens();
+        let (first, last) = self.tokens;
         first <= token && token <= last
     }
 
     pub(crate) fn overlaps(&self, start: &PartitionBound, end: &PartitionBound) -> bool {
-        let (first, last) = self.tokens();
+        let (first, last) = self.tokens;
         *start < PartitionBound::After(last) && PartitionBound::Before(first) < *end
     }
 
@@ -124,10 +102,8 @@ impl CorruptionTracker {
             && let ErrorLocation::File { path, .. } = error.location()
             && let Some(file) = sstables.iter().find(|file| file.path() == path)
         {
-            self.errors
-                .lock()
-                .entry(file.id())
-                .or_insert_with(|| (error.kind(), error.to_string()));
+            let mut errors = self.errors.lock();
+            errors.entry(file.id()).or_insert_with(|| (error.kind(), error.to_string()));
         }
     }
 
@@ -166,11 +142,10 @@ impl CorruptionTracker {
             is_unreadable: true,
             kind: file.kind,
             cause: file.cause.clone(),
-            tokens: file.tokens(),
+            tokens: file.tokens,
         });
         let corrupt = sstables.iter().filter_map(|file| {
             let (kind, cause) = errors.get(&file.id())?.clone();
-            let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(file);
             Some(CorruptSsTable {
                 table,
                 table_name: table_name.clone(),
@@ -179,7 +154,7 @@ impl CorruptionTracker {
                 is_unreadable: false,
                 kind,
                 cause,
-                tokens: (token_min, token_max),
+                tokens: DataBounds::from_sstable(file).tokens(),
             })
         });
         unreadable.chain(corrupt).collect()

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::{Engine, EngineInner, PurgeTime, Table};
 use crate::error::{Error, ErrorKind};
-use crate::manifest::{Edit, ManifestState};
+use crate::manifest::{Edit, ManifestState, TableEdit};
 use crate::model::TableId;
 use crate::options::{PurgeDelay, TableOptions};
 
@@ -112,7 +112,7 @@ impl Table {
     pub(crate) fn has_applied_admitted_writes(&self) -> bool {
         let view = self.view.load();
         !self.options.load().compaction.only_purge_repaired
-            || view.flushing.iter().chain([&view.active]).all(|handle| handle.is_quiescent())
+            || view.handles().all(|handle| handle.is_quiescent())
     }
 }
 
@@ -142,7 +142,7 @@ impl EngineInner {
     /// replace it: a replica may learn of a longer one only after it has purged.
     pub(crate) fn purge_horizon_edit(&self, table: &Table) -> Option<Edit> {
         let micros = table.purge_horizon.written.load(Ordering::SeqCst);
-        (micros > i64::MIN).then_some(Edit::PurgeHorizon { table: table.id, micros })
+        (micros > i64::MIN).then_some(Edit::Table(table.id, TableEdit::PurgeHorizon(micros)))
     }
 
     pub(super) fn restore_purge_horizons(&self, manifest: &ManifestState) {

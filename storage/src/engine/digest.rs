@@ -72,8 +72,7 @@ impl Engine {
     ///
     /// Fails if the engine is closed or the commit log has failed.
     pub fn sync_log(&self) -> Result<()> {
-        let _close_guard = self.inner.lifecycle.block_close();
-        self.inner.lifecycle.check_not_closed()?;
+        let _close_guard = self.inner.lifecycle.keep_open()?;
         self.inner.log.sync().map(drop)
     }
 }

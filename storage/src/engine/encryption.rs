@@ -14,8 +14,7 @@ impl Engine {
     ///
     /// A shortage of space or descriptors if no segment can be created. The call may be repeated.
     pub fn switch_data_key(&self) -> Result<()> {
-        let _close_guard = self.inner.lifecycle.block_close();
-        self.inner.lifecycle.check_not_closed()?;
+        let _close_guard = self.inner.lifecycle.keep_open()?;
         self.inner.log.switch_data_key()?;
         self.inner.recycle_log()
     }

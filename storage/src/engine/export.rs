@@ -3,46 +3,51 @@
 //! One export produces one file. If that reaches its size limit, the receiver starts another export
 //! for the remaining spans.
 
-use helenus_platform::cpu::yield_cpu;
-use helenus_platform::disk::Disk;
+use std::sync::Arc;
 
-use super::scan::{STEP_UNITS, SpanScanner, SpanSink};
+use helenus_platform::cpu::yield_cpu;
+
+use super::scan::{PinnedSources, STEP_UNITS, ScanInput, ScanOptions, SpanScanner, SpanSink};
+use super::{EngineInner, Table};
 use crate::error::Result;
 use crate::model::{
-    Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, Slice, SpanBound,
-    SsTableId, UnfilteredRef,
+    Deletion, PartitionBound, PartitionHeader, PartitionKey, Slice, SpanBound, SsTableId,
+    TableSpan, UnfilteredRef,
 };
 use crate::read::Budget;
-use crate::sstable::{SsTableWriter, WriterOptions};
+use crate::sstable::SsTableWriter;
 
 /// Maximum scan steps per chunk, which bounds a call even if the scanned data is all shadowed.
 const STEPS_PER_CHUNK_MAX: usize = 256;
 
 /// The content of spans, with all tombstones, as an SSTable that is produced chunk by chunk.
 pub(super) struct SsTableExport {
-    scanner: SpanScanner,
+    pub(super) scanner: SpanScanner,
     /// `None` once the file is complete.
     writer: Option<SpanWriter>,
     /// Output of the writer, of which the first `consumed` bytes have been returned.
     buffer: Vec<u8>,
     consumed: usize,
-    resume_from: Option<SpanBound>,
+    /// The bound at which the finished file ends, if the size limit cut it short.
+    pub(super) resume_from: Option<SpanBound>,
 }
 
 impl SsTableExport {
     /// The file ends at the first partition after `file_bytes_max`, or inside a wide partition
-    /// after a quarter more. It is encrypted like a file on `disk`.
+    /// after a quarter more. It is encrypted like the engine's files.
     pub(super) fn new(
-        disk: &dyn Disk,
-        scanner: SpanScanner,
+        inner: &Arc<EngineInner>,
+        table: &Arc<Table>,
+        sources: PinnedSources,
+        spans: &[TableSpan],
         id: SsTableId,
-        options: WriterOptions,
         file_bytes_max: u64,
     ) -> Result<SsTableExport> {
-        let writer = SpanWriter::new(SsTableWriter::buffered(disk, id, options)?, file_bytes_max);
-        let buffer = Vec::new();
-        let writer = Some(writer);
-        Ok(SsTableExport { scanner, writer, buffer, consumed: 0, resume_from: None })
+        let input = ScanInput::Pinned(table.clone(), sources);
+        let scanner = SpanScanner::new(inner, input, spans, ScanOptions::KEEP_ALL)?;
+        let output = SsTableWriter::buffered(inner.disk(), id, inner.writer_options(table))?;
+        let writer = Some(SpanWriter::new(output, file_bytes_max));
+        Ok(SsTableExport { scanner, writer, buffer: Vec::new(), consumed: 0, resume_from: None })
     }
 
     /// Returns up to `bytes_max` further bytes of the file. Blocks on disk I/O.
@@ -90,15 +95,6 @@ impl SsTableExport {
     /// Returns whether the whole file has been returned.
     pub(super) fn is_finished(&self) -> bool {
         self.writer.is_none() && self.consumed == self.buffer.len()
-    }
-
-    /// Returns the bound at which the finished file ends, if the size limit cut it short.
-    pub(super) fn resume_from(&self) -> Option<&SpanBound> {
-        self.resume_from.as_ref()
-    }
-
-    pub(super) fn newest_log_position(&self) -> LogPosition {
-        self.scanner.newest_log_position()
     }
 }
 

@@ -16,10 +16,9 @@ use super::memory::MemtableHandle;
 use super::{EngineInner, JobStep, Table, UnindexedOutput};
 use crate::compaction::{FlushWindows, PurgePolicy, Rewriter, ShardedWriter, TimeWindowStrategy};
 use crate::error::Result;
-use crate::manifest::Edit;
+use crate::manifest::{Edit, TableEdit};
 use crate::model::{LogPosition, TableId};
-use crate::options::BlockLayout;
-use crate::options::StrategyOptions;
+use crate::options::{BlockLayout, StrategyOptions};
 use crate::read::Budget;
 use crate::sstable::{BlockingAccess, SsTable};
 
@@ -45,9 +44,8 @@ type LogInterval = (LogPosition, LogPosition);
 enum FlushStage {
     Switch,
     AwaitWriters(FlushTarget),
-    /// Includes the value of [`Table::cleanup_count`] when writing started.
-    Write(FlushTarget, Box<Rewriter>, u64),
-    Index(FlushTarget, Box<UnindexedOutput>, u64),
+    Write(FlushTarget, Box<Rewriter>),
+    Index(FlushTarget, Box<UnindexedOutput>),
     /// An earlier flush has failed. The memtable is written again after that one's retry.
     Abandoned,
 }
@@ -58,17 +56,13 @@ struct FlushTarget {
     handle: Arc<MemtableHandle>,
     end: LogPosition,
     log_intervals: Vec<LogInterval>,
+    /// The value of [`Table::cleanup_count`] when writing started.
+    cleanup_count: u64,
 }
 
 impl FlushJob {
-    pub(super) fn new(claim: FlushClaim) -> FlushJob {
-        FlushJob { replayed_intervals: None, stage: FlushStage::Switch, claim }
-    }
-
-    /// Creates a job that flushes a switched memtable filled by replay. `log_intervals` lists the
-    /// log intervals whose data is in that memtable or already in SSTables.
-    pub(super) fn for_replay(claim: FlushClaim, log_intervals: Vec<LogInterval>) -> FlushJob {
-        FlushJob { replayed_intervals: Some(log_intervals), ..FlushJob::new(claim) }
+    pub(super) fn new(claim: FlushClaim, replayed_intervals: Option<Vec<LogInterval>>) -> FlushJob {
+        FlushJob { replayed_intervals, stage: FlushStage::Switch, claim }
     }
 
     pub(super) fn step(
@@ -122,42 +116,36 @@ impl FlushJob {
                 if inner.log.durable() < target.end {
                     inner.log.sync()?;
                 }
-                let target = target.clone();
-                let cleanup_count = self.claim.table.cleanup_count.load(Ordering::SeqCst);
+                target.cleanup_count = self.claim.table.cleanup_count.load(Ordering::SeqCst);
                 debug_assert!(
                     target.handle.is_claimed.load(Ordering::SeqCst),
                     "one flush writes a memtable"
                 );
-                let rewriter = start_rewrite(inner, &self.claim.table, &target);
-                self.stage = FlushStage::Write(target, Box::new(rewriter), cleanup_count);
+                let rewriter = start_rewrite(inner, &self.claim.table, target);
+                self.stage = FlushStage::Write(target.clone(), Box::new(rewriter));
                 Ok(JobStep::Again)
             }
-            FlushStage::Write(target, rewriter, cleanup_count) => {
+            FlushStage::Write(target, rewriter) => {
                 let blocks = BlockingAccess::new(Some(&inner.cache));
                 if !rewriter.step(&blocks, &|_| PurgePolicy::NEVER_PURGE, None, budget)? {
                     return Ok(JobStep::Again);
                 }
                 let files = rewriter.output.finish()?;
+                let memtable = &target.handle.memtable;
                 debug_assert!(
-                    files
-                        .iter()
-                        .all(|file| file.stats().min_timestamp
-                            >= target.handle.memtable.min_timestamp()),
+                    files.iter().all(|file| file.stats().min_timestamp >= memtable.min_timestamp()),
                     "a memtable's minimum timestamp protects all its data from a purge"
                 );
                 debug_assert!(
-                    files
-                        .iter()
-                        .all(|file| file.stats().max_timestamp
-                            <= target.handle.memtable.max_timestamp()),
+                    files.iter().all(|file| file.stats().max_timestamp <= memtable.max_timestamp()),
                     "a read that skips a memtable by timestamp misses nothing"
                 );
                 drop(blocks);
                 let output = Box::new(UnindexedOutput::new(inner, files));
-                self.stage = FlushStage::Index(target.clone(), output, *cleanup_count);
+                self.stage = FlushStage::Index(target.clone(), output);
                 self.advance(inner, budget)
             }
-            FlushStage::Index(target, output, cleanup_count) => {
+            FlushStage::Index(target, output) => {
                 if !output.step(&self.claim.table, budget) {
                     return Ok(JobStep::Again);
                 }
@@ -174,7 +162,7 @@ impl FlushJob {
                     }
                 }
                 let files = output.take_files();
-                if commit_flush(inner, &self.claim.table, target, files, *cleanup_count)? {
+                if commit_flush(inner, &self.claim.table, target, files)? {
                     return Ok(JobStep::Done);
                 }
                 self.stage = FlushStage::AwaitWriters(target.clone());
@@ -207,7 +195,7 @@ fn claim_memtable(inner: &EngineInner, claim: &mut FlushClaim) -> Option<FlushTa
     let start = handle.start;
     let end = view.flushing.get(index + 1).unwrap_or(&view.active).start;
     claim.choose(handle.clone());
-    Some(FlushTarget { handle, end, log_intervals: vec![(start, end)] })
+    Some(FlushTarget { handle, end, log_intervals: vec![(start, end)], cleanup_count: 0 })
 }
 
 /// When a written memtable may be committed.
@@ -238,9 +226,7 @@ fn start_rewrite(inner: &EngineInner, table: &Table, target: &FlushTarget) -> Re
         options.layout = BlockLayout::Rows;
         options.has_small_blocks = true;
     }
-    let manifest = inner.manifest.clone();
-    let cache = inner.cache.clone();
-    let output = ShardedWriter::new(manifest, cache, options, 1);
+    let output = ShardedWriter::new(&inner.manifest, &inner.cache, options, 1);
     // The end position of a memtable filled by replay is arbitrary. That is safe, because replay
     // has already omitted cleaned-up ranges.
     let end = target.log_intervals.iter().map(|(_, end)| *end).max().unwrap_or(target.end);
@@ -263,7 +249,6 @@ fn commit_flush(
     table: &Table,
     target: &FlushTarget,
     files: Vec<Arc<SsTable>>,
-    cleanup_count: u64,
 ) -> Result<bool> {
     let change_guard = table.lock_view();
     let view = table.view.load_full();
@@ -272,20 +257,21 @@ fn commit_flush(
         // The table was truncated or dropped during the flush, so the files are orphans.
         return inner.remove_files(&files).map(|()| true);
     }
-    if table.cleanup_count.load(Ordering::SeqCst) != cleanup_count {
+    if table.cleanup_count.load(Ordering::SeqCst) != target.cleanup_count {
         return inner.remove_files(&files).map(|()| false);
     }
     debug_assert!(target.handle.is_quiescent(), "a flush misses no write");
+    #[cfg(any(test, feature = "fault-injection"))]
     inner.recycle_too_early(table.id, target.end)?;
     let mut edits: Vec<Edit> =
         files.iter().flat_map(|file| sstable_added_edits(table.id, file)).collect();
     let to_covered_edit =
-        |&(start, end): &LogInterval| Edit::FlushedInterval { table: table.id, start, end };
+        |&(start, end): &LogInterval| Edit::Table(table.id, TableEdit::FlushedInterval(start, end));
     edits.extend(target.log_intervals.iter().map(to_covered_edit));
     edits.extend(table.late_arrival_edits(&inner.manifest.state()));
     inner.commit_files(edits, &files)?;
     table.install_flush(&change_guard, &target.handle, &files);
-    table.link_ready_snapshots(&change_guard, inner.manifest.directory().disk.as_ref());
+    table.link_ready_snapshots(&change_guard, inner.disk());
     drop(change_guard);
     inner.metrics.flushes.add(1);
     inner.metrics.flush_bytes.add(files.iter().map(|file| file.file_bytes()).sum());
@@ -299,12 +285,8 @@ pub(crate) fn sstable_added_edits(
     file: &SsTable,
 ) -> impl Iterator<Item = Edit> + use<> {
     let id = file.id();
-    let file_bytes = file.file_bytes();
-    let tokens = file.stats().keys.as_ref().map(|(first, last)| Edit::SsTableTokens {
-        table,
-        id,
-        first: first.token,
-        last: last.token,
-    });
-    std::iter::once(Edit::AddSsTable { table, id, file_bytes }).chain(tokens)
+    let keys = file.stats().keys.as_ref();
+    let tokens = keys.map(|(first, last)| TableEdit::SsTableTokens(id, (first.token, last.token)));
+    let added = TableEdit::AddSsTable { id, file_bytes: file.file_bytes() };
+    std::iter::once(added).chain(tokens).map(move |edit| Edit::Table(table, edit))
 }

@@ -363,8 +363,7 @@ impl Engine {
     ///
     /// Fails if the table does not exist or the engine is closed.
     pub fn rebuild_indexes(&self, table: TableId) -> Result<()> {
-        let _close_guard = self.inner.lifecycle.block_close();
-        self.inner.lifecycle.check_not_closed()?;
+        let _close_guard = self.inner.lifecycle.keep_open()?;
         let table = self.inner.tables.get(table)?;
         for base in table.view.load().sstables() {
             self.inner.remove_index_file(base);

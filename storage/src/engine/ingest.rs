@@ -21,7 +21,7 @@ use helenus_platform::disk::File;
 use parking_lot::Mutex;
 
 use super::export::SpanWriter;
-use super::scan::{PinnedSources, STEP_UNITS, SpanScanner};
+use super::scan::{PinnedSources, STEP_UNITS, ScanInput, ScanOptions, SpanScanner};
 use super::{Engine, EngineInner, Table, sstable_added_edits};
 use crate::error::{Error, Result, table_not_found};
 use crate::index::{DIRECTORY_NAME, IndexFile, create_directory};
@@ -106,15 +106,12 @@ impl Engine {
         table.check_not_withheld()?;
         let cleaned_up = Arc::default();
         table.ingests.0.lock().push(Arc::clone(&cleaned_up));
-        let inner = self.inner.clone();
-        let tokens = TokenRanges::default();
-        let staged = Vec::new();
         Ok(Ingest {
-            inner,
+            inner: self.inner.clone(),
             table,
             cleaned_up,
-            tokens,
-            staged,
+            tokens: TokenRanges::default(),
+            staged: Vec::new(),
             incoming: None,
             next_sync_at: Duration::ZERO,
             unsynced_dirs: SortedSet::new(),
@@ -125,7 +122,7 @@ impl Engine {
     /// Returns the free disk space that flushes, the commit log and running compactions do not
     /// need. Blocks on disk I/O.
     pub fn available_disk_bytes(&self) -> u64 {
-        self.inner.disk_space.available_bytes()
+        self.inner.available_disk_bytes()
     }
 }
 
@@ -220,7 +217,7 @@ impl Ingest {
         let base = self.staged.last().filter(|base| base.index_file().is_none()).cloned();
         let base = base.ok_or_else(|| Error::corrupt("streamed index file has no SSTable"))?;
         let dir = self.dir().join(DIRECTORY_NAME);
-        create_directory(self.inner.manifest.directory().disk.as_ref(), &dir)?;
+        create_directory(self.inner.disk(), &dir)?;
         let file = self.open_incoming(&dir, base.id())?;
         let file = file.ok_or_else(|| Error::corrupt("streamed index file is empty"))?;
         file.verify_checksums()?;
@@ -260,12 +257,11 @@ impl Ingest {
         columns: &SortedMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<u64> {
-        let file = self.run(|ingest| {
-            let inner = &ingest.inner;
-            SsTable::open(inner.manifest.directory().disk.as_ref(), path, &inner.cache)
-        })?;
+        let file =
+            self.run(|ingest| SsTable::open(ingest.inner.disk(), path, &ingest.inner.cache))?;
         let sources = PinnedSources { memtables: Vec::new(), sstables: vec![file] };
-        self.import_sources(sources, spans, columns, dropped_columns)
+        let input = ScanInput::Foreign(sources, columns.clone(), dropped_columns.clone());
+        self.import_from(input, spans)
     }
 
     /// Like [`Ingest::import`], for a memtable that belongs to no engine.
@@ -277,22 +273,16 @@ impl Ingest {
         dropped_columns: &DroppedColumns,
     ) -> Result<u64> {
         let sources = PinnedSources { memtables: vec![Arc::new(memtable)], sstables: Vec::new() };
-        self.import_sources(sources, spans, columns, dropped_columns)
+        let input = ScanInput::Foreign(sources, columns.clone(), dropped_columns.clone());
+        self.import_from(input, spans)
     }
 
-    fn import_sources(
-        &mut self,
-        sources: PinnedSources,
-        spans: &[TableSpan],
-        columns: &SortedMap<ColumnId, ColumnId>,
-        dropped_columns: &DroppedColumns,
-    ) -> Result<u64> {
+    fn import_from(&mut self, input: ScanInput, spans: &[TableSpan]) -> Result<u64> {
         self.run(|ingest| {
             let spans = ingest.add_spans(spans);
             let inner = &ingest.inner;
             let disk = &ingest.inner.manifest.directory().disk;
-            let mut scanner =
-                SpanScanner::for_import(inner, sources, &spans, columns, dropped_columns)?;
+            let mut scanner = SpanScanner::new(inner, input, &spans, ScanOptions::KEEP_ALL)?;
             let id = inner.manifest.next_id()?;
             let options = inner.writer_options(&ingest.table);
             let output = SsTableWriter::create(disk, &ingest.dir(), id, options)?;
@@ -430,8 +420,7 @@ fn validate(file: &Arc<SsTable>, table: TableId, spans: &[TableSpan]) -> Result<
         return reject("streamed SSTable is empty");
     };
     let blocks = BlockingAccess::new(None);
-    let mut missing = BlockList::default();
-    let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };
+    let mut access = SourceAccess { blocks: &blocks, missing: &mut BlockList::default() };
     let gap_starts = [PartitionBound::Min].into_iter().chain(spans.iter().map(|s| s.end.ceiling()));
     let gap_ends = spans.iter().map(|span| span.start.floor()).chain([PartitionBound::Max]);
     for (start, end) in gap_starts.zip(gap_ends) {

@@ -1,15 +1,15 @@
 //! Background jobs and their step-wise execution.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::EngineInner;
+use helenus_platform::signal::Signal;
+
 use super::flush::FlushJob;
 use super::indexes::IndexBuildJob;
 use super::verify::VerifyJob;
+use super::{Engine, EngineInner, JobStep};
 use crate::compaction::CompactionJob;
 use crate::error::Result;
-use crate::log::SyncStep;
 use crate::read::Budget;
 
 /// A category of background work.
@@ -38,17 +38,6 @@ impl JobKind {
     ];
 }
 
-/// The outcome of one job step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JobStep {
-    /// Call again.
-    Again,
-    /// Call again at this monotonic time, or when `work_signal` is notified.
-    WaitUntil(Duration),
-    /// The job has finished.
-    Done,
-}
-
 /// A background job in progress. It is safe to drop an unfinished job.
 pub struct Job {
     /// Declared first, so that partial output is deleted before the directory lock is released.
@@ -57,7 +46,7 @@ pub struct Job {
 }
 
 /// Kind-specific job state.
-pub(super) enum JobState {
+enum JobState {
     LogSync,
     Flush(Box<FlushJob>),
     Compaction(Box<CompactionJob>),
@@ -67,11 +56,42 @@ pub(super) enum JobState {
     Verification(Box<VerifyJob>),
 }
 
-impl Job {
-    pub(super) fn new(inner: &Arc<EngineInner>, state: JobState) -> Job {
-        Job { inner: inner.clone(), state }
+impl Engine {
+    /// Returns the next job of the given kind, if one is due.
+    pub fn next_job(&self, kind: JobKind) -> Option<Job> {
+        let inner = &self.inner;
+        if inner.lifecycle.is_closed() {
+            return None;
+        }
+        let state = match kind {
+            JobKind::LogSync => JobState::LogSync,
+            JobKind::Flush => {
+                let claim = inner.flushes.claim_next(&inner.tables, &inner.log)?;
+                JobState::Flush(Box::new(FlushJob::new(claim, None)))
+            }
+            JobKind::Compaction if inner.files.has_unused() => JobState::Deletion,
+            JobKind::Compaction => {
+                let plan = |table: &_, state: &mut _| CompactionJob::plan(inner, table, state);
+                JobState::Compaction(Box::new(inner.compactions.next_job(&inner.tables, plan)?))
+            }
+            JobKind::IndexBuild => JobState::IndexBuild(IndexBuildJob::claim_next(inner)?.into()),
+            JobKind::Verification => JobState::Verification(VerifyJob::claim_next(inner)?.into()),
+        };
+        Some(Job { state, inner: inner.clone() })
     }
 
+    /// Returns the signal notified when a job of the given kind may be available.
+    pub fn work_signal(&self, kind: JobKind) -> &Signal {
+        match kind {
+            JobKind::LogSync => self.inner.log.work_signal(),
+            JobKind::Flush => &self.inner.flushes.signal,
+            JobKind::Compaction | JobKind::IndexBuild => &self.inner.worklists.compaction_signal,
+            JobKind::Verification => &self.inner.verify_signal,
+        }
+    }
+}
+
+impl Job {
     /// Runs one step of the job. An error ends the job, and its work is rescheduled later.
     pub fn step(&mut self, budget: &mut Budget) -> Result<JobStep> {
         let _close_guard = self.inner.lifecycle.block_close();
@@ -79,11 +99,7 @@ impl Job {
             return Ok(JobStep::Done);
         }
         match &mut self.state {
-            JobState::LogSync => Ok(match self.inner.log.sync_step() {
-                SyncStep::Idle => JobStep::Done,
-                SyncStep::Again => JobStep::Again,
-                SyncStep::WaitUntil(deadline) => JobStep::WaitUntil(deadline),
-            }),
+            JobState::LogSync => Ok(self.inner.log.sync_step()),
             JobState::Flush(job) => job.step(&self.inner, budget),
             JobState::Compaction(job) => {
                 // Long compactions may occupy every worker.

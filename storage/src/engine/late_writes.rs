@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
-use super::{Engine, EngineInner, Table};
+use super::{Engine, Table};
 use crate::error::Result;
 use crate::manifest::LateWrites;
 use crate::model::{RepairTimes, TableId, Token, TokenRanges};
@@ -162,7 +162,7 @@ impl Table {
     fn has_changed(&self, repaired_at: i64) -> bool {
         let since = to_timestamp(repaired_at);
         let view = self.view.load();
-        for handle in view.flushing.iter().chain([&view.active]) {
+        for handle in view.handles() {
             // A writer updates the memtable before it deregisters.
             if !handle.is_quiescent() {
                 return true;
@@ -173,26 +173,6 @@ impl Table {
         }
         view.sstables().iter().any(|file| recent_until(file) >= since)
             || !view.unreadable.is_empty()
-    }
-}
-
-impl EngineInner {
-    pub(super) fn require_full_repair(&self) -> Result<()> {
-        // The directory may lack the start of the latest repair too.
-        let now = self.purge_clock.now().seconds;
-        for table in self.tables.load_full().values() {
-            let _change_guard = table.lock_view();
-            if table.is_dropped() {
-                continue;
-            }
-            let tracker = &table.late_writes;
-            tracker.update(|state| {
-                state.add(state.started_at.max(now), TokenRanges::WHOLE_RING, i64::MIN)
-            });
-            let edits = table.late_arrival_edits(&self.manifest.state());
-            self.commit(edits)?;
-        }
-        Ok(())
     }
 }
 
@@ -254,9 +234,21 @@ impl Engine {
     ///
     /// Fails if the engine is closed or the manifest cannot be written.
     pub fn require_full_repair(&self) -> Result<()> {
-        let _close_guard = self.inner.lifecycle.block_close();
-        self.inner.lifecycle.check_not_closed()?;
-        self.inner.require_full_repair()
+        let _close_guard = self.inner.lifecycle.keep_open()?;
+        // The directory may lack the start of the latest repair too.
+        let now = self.inner.purge_clock.now().seconds;
+        for table in self.inner.tables.load_full().values() {
+            let _change_guard = table.lock_view();
+            if table.is_dropped() {
+                continue;
+            }
+            table.late_writes.update(|state| {
+                state.add(state.started_at.max(now), TokenRanges::WHOLE_RING, i64::MIN)
+            });
+            let edits = table.late_arrival_edits(&self.inner.manifest.state());
+            self.inner.commit(edits)?;
+        }
+        Ok(())
     }
 }
 

@@ -79,6 +79,12 @@ impl Lifecycle {
         self.close_lock.read()
     }
 
+    /// Combines [`Lifecycle::block_close`] and [`Lifecycle::check_not_closed`].
+    pub(super) fn keep_open(&self) -> Result<RwLockReadGuard<'_, ()>> {
+        let guard = self.block_close();
+        self.check_not_closed().map(|()| guard)
+    }
+
     /// Waits until all guards from [`Lifecycle::block_close`] are dropped, and blocks new ones.
     pub(super) fn exclude_writers(&self) -> RwLockWriteGuard<'_, ()> {
         self.close_lock.write()

@@ -45,7 +45,7 @@ impl MemtablePool {
         start: LogPosition,
     ) -> Arc<MemtableHandle> {
         Arc::new(MemtableHandle {
-            memtable: StripedArc::new(Memtable::new(table, self.shards, start)),
+            memtable: StripedArc::new(Memtable::new(table, self.shards)),
             start,
             min_position: AtomicU64::new(NO_WRITER),
             started_writers: Counter::default(),

@@ -32,13 +32,12 @@ use super::memory::MemtablePool;
 use super::registry::{TableRegistry, Tables};
 use super::replay::replay;
 use super::table::OpenedSsTables;
-use super::{EngineInner, Table, TrustedClock, fault_injection};
-use crate::compaction::DiskSpace;
+use super::{Engine, EngineInner, Table, TrustedClock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{CommitLog, LogOptions, Replay, check_segment_header, parse_segment_name};
-use crate::manifest::{Directory, Edit, Manifest, ManifestState, SsTableState};
+use crate::manifest::{Directory, Edit, Manifest, ManifestState, SsTableState, TableEdit};
 use crate::metrics::Metrics;
-use crate::model::{KeyspaceId, LogPosition, TableId};
+use crate::model::{KeyspaceId, LogPosition, TableId, TokenRanges};
 use crate::options::{Options, TableOptions};
 use crate::sstable::{
     BlockCache, FileCache, SsTable, UNFINISHED_SUFFIX, file_name, parse_file_name,
@@ -49,118 +48,134 @@ use crate::worklist::Worklists;
 /// many. In a larger table, a truncated file is found when it is first opened.
 const LENGTH_CHECKS_MAX: usize = 1024;
 
-pub(super) fn open(
-    options: Options,
-    disk: Arc<dyn Disk>,
-    clock: Arc<dyn Clock>,
-    random: Arc<dyn Random>,
-    listed_tables: &[(TableId, KeyspaceId, TableOptions)],
-) -> Result<Arc<EngineInner>> {
-    let manifest = Arc::new(Manifest::open(disk.clone(), &options.dir, random.clone())?);
-    let state = manifest.state();
-    let mut listed_tables = listed_tables.to_vec();
-    listed_tables.retain(|(id, ..)| {
-        !options.possibly_dropped_tables.contains(id) || !state.dropped.contains_key(id)
-    });
-    let listed_tables = listed_tables.as_slice();
-    create_new_tables(&manifest, listed_tables)?;
-    if options.drop_unlisted_tables {
-        drop_unlisted_tables(&manifest, listed_tables)?;
-    }
-    let metrics = Metrics::default();
-    let cache = BlockCache::for_engine(&options);
-    let memory = MemtablePool::new(&options);
-    let worklists = Arc::new(Worklists::default());
-    let obsolete_dir = manifest.directory().obsolete_dir();
-    let files = cache.files.get_or_init(|| {
-        FileCache::new(disk.clone(), options.open_files_max, obsolete_dir, worklists.clone())
-    });
-    let files = files.clone();
-    let compactions = CompactionScheduler::new(clock.clone(), worklists.clone());
-    let mut tables = Tables::new();
-    let mut discarded_index_files = Vec::new();
-    let mut orphans = SortedMap::new();
-    for (id, keyspace, table_options) in listed_tables {
-        let (files, length_errors) =
-            open_files(manifest.directory(), &manifest.state(), *id, &cache, &mut orphans)
-                .map_err(|error| error.in_table(table_options.display_name(*id)))?;
-        let active = memory.new_memtable(*id, LogPosition::START);
-        let table_options = table_options.clone();
+impl Engine {
+    /// Opens a data directory, initializing it if empty, and replays its commit log.
+    ///
+    /// `listed_tables` lists all existing tables. A table that is on disk but not listed is not served,
+    /// and its data is kept until `drop_table` is called.
+    pub fn open(
+        options: Options,
+        disk: Arc<dyn Disk>,
+        clock: Arc<dyn Clock>,
+        random: Arc<dyn Random>,
+        listed_tables: &[(TableId, KeyspaceId, TableOptions)],
+    ) -> Result<Engine> {
+        let manifest = Arc::new(Manifest::open(disk.clone(), &options.dir, random.clone())?);
         let state = manifest.state();
-        let table =
-            Table::new(*id, *keyspace, table_options, active, files, &state, worklists.clone());
-        for error in &length_errors {
-            table.record_corruption(error, table.view.load().sstables());
+        let mut listed_tables = listed_tables.to_vec();
+        listed_tables.retain(|(id, ..)| {
+            !options.possibly_dropped_tables.contains(id) || !state.dropped.contains_key(id)
+        });
+        create_new_tables(&manifest, &listed_tables)?;
+        if options.drop_unlisted_tables {
+            drop_unlisted_tables(&manifest, &listed_tables)?;
         }
-        let dir = manifest.directory().table_dir(*id);
-        let discarded =
-            open_index_files(disk.as_ref(), &dir, &table.view.load(), &cache, &worklists)?;
-        metrics.index_files_corrupt.add(discarded.len() as u64);
-        discarded_index_files.extend(discarded.into_iter().map(|e| e.in_table(table.name())));
-        tables.insert(*id, table);
-        worklists.reevaluate(*id);
-        worklists.corrupt.insert(*id);
+        let metrics = Metrics::default();
+        let cache = BlockCache::for_engine(&options);
+        let memory = MemtablePool::new(&options);
+        let worklists = Arc::new(Worklists::default());
+        let obsolete_dir = manifest.directory().obsolete_dir();
+        let files = cache.files.get_or_init(|| {
+            FileCache::new(disk.clone(), options.open_files_max, obsolete_dir, worklists.clone())
+        });
+        let files = files.clone();
+        let compactions = CompactionScheduler::new(clock.clone(), worklists.clone());
+        let mut tables = Tables::new();
+        let mut discarded_index_files = Vec::new();
+        let mut orphans = SortedMap::new();
+        let state = manifest.state();
+        for (id, keyspace, table_options) in listed_tables {
+            let opened = open_files(manifest.directory(), &state, id, &cache, &mut orphans);
+            let (files, length_errors) =
+                opened.map_err(|error| error.in_table(table_options.display_name(id)))?;
+            let active = memory.new_memtable(id, LogPosition::START);
+            let table =
+                Table::new(id, keyspace, table_options, active, files, &state, worklists.clone());
+            for error in &length_errors {
+                table.record_corruption(error, table.view.load().sstables());
+            }
+            let dir = manifest.directory().table_dir(id);
+            let discarded =
+                open_index_files(disk.as_ref(), &dir, &table.view.load(), &cache, &worklists)?;
+            metrics.index_files_corrupt.add(discarded.len() as u64);
+            discarded_index_files.extend(discarded.into_iter().map(|e| e.in_table(table.name())));
+            tables.insert(id, table);
+            worklists.reevaluate(id);
+            worklists.corrupt.insert(id);
+        }
+        let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
+        remove_garbage(&manifest, &metrics, &tables, orphans)?;
+        let state = manifest.state();
+        let purge_clock = TrustedClock::new(clock.clone(), &state, &options);
+        let flushes =
+            FlushScheduler::new(&options, clock.clone(), memory.clone(), worklists.clone());
+        let has_incomplete = state.tables.values().any(|table| !table.incomplete.is_empty());
+        let inner = Arc::new(EngineInner {
+            flushes,
+            worklists,
+            compactions,
+            compacting_bytes: Arc::default(),
+            options,
+            purge_clock,
+            writes_level_4_formats: false.into(),
+            has_checked_properties: false.into(),
+            clock,
+            log,
+            manifest,
+            cache,
+            files,
+            memory,
+            metrics,
+            tables: TableRegistry::new(tables),
+            has_had_incomplete: has_incomplete.into(),
+            space_shortage: Default::default(),
+            lifecycle: Lifecycle::default(),
+            verify_signal: Signal::new(),
+            log_corruption: OnceLock::new(),
+            discarded_index_files,
+        });
+        inner.restore_purge_horizons(&state);
+        let corruption = replay(&inner, log_replay, &state)?;
+        let engine = Engine { inner };
+        if !corruption.is_empty() {
+            engine.require_full_repair()?;
+        }
+        // Cannot fail: the engine is not shared yet.
+        let _ = engine.inner.log_corruption.set(corruption);
+        engine.inner.recycle_log()?;
+        Ok(engine)
     }
-    let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
-    remove_garbage(&manifest, &metrics, &tables, orphans)?;
-    let state = manifest.state();
-    let purge_clock = TrustedClock::new(clock.clone(), &state, &options);
-    let inner = Arc::new(EngineInner {
-        flushes: FlushScheduler::new(&options, clock.clone(), memory.clone(), worklists.clone()),
-        worklists,
-        compactions,
-        disk_space: DiskSpace::new(manifest.clone(), memory.clone(), options.segment_bytes),
-        options,
-        purge_clock,
-        writes_level_4_formats: false.into(),
-        has_checked_properties: false.into(),
-        clock,
-        log,
-        manifest,
-        cache,
-        files,
-        memory,
-        metrics,
-        tables: TableRegistry::new(tables),
-        has_had_incomplete: state.tables.values().any(|table| !table.incomplete.is_empty()).into(),
-        space_shortage: Default::default(),
-        lifecycle: Lifecycle::default(),
-        verify_signal: Signal::new(),
-        log_corruption: OnceLock::new(),
-        discarded_index_files,
-    });
-    inner.restore_purge_horizons(&state);
-    let corruption = replay(&inner, log_replay, &state)?;
-    if !corruption.is_empty() {
-        inner.require_full_repair()?;
+
+    /// Looks for files of a newer release in `dir` and `log_dir`, without changing any.
+    ///
+    /// It reads the manifest, the headers of the commit log, and as much of each SSTable as
+    /// [`Engine::open`] does. That method also rejects such files, but may have written by then.
+    ///
+    /// # Errors
+    ///
+    /// Only [`ErrorKind::NewerFormat`].
+    pub fn check_formats(disk: Arc<dyn Disk>, dir: &Path, log_dir: &Path) -> Result<()> {
+        let directory = Directory::for_reading(disk, dir);
+        let state = match Manifest::read_state(&directory) {
+            Ok(state) => state,
+            Err(error) => return keep_newer_format(Err(error)),
+        };
+        let cache = BlockCache::for_one_pass();
+        for table in state.tables.keys() {
+            let files = open_files(&directory, &state, *table, &cache, &mut SortedMap::new());
+            keep_newer_format(files.map(drop))?;
+        }
+        for name in list_names(&directory, log_dir).unwrap_or_default() {
+            if parse_segment_name(&name).is_some() {
+                let path = log_dir.join(name);
+                keep_newer_format(check_segment_header(directory.disk.as_ref(), &path))?;
+            }
+        }
+        Ok(())
     }
-    // Cannot fail: the engine is not shared yet.
-    let _ = inner.log_corruption.set(corruption);
-    inner.recycle_log()?;
-    Ok(inner)
 }
 
-/// See [`Engine::check_formats`](super::Engine::check_formats).
-pub(super) fn check_formats(disk: Arc<dyn Disk>, dir: &Path, log_dir: &Path) -> Result<()> {
-    let directory = Directory::for_reading(disk, dir);
-    let state = match Manifest::read_state(&directory) {
-        Ok(state) => state,
-        Err(error) => return keep_newer_format(Err(error)),
-    };
-    let cache = BlockCache::for_one_pass();
-    for table in state.tables.keys() {
-        let files = open_files(&directory, &state, *table, &cache, &mut SortedMap::new());
-        keep_newer_format(files.map(drop))?;
-    }
-    for name in list_names(&directory, log_dir).unwrap_or_default() {
-        if parse_segment_name(&name).is_some() {
-            keep_newer_format(check_segment_header(directory.disk.as_ref(), &log_dir.join(name)))?;
-        }
-    }
-    Ok(())
-}
-
-/// Discards all other errors, which [`open`] either reports or recovers from.
+/// Discards all other errors, which [`Engine::open`] either reports or recovers from.
 fn keep_newer_format(result: Result<()>) -> Result<()> {
     match result {
         Err(error) if error.kind() == ErrorKind::NewerFormat => Err(error),
@@ -188,13 +203,12 @@ fn create_new_tables(
     let mut edits = Vec::new();
     for (id, keyspace, options) in listed_tables {
         if state.dropped.contains_key(id) {
-            return Err(
-                Error::invalid("the table was already dropped").in_table(options.display_name(*id))
-            );
+            let error = Error::invalid("the table was already dropped");
+            return Err(error.in_table(options.display_name(*id)));
         }
         if !state.tables.contains_key(id) {
             create_dir(&directory.table_dir(*id))?;
-            edits.push(Edit::CreateTable { table: *id, keyspace: *keyspace, position });
+            edits.push(Edit::Table(*id, TableEdit::Create { keyspace: *keyspace, position }));
         }
     }
     sync(&directory.tables_dir())?;
@@ -211,7 +225,8 @@ fn drop_unlisted_tables(
     let position = state.last_position();
     let listed_ids: SortedSet<TableId> = listed_tables.iter().map(|(id, ..)| *id).collect();
     let unlisted_ids = state.tables.keys().filter(|id| !listed_ids.contains(id));
-    let edits: Vec<Edit> = unlisted_ids.map(|&table| Edit::DropTable { table, position }).collect();
+    let edits: Vec<Edit> =
+        unlisted_ids.map(|&table| Edit::Table(table, TableEdit::Drop(position))).collect();
     if edits.is_empty() { Ok(()) } else { manifest.commit(&edits) }
 }
 
@@ -266,20 +281,23 @@ fn open_files(
             _ => SsTable::open(disk, &path, cache),
         };
         let open_result = open_result.and_then(|file| {
-            let matches_manifest = file.id() == *id
-                && file.header().table == table
-                && file.file_bytes() == *file_bytes;
-            let message = "SSTable does not match its manifest entry";
-            if matches_manifest {
-                Ok(file)
-            } else {
-                Err(Error::corrupt(message).at_file(&path, None))
+            if file.id() == *id && file.header().table == table && file.file_bytes() == *file_bytes
+            {
+                return Ok(file);
             }
+            Err(Error::corrupt("SSTable does not match its manifest entry").at_file(&path, None))
         });
         match open_result {
             Ok(file) => files.push(file),
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
-                unreadable.push(UnreadableSsTable::new(*id, path, *file_bytes, *tokens, &error));
+                unreadable.push(Arc::new(UnreadableSsTable {
+                    id: *id,
+                    path,
+                    file_bytes: *file_bytes,
+                    tokens: tokens.unwrap_or(TokenRanges::WHOLE_RING),
+                    kind: error.kind(),
+                    cause: error.to_string(),
+                }));
             }
             Err(error) => {
                 return Err(error.context("opening an SSTable listed in the manifest"));
@@ -395,7 +413,7 @@ fn open_log(
     }
     if !state.log_files.is_empty() {
         // Clear the list, since segments may be recycled from now on.
-        manifest.commit(&[Edit::LogClosed { files: Vec::new() }])?;
+        manifest.commit(&[Edit::LogClosed(Vec::new())])?;
     }
     let io_error = |error| Error::io("creating the commit log's directory", &path, error);
     disk.create_dir_all(&path).map_err(io_error)?;
@@ -411,15 +429,16 @@ fn open_log(
         gaps: Some(state.log_gaps.clone()),
         ..LogOptions::default()
     };
-    let (mut log, replay) = CommitLog::open(disk, &path, &log_options, random, clock)?;
-    fault_injection::inject_into_log(options, &mut log);
+    let (log, replay) = CommitLog::open(disk, &path, &log_options, random, clock)?;
+    #[cfg(any(test, feature = "fault-injection"))]
+    let log = log.with_injected_fault(options.injected_fault);
     if !state.has_log {
         manifest.commit(&[Edit::LogCreated])?;
     }
     let positions = log.gaps();
     if !positions.is_subset(&state.log_gaps) {
         // Record skipped segments as gaps, so that they are not reported again.
-        manifest.commit(&[Edit::LogGaps { positions }])?;
+        manifest.commit(&[Edit::LogGaps(positions)])?;
     }
     Ok((log, replay))
 }

@@ -4,6 +4,7 @@
 //! of a small write, so only one in [`SAMPLE_INTERVAL`] is timed.
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
@@ -21,20 +22,44 @@ const SAMPLE_INTERVAL: u32 = 32;
 /// shows a rare large read.
 const LARGE_READ: u64 = 64;
 
+/// The operations on one table since the engine was opened.
+#[derive(Default)]
+pub(super) struct TableOperations {
+    /// Point reads.
+    pub(super) reads: OperationStats,
+    /// Range scans.
+    pub(super) scans: OperationStats,
+    pub(super) writes: OperationStats,
+    /// The rows of each write beyond its first, so that an ordinary write updates one counter.
+    pub(super) extra_rows_written: AtomicU64,
+    pub(super) range_deletions: AtomicU64,
+    /// SSTables accessed per single-partition read.
+    sstables_per_read: LazyHistogram,
+    /// The live rows and the tombstones that each read or scan has visited.
+    rows_per_read: LazyHistogram,
+    tombstones_per_read: LazyHistogram,
+}
+
+/// Allocated on first use, since most tables in a large schema are idle.
+#[derive(Default)]
+struct LazyHistogram(OnceLock<Box<DecayingHistogram>>);
+
+impl LazyHistogram {
+    fn get(&self, created_at: Duration) -> &DecayingHistogram {
+        self.0.get_or_init(|| Box::new(DecayingHistogram::new(created_at)))
+    }
+
+    fn snapshot(&self, now: Duration) -> DecayedSnapshot {
+        self.0.get().map(|histogram| histogram.snapshot(now)).unwrap_or_default()
+    }
+}
+
 /// Stats for one kind of operation on one table.
 #[derive(Default)]
 pub(crate) struct OperationStats {
-    count: Counter,
-    /// Nanoseconds. Allocated on first use, since most tables in a large schema are idle.
-    latency: OnceLock<Box<DecayingHistogram>>,
-    /// SSTables accessed per read.
-    sstables: OnceLock<Box<DecayingHistogram>>,
-}
-
-/// The live rows and the tombstones that each of a table's reads and scans has visited.
-pub(crate) struct ReadSizes {
-    rows: DecayingHistogram,
-    tombstones: DecayingHistogram,
+    pub(super) count: Counter,
+    /// Nanoseconds.
+    latency: LazyHistogram,
 }
 
 /// An operation being timed.
@@ -48,15 +73,11 @@ pub(crate) struct LatencySample {
 /// Metrics state carried across the steps of a read.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadTracker {
-    is_counted: bool,
+    pub(crate) is_counted: bool,
     sample: Option<LatencySample>,
 }
 
 impl ReadTracker {
-    pub(crate) fn is_counted(&self) -> bool {
-        self.is_counted
-    }
-
     /// Ends a read after its last step. Returns its state if [`Table::record_read`] must follow.
     #[inline]
     pub(crate) fn end(&mut self, scanned: ScanCounts) -> Option<ReadTracker> {
@@ -84,34 +105,17 @@ impl OperationStats {
         Some(LatencySample { started_at: clock.monotonic(), weight })
     }
 
-    #[inline]
-    pub(crate) fn increment(&self) {
-        self.count.increment();
-    }
-
-    pub(crate) fn count(&self) -> u64 {
-        self.count.get()
-    }
-
     pub(crate) fn finish_sample(&self, sample: LatencySample, now: Duration) {
-        let histogram =
-            self.latency.get_or_init(|| Box::new(DecayingHistogram::new(sample.started_at)));
         let latency = now.saturating_sub(sample.started_at);
-        histogram.record_duration(latency, sample.weight, now);
-    }
-
-    fn record_sstables_read(&self, sstables: usize, sample: LatencySample, now: Duration) {
-        let histogram =
-            self.sstables.get_or_init(|| Box::new(DecayingHistogram::new(sample.started_at)));
-        histogram.record(sstables as u64, sample.weight, now);
+        self.latency.get(sample.started_at).record_duration(latency, sample.weight, now);
     }
 }
 
 impl Table {
     fn read_stats_for(&self, partitions: &Partitions) -> &OperationStats {
         match partitions {
-            Partitions::Single(_) | Partitions::Many(_) => &self.reads,
-            Partitions::Range { .. } => &self.scans,
+            Partitions::Single(_) | Partitions::Many(_) => &self.operations.reads,
+            Partitions::Range { .. } => &self.operations.scans,
         }
     }
 
@@ -128,7 +132,7 @@ impl Table {
         }
         let reads = self.read_stats_for(partitions);
         *tracker = ReadTracker { is_counted: true, sample: reads.start_sample(clock) };
-        reads.increment();
+        reads.count.increment();
     }
 
     /// Records the size of a sampled or large read, and the latency of a sampled one.
@@ -147,17 +151,14 @@ impl Table {
             Some(sample) => sample.weight,
             None => return,
         };
-        let sizes = self.read_sizes.get_or_init(|| {
-            let histogram = || DecayingHistogram::new(now);
-            Box::new(ReadSizes { rows: histogram(), tombstones: histogram() })
-        });
-        sizes.rows.record(scanned.rows, weight, now);
-        sizes.tombstones.record(scanned.tombstones, weight, now);
+        let operations = &self.operations;
+        operations.rows_per_read.get(now).record(scanned.rows, weight, now);
+        operations.tombstones_per_read.get(now).record(scanned.tombstones, weight, now);
         let Some(sample) = tracker.sample else { return };
-        let reads = self.read_stats_for(partitions);
-        reads.finish_sample(sample, now);
+        self.read_stats_for(partitions).finish_sample(sample, now);
         if matches!(partitions, Partitions::Single(_)) {
-            reads.record_sstables_read(sstables, sample, now);
+            let histogram = operations.sstables_per_read.get(sample.started_at);
+            histogram.record(sstables as u64, sample.weight, now);
         }
     }
 }
@@ -181,22 +182,15 @@ pub struct TableLatencies {
     pub tombstones_per_read: DecayedSnapshot,
 }
 
-impl TableLatencies {
-    pub(super) fn for_table(table: &Table, now: Duration) -> TableLatencies {
-        let summarize = |histogram: &OnceLock<Box<DecayingHistogram>>| {
-            histogram.get().map(|histogram| histogram.snapshot(now)).unwrap_or_default()
-        };
-        let (rows_per_read, tombstones_per_read) = match table.read_sizes.get() {
-            Some(sizes) => (sizes.rows.snapshot(now), sizes.tombstones.snapshot(now)),
-            None => Default::default(),
-        };
+impl TableOperations {
+    pub(super) fn latencies(&self, now: Duration) -> TableLatencies {
         TableLatencies {
-            read: summarize(&table.reads.latency),
-            scan: summarize(&table.scans.latency),
-            write: summarize(&table.writes.latency),
-            sstables_per_read: summarize(&table.reads.sstables),
-            rows_per_read,
-            tombstones_per_read,
+            read: self.reads.latency.snapshot(now),
+            scan: self.scans.latency.snapshot(now),
+            write: self.writes.latency.snapshot(now),
+            sstables_per_read: self.sstables_per_read.snapshot(now),
+            rows_per_read: self.rows_per_read.snapshot(now),
+            tombstones_per_read: self.tombstones_per_read.snapshot(now),
         }
     }
 }

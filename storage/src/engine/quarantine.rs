@@ -20,7 +20,7 @@ use super::integrity::Integrity;
 use super::{EngineInner, Table, TableView, sstable_added_edits};
 use crate::compaction::{DataBounds, ShardedWriter};
 use crate::error::{Error, ErrorKind, Result};
-use crate::manifest::Edit;
+use crate::manifest::{Edit, PendingCleanup, TableEdit};
 use crate::model::{LogPosition, SsTableId, TableId, Token, TokenRanges};
 use crate::read::Partitions;
 use crate::sstable::{Descriptor, SalvageReader, Salvaged, SsTable, Verification, file_name};
@@ -146,15 +146,14 @@ impl Integrity<'_> {
         quarantined_count: usize,
     ) -> Result<bool> {
         let inner = &self.inner;
-        let _close_guard = inner.lifecycle.block_close();
-        inner.lifecycle.check_not_closed()?;
+        let _close_guard = inner.lifecycle.keep_open()?;
         let table = inner.tables.get(table)?;
         let change_guard = table.lock_view();
         if self.quarantined_count(table.id) != quarantined_count {
             return Ok(false);
         }
         let tokens = table.view.load().incomplete.difference(&TokenRanges::new(tokens));
-        inner.commit(vec![Edit::IncompleteRanges { table: table.id, tokens: tokens.to_vec() }])?;
+        inner.commit(vec![Edit::Table(table.id, TableEdit::IncompleteRanges(tokens.to_vec()))])?;
         table.set_incomplete(&change_guard, tokens);
         Ok(true)
     }
@@ -163,8 +162,7 @@ impl Integrity<'_> {
     /// a truncation. Blocks on disk I/O, unless they are incomplete already.
     pub fn mark_ranges_incomplete(self, table: TableId, tokens: &[(Token, Token)]) -> Result<()> {
         let inner = &self.inner;
-        let _close_guard = inner.lifecycle.block_close();
-        inner.lifecycle.check_not_closed()?;
+        let _close_guard = inner.lifecycle.keep_open()?;
         let table = inner.tables.get(table)?;
         let change_guard = table.lock_view();
         let current = table.view.load().incomplete.clone();
@@ -174,7 +172,7 @@ impl Integrity<'_> {
         }
         table.record_loss(&tokens);
         let mut edits = table.late_arrival_edits(&inner.manifest.state());
-        edits.push(Edit::IncompleteRanges { table: table.id, tokens: tokens.to_vec() });
+        edits.push(Edit::Table(table.id, TableEdit::IncompleteRanges(tokens.to_vec())));
         inner.commit(edits)?;
         inner.has_had_incomplete.store(true, Ordering::Release);
         table.set_incomplete(&change_guard, tokens);
@@ -197,8 +195,7 @@ impl Quarantine {
     /// Verifies or copies a small part of the file, and returns whether more work remains.
     pub fn step(&mut self) -> Result<bool> {
         let inner = self.inner.clone();
-        let _close_guard = inner.lifecycle.block_close();
-        inner.lifecycle.check_not_closed()?;
+        let _close_guard = inner.lifecycle.keep_open()?;
         self.advance().map_err(|error| error.in_table(self.table.name()))
     }
 
@@ -209,7 +206,7 @@ impl Quarantine {
             Err(error) if self.mode == SalvageMode::Discard && !error.kind().is_shortage() => None,
             result => result?,
         };
-        let disk = self.inner.manifest.directory().disk.as_ref();
+        let disk = self.inner.disk();
         match &mut self.stage {
             Stage::Verify(progress) => match file.verify_step_on(disk, progress) {
                 Ok(true) => {}
@@ -224,9 +221,8 @@ impl Quarantine {
                     let inner = &self.inner;
                     let mut options = inner.writer_options(&self.table);
                     options.log_intervals.clone_from(&file.header().log_intervals);
-                    let manifest = inner.manifest.clone();
-                    let cache = inner.cache.clone();
-                    let output = ShardedWriter::new(manifest, cache, options, file.header().shards);
+                    let shards = file.header().shards;
+                    let output = ShardedWriter::new(&inner.manifest, &inner.cache, options, shards);
                     self.stage = Stage::Copy(Box::new((SalvageReader::new(file.clone()), output)));
                 }
             },
@@ -273,8 +269,7 @@ impl Quarantine {
     ) -> Result<QuarantineReport> {
         let inner = self.inner.clone();
         let table = self.table.clone();
-        let _close_guard = inner.lifecycle.block_close();
-        inner.lifecycle.check_not_closed()?;
+        let _close_guard = inner.lifecycle.keep_open()?;
         let (files, lost) = self.finish_copy().map_err(|error| error.in_table(table.name()))?;
         let change_guard = table.lock_view();
         let view = table.view.load_full();
@@ -288,8 +283,8 @@ impl Quarantine {
         let incomplete = lost.intersection(&TokenRanges::new(replicated));
         let all_incomplete = view.incomplete.union(&incomplete);
         let mut edits = vec![
-            Edit::Quarantine { table: table.id, id: self.id },
-            Edit::IncompleteRanges { table: table.id, tokens: all_incomplete.to_vec() },
+            Edit::Table(table.id, TableEdit::Quarantine(self.id)),
+            Edit::Table(table.id, TableEdit::IncompleteRanges(all_incomplete.to_vec())),
         ];
         edits.extend(files.iter().flat_map(|file| sstable_added_edits(table.id, file)));
         table.record_loss(&lost);
@@ -299,8 +294,8 @@ impl Quarantine {
         if !inherited.is_empty() && !files.is_empty() {
             let position = LogPosition::START;
             let sstables = files.iter().map(|file| file.id()).collect();
-            let tokens = inherited.to_vec();
-            edits.push(Edit::Cleanup { table: table.id, position, tokens, sstables });
+            let cleanup = PendingCleanup { position, tokens: inherited.to_vec(), sstables };
+            edits.push(Edit::Table(table.id, TableEdit::Cleanup(cleanup)));
         }
         // The ranges may stay incomplete for longer than any grace period. No repair that starts in
         // that time covers them, so only the earlier ones let other replicas purge.
@@ -310,7 +305,8 @@ impl Quarantine {
         inner.has_had_incomplete.fetch_or(!incomplete.is_empty(), Ordering::AcqRel);
         table.set_incomplete(&change_guard, all_incomplete);
         edits.extend(self.shadowed_data_cleanup(&change_guard, &incomplete, purge_horizon));
-        let has_cleanup = edits.iter().any(|edit| matches!(edit, Edit::Cleanup { .. }));
+        let has_cleanup =
+            edits.iter().any(|edit| matches!(edit, Edit::Table(_, TableEdit::Cleanup(_))));
         if let Err(error) = inner.commit_files(edits, &files) {
             table.set_incomplete(&change_guard, view.incomplete.clone());
             return Err(error);
@@ -324,11 +320,7 @@ impl Quarantine {
         if let Some(file) = &self.file {
             inner.remove_files(std::slice::from_ref(file))?;
         }
-        let directory = inner.manifest.directory();
-        if directory.exists(&old_path)? {
-            let result = directory.disk.remove(&old_path);
-            result.map_err(|e| Error::io("removing a quarantined SSTable", &old_path, e))?;
-        }
+        inner.manifest.directory().remove_if_exists(&old_path, "removing a quarantined SSTable")?;
         let rows_salvaged = files.iter().map(|file| file.stats().rows).sum();
         let rows_lost = self.file.map(|file| file.stats().rows.saturating_sub(rows_salvaged));
         Ok(QuarantineReport { path, rows_salvaged, rows_lost, lost, incomplete })
@@ -344,9 +336,8 @@ impl Quarantine {
             Stage::Discarded => {
                 let view = self.table.view.load();
                 let unreadable = view.unreadable.iter().filter(|file| file.id == self.id);
-                let bounds = self.file.iter().map(|file| DataBounds::from_sstable(file));
-                let bounds = bounds.chain(unreadable.map(|file| file.bounds()));
-                Ok((Vec::new(), bounds.map(|file| (file.token_min, file.token_max)).collect()))
+                let tokens = self.file.iter().map(|file| DataBounds::from_sstable(file).tokens());
+                Ok((Vec::new(), tokens.chain(unreadable.map(|file| file.tokens)).collect()))
             }
             Stage::Intact => Err(Error::invalid(format!(
                 "cannot quarantine {}, an SSTable that passes verification",
@@ -408,7 +399,8 @@ impl Quarantine {
         if sstables.is_empty() && position == LogPosition::START {
             return None;
         }
-        Some(Edit::Cleanup { table: self.table.id, position, tokens: tokens.to_vec(), sstables })
+        let cleanup = PendingCleanup { position, tokens: tokens.to_vec(), sstables };
+        Some(Edit::Table(self.table.id, TableEdit::Cleanup(cleanup)))
     }
 }
 

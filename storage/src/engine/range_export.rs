@@ -11,9 +11,9 @@ use helenus_platform::collections::SortedMap;
 use helenus_platform::encryption::active_key;
 use minicbor::{Decode, Encode};
 
-use super::cleanup::memtable_overlaps;
+use super::cleanup::may_overlap;
 use super::export::SsTableExport;
-use super::scan::{PinnedSources, SpanScanner};
+use super::scan::PinnedSources;
 use super::{Engine, EngineInner, Table};
 use crate::compaction::{CompactionPlanner, DataBounds};
 use crate::error::{Result, table_not_found};
@@ -123,7 +123,8 @@ impl Engine {
                 && lies_inside(file, spans)
                 && !table.corruption.contains(file.id())
         };
-        let coverage = TokenCoverage::new(&spans);
+        let coverage =
+            TokenCoverage::new(spans.iter().filter_map(TableSpan::token_range).collect());
         let mut files = view.sstables().to_vec();
         files.retain(|file| coverage.bytes_up_to(file, Token(i64::MAX)) > 0);
         let last_token = coverage.choose_end(&files, |file| is_whole(file, &spans), bytes_target);
@@ -155,10 +156,8 @@ impl Engine {
             && copies.is_empty()
             && let Some(sources) = merge_if_wide(windows.values(), bytes_target)
         {
-            let scanner = SpanScanner::for_pinned(&self.inner, &table, sources, &spans)?;
-            let options = self.inner.writer_options(&table);
             let trial =
-                SsTableExport::new(self.inner.disk(), scanner, salt, options, bytes_target)?;
+                SsTableExport::new(&self.inner, &table, sources, &spans, salt, bytes_target)?;
             parts.push_back(Part::Trial(Box::new(trial)));
         }
         parts.extend(windows.into_values().map(Part::Unencoded));
@@ -184,11 +183,11 @@ impl Engine {
     /// The result is zero only if the ranges are certain to be empty and have lost no data.
     pub fn estimate_export(&self, table: TableId, tokens: &[(Token, Token)]) -> Result<u64> {
         let view = self.inner.tables.get(table)?.view.load_full();
-        let coverage = TokenCoverage::from_ranges(tokens.to_vec());
+        let coverage = TokenCoverage::new(tokens.to_vec());
         let mut bytes = coverage.total_bytes_up_to(view.sstables(), Token(i64::MAX));
         let fraction = coverage.tokens_before(i128::MAX) as f64 / 2f64.powi(64);
-        for handle in view.flushing.iter().chain([&view.active]) {
-            if !handle.is_quiescent() || memtable_overlaps(&handle.memtable, tokens) {
+        for handle in view.handles() {
+            if may_overlap(handle, tokens) {
                 bytes += (handle.memtable.bytes() as f64 * fraction) as u64 + 1;
             }
         }
@@ -203,8 +202,8 @@ impl RangeExport {
     ///
     /// # Errors
     ///
-    /// See [`SpanScanner::step`]. Also fails if another SSTable was written over a copied one. Any
-    /// other corruption of a copied file is left for the receiver to detect.
+    /// See [`super::SpanScanner::step`]. Also fails if another SSTable was written over a copied
+    /// one. Any other corruption of a copied file is left for the receiver to detect.
     pub fn next_chunk(&mut self, bytes_max: usize) -> Result<(&[u8], Option<ExportedFile>)> {
         if self.table.is_dropped() {
             return Err(table_not_found(self.table.id));
@@ -214,7 +213,7 @@ impl RangeExport {
             Some(Part::Trial(trial)) => {
                 trial.next_chunk(TRIAL_CHUNK_BYTES)?;
                 if trial.is_finished() {
-                    if let Some(end) = trial.resume_from() {
+                    if let Some(end) = &trial.resume_from {
                         truncate_spans(&mut self.spans, end);
                         self.resume_from = Some(end.clone());
                     }
@@ -229,8 +228,9 @@ impl RangeExport {
             }
             Some(Part::Encoding(file)) => {
                 file.next_chunk(bytes_max)?.clone_into(&mut self.buffer);
-                self.newest_log_position = self.newest_log_position.max(file.newest_log_position());
-                if let Some(bound) = file.resume_from() {
+                let position = file.scanner.newest_log_position();
+                self.newest_log_position = self.newest_log_position.max(position);
+                if let Some(bound) = &file.resume_from {
                     self.resume_from = Some(bound.clone());
                 }
                 file.is_finished().then_some(ExportedFile::Encoded)
@@ -266,9 +266,8 @@ impl RangeExport {
     fn start_encoding(&mut self, sources: PinnedSources) -> Result<SsTableExport> {
         // This changes the random half of the id, so the salt differs from the receiver's other ids.
         self.salt = SsTableId(u128::from_le_bytes(self.salt.0).wrapping_add(1).to_le_bytes());
-        let scanner = SpanScanner::for_pinned(&self.inner, &self.table, sources, &self.spans)?;
-        let options = self.inner.writer_options(&self.table);
-        SsTableExport::new(self.inner.disk(), scanner, self.salt, options, self.encoded_bytes_max)
+        let RangeExport { inner, table, spans, salt, encoded_bytes_max, .. } = self;
+        SsTableExport::new(inner, table, sources, spans, *salt, *encoded_bytes_max)
     }
 
     /// Returns whether all files have been returned.
@@ -281,8 +280,8 @@ impl RangeExport {
         self.resume_from.as_ref()
     }
 
-    /// See [`SpanScanner::newest_log_position`]. The files must not be committed elsewhere before
-    /// [`LogHandle::acknowledged_position`](crate::LogHandle::acknowledged_position) reaches it.
+    /// See [`super::SpanScanner::newest_log_position`]. The files must not be committed elsewhere
+    /// before [`crate::LogHandle::acknowledged_position`] reaches it.
     pub fn newest_log_position(&self) -> LogPosition {
         self.newest_log_position
     }
@@ -329,11 +328,7 @@ struct TokenCoverage {
 }
 
 impl TokenCoverage {
-    fn new(spans: &[TableSpan]) -> TokenCoverage {
-        TokenCoverage::from_ranges(spans.iter().filter_map(TableSpan::token_range).collect())
-    }
-
-    fn from_ranges(ranges: Vec<(Token, Token)>) -> TokenCoverage {
+    fn new(ranges: Vec<(Token, Token)>) -> TokenCoverage {
         let mut offsets = Vec::with_capacity(ranges.len());
         let mut total = 0;
         for (first, last) in &ranges {

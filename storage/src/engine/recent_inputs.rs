@@ -11,7 +11,7 @@ use helenus_platform::collections::{SortedMap, SortedSet};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::late_writes::{recent_until, to_timestamp};
-use super::{EngineInner, Table};
+use super::{EngineInner, Table, total_bytes};
 use crate::model::{SsTableId, Token};
 use crate::sstable::SsTable;
 
@@ -87,15 +87,14 @@ impl EngineInner {
         inputs: &[Arc<SsTable>],
         outputs: &[Arc<SsTable>],
     ) {
-        let bytes =
-            |files: &[Arc<SsTable>]| files.iter().map(|file| file.file_bytes()).sum::<u64>();
         let needs_cleanup = |file: &Arc<SsTable>| {
             !self.manifest.state().cleanup_ranges_in_sstable(table.id, file.id()).is_empty()
         };
         let repaired_at = table.repairs.times().oldest(Token(i64::MIN), Token(i64::MAX));
         let recent = Arc::new(table.recent_inputs.select(inputs, to_timestamp(repaired_at)));
         if recent.files.is_empty()
-            || bytes(outputs) < OUTPUT_BYTES_MIN.max(bytes(&recent.files) * SIZE_RATIO_MIN)
+            || total_bytes(outputs)
+                < OUTPUT_BYTES_MIN.max(total_bytes(&recent.files) * SIZE_RATIO_MIN)
             || self.space_shortage.is_set()
             || inputs.iter().any(needs_cleanup)
         {

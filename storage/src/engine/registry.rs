@@ -60,10 +60,13 @@ impl TableRegistry {
         self.ddl.lock()
     }
 
-    /// Replaces the map. Requires the DDL lock.
-    pub(super) fn update(&self, _: &MutexGuard<'_, ()>, modify: impl FnOnce(&mut Tables)) {
+    /// Adds or removes a table. Requires the DDL lock.
+    pub(super) fn set(&self, _: &MutexGuard<'_, ()>, id: TableId, table: Option<Arc<Table>>) {
         let mut tables = Tables::clone(&self.load());
-        modify(&mut tables);
+        match table {
+            Some(table) => tables.insert(id, table),
+            None => tables.remove(&id),
+        };
         self.tables.store(Arc::new(tables));
     }
 
@@ -72,13 +75,10 @@ impl TableRegistry {
         let name = Path::new(file).file_name().and_then(|name| name.to_str()).unwrap_or(file);
         let id = parse_file_name(name)
             .ok_or_else(|| Error::invalid(format!("{file:?} is not a valid SSTable file name")))?;
-        match self.load().values().find(|table| table.view.load().contains(id)) {
-            Some(table) => Ok((table.clone(), id)),
-            None => {
-                let message = format!("SSTable {name} not found in any table");
-                Err(Error::new(ErrorKind::NotFound, message))
-            }
-        }
+        let owner = self.load().values().find(|table| table.view.load().contains(id)).cloned();
+        let missing =
+            || Error::new(ErrorKind::NotFound, format!("SSTable {name} not found in any table"));
+        Ok((owner.ok_or_else(missing)?, id))
     }
 
     /// Reports `error` to the table that owns the SSTable it names, if any.

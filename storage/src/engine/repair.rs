@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 
 use super::{Engine, PurgeTime, Table};
 use crate::error::Result;
-use crate::manifest::{Edit, LateTombstones, ManifestState};
+use crate::manifest::{Edit, LateTombstones, ManifestState, TableEdit};
 use crate::memtable::UpdateSummary;
 use crate::model::{KeyspaceId, RepairTimes, TableId, Token};
 
@@ -215,8 +215,8 @@ impl Table {
     pub(super) fn record_write(&self, token: Token, summary: &UpdateSummary<'_>) {
         // In this order, a repair that starts in between either compares a tombstone with an old
         // timestamp or makes it late.
-        self.late_writes.record((token, token), summary.timestamp_min());
-        self.repairs.record_arrival(summary.deletion_time_min());
+        self.late_writes.record((token, token), summary.timestamps.min);
+        self.repairs.record_arrival(summary.timestamps.deletion_time_min);
     }
 
     /// Returns the edits that persist the late tombstones and writes, unless `state` already has
@@ -226,11 +226,11 @@ impl Table {
         let Some(stored) = state.tables.get(&self.id) else { return edits };
         let late = self.repairs.coverage.load().late.clone();
         if stored.late_tombstones != late {
-            edits.push(Edit::LateTombstones { table: self.id, late });
+            edits.push(Edit::Table(self.id, TableEdit::LateTombstones(late)));
         }
         let late = self.late_writes.records();
         if stored.late_writes != late {
-            edits.push(Edit::LateWrites { table: self.id, late });
+            edits.push(Edit::Table(self.id, TableEdit::LateWrites(late)));
         }
         edits
     }
@@ -298,8 +298,7 @@ impl Engine {
     /// The repair must scan afterwards, and must not be recorded with a later time.
     pub fn prepare_repair(&self, tables: impl IntoIterator<Item = TableId>) -> Result<i64> {
         let inner = &self.inner;
-        let _close_guard = inner.lifecycle.block_close();
-        inner.lifecycle.check_not_closed()?;
+        let _close_guard = inner.lifecycle.keep_open()?;
         let registry = inner.tables.load_full();
         let now = inner.purge_clock.now().seconds;
         let mut edits = Vec::new();
@@ -312,7 +311,7 @@ impl Engine {
             let state = inner.manifest.state();
             let stored = state.tables.get(&table.id);
             if stored.is_some_and(|stored| stored.late_tombstones.repair_started_at < seconds) {
-                edits.push(Edit::RepairStarted { table: table.id, seconds });
+                edits.push(Edit::Table(table.id, TableEdit::RepairStarted(seconds)));
             }
         }
         inner.log.sync()?;

@@ -80,7 +80,7 @@ pub(super) fn replay(
     replay: Replay,
     state: &ManifestState,
 ) -> Result<Vec<Error>> {
-    let (segments, mut skipped) = replay.into_parts();
+    let Replay { segments, mut skipped } = replay;
     let largest_segment_bytes = segments.iter().map(ReplaySegment::bytes).max().unwrap_or(0);
     let workers_max = (BUFFERED_BYTES_MAX / largest_segment_bytes.max(1)).max(1);
     let executor = inner.options.executor.clone();
@@ -95,8 +95,7 @@ pub(super) fn replay(
         pending: Mutex::new(pending_segments(segments)),
         progress: Mutex::default(),
     };
-    let mut workers: Vec<ReplayWorker> =
-        (0..worker_count).map(|_| ReplayWorker::default()).collect();
+    let mut workers: Vec<_> = (0..worker_count).map(|_| ReplayWorker::default()).collect();
     loop {
         let task = |worker| -> SteppedJob<'_> {
             let replayer = &replayer;
@@ -121,17 +120,17 @@ pub(super) fn replay(
 /// Numbers the segments and assigns each the log interval that extends to the start of the next
 /// segment.
 fn pending_segments(segments: Vec<ReplaySegment>) -> VecDeque<NumberedSegment<ReplaySegment>> {
-    let bases: Vec<LogPosition> = segments.iter().map(ReplaySegment::base).collect();
-    let to_pending = |(index, segment): (usize, ReplaySegment)| {
-        let end = LogPosition(segment.base().0 + segment.bytes());
-        NumberedSegment {
-            index,
-            start: if index == 0 { LogPosition::START } else { segment.base() },
-            end: bases.get(index + 1).copied().unwrap_or(end),
-            segment,
+    let mut pending = VecDeque::<NumberedSegment<ReplaySegment>>::new();
+    for (index, segment) in segments.into_iter().enumerate() {
+        let mut start = LogPosition::START;
+        if let Some(previous) = pending.back_mut() {
+            start = segment.base();
+            previous.end = start;
         }
-    };
-    segments.into_iter().enumerate().map(to_pending).collect()
+        let end = LogPosition(segment.base().0 + segment.bytes());
+        pending.push_back(NumberedSegment { index, start, end, segment });
+    }
+    pending
 }
 
 impl Replayer<'_> {
@@ -149,7 +148,7 @@ impl Replayer<'_> {
         }
         match self.replay_batch(&mut current) {
             Ok(true) => worker.current = Some(current),
-            Ok(false) => worker.buffer = current.segment.into_buffer(),
+            Ok(false) => worker.buffer = current.segment.contents,
             Err(error) => self.fail(current.index, error),
         }
         true
@@ -202,8 +201,8 @@ impl Replayer<'_> {
             progress.applied.insert(current.start, current.segment.position());
         } else {
             progress.applied.insert(current.start, current.end);
-            let skipped = current.segment.take_skipped();
-            progress.skipped_errors.extend(skipped.into_iter().map(|error| (current.index, error)));
+            let skipped = current.segment.skipped.drain(..);
+            progress.skipped_errors.extend(skipped.map(|error| (current.index, error)));
         }
         drop(progress);
         if self.inner.memory.is_full() {
@@ -214,7 +213,7 @@ impl Replayer<'_> {
 
     /// Applies the updates of a record that have not been flushed or removed, and returns whether
     /// there were any.
-    fn apply(&self, record: &LogRecord<&[u8]>) -> Result<bool> {
+    fn apply(&self, record: &LogRecord<'_>) -> Result<bool> {
         let mut is_applied = false;
         for bytes in &record.mutations {
             let mutation = MutationRef::parse(bytes)?;
@@ -256,7 +255,7 @@ impl Replayer<'_> {
             let change_guard = table.lock_view();
             table.switch_memtable(&change_guard, self.inner.memory.new_memtable(table.id, start));
             drop(change_guard);
-            let mut job = FlushJob::for_replay(claim, applied_intervals.clone());
+            let mut job = FlushJob::new(claim, Some(applied_intervals.clone()));
             while job.step(self.inner, &mut Budget::UNLIMITED.clone())? != JobStep::Done {}
             table.needs_flush.store(false, Ordering::Release);
         }

@@ -103,11 +103,12 @@ pub struct SpanScanner {
     filter: RowFilter,
 }
 
-enum ScanInput {
+pub(super) enum ScanInput {
     Table(Arc<Table>),
     Pinned(Arc<Table>, PinnedSources),
-    /// Sources that belong to no table.
-    Foreign(PinnedSources),
+    /// Sources that belong to no table, with the new id of each column to keep and their own
+    /// dropped columns.
+    Foreign(PinnedSources, SortedMap<ColumnId, ColumnId>, DroppedColumns),
 }
 
 /// Some of a table's sources. They stay readable after a flush or compaction has replaced them, and
@@ -156,9 +157,7 @@ impl Engine {
         options: ScanOptions,
     ) -> Result<SpanScanner> {
         let table = self.inner.tables.get(table)?;
-        let dropped_columns = table.view.load().dropped_columns.purgeable();
-        let filter = RowFilter { options, dropped_columns, columns: None, scratch: Vec::new() };
-        SpanScanner::new(&self.inner, ScanInput::Table(table), spans, filter)
+        SpanScanner::new(&self.inner, ScanInput::Table(table), spans, options)
     }
 }
 
@@ -185,49 +184,22 @@ impl EngineInner {
 }
 
 impl SpanScanner {
-    /// Starts a scan of sources that belong to no table, renumbering their columns.
-    pub(super) fn for_import(
-        inner: &Arc<EngineInner>,
-        sources: PinnedSources,
-        spans: &[TableSpan],
-        columns: &SortedMap<ColumnId, ColumnId>,
-        dropped_columns: &DroppedColumns,
-    ) -> Result<SpanScanner> {
-        let filter = RowFilter {
-            options: ScanOptions::KEEP_ALL,
-            dropped_columns: dropped_columns.clone(),
-            columns: Some(columns.clone()),
-            scratch: Vec::new(),
-        };
-        SpanScanner::new(inner, ScanInput::Foreign(sources), spans, filter)
-    }
-
-    /// Starts a scan of `sources` that keeps all tombstones.
-    pub(super) fn for_pinned(
-        inner: &Arc<EngineInner>,
-        table: &Arc<Table>,
-        sources: PinnedSources,
-        spans: &[TableSpan],
-    ) -> Result<SpanScanner> {
-        let filter = RowFilter {
-            options: ScanOptions::KEEP_ALL,
-            dropped_columns: table.view.load().dropped_columns.purgeable(),
-            columns: None,
-            scratch: Vec::new(),
-        };
-        SpanScanner::new(inner, ScanInput::Pinned(table.clone(), sources), spans, filter)
-    }
-
-    fn new(
+    pub(super) fn new(
         inner: &Arc<EngineInner>,
         input: ScanInput,
         spans: &[TableSpan],
-        filter: RowFilter,
+        options: ScanOptions,
     ) -> Result<SpanScanner> {
         TableSpan::validate(spans)?;
         let incomplete = match &input {
             ScanInput::Table(table) => table.view.load().incomplete.clone(),
-            ScanInput::Pinned(..) | ScanInput::Foreign(_) => TokenRanges::default(),
+            ScanInput::Pinned(..) | ScanInput::Foreign(..) => TokenRanges::default(),
+        };
+        let (columns, dropped_columns) = match &input {
+            ScanInput::Table(table) | ScanInput::Pinned(table, _) => {
+                (None, table.view.load().dropped_columns.purgeable())
+            }
+            ScanInput::Foreign(_, columns, dropped) => (Some(columns.clone()), dropped.clone()),
         };
         Ok(SpanScanner {
             incomplete,
@@ -243,7 +215,7 @@ impl SpanScanner {
             merger: RowMerger::default(),
             full_slice: PositionRange::full(),
             current: None,
-            filter,
+            filter: RowFilter { options, dropped_columns, columns, scratch: Vec::new() },
         })
     }
 
@@ -265,7 +237,7 @@ impl SpanScanner {
                 table.report_error(error)
             }),
             ScanInput::Pinned(table, _) => result.map_err(|error| table.report_error(error)),
-            ScanInput::Foreign(_) => result,
+            ScanInput::Foreign(..) => result,
         }
     }
 
@@ -287,8 +259,7 @@ impl SpanScanner {
     fn advance(&mut self, sink: &mut impl SpanSink, budget: &mut Budget) -> Result<bool> {
         let inner = self.inner.clone();
         let blocks = BlockingAccess::new(Some(&inner.cache));
-        let mut missing = BlockList::default();
-        let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };
+        let mut access = SourceAccess { blocks: &blocks, missing: &mut BlockList::default() };
         let mut is_stale = matches!(&self.input, ScanInput::Table(table)
             if Arc::as_ptr(&table.view.load()) != self.view.as_ptr());
         while !budget.is_exhausted() {
@@ -355,7 +326,7 @@ impl SpanScanner {
                 }
                 self.partitions.begin_range(&view, start, end, &command, &self.inner.metrics);
             }
-            ScanInput::Pinned(_, sources) | ScanInput::Foreign(sources) => {
+            ScanInput::Pinned(_, sources) | ScanInput::Foreign(sources, ..) => {
                 let mut sstables = sources.sstables.clone();
                 sstables.retain(|file| {
                     file.stats().keys.as_ref().is_some_and(|(first, last)| {

@@ -109,7 +109,7 @@ impl EngineInner {
                 result: Mutex::new(None),
             });
             table.pending_snapshots().push(table_snapshot.clone());
-            table.link_ready_snapshots(&change_guard, self.manifest.directory().disk.as_ref());
+            table.link_ready_snapshots(&change_guard, self.disk());
             table_snapshots.push((table.clone(), table_snapshot));
         }
         self.flushes.signal.notify_all();
@@ -153,9 +153,8 @@ impl Snapshot {
             match &*table_snapshot.result.lock() {
                 Some(Ok(_)) => self.linked_count.store(index + 1, Ordering::Relaxed),
                 Some(Err(error)) => {
-                    return Some(Err(
-                        Error::new(error.kind(), error.to_string()).in_table(table.name())
-                    ));
+                    let error = Error::new(error.kind(), error.to_string());
+                    return Some(Err(error.in_table(table.name())));
                 }
                 None if self.inner.flushes.has_failed(table.id) => {
                     let message = "snapshot failed because a required flush failed; see the log for the \
@@ -220,16 +219,16 @@ fn link_sstables(
     dir: &Path,
     view: &TableView,
 ) -> Result<Vec<SnapshotFile>> {
-    let readable = view
-        .sstables()
-        .iter()
-        .map(|file| (file.id(), file.path(), file.file_bytes(), DataBounds::from_sstable(file)));
+    let readable = view.sstables().iter();
+    let readable = readable.map(|file| {
+        (file.id(), file.path(), file.file_bytes(), DataBounds::from_sstable(file).tokens())
+    });
     // Include unreadable files, since they may still be recoverable.
     let unreadable = view.unreadable.iter();
     let unreadable =
-        unreadable.map(|file| (file.id, file.path.as_path(), file.file_bytes, file.bounds()));
+        unreadable.map(|file| (file.id, file.path.as_path(), file.file_bytes, file.tokens));
     let mut files = Vec::with_capacity(view.sstables().len());
-    for (id, from, bytes, bounds) in readable.chain(unreadable) {
+    for (id, from, bytes, tokens) in readable.chain(unreadable) {
         let path = dir.join(file_name(id));
         let is_missing = match disk.hard_link(from, &path) {
             Ok(()) => false,
@@ -241,7 +240,6 @@ fn link_sstables(
             let error = file.map_or_else(|| missing_file(from), |file| file.report_missing());
             table.record_corruption(&error, view.sstables());
         }
-        let tokens = (bounds.token_min, bounds.token_max);
         let source = from.to_owned();
         files.push(SnapshotFile { table: table.id, path, bytes, tokens, source, is_missing });
     }

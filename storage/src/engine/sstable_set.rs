@@ -252,7 +252,7 @@ fn contains(files: &[Arc<SsTable>], id: SsTableId) -> bool {
     files.binary_search_by_key(&id, |file| file.id()).is_ok()
 }
 
-fn total_bytes(files: &[Arc<SsTable>]) -> u64 {
+pub(crate) fn total_bytes(files: &[Arc<SsTable>]) -> u64 {
     files.iter().map(|file| file.file_bytes()).sum()
 }
 

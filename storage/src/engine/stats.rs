@@ -120,7 +120,7 @@ impl Statistics<'_> {
     /// Returns a table's recent operation latencies.
     pub fn table_latencies(self, table: TableId) -> Option<TableLatencies> {
         let now = self.inner.clock.monotonic();
-        self.inner.tables.get(table).ok().map(|table| TableLatencies::for_table(&table, now))
+        self.inner.tables.get(table).ok().map(|table| table.operations.latencies(now))
     }
 
     /// Estimates the table's cumulative partition count and size up to each token, without waiting
@@ -221,15 +221,17 @@ fn size_estimates(table: &Table, tokens: &[Token], blocks: &dyn BlockAccess) -> 
 fn table_stats(inner: &EngineInner, table: &Table) -> TableStats {
     let planner = CompactionPlanner::new(inner, table);
     let view = table.view.load();
+    let operations = &table.operations;
     let mut stats = TableStats {
         sstables: (view.sstables().len() + view.unreadable.len()) as u64,
         corrupt_sstables: table.corrupt_sstables().len() as u64,
         sstable_bytes: view.unreadable.iter().map(|file| file.file_bytes).sum(),
-        reads: table.reads.count(),
-        scans: table.scans.count(),
-        writes: table.writes.count(),
-        rows_written: table.writes.count() + table.extra_rows_written.load(Ordering::Relaxed),
-        range_deletions: table.range_deletions.load(Ordering::Relaxed),
+        reads: operations.reads.count.get(),
+        scans: operations.scans.count.get(),
+        writes: operations.writes.count.get(),
+        rows_written: operations.writes.count.get()
+            + operations.extra_rows_written.load(Ordering::Relaxed),
+        range_deletions: operations.range_deletions.load(Ordering::Relaxed),
         ..TableStats::default()
     };
     for memtable in view.memtables() {

@@ -1,8 +1,8 @@
 //! Per-table state: the memtables and SSTables visible to readers, and the locks for changing them.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -18,7 +18,7 @@ use super::indexes::IndexBuildState;
 use super::ingest::OpenIngests;
 use super::late_writes::LateWriteTracker;
 use super::memory::MemtableHandle;
-use super::operations::{OperationStats, ReadSizes};
+use super::operations::TableOperations;
 use super::recent_inputs::RecentInputs;
 use super::repair::RepairTracker;
 use super::snapshot::PendingTableSnapshot;
@@ -59,6 +59,11 @@ pub(crate) struct TableView {
 }
 
 impl TableView {
+    /// The handles of all memtables, oldest first.
+    pub(super) fn handles(&self) -> impl Iterator<Item = &Arc<MemtableHandle>> {
+        self.flushing.iter().chain([&self.active])
+    }
+
     /// All memtables.
     pub(crate) fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
         self.striped_memtables().map(|memtable| &**memtable)
@@ -112,14 +117,12 @@ impl TableView {
 
     /// Returns whether all writes before `position` are in SSTables.
     pub(super) fn is_flushed(&self, position: LogPosition) -> bool {
-        let mut handles = self.flushing.iter().chain(std::iter::once(&self.active));
-        !handles.any(|handle| handle.may_contain_up_to(position))
+        !self.handles().any(|handle| handle.may_contain_up_to(position))
     }
 
     /// Returns the start position of the oldest non-empty memtable.
     pub(crate) fn oldest_unflushed(&self) -> Option<LogPosition> {
-        let mut handles = self.flushing.iter().chain(std::iter::once(&self.active));
-        handles.find(|handle| !handle.is_idle()).map(|handle| handle.start)
+        self.handles().find(|handle| !handle.is_idle()).map(|handle| handle.start)
     }
 }
 
@@ -152,15 +155,7 @@ pub(crate) struct Table {
     /// Set when a flush is requested or the memtable exceeds its size limit.
     pub(crate) needs_flush: AtomicBool,
     worklists: Arc<Worklists>,
-    /// Point reads.
-    pub(crate) reads: OperationStats,
-    /// Range scans.
-    pub(crate) scans: OperationStats,
-    pub(crate) writes: OperationStats,
-    pub(crate) read_sizes: OnceLock<Box<ReadSizes>>,
-    /// The rows of each write beyond its first, so that an ordinary write updates one counter.
-    pub(super) extra_rows_written: AtomicU64,
-    pub(super) range_deletions: AtomicU64,
+    pub(super) operations: TableOperations,
     pub(crate) corruption: CorruptionTracker,
     pub(crate) repairs: RepairTracker,
     pub(crate) late_writes: LateWriteTracker,
@@ -220,21 +215,15 @@ impl Table {
         let stored = manifest.tables.get(&id);
         let late_tombstones = stored.map(|table| table.late_tombstones.clone()).unwrap_or_default();
         let late_writes = stored.map(|table| table.late_writes.clone()).unwrap_or_default();
-        let sstables = Arc::new(SsTableSet::new(sstables));
-        let unreadable = unreadable.into();
-        let dropped_columns = options.dropped_columns.clone();
-        let incomplete = stored.map(|table| table.incomplete.clone()).unwrap_or_default();
-        let flushing = Vec::new();
-        let indexes = sorted_indexes(&options);
         let view = TableView {
             active,
-            flushing,
-            sstables,
-            unreadable,
-            incomplete,
+            flushing: Vec::new(),
+            sstables: Arc::new(SsTableSet::new(sstables)),
+            unreadable: unreadable.into(),
+            incomplete: stored.map(|table| table.incomplete.clone()).unwrap_or_default(),
             is_withheld: false,
-            dropped_columns,
-            indexes,
+            dropped_columns: options.dropped_columns.clone(),
+            indexes: sorted_indexes(&options),
         };
         Arc::new(Table {
             id,
@@ -248,12 +237,7 @@ impl Table {
             cleanup_count: AtomicU64::new(0),
             needs_flush: AtomicBool::new(false),
             worklists,
-            reads: OperationStats::default(),
-            scans: OperationStats::default(),
-            writes: OperationStats::default(),
-            read_sizes: OnceLock::new(),
-            extra_rows_written: AtomicU64::new(0),
-            range_deletions: AtomicU64::new(0),
+            operations: TableOperations::default(),
             view_lock: Mutex::new(()),
             compactions: Mutex::new(CompactionState::default()),
             corruption: CorruptionTracker::default(),
@@ -327,42 +311,48 @@ impl Table {
         }
     }
 
+    /// Installs a changed copy of the view. Requires the view lock.
+    pub(super) fn update_view(&self, _: &MutexGuard<'_, ()>, change: impl FnOnce(&mut TableView)) {
+        let mut view = TableView::clone(&self.view.load());
+        change(&mut view);
+        self.view.store(Arc::new(view));
+    }
+
     pub(crate) fn set_options(&self, options: TableOptions) {
-        let _change_guard = self.lock_view();
-        let dropped_columns = options.dropped_columns.clone();
-        let indexes = sorted_indexes(&options);
-        let view = TableView::clone(&self.view.load());
-        self.view.store(Arc::new(TableView { dropped_columns, indexes, ..view }));
+        let change_guard = self.lock_view();
+        self.update_view(&change_guard, |view| {
+            view.dropped_columns = options.dropped_columns.clone();
+            view.indexes = sorted_indexes(&options);
+        });
         self.options.store(Arc::new(options));
     }
 
-    pub(super) fn set_incomplete(&self, _: &MutexGuard<'_, ()>, incomplete: TokenRanges) {
-        let view = TableView::clone(&self.view.load());
-        self.view.store(Arc::new(TableView { incomplete, ..view }));
+    pub(super) fn set_incomplete(&self, guard: &MutexGuard<'_, ()>, incomplete: TokenRanges) {
+        self.update_view(guard, |view| view.incomplete = incomplete);
         self.worklists.corrupt.insert(self.id);
     }
 
     /// Installs a new active memtable and queues the current one for flushing. Requires the view
     /// lock and the log's append lock.
-    pub(crate) fn switch_memtable(&self, _: &MutexGuard<'_, ()>, new_active: Arc<MemtableHandle>) {
+    pub(crate) fn switch_memtable(
+        &self,
+        guard: &MutexGuard<'_, ()>,
+        new_active: Arc<MemtableHandle>,
+    ) {
         let view = self.view.load_full();
         debug_assert!(new_active.start >= view.active.start, "a table's memtables tile the log");
         debug_assert!(new_active.is_idle(), "a memtable receives writes only once it is active");
         view.active.switch();
-        let mut flushing = view.flushing.clone();
-        flushing.push(view.active.clone());
-        self.view.store(Arc::new(TableView {
-            active: new_active,
-            flushing,
-            ..TableView::clone(&view)
-        }));
+        self.update_view(guard, |view| {
+            view.flushing.push(std::mem::replace(&mut view.active, new_active));
+        });
         self.worklists.flush.insert(self.id);
     }
 
     /// Replaces a flushed memtable with its SSTables.
     pub(crate) fn install_flush(
         &self,
-        _: &MutexGuard<'_, ()>,
+        guard: &MutexGuard<'_, ()>,
         flushed: &Arc<MemtableHandle>,
         added: &[Arc<SsTable>],
     ) {
@@ -371,10 +361,10 @@ impl Table {
             view.flushing.first().is_some_and(|oldest| Arc::ptr_eq(oldest, flushed)),
             "the SSTables hold a prefix of the table's writes"
         );
-        let mut flushing = view.flushing.clone();
-        flushing.retain(|handle| !Arc::ptr_eq(handle, flushed));
-        let sstables = Arc::new(view.sstables.replace(&[], added));
-        self.view.store(Arc::new(TableView { flushing, sstables, ..TableView::clone(&view) }));
+        self.update_view(guard, |view| {
+            view.flushing.retain(|handle| !Arc::ptr_eq(handle, flushed));
+            view.sstables = Arc::new(view.sstables.replace(&[], added));
+        });
     }
 
     /// Replaces the `removed` SSTables, readable or not, with `added`.
@@ -405,23 +395,18 @@ impl Table {
     /// lock and the log's append lock.
     pub(crate) fn clear(
         &self,
-        _: &MutexGuard<'_, ()>,
+        guard: &MutexGuard<'_, ()>,
         new_active: Arc<MemtableHandle>,
     ) -> Arc<TableView> {
         let view = self.view.load_full();
         view.active.switch();
-        let sstables = Arc::default();
-        let unreadable = Arc::from([]);
-        self.view.store(Arc::new(TableView {
-            active: new_active,
-            flushing: Vec::new(),
-            sstables,
-            unreadable,
-            incomplete: TokenRanges::default(),
-            is_withheld: view.is_withheld,
-            dropped_columns: view.dropped_columns.clone(),
-            indexes: view.indexes.clone(),
-        }));
+        self.update_view(guard, |view| {
+            view.active = new_active;
+            view.flushing = Vec::new();
+            view.sstables = Arc::default();
+            view.unreadable = Arc::default();
+            view.incomplete = TokenRanges::default();
+        });
         self.corruption.remove_where(|_| true);
         view
     }

@@ -4,12 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::registry::TableRegistry;
 use super::{EngineInner, JobStep, Table};
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
 use crate::sstable::{SsTable, Verification};
-use crate::worklist::Worklist;
 
 /// The wait for a free descriptor, after which the current file is verified from its start.
 const SHORTAGE_DELAY: Duration = Duration::from_secs(1);
@@ -36,8 +34,8 @@ pub(super) struct VerifyJob {
 
 impl VerifyJob {
     /// Claims the next requested verification.
-    pub(super) fn claim_next(tables: &TableRegistry, requested: &Worklist) -> Option<VerifyJob> {
-        tables.listed(requested).find_map(|(table, entry)| {
+    pub(super) fn claim_next(inner: &EngineInner) -> Option<VerifyJob> {
+        inner.tables.listed(&inner.worklists.verification).find_map(|(table, entry)| {
             entry.remove();
             let state = &mut table.compactions().verification;
             if *state != VerificationState::Requested {

@@ -4,10 +4,9 @@
 //! still flushes. The engine does not persist this state.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::{Engine, Snapshot, Table, TableView};
+use super::{Engine, Snapshot, Table};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::TableId;
 
@@ -21,10 +20,10 @@ impl Engine {
         let inner = &self.inner;
         let table = inner.tables.get(table)?;
         inner.has_had_incomplete.store(true, Ordering::Release);
-        let _change_guard = table.lock_view();
+        let change_guard = table.lock_view();
         inner.log.with_lock(|_| {
             table.truncated_at.fetch_max(truncated_at.unwrap_or(DROPPED), Ordering::SeqCst);
-            table.set_withheld(true);
+            table.update_view(&change_guard, |view| view.is_withheld = true);
         });
         Ok(())
     }
@@ -52,19 +51,13 @@ impl Engine {
     /// Serves a table again after [`Engine::discard_withheld`], unless that has dropped it.
     pub fn release_withheld(&self, table: TableId) {
         if let Ok(table) = self.inner.tables.get(table) {
-            let _change_guard = table.lock_view();
-            table.set_withheld(false);
+            let change_guard = table.lock_view();
+            table.update_view(&change_guard, |view| view.is_withheld = false);
         }
     }
 }
 
 impl Table {
-    /// Requires the view lock.
-    fn set_withheld(&self, is_withheld: bool) {
-        let view = TableView::clone(&self.view.load());
-        self.view.store(Arc::new(TableView { is_withheld, ..view }));
-    }
-
     pub(super) fn check_not_withheld(&self) -> Result<()> {
         if self.view.load().is_withheld {
             return Err(withheld_error().in_table(self.name()));

@@ -59,12 +59,12 @@ impl Table {
     /// Counts what an update does beyond writing the first row of its write.
     #[inline]
     fn count_rows(&self, summary: &UpdateSummary<'_>, is_first: bool) {
-        if !is_first || summary.row_count() > 1 {
-            let extra_rows = summary.row_count().max(1) - u64::from(is_first);
-            self.extra_rows_written.fetch_add(extra_rows, Ordering::Relaxed);
+        if !is_first || summary.rows > 1 {
+            let extra_rows = summary.rows.max(1) - u64::from(is_first);
+            self.operations.extra_rows_written.fetch_add(extra_rows, Ordering::Relaxed);
         }
         if summary.has_range_deletion() {
-            self.range_deletions.fetch_add(1, Ordering::Relaxed);
+            self.operations.range_deletions.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -93,18 +93,19 @@ impl EngineInner {
         let mut updates = PerTable::new();
         Self::prepare_updates(&registry, mutations, &mut tables, &mut updates)?;
         let ids: PerTable<TableId> = tables.iter().map(|table| table.id).collect();
-        let sample = tables.first().and_then(|table| table.writes.start_sample(&*self.clock));
+        let sample =
+            tables.first().and_then(|table| table.operations.writes.start_sample(&*self.clock));
         let mut guards = PerTable::new();
         // Lock order: only atomics are touched under the log's append lock.
         let register_writers = |end| {
             for table in &tables {
-                guards
-                    .push(MemtableHandle::register_writer(ActiveMemtable(table.view.load()), end));
+                let active = ActiveMemtable(table.view.load());
+                guards.push(MemtableHandle::register_writer(active, end));
             }
         };
         let is_not_truncated = |table: &&Table| table.truncated_at.load(Ordering::SeqCst) <= as_of;
         let is_rejected = |update: &PreparedUpdate<'_>| {
-            let timestamp = update.summary.timestamp_min();
+            let timestamp = update.summary.timestamps.min;
             let table = tables[update.table_index];
             table.view.load().is_withheld || table.may_lack_tombstone(update.key.token, timestamp)
         };
@@ -115,29 +116,30 @@ impl EngineInner {
             delayed_table = tables.iter().find(|table| self.is_delayed(table, requested_at));
             delayed_table.is_none() && tables.iter().all(is_not_truncated) && !has_rejected()
         };
-        let appended =
-            match self.log.append_if(mutations, &ids, precondition, register_writers, !deferred)? {
-                AppendOutcome::Done(appended) => appended,
-                AppendOutcome::Full => {
-                    self.metrics.write_stalls.add(1);
-                    return Ok(WriteOutcome::Full);
+        let outcome =
+            self.log.append_if(mutations, &ids, precondition, register_writers, !deferred)?;
+        let appended = match outcome {
+            AppendOutcome::Done(appended) => appended,
+            AppendOutcome::Full => {
+                self.metrics.write_stalls.add(1);
+                return Ok(WriteOutcome::Full);
+            }
+            AppendOutcome::PreconditionFailed if tables.iter().all(is_not_truncated) => {
+                return Err(match delayed_table {
+                    Some(table) => self.reject_delayed_write(table, requested_at),
+                    None => rejected_write_error(&tables),
+                });
+            }
+            AppendOutcome::PreconditionFailed => {
+                // The recursion terminates because each retry has fewer tables.
+                let remaining = without_truncated(mutations, &tables, as_of)?;
+                if remaining.is_empty() {
+                    return Ok(WriteOutcome::Done { position: LogPosition::START });
                 }
-                AppendOutcome::PreconditionFailed if tables.iter().all(is_not_truncated) => {
-                    return Err(match delayed_table {
-                        Some(table) => self.reject_delayed_write(table, requested_at),
-                        None => rejected_write_error(&tables),
-                    });
-                }
-                AppendOutcome::PreconditionFailed => {
-                    return self.write_without_truncated(
-                        mutations,
-                        &tables,
-                        as_of,
-                        requested_at,
-                        deferred,
-                    );
-                }
-            };
+                let remaining: Vec<&[u8]> = remaining.iter().map(Vec::as_slice).collect();
+                return self.write(&remaining, as_of, requested_at, deferred);
+            }
+        };
         debug_assert_eq!(
             guards.len(),
             tables.len(),
@@ -161,7 +163,7 @@ impl EngineInner {
         if let Some(sample) = sample {
             let now = self.clock.monotonic();
             for table in tables.iter() {
-                table.writes.finish_sample(sample, now);
+                table.operations.writes.finish_sample(sample, now);
             }
         }
         self.metrics.writes.add(1);
@@ -170,33 +172,6 @@ impl EngineInner {
             self.flushes.signal_pressure();
         }
         Ok(WriteOutcome::Done { position: appended.end })
-    }
-
-    /// Retries the write without the updates to tables truncated after `as_of`. The recursion
-    /// terminates because each retry has fewer tables.
-    #[cold]
-    fn write_without_truncated(
-        &self,
-        mutations: &[&[u8]],
-        tables: &[&Table],
-        as_of: u64,
-        requested_at: RequestTime,
-        deferred: bool,
-    ) -> Result<WriteOutcome> {
-        let is_outdated = |id| {
-            let has_id = |table: &&&Table| table.id == id;
-            let table = tables.iter().find(has_id);
-            table.is_some_and(|table| table.truncated_at.load(Ordering::SeqCst) > as_of)
-        };
-        let mut remaining = Vec::with_capacity(mutations.len());
-        for bytes in mutations {
-            remaining.extend(MutationRef::parse(bytes)?.without_tables(is_outdated)?);
-        }
-        if remaining.is_empty() {
-            return Ok(WriteOutcome::Done { position: LogPosition::START });
-        }
-        let remaining: Vec<&[u8]> = remaining.iter().map(Vec::as_slice).collect();
-        self.write(&remaining, as_of, requested_at, deferred)
     }
 
     /// Parses and fully validates the mutations, since applying a record must not fail once it is
@@ -243,7 +218,7 @@ impl EngineInner {
 
     /// Updates memory accounting after a write, and wakes the flush worker if needed.
     fn finish_write(&self, table: &Table, guard: WriterGuard<ActiveMemtable>) {
-        table.writes.increment();
+        table.operations.writes.count.increment();
         let bytes = guard.handle().estimate_accounting();
         let is_blocking_flush = guard.is_blocking_flush();
         drop(guard);
@@ -253,6 +228,20 @@ impl EngineInner {
             self.flushes.signal.notify_all();
         }
     }
+}
+
+/// Returns the mutations without their updates to tables truncated after `as_of`.
+#[cold]
+fn without_truncated(mutations: &[&[u8]], tables: &[&Table], as_of: u64) -> Result<Vec<Vec<u8>>> {
+    let is_outdated = |id| {
+        let table = tables.iter().find(|table| table.id == id);
+        table.is_some_and(|table| table.truncated_at.load(Ordering::SeqCst) > as_of)
+    };
+    let mut remaining = Vec::with_capacity(mutations.len());
+    for bytes in mutations {
+        remaining.extend(MutationRef::parse(bytes)?.without_tables(is_outdated)?);
+    }
+    Ok(remaining)
 }
 
 #[cold]

@@ -10,8 +10,8 @@ use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{FileCipher, existing_cipher};
 
 use super::format::{
-    GROUP_HEADER_BYTES, GroupHeader, HeaderError, RecordRef, SEGMENT_HEADER_BYTES_MAX,
-    SegmentHeader, VERSION, decrypt_group,
+    GROUP_HEADER_BYTES, GroupHeader, HeaderError, LogRecord, SEGMENT_HEADER_BYTES_MAX,
+    SegmentHeader, VERSION, decode_records, decrypt_group,
 };
 use super::options::SEGMENT_BYTES_MAX;
 use super::segment::{Segment, SegmentStore, segment_name};
@@ -185,13 +185,9 @@ pub(crate) fn check_records(
     records: &[u8],
     count: u32,
 ) -> Result<(), (u64, &'static str)> {
-    let mut offset = 0;
     let mut decoded_count = 0u32;
-    while let Some(rest) = records.get(offset..).filter(|rest| !rest.is_empty()) {
-        let record_position = position + offset as u64;
-        let record = RecordRef::decode(rest, salt, record_position)
-            .map_err(|reason| (record_position, reason))?;
-        offset += record.size;
+    for record in decode_records(records, salt, position) {
+        record?;
         decoded_count = decoded_count.saturating_add(1);
     }
     if decoded_count == count { Ok(()) } else { Err((position, RECORD_COUNT_MISMATCH)) }
@@ -240,12 +236,12 @@ pub(crate) fn find_bit_flip(segment: &Segment, bytes: &[u8], offset: usize) -> O
     let mut prefix = record.get(..BIT_FLIP_SEARCH_BYTES).unwrap_or(record).to_vec();
     let mut size = 0;
     let flip_offset = find_correcting_flip(&mut prefix, |prefix| {
-        let decoded = RecordRef::decode(prefix, salt, position(start));
-        decoded.map(|record| size = record.size).is_ok()
+        let decoded = LogRecord::decode(prefix, salt, position(start));
+        decoded.map(|record| size = record.size()).is_ok()
     })?;
     let next_offset = start + size;
     let next_record = group.get(next_offset..).filter(|rest| !rest.is_empty());
-    let is_valid = |rest: &[u8]| RecordRef::decode(rest, salt, position(next_offset)).is_ok();
+    let is_valid = |rest: &[u8]| LogRecord::decode(rest, salt, position(next_offset)).is_ok();
     let checksum_offsets =
         [Some(offset), Some(start), next_record.filter(|r| is_valid(r)).map(|_| next_offset)];
     let mut checksum_offsets = checksum_offsets.into_iter().flatten();

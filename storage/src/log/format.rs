@@ -42,7 +42,7 @@ use helenus_platform::codec::{CodecError, Put, Reader, varint_len};
 use helenus_platform::encryption::{EncryptionHeader, FileCipher, TAG_BYTES};
 use smallvec::SmallVec;
 
-use crate::model::TableId;
+use crate::model::{LogPosition, TableId};
 
 /// First bytes of every segment.
 pub(crate) const MAGIC: [u8; 8] = *b"HELENLOG";
@@ -143,10 +143,8 @@ impl SegmentHeader {
             let decoded = EncryptionHeader::decode(&mut Reader::new(encoded));
             encryption = Some(decoded.map_err(truncated)?);
         }
-        let mut id = [0; 16];
-        id.copy_from_slice(reader.bytes(16).map_err(truncated)?);
         Ok(SegmentHeader {
-            id,
+            id: reader.array().map_err(truncated)?,
             base: reader.u64_le().map_err(truncated)?,
             capacity: reader.u64_le().map_err(truncated)?,
             created_micros: reader.i64_le().map_err(truncated)?,
@@ -206,34 +204,28 @@ impl GroupHeader {
 
     /// Decodes the header at the start of `bytes`, located at log position `position`.
     pub(crate) fn decode(bytes: &[u8], salt: u32, position: u64) -> Result<Self, &'static str> {
-        Self::parse(bytes, salt, position).unwrap_or(Err("truncated group header"))
-    }
-
-    fn parse(
-        bytes: &[u8],
-        salt: u32,
-        position: u64,
-    ) -> Result<Result<Self, &'static str>, CodecError> {
-        let mut reader = Reader::new(Reader::new(bytes).bytes(GROUP_HEADER_BYTES)?);
-        let crc = reader.u32_le()?;
+        let truncated = |_| "truncated group header";
+        let mut reader =
+            Reader::new(Reader::new(bytes).bytes(GROUP_HEADER_BYTES).map_err(truncated)?);
+        let crc = reader.u32_le().map_err(truncated)?;
         let checksummed = reader.rest();
-        let length = reader.u32_le()?;
-        let stored_position = reader.u64_le()?;
-        let durable = reader.u64_le()?;
-        let records = reader.u32_le()?;
-        let flags = reader.u32_le()?;
+        let length = reader.u32_le().map_err(truncated)?;
+        let stored_position = reader.u64_le().map_err(truncated)?;
+        let durable = reader.u64_le().map_err(truncated)?;
+        let records = reader.u32_le().map_err(truncated)?;
+        let flags = reader.u32_le().map_err(truncated)?;
         // Check this first: it cheaply rejects almost every offset in a scan for intact headers.
         if stored_position != position {
-            return Ok(Err("no group header at this position"));
+            return Err("no group header at this position");
         }
         if crc32_salted(salt, checksummed) != crc {
-            return Ok(Err("group header checksum mismatch"));
+            return Err("group header checksum mismatch");
         }
         let is_seal = flags == FLAG_SEAL;
         if !is_seal && flags != 0 || durable > position || is_seal && (length, records) != (0, 0) {
-            return Ok(Err("inconsistent group header"));
+            return Err("inconsistent group header");
         }
-        Ok(Ok(GroupHeader { length, position, durable, records, is_seal }))
+        Ok(GroupHeader { length, position, durable, records, is_seal })
     }
 }
 
@@ -267,12 +259,9 @@ pub(crate) fn decrypt_group(
     offset: u64,
     group: &mut [u8],
 ) -> Result<usize, &'static str> {
-    let Some(cipher) = cipher else {
+    let Some(cipher) = cipher.filter(|_| group.len() != GROUP_HEADER_BYTES) else {
         return Ok(GROUP_HEADER_BYTES);
     };
-    if group.len() == GROUP_HEADER_BYTES {
-        return Ok(GROUP_HEADER_BYTES);
-    }
     let (header, tag, records) = split_group(group).ok_or("truncated group")?;
     cipher.open(offset, header, *tag, records).map_err(|_| "group authentication failed")?;
     Ok(GROUP_HEADER_BYTES + TAG_BYTES)
@@ -345,16 +334,43 @@ pub(crate) fn salt_record(record: &mut [u8], salt: u32) {
     }
 }
 
-/// A fully validated record borrowed from a buffer.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RecordRef<'a> {
-    pub(crate) tables: Vec<TableId>,
-    pub(crate) mutations: Vec<&'a [u8]>,
-    /// Total record size in bytes.
-    pub(crate) size: usize,
+/// A fully validated record, whose mutations are borrowed from a buffer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogRecord<'a> {
+    /// Log position of the record's first byte.
+    pub start: LogPosition,
+    /// Log position just past the record.
+    pub end: LogPosition,
+    /// The tables it touches.
+    pub tables: Vec<TableId>,
+    /// Its mutations.
+    pub mutations: Vec<&'a [u8]>,
 }
 
-impl<'a> RecordRef<'a> {
+/// Decodes the records of a group, the first of which is at log position `position`. Ends after an
+/// error, which carries the position of the corrupt record.
+pub(crate) fn decode_records(
+    mut bytes: &[u8],
+    salt: u32,
+    mut position: u64,
+) -> impl Iterator<Item = Result<LogRecord<'_>, (u64, &'static str)>> {
+    std::iter::from_fn(move || {
+        let rest = Some(std::mem::take(&mut bytes)).filter(|rest| !rest.is_empty())?;
+        let decoded = LogRecord::decode(rest, salt, position).map_err(|reason| (position, reason));
+        if let Ok(record) = &decoded {
+            bytes = rest.get(record.size()..).unwrap_or_default();
+            position = record.end.0;
+        }
+        Some(decoded)
+    })
+}
+
+impl<'a> LogRecord<'a> {
+    /// Returns the total record size in bytes.
+    pub(crate) fn size(&self) -> usize {
+        (self.end.0 - self.start.0) as usize
+    }
+
     /// Decodes the record at the start of `bytes`, located at log position `position`.
     pub(crate) fn decode(bytes: &'a [u8], salt: u32, position: u64) -> Result<Self, &'static str> {
         let mut reader = Reader::new(bytes);
@@ -381,7 +397,8 @@ impl<'a> RecordRef<'a> {
         if !reader.is_empty() {
             return Err("trailing bytes in record");
         }
-        Ok(RecordRef { tables, mutations, size: RECORD_HEADER_BYTES + length })
+        let end = LogPosition(position + (RECORD_HEADER_BYTES + length) as u64);
+        Ok(LogRecord { start: LogPosition(position), end, tables, mutations })
     }
 }
 
@@ -458,18 +475,18 @@ mod tests {
         prefix.write(&mutations, 5, 1 << 33, &mut bytes);
         assert_eq!(bytes.len(), prefix.size());
         bytes.extend_from_slice(b"more");
-        let record = RecordRef::decode(&bytes, 5, 1 << 33).unwrap();
+        let record = LogRecord::decode(&bytes, 5, 1 << 33).unwrap();
         assert_eq!((&record.tables[..], &record.mutations[..]), (&tables[..], &mutations[..]));
-        assert_eq!(record.size, prefix.size());
-        assert!(RecordRef::decode(&bytes, 4, 1 << 33).is_err(), "wrong salt");
-        assert!(RecordRef::decode(&bytes, 5, (1 << 33) + 1).is_err(), "wrong position");
+        assert_eq!(record.size(), prefix.size());
+        assert!(LogRecord::decode(&bytes, 4, 1 << 33).is_err(), "wrong salt");
+        assert!(LogRecord::decode(&bytes, 5, (1 << 33) + 1).is_err(), "wrong position");
         for bit in 0..prefix.size() * 8 {
             let mut corrupted = bytes.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);
-            assert!(RecordRef::decode(&corrupted, 5, 1 << 33).is_err(), "bit {bit}");
+            assert!(LogRecord::decode(&corrupted, 5, 1 << 33).is_err(), "bit {bit}");
         }
         for truncated_len in 0..prefix.size() {
-            assert!(RecordRef::decode(&bytes[..truncated_len], 5, 1 << 33).is_err());
+            assert!(LogRecord::decode(&bytes[..truncated_len], 5, 1 << 33).is_err());
         }
     }
 
@@ -483,6 +500,6 @@ mod tests {
         let mut bytes = Vec::new();
         bytes.put_u32_le(crc32(&checksummed));
         bytes.put_bytes(&checksummed);
-        assert_eq!(RecordRef::decode(&bytes, 0, 0), Err("malformed record"));
+        assert_eq!(LogRecord::decode(&bytes, 0, 0), Err("malformed record"));
     }
 }

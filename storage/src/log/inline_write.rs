@@ -17,8 +17,8 @@ use std::time::Duration;
 use helenus_platform::disk::allow_inline_io;
 use parking_lot::MutexGuard;
 
+use super::CommitLog;
 use super::worker::Worker;
-use super::{CommitLog, LogState};
 use crate::model::LogPosition;
 
 /// Larger writes are left to the worker, since copying them takes longer than waking a thread and
@@ -47,7 +47,7 @@ impl Worker {
 }
 
 impl CommitLog {
-    /// Submits the records up to `position` that were appended with [`CommitLog::append_deferred`].
+    /// Submits the records up to `position` whose [append](CommitLog::append_if) was deferred.
     ///
     /// In periodic mode they are written inline unless another thread is writing. Otherwise the
     /// worker is woken. Never waits for a lock held across a sync, and blocks on the disk only if a
@@ -74,10 +74,10 @@ impl CommitLog {
                 self.unlock_and_wake_worker(worker);
                 break;
             }
-            if !matches!(self.tail.lock().state, LogState::Open) {
+            if !self.tail.lock().status().is_open {
                 return self.unlock_and_wake_worker(worker);
             }
-            let was_synced = worker.has_synced_all();
+            let was_synced = worker.unsynced.is_empty();
             let result = allow_inline_io("commit log append", || self.write(&mut worker));
             let ended_at = worker.idle_since.max(started_at);
             worker.record_write_latency(ended_at - started_at, ended_at);

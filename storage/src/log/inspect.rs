@@ -8,7 +8,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{FileCipher, existing_cipher};
 
 use super::chain::{ChainEntry, find_header, parse_header, read_entry};
-use super::format::{RecordRef, SegmentHeader, decrypt_group};
+use super::format::{SegmentHeader, decode_records, decrypt_group};
 use super::options::SEGMENT_BYTES_MAX;
 use crate::error::{Error, Result};
 
@@ -59,7 +59,7 @@ fn print_groups(
                 match decrypt_group(cipher, offset as u64, contents) {
                     Ok(start) => {
                         let body = contents.get(start..).unwrap_or_default();
-                        print_records(header.base, salt, offset + start, body, print_line);
+                        print_records(header, offset + start, body, print_line);
                     }
                     Err(reason) => print_line(&format!("{offset:>10}   CORRUPT: {reason}")),
                 }
@@ -89,23 +89,23 @@ fn print_groups(
 }
 
 fn print_records(
-    base: u64,
-    salt: u32,
+    header: &SegmentHeader,
     body_offset: usize,
     body: &[u8],
     print_line: &mut dyn FnMut(&str),
 ) {
-    let mut offset = 0;
-    while let Some(rest) = body.get(offset..).filter(|rest| !rest.is_empty()) {
-        let file_offset = body_offset + offset;
-        let record = match RecordRef::decode(rest, salt, base + file_offset as u64) {
+    for record in decode_records(body, header.salt(), header.base + body_offset as u64) {
+        let record = match record {
             Ok(record) => record,
-            Err(reason) => return print_line(&format!("{file_offset:>10}   CORRUPT: {reason}")),
+            Err((position, reason)) => {
+                return print_line(&format!("{:>10}   CORRUPT: {reason}", position - header.base));
+            }
         };
+        let file_offset = record.start.0 - header.base;
         let tables: Vec<String> = record.tables.iter().map(|table| table.0.to_string()).collect();
         print_line(&format!(
             "{file_offset:>10}   record: bytes {}, tables [{}]",
-            record.size,
+            record.size(),
             tables.join(", ")
         ));
         for mutation in &record.mutations {
@@ -117,6 +117,5 @@ fn print_records(
                 hex(preview)
             ));
         }
-        offset += record.size;
     }
 }

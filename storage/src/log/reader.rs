@@ -4,9 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use helenus_platform::disk::Advice;
+
 use super::chain::open_segment;
-use super::format::{GROUP_HEADER_BYTES, GroupHeader, RecordRef, decrypt_group};
-use super::replay::LogRecord;
+use super::format::{GROUP_HEADER_BYTES, GroupHeader, LogRecord, decode_records, decrypt_group};
 use super::retention::SealedSegment;
 use super::segment::Segment;
 use super::{AppendOutcome, CommitLog};
@@ -22,7 +23,7 @@ impl CommitLog {
     pub(crate) fn sync_to_tail(&self) -> Result<LogPosition> {
         let (mut position, is_segment_empty) = {
             let tail = self.tail.lock();
-            (LogPosition(tail.position()), tail.position() == tail.active().data_start())
+            (LogPosition(tail.position), tail.position == tail.active.data_start())
         };
         // Recovery deletes an empty segment, so a reader must not stop in one.
         if is_segment_empty && let AppendOutcome::Done(record) = self.append(&[], &[], |_| ())? {
@@ -40,7 +41,7 @@ impl CommitLog {
         &self,
         start: LogPosition,
         end: LogPosition,
-        visit: &mut dyn FnMut(LogRecord<&[u8]>),
+        visit: &mut dyn FnMut(LogRecord<'_>),
     ) -> Result<LogPosition> {
         let (segment, start) = self.open_at(start.0)?;
         let header = read_range(&segment, start, GROUP_HEADER_LEN)?;
@@ -51,11 +52,9 @@ impl CommitLog {
         let wanted_bytes = end.0.saturating_sub(start).min(BATCH_BYTES);
         let length = wanted_bytes.max(GROUP_HEADER_LEN + u64::from(first.length));
         let mut bytes = read_range(&segment, start, length)?;
-        if self.acknowledges_after_sync() {
+        if self.durability.acknowledges_after_sync() {
             // Each direct write would otherwise have to evict the pages that were read ahead.
-            segment
-                .file
-                .advise(helenus_platform::disk::Advice::DontNeed(0..segment.header.capacity));
+            segment.file.advise(Advice::DontNeed(0..segment.header.capacity));
         }
         let mut position = start;
         let mut rest = bytes.as_mut_slice();
@@ -70,7 +69,9 @@ impl CommitLog {
             let records_start = decrypt_group(segment.cipher.as_ref(), offset, group)
                 .map_err(|reason| segment.corruption_error(reason, position))?;
             let records = group.get(records_start..).unwrap_or_default();
-            visit_records(&segment, records, position + records_start as u64, visit)?;
+            for record in decode_records(records, segment.salt, position + records_start as u64) {
+                visit(record.map_err(|(at, reason)| segment.corruption_error(reason, at))?);
+            }
             position += GROUP_HEADER_LEN + u64::from(header.length);
             rest = after_group;
         }
@@ -136,22 +137,4 @@ fn read_range(segment: &Segment, position: u64, length: u64) -> Result<Vec<u8>> 
 fn decode_header(segment: &Segment, bytes: &[u8], position: u64) -> Result<GroupHeader> {
     GroupHeader::decode(bytes, segment.salt, position)
         .map_err(|reason| segment.corruption_error(reason, position))
-}
-
-fn visit_records(
-    segment: &Segment,
-    mut bytes: &[u8],
-    mut position: u64,
-    visit: &mut dyn FnMut(LogRecord<&[u8]>),
-) -> Result<()> {
-    while !bytes.is_empty() {
-        let record = RecordRef::decode(bytes, segment.salt, position)
-            .map_err(|reason| segment.corruption_error(reason, position))?;
-        let RecordRef { tables, mutations, size } = record;
-        let start = LogPosition(position);
-        position += size as u64;
-        bytes = bytes.get(size..).unwrap_or_default();
-        visit(LogRecord { start, end: LogPosition(position), tables, mutations });
-    }
-    Ok(())
 }

@@ -71,9 +71,26 @@ struct RecoveryPlan {
     end: u64,
 }
 
+/// The corruption that the options allow recovery to skip.
+struct SkippedErrors {
+    is_allowed: bool,
+    errors: Vec<Error>,
+}
+
+impl SkippedErrors {
+    /// Records `error`, or returns it if it may not be skipped.
+    fn skip(&mut self, error: Error) -> Result<()> {
+        if !self.is_allowed || error.kind() != ErrorKind::Corrupt {
+            return Err(error);
+        }
+        self.errors.push(error);
+        Ok(())
+    }
+}
+
 /// Finds the end of the log and creates a new segment after it.
 pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<RecoveredLog> {
-    let mut skipped_errors = Vec::new();
+    let mut skipped = SkippedErrors { is_allowed: options.skip_corrupt, errors: Vec::new() };
     let mut scanned = Vec::new();
     let mut bytes = Vec::new();
     let mut unreadable = SortedSet::new();
@@ -87,21 +104,15 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
                 scanned.push(ScannedSegment { segment, chain });
             }
             Err(error) => {
-                if !options.skip_corrupt || error.kind() != ErrorKind::Corrupt {
-                    return Err(error);
-                }
+                skipped.skip(error)?;
                 next_base = next_base.max(base.saturating_add(options.segment_bytes));
                 store.retire(&store.dir.join(segment_name(base)), base, true)?;
-                skipped_errors.push(error);
                 unreadable.insert(base);
             }
         }
     }
     for error in find_lost_segments(store, options, &scanned, &unreadable) {
-        if !options.skip_corrupt {
-            return Err(error);
-        }
-        skipped_errors.push(error);
+        skipped.skip(error)?;
     }
     let recorded_durable = scanned.iter().map(|scanned| scanned.chain.durable).max().unwrap_or(0);
     let end = scanned.iter().map(|scanned| scanned.chain.end).max().unwrap_or(0);
@@ -120,7 +131,8 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
         }
         missing_tail = Some(error);
     }
-    let plan = plan_recovery(scanned, durable, options.skip_corrupt, &mut skipped_errors)?;
+    let plan = plan_recovery(scanned, durable, &mut skipped)?;
+    let mut skipped_errors = skipped.errors;
     // Any other error explains the loss more precisely.
     if skipped_errors.is_empty() {
         skipped_errors.extend(missing_tail);
@@ -178,8 +190,7 @@ fn find_lost_segments(
 fn plan_recovery(
     scanned: Vec<ScannedSegment>,
     durable: u64,
-    skip_corrupt: bool,
-    skipped_errors: &mut Vec<Error>,
+    skipped: &mut SkippedErrors,
 ) -> Result<RecoveryPlan> {
     let mut plan = RecoveryPlan { retained: Vec::new(), dropped: Vec::new(), torn: None, end: 0 };
     let mut found_end = false;
@@ -190,12 +201,8 @@ fn plan_recovery(
             continue;
         }
         if !chain.sealed && (chain.end < durable || chain.is_truncated) {
-            let error = segment.corruption_error(chain.reason, chain.end);
-            if !skip_corrupt {
-                return Err(error);
-            }
             // Replay resynchronizes at the next intact group.
-            skipped_errors.push(error);
+            skipped.skip(segment.corruption_error(chain.reason, chain.end))?;
             plan.end = segment.limit();
             plan.retained.push(RetainedSegment { end: segment.limit(), segment });
             continue;
@@ -216,11 +223,7 @@ fn plan_recovery(
             let offset = usize::try_from(end - segment.base()).unwrap_or(usize::MAX);
             if let Some(flip_position) = find_bit_flip(&segment, &bytes, offset) {
                 let message = "bit flip in the last written group; subsequent records are lost";
-                let error = segment.corruption_error(message, flip_position);
-                if !skip_corrupt {
-                    return Err(error);
-                }
-                skipped_errors.push(error);
+                skipped.skip(segment.corruption_error(message, flip_position))?;
             }
             if end == segment.data_start() {
                 plan.dropped.push(segment);
@@ -267,10 +270,8 @@ fn seal(segment: &Segment, end: u64) -> Result<()> {
     let offset = end - segment.base();
     let encoded = header.encode(segment.salt);
     // Sync before truncating: only a durably sealed file may be shorter than its capacity.
-    let result = segment
-        .file
-        .write_all_at(offset, &encoded)
-        .and_then(|()| segment.file.sync_data())
-        .and_then(|()| segment.file.set_len(offset + encoded.len() as u64));
-    result.map_err(|error| Error::io("sealing a torn commit log segment", &segment.path, error))
+    let io_error = |error| Error::io("sealing a torn commit log segment", &segment.path, error);
+    segment.file.write_all_at(offset, &encoded).map_err(io_error)?;
+    segment.file.sync_data().map_err(io_error)?;
+    segment.file.set_len(offset + encoded.len() as u64).map_err(io_error)
 }

@@ -2,95 +2,24 @@
 //! each sequentially.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::path::Path;
 use std::sync::Arc;
 
 use super::chain::{ChainEntry, RECORD_COUNT_MISMATCH, find_header, read_entry, read_segment};
-use super::format::{RecordRef, decrypt_group};
+use super::format::{LogRecord, decrypt_group};
 use super::options::LogOptions;
 use super::recovery::RetainedSegment;
-use super::retention::{DirtyIntervals, SealedSegment, SealedSegments, mark_dirty};
+use super::retention::{DirtyIntervals, SealedSegments, mark_dirty};
 use super::segment::Segment;
 use crate::error::{Error, ErrorLocation, Result};
-use crate::model::{LogPosition, Slice, TableId};
-
-/// A commit log record, whose mutations are either owned or borrowed from the segment buffer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogRecord<M = Slice> {
-    /// Log position of the record's first byte.
-    pub start: LogPosition,
-    /// Log position just past the record.
-    pub end: LogPosition,
-    /// The tables it touches.
-    pub tables: Vec<TableId>,
-    /// Its mutations.
-    pub mutations: Vec<M>,
-}
+use crate::model::LogPosition;
 
 /// The segments left in the log by earlier runs.
 pub struct Replay {
-    segments: Vec<ReplaySegment>,
-    skipped: Vec<Error>,
-}
-
-impl Replay {
-    pub(crate) fn new(
-        retained: Vec<RetainedSegment>,
-        skipped: Vec<Error>,
-        options: &LogOptions,
-        sealed_segments: &Arc<SealedSegments>,
-    ) -> Self {
-        let register = |RetainedSegment { segment, end }| {
-            sealed_segments.push(SealedSegment {
-                base: segment.base(),
-                previous: segment.previous(),
-                path: segment.path.clone(),
-                end,
-                dirty: None,
-                is_corrupt: false,
-            });
-            let sealed_segments = sealed_segments.clone();
-            ReplaySegment { segment, end, skip_corrupt: options.skip_corrupt, sealed_segments }
-        };
-        Replay { segments: retained.into_iter().map(register).collect(), skipped }
-    }
-
-    /// Returns the segments, oldest first. They may be read in any order. A segment stays in the
-    /// log until some run reads it completely.
-    #[must_use]
-    pub fn into_segments(self) -> Vec<ReplaySegment> {
-        self.segments
-    }
-
-    /// Returns the segments, like [`Replay::into_segments`], and the corruption skipped while
-    /// opening the log.
-    pub(crate) fn into_parts(self) -> (Vec<ReplaySegment>, Vec<Error>) {
-        (self.segments, self.skipped)
-    }
-
-    /// Whether there is nothing to replay.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.segments.is_empty()
-    }
-
-    /// Returns the corruption skipped while opening the log. Reading may find more.
-    #[must_use]
-    pub fn skipped(&self) -> &[Error] {
-        &self.skipped
-    }
-
-    /// Calls `apply` for every record in order, and returns the number of records.
-    pub fn for_each(self, mut apply: impl FnMut(LogRecord) -> Result<()>) -> Result<u64> {
-        let mut count = 0;
-        for segment in self.segments {
-            for record in segment.records()? {
-                apply(record?)?;
-                count += 1;
-            }
-        }
-        Ok(count)
-    }
+    /// The segments, oldest first. They may be read in any order. A segment stays in the log until
+    /// some run reads it completely.
+    pub segments: Vec<ReplaySegment>,
+    /// The corruption skipped while opening the log. Reading may find more.
+    pub skipped: Vec<Error>,
 }
 
 /// One segment of an earlier run.
@@ -102,6 +31,17 @@ pub struct ReplaySegment {
 }
 
 impl ReplaySegment {
+    pub(super) fn register(
+        retained: RetainedSegment,
+        options: &LogOptions,
+        sealed_segments: &Arc<SealedSegments>,
+    ) -> ReplaySegment {
+        let RetainedSegment { segment, end } = retained;
+        sealed_segments.push(&segment, end, None);
+        let sealed_segments = sealed_segments.clone();
+        ReplaySegment { segment, end, skip_corrupt: options.skip_corrupt, sealed_segments }
+    }
+
     /// Returns the segment's base position.
     #[must_use]
     pub fn base(&self) -> LogPosition {
@@ -114,20 +54,8 @@ impl ReplaySegment {
         self.end - self.segment.base()
     }
 
-    /// Returns the path of the segment file.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.segment.path
-    }
-
-    /// Reads the segment into memory. Records are validated lazily during iteration.
-    pub fn records(self) -> Result<Records> {
-        self.read(Vec::new())
-    }
-
-    /// Like [`ReplaySegment::records`], but reuses `buffer`.
-    pub(crate) fn read(self, buffer: Vec<u8>) -> Result<Records> {
-        let mut contents = buffer;
+    /// Reads the segment into the buffer `contents`. Records are validated lazily during iteration.
+    pub fn read(self, mut contents: Vec<u8>) -> Result<Records> {
         read_segment(&self.segment, &mut contents)?;
         let offset = self.segment.header.size();
         Ok(Records {
@@ -149,32 +77,19 @@ impl ReplaySegment {
 /// errors are collected in [`Records::skipped`] instead.
 pub struct Records {
     source: ReplaySegment,
-    contents: Vec<u8>,
+    /// The segment buffer, which may be reused afterwards.
+    pub(crate) contents: Vec<u8>,
     /// Offset of the next record or group header.
     offset: usize,
     group_end: usize,
     group_remaining: u32,
     dirty: DirtyIntervals,
-    skipped: Vec<Error>,
+    /// The corruption skipped so far.
+    pub skipped: Vec<Error>,
     is_done: bool,
 }
 
 impl Records {
-    /// Returns the corruption skipped so far.
-    #[must_use]
-    pub fn skipped(&self) -> &[Error] {
-        &self.skipped
-    }
-
-    pub(crate) fn take_skipped(&mut self) -> Vec<Error> {
-        std::mem::take(&mut self.skipped)
-    }
-
-    /// Returns the segment buffer for reuse.
-    pub(crate) fn into_buffer(self) -> Vec<u8> {
-        self.contents
-    }
-
     /// Returns the log position before which all records have been yielded.
     pub(crate) fn position(&self) -> LogPosition {
         LogPosition(self.log_position(self.offset))
@@ -182,9 +97,9 @@ impl Records {
 
     /// Calls `visit` with the next record. If `visit` returns an error without a file location, the
     /// record's location is added.
-    pub(crate) fn next_with<T>(
+    pub fn next_with<T>(
         &mut self,
-        mut visit: impl FnMut(LogRecord<&[u8]>) -> Result<T>,
+        mut visit: impl FnMut(LogRecord<'_>) -> Result<T>,
     ) -> Option<Result<T>> {
         while !self.is_done {
             let result = if self.offset < self.group_end {
@@ -216,11 +131,8 @@ impl Records {
         );
         self.is_done = true;
         let dirty = std::mem::take(&mut self.dirty);
-        self.source.sealed_segments.mark_replayed(
-            self.source.segment.base(),
-            dirty,
-            !self.skipped.is_empty(),
-        );
+        let ReplaySegment { segment, sealed_segments, .. } = &self.source;
+        sealed_segments.mark_replayed(segment.base(), dirty, !self.skipped.is_empty());
     }
 
     /// Advances to the next group, or finishes.
@@ -229,16 +141,11 @@ impl Records {
             self.finish();
             return Ok(());
         }
-        match read_entry(
-            &self.source.segment.header,
-            self.source.segment.salt,
-            &self.contents,
-            self.offset,
-        ) {
+        let segment = self.source.segment.clone();
+        match read_entry(&segment.header, segment.salt, &self.contents, self.offset) {
             ChainEntry::Group { header, end } => {
                 let group = self.contents.get_mut(self.offset..end).unwrap_or_default();
-                match decrypt_group(self.source.segment.cipher.as_ref(), self.offset as u64, group)
-                {
+                match decrypt_group(segment.cipher.as_ref(), self.offset as u64, group) {
                     Ok(records_start) => {
                         self.offset += records_start;
                         self.group_remaining = header.records;
@@ -253,9 +160,7 @@ impl Records {
             ChainEntry::Seal { .. } => self.finish(),
             ChainEntry::Invalid(reason) => {
                 self.handle_corruption(reason)?;
-                let header = &self.source.segment.header;
-                let salt = self.source.segment.salt;
-                match find_header(header, salt, &self.contents, self.offset + 1) {
+                match find_header(&segment.header, segment.salt, &self.contents, self.offset + 1) {
                     Some((group_offset, _)) => {
                         self.offset = group_offset;
                         self.group_end = group_offset;
@@ -280,11 +185,11 @@ impl Records {
 
     fn next_record<T>(
         &mut self,
-        visit: &mut impl FnMut(LogRecord<&[u8]>) -> Result<T>,
+        visit: &mut impl FnMut(LogRecord<'_>) -> Result<T>,
     ) -> Result<Option<T>> {
         let start = self.log_position(self.offset);
         let group = self.contents.get(self.offset..self.group_end).unwrap_or_default();
-        let decoded = match RecordRef::decode(group, self.source.segment.salt, start) {
+        let decoded = match LogRecord::decode(group, self.source.segment.salt, start) {
             Ok(_) if self.group_remaining == 0 => Err(RECORD_COUNT_MISMATCH),
             decoded => decoded,
         };
@@ -298,30 +203,15 @@ impl Records {
                 return Ok(None);
             }
         };
-        let RecordRef { tables, mutations, size } = record;
+        let size = record.size();
         debug_assert!(self.offset + size <= self.group_end, "a record lies within its group");
-        let end = start + size as u64;
-        mark_dirty(&mut self.dirty, &tables, start, end);
-        let start = LogPosition(start);
-        let end = LogPosition(end);
-        let result = visit(LogRecord { start, end, tables, mutations });
-        let result = result.map_err(|error| match error.location() {
+        mark_dirty(&mut self.dirty, &record.tables, start, record.end.0);
+        let result = visit(record).map_err(|error| match error.location() {
             ErrorLocation::File { .. } => error,
             _ => error.at_file(&self.source.segment.path, Some(self.offset as u64)),
         });
         self.offset += size;
         self.group_remaining -= 1;
         result.map(Some)
-    }
-}
-
-impl Iterator for Records {
-    type Item = Result<LogRecord>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.next_with(|LogRecord { start, end, tables, mutations }| {
-            let mutations = mutations.into_iter().map(Slice::copy).collect();
-            Ok(LogRecord { start, end, tables, mutations })
-        })
     }
 }

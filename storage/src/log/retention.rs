@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
+use super::segment::Segment;
 use crate::model::{LogPosition, TableId};
 
 const REPORTED_TABLES_MAX: usize = 64;
@@ -42,7 +43,9 @@ pub(crate) struct SealedSegment {
 pub(crate) struct SealedSegments(Mutex<Vec<SealedSegment>>);
 
 impl SealedSegments {
-    pub(crate) fn push(&self, sealed: SealedSegment) {
+    pub(crate) fn push(&self, segment: &Segment, end: u64, dirty: Option<DirtyIntervals>) {
+        let (base, previous, path) = (segment.base(), segment.previous(), segment.path.clone());
+        let sealed = SealedSegment { base, previous, path, end, dirty, is_corrupt: false };
         debug_assert!(sealed.base < sealed.end, "a segment's used bytes include its header");
         debug_assert!(
             self.0.lock().last().is_none_or(|last| last.base < sealed.base),

@@ -124,16 +124,11 @@ impl SegmentStore {
         SegmentStore { disk, dir, random, clock, spares_max, spares, unsynced_retirements }
     }
 
-    fn io_error(&self, message: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
-        let path = path.to_path_buf();
-        move |error| Error::io(message, &path, error)
-    }
-
     /// Returns the bases of all segments in order. Registers spares and deletes those over the
     /// limit. Other files are ignored.
     pub(crate) fn scan(&self) -> Result<Vec<u64>> {
-        let io_error = self.io_error("listing the commit log", &self.dir);
-        let entries = self.disk.list(&self.dir).map_err(io_error)?;
+        let entries =
+            self.disk.list(&self.dir).map_err(io_error("listing the commit log", &self.dir))?;
         let mut bases = Vec::new();
         for entry in entries.into_iter().filter(|entry| !entry.is_dir) {
             if let Some(base) = parse_segment_name(&entry.name) {
@@ -143,17 +138,15 @@ impl SegmentStore {
                 if spare_count < self.spares_max {
                     self.spares.lock().insert(entry.name);
                 } else {
-                    let path = self.dir.join(&entry.name);
-                    let io_error = self.io_error("removing a spare commit log file", &path);
-                    self.disk.remove(&path).map_err(io_error)?;
+                    self.remove_spare(&entry.name)?;
                 }
             }
         }
         if !self.spares.lock().is_empty() {
             // A killed process may have renamed spares without syncing the directory. A power loss
             // would then restore the old names over newly written data.
-            let io_error = self.io_error("syncing the commit log's directory", &self.dir);
-            self.disk.sync_dir(&self.dir).map_err(io_error)?;
+            let result = self.disk.sync_dir(&self.dir);
+            result.map_err(io_error("syncing the commit log's directory", &self.dir))?;
         }
         bases.sort_indirect();
         Ok(bases)
@@ -208,8 +201,8 @@ impl SegmentStore {
             if self.is_reusable(&path) {
                 return Ok(Some(name));
             }
-            let io_error = self.io_error("removing an unencrypted commit log file", &path);
-            self.disk.remove(&path).map_err(io_error)?;
+            let result = self.disk.remove(&path);
+            result.map_err(io_error("removing an unencrypted commit log file", &path))?;
         }
     }
 
@@ -227,12 +220,14 @@ impl SegmentStore {
     /// Deletes all spares. No segment may be created concurrently.
     pub(crate) fn remove_spares(&self) -> Result<()> {
         while let Some(name) = self.take_spare()? {
-            let path = self.dir.join(name);
-            self.disk
-                .remove(&path)
-                .map_err(self.io_error("removing a spare commit log file", &path))?;
+            self.remove_spare(&name)?;
         }
         Ok(())
+    }
+
+    fn remove_spare(&self, name: &str) -> Result<()> {
+        let path = self.dir.join(name);
+        self.disk.remove(&path).map_err(io_error("removing a spare commit log file", &path))
     }
 
     /// Returns whether encryption is off, or the file has only ever held encrypted records.
@@ -258,7 +253,7 @@ impl SegmentStore {
         let path = self.dir.join(segment_name(base));
         let open_result =
             if is_new { self.disk.create(&spare) } else { self.disk.open_write(&spare) };
-        let file = open_result.map_err(self.io_error("creating a commit log segment", &spare))?;
+        let file = open_result.map_err(io_error("creating a commit log segment", &spare))?;
         let is_new = is_new || file.len().is_ok_and(|len| len < capacity);
         // Write the last byte to persist the length. After a failed sync, a spare may report a
         // length that is not on disk, and allocating the same size again would not fix that.
@@ -266,11 +261,11 @@ impl SegmentStore {
             .and_then(|()| file.write_all_at(capacity.saturating_sub(1), &[0]))
             .and_then(|()| file.write_all_at(0, &header.encode()))
             .and_then(|()| file.sync_data());
-        prepare_result.map_err(self.io_error("preparing a commit log segment", &spare))?;
+        prepare_result.map_err(io_error("preparing a commit log segment", &spare))?;
         self.disk
             .rename(&spare, &path)
             .and_then(|()| self.disk.sync_dir(&self.dir))
-            .map_err(self.io_error("renaming a commit log segment", &path))?;
+            .map_err(io_error("renaming a commit log segment", &path))?;
         Ok(Arc::new(Segment { is_new, ..Segment::new(header, cipher, path, file) }))
     }
 
@@ -305,9 +300,13 @@ impl SegmentStore {
             }
             None => self.disk.remove(path),
         };
-        result.map_err(self.io_error("recycling a commit log segment", path))?;
+        result.map_err(io_error("recycling a commit log segment", path))?;
         Ok(spare)
     }
+}
+
+fn io_error(message: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+    move |error| Error::io(message, path, error)
 }
 
 fn allocate_exactly(file: &dyn File, capacity: u64) -> io::Result<()> {

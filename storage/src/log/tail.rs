@@ -6,9 +6,9 @@ use std::sync::Arc;
 use super::format::{
     GROUP_HEADER_BYTES, GroupHeader, RecordPrefix, encrypt_group, group_prefix_bytes, salt_record,
 };
-use super::retention::{DirtyIntervals, SealedSegment, SealedSegments, mark_dirty};
+use super::retention::{DirtyIntervals, SealedSegments, mark_dirty};
 use super::segment::Segment;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind, Result};
 use crate::model::TableId;
 
 const GROUP_HEADER_LEN: u64 = GROUP_HEADER_BYTES as u64;
@@ -81,10 +81,8 @@ impl RecordGroup {
     }
 
     fn put_header(&mut self, offset: usize, header: &GroupHeader) {
-        let encoded = header.encode(self.segment.salt);
-        if let Some(header_bytes) = self.bytes.get_mut(offset..offset + GROUP_HEADER_BYTES) {
-            header_bytes.copy_from_slice(&encoded);
-        }
+        self.bytes[offset..][..GROUP_HEADER_BYTES]
+            .copy_from_slice(&header.encode(self.segment.salt));
     }
 }
 
@@ -127,16 +125,28 @@ pub(crate) enum LogState {
     Failed(Arc<Error>),
 }
 
-/// The reason an append was rejected.
-pub(crate) enum AppendRejection {
-    /// The write buffer is full.
+impl LogState {
+    pub(crate) fn check_open(&self) -> Result<()> {
+        match self {
+            LogState::Open => Ok(()),
+            LogState::Closed => Err(Error::new(ErrorKind::Closed, "the commit log is closed")),
+            LogState::Failed(cause) => Err(log_failed(cause)),
+        }
+    }
+}
+
+pub(crate) fn log_failed(cause: &Error) -> Error {
+    let message = format!("the commit log failed and rejects writes until restart: {cause}");
+    Error::new(ErrorKind::Closed, message)
+}
+
+/// Where a record was appended, or why it must be retried.
+pub(crate) enum Placement {
+    At(Range<u64>),
+    /// The write buffer is full, or the next segment does not exist yet.
     Full,
     /// The record does not fit the segment that has just become active. The next one is larger.
     SegmentTooSmall,
-    /// The segment is full, and creating the next one failed with this error.
-    NoSegment(Arc<Error>),
-    Closed,
-    Failed(Arc<Error>),
 }
 
 /// A snapshot of the tail for the worker's scheduling decisions.
@@ -163,15 +173,16 @@ pub(crate) struct SmallSegmentRequest {
 pub(crate) struct Tail {
     pub(crate) state: LogState,
     /// The segment being appended to.
-    active: Arc<Segment>,
+    pub(crate) active: Arc<Segment>,
     /// The next segment. Its name and header are durable before any position in it is issued, so
     /// after a power loss the files on disk bound the positions ever used.
     next_segment: Option<Arc<Segment>>,
     /// Error from the last attempt to create the next segment.
     next_segment_error: Option<Arc<Error>>,
     pub(crate) small_segment: SmallSegmentRequest,
-    /// Log position of the next byte.
-    position: u64,
+    /// Log position of the next byte. Existing records end at or before it, and later ones start at
+    /// or after it.
+    pub(crate) position: u64,
     open_group: RecordGroup,
     /// Groups of full segments, written before `open_group`.
     closed_groups: Vec<RecordGroup>,
@@ -208,16 +219,6 @@ impl Tail {
         }
     }
 
-    /// Returns the tail position. Existing records end at or before it, and later ones start at or
-    /// after it.
-    pub(crate) fn position(&self) -> u64 {
-        self.position
-    }
-
-    pub(crate) fn active(&self) -> &Segment {
-        &self.active
-    }
-
     /// Iterates over the active segment and the next one, if any.
     pub(crate) fn segments(&self) -> impl Iterator<Item = &Segment> {
         std::iter::once(&*self.active).chain(self.next_segment.as_deref())
@@ -229,23 +230,21 @@ impl Tail {
         mutations: &[&[u8]],
         tables: &[TableId],
         sealed_segments: &SealedSegments,
-    ) -> Result<Range<u64>, AppendRejection> {
-        match &self.state {
-            LogState::Open => {}
-            LogState::Closed => return Err(AppendRejection::Closed),
-            LogState::Failed(error) => return Err(AppendRejection::Failed(error.clone())),
-        }
+    ) -> Result<Placement> {
+        self.state.check_open()?;
         let size = prefix.size();
         if self.unwritten_bytes > 0 && self.unwritten_bytes + size > self.unwritten_bytes_max {
-            return Err(AppendRejection::Full);
+            return Ok(Placement::Full);
         }
         // Leave space for the seal after the record.
         let required_bytes = (self.missing_prefix_bytes() + size) as u64 + GROUP_HEADER_LEN;
         if self.position + required_bytes > self.active.limit() {
-            self.switch_segment(sealed_segments)?;
+            if !self.switch_segment(sealed_segments)? {
+                return Ok(Placement::Full);
+            }
             let required_bytes = (self.group_prefix_bytes() + size) as u64 + GROUP_HEADER_LEN;
             if self.position + required_bytes > self.active.limit() {
-                return Err(AppendRejection::SegmentTooSmall);
+                return Ok(Placement::SegmentTooSmall);
             }
         }
         if self.open_group.bytes.is_empty() {
@@ -264,7 +263,7 @@ impl Tail {
             self.position + GROUP_HEADER_LEN <= self.active.limit(),
             "every record leaves space for the seal"
         );
-        Ok(start..self.position)
+        Ok(Placement::At(start..self.position))
     }
 
     /// Returns the positions, up to `bytes_max` of them, that records may take without
@@ -360,16 +359,15 @@ impl Tail {
         self.unwritten_bytes += bytes;
     }
 
-    /// Seals the active segment and switches to the next.
-    pub(crate) fn switch_segment(
-        &mut self,
-        sealed_segments: &SealedSegments,
-    ) -> Result<(), AppendRejection> {
+    /// Seals the active segment and switches to the next. Returns `false` if there is none yet, and
+    /// fails if creating it has failed.
+    pub(crate) fn switch_segment(&mut self, sealed_segments: &SealedSegments) -> Result<bool> {
         let Some(next) = self.next_segment.take() else {
-            return Err(self
-                .next_segment_error
-                .clone()
-                .map_or(AppendRejection::Full, AppendRejection::NoSegment));
+            let Some(cause) = &self.next_segment_error else { return Ok(false) };
+            let is_full = cause.kind() == ErrorKind::DiskFull;
+            let resource = if is_full { "disk space" } else { "file descriptor" };
+            let message = format!("no {resource} for a new commit log segment: {cause}");
+            return Err(Error::new(cause.kind(), message));
         };
         debug_assert_eq!(
             next.previous(),
@@ -381,7 +379,7 @@ impl Tail {
         let group = RecordGroup::new(&next, self.position, Vec::new());
         self.closed_groups.push(std::mem::replace(&mut self.open_group, group));
         self.active = next;
-        Ok(())
+        Ok(true)
     }
 
     fn seal(&mut self, sealed_segments: &SealedSegments) {
@@ -397,14 +395,7 @@ impl Tail {
         self.open_group.seal_offset = Some(offset);
         self.open_group.bytes.resize(offset + GROUP_HEADER_BYTES, 0);
         self.advance(GROUP_HEADER_BYTES);
-        sealed_segments.push(SealedSegment {
-            base: self.active.base(),
-            previous: self.active.previous(),
-            path: self.active.path.clone(),
-            end: self.position,
-            dirty: Some(std::mem::take(&mut self.dirty)),
-            is_corrupt: false,
-        });
+        sealed_segments.push(&self.active, self.position, Some(std::mem::take(&mut self.dirty)));
     }
 
     /// Seals the active segment and rejects further records.
@@ -442,21 +433,14 @@ impl Tail {
             self.closed_groups.iter().all(|group| group.seal_offset.is_some()),
             "a segment is left only with a seal"
         );
+        let groups = || self.closed_groups.iter().chain([&self.open_group]);
         debug_assert_eq!(
-            self.closed_groups
-                .iter()
-                .chain([&self.open_group])
-                .map(|group| group.records as usize)
-                .sum::<usize>(),
+            groups().map(|group| group.records as usize).sum::<usize>(),
             self.waiting_records,
             "every waiting record is in a group"
         );
         debug_assert_eq!(
-            self.closed_groups
-                .iter()
-                .chain([&self.open_group])
-                .map(|group| group.bytes.len())
-                .sum::<usize>(),
+            groups().map(|group| group.bytes.len()).sum::<usize>(),
             self.unwritten_bytes,
             "the previous write has released its share of the buffer"
         );
@@ -505,7 +489,7 @@ impl Tail {
         self.next_segment = Some(small);
         if matches!(self.state, LogState::Open) {
             let result = self.switch_segment(sealed);
-            debug_assert!(result.is_ok(), "the next segment exists");
+            debug_assert!(matches!(result, Ok(true)), "the next segment exists");
         }
     }
 

@@ -18,24 +18,14 @@ use parking_lot::MutexGuard;
 use super::options::{Durability, SEGMENT_BYTES_MIN};
 use super::segment::Segment;
 use super::tail::{RecordGroup, SmallSegmentRequest};
-use super::{CommitLog, LogState, map_rejection};
+use super::{CommitLog, LogState};
 use crate::error::{Error, ErrorKind, Result};
+use crate::worklist::JobStep;
 
 /// The size of a small segment, unless a record needs more.
 const SMALL_SEGMENT_BYTES: u64 = 256 << 10;
 /// In a log that starts small, each segment is this many times as large as its predecessor.
 const SEGMENT_GROWTH_FACTOR: u64 = 4;
-
-/// The next action after [`CommitLog::sync_step`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SyncStep {
-    /// No work until [`CommitLog::work_signal`] is notified.
-    Idle,
-    /// Call again immediately.
-    Again,
-    /// Call again at this monotonic time, or earlier if [`CommitLog::work_signal`] is notified.
-    WaitUntil(Duration),
-}
 
 /// Buffered bytes at which a write starts regardless of the group interval.
 const URGENT_BYTES: usize = 1 << 20;
@@ -75,7 +65,7 @@ pub(crate) struct Worker {
     /// Time at which the last write or sync ended.
     pub(crate) idle_since: Duration,
     /// Segments with written but unsynced bytes, in order.
-    unsynced: Vec<Arc<Segment>>,
+    pub(crate) unsynced: Vec<Arc<Segment>>,
     /// Time at which `unsynced` became non-empty.
     unsynced_since: Duration,
     /// Log position just past the last written byte, excluding sync markers.
@@ -108,10 +98,6 @@ impl Worker {
         Worker { written: position, recorded_durable: position, ..Worker::default() }
     }
 
-    pub(crate) fn has_synced_all(&self) -> bool {
-        self.unsynced.is_empty()
-    }
-
     fn take_unsynced(&mut self) -> UnsyncedSegments {
         UnsyncedSegments { segments: std::mem::take(&mut self.unsynced), end: self.written }
     }
@@ -123,7 +109,7 @@ enum WorkerAction {
     Sync(UnsyncedSegments),
     /// A write is due at this time.
     Delay(Duration),
-    Next(SyncStep),
+    Next(JobStep),
 }
 
 /// The data covered by one sync round.
@@ -134,10 +120,11 @@ struct UnsyncedSegments {
 }
 
 impl CommitLog {
-    /// Runs the writes and syncs that are due.
+    /// Runs the writes and syncs that are due. After [`JobStep::Done`], there is no work until
+    /// [`CommitLog::work_signal`] is notified.
     ///
     /// One or two workers may call this. With two, writing continues during a slow periodic sync.
-    pub fn sync_step(&self) -> SyncStep {
+    pub fn sync_step(&self) -> JobStep {
         let mut worker = self.worker.lock();
         let result = self.step(&mut worker).and_then(|step| match step {
             // Take the sync lock before releasing the worker lock, so that syncs complete in write
@@ -147,19 +134,19 @@ impl CommitLog {
                 // The sync may be slow, so hand any newly appended records to the other worker.
                 self.unlock_and_wake_worker(worker);
                 self.sync_segments(sync_guard, &unsynced, || ())?;
-                Ok(SyncStep::Again)
+                Ok(JobStep::Again)
             }
             // The next step handles all waiting records, whenever they were appended.
-            WorkerAction::Delay(until) => Ok(SyncStep::WaitUntil(until)),
+            WorkerAction::Delay(until) => Ok(JobStep::WaitUntil(until)),
             WorkerAction::Next(next) => {
                 drop(worker);
                 // Check only after releasing the lock; see the `inline_write` module.
-                Ok(if self.has_waiting_records() { SyncStep::Again } else { next })
+                Ok(if self.has_waiting_records() { JobStep::Again } else { next })
             }
         });
         result.unwrap_or_else(|error| {
             self.fail(error);
-            SyncStep::Idle
+            JobStep::Done
         })
     }
 
@@ -168,7 +155,7 @@ impl CommitLog {
         debug_assert!(self.durable().0 <= worker.written, "only written bytes are durable");
         let status = self.tail.lock().status();
         if !status.is_open {
-            return Ok(WorkerAction::Next(SyncStep::Idle));
+            return Ok(WorkerAction::Next(JobStep::Done));
         }
         if status.has_data {
             // Concurrent writers arrive one by one, so a single waiting record skips the group
@@ -216,17 +203,16 @@ impl CommitLog {
             if now >= due_at || self.sync_requested.load(Ordering::SeqCst) > self.durable().0 {
                 return Ok(WorkerAction::Sync(worker.take_unsynced()));
             }
-            wake_at = Some(wake_at.map_or(due_at, |deadline| deadline.min(due_at)));
+            wake_at = Some(wake_at.unwrap_or(due_at).min(due_at));
         }
         self.prepare_next_segment(worker, now)?;
         self.create_small_segment()?;
         let status = self.tail.lock().status();
         if status.has_data {
-            return Ok(WorkerAction::Next(SyncStep::Again));
+            return Ok(WorkerAction::Next(JobStep::Again));
         }
         if status.needs_next_segment {
-            wake_at =
-                Some(wake_at.map_or(worker.retry_at, |deadline| deadline.min(worker.retry_at)));
+            wake_at = Some(wake_at.unwrap_or(worker.retry_at).min(worker.retry_at));
         }
         if wake_at.is_none() && worker.recorded_durable < self.durable().0 {
             let due_at = worker.idle_since + SYNC_MARKER_DELAY;
@@ -236,14 +222,14 @@ impl CommitLog {
                 self.write_sync_marker(worker)?;
             }
         }
-        Ok(WorkerAction::Next(wake_at.map_or(SyncStep::Idle, SyncStep::WaitUntil)))
+        Ok(WorkerAction::Next(wake_at.map_or(JobStep::Done, JobStep::WaitUntil)))
     }
 
     /// Writes and syncs everything appended so far, regardless of the durability mode.
     pub fn sync(&self) -> Result<()> {
         let mut worker = self.worker.lock();
-        self.check_open()?;
-        let result = self.write(&mut worker).and_then(|()| self.sync_written(&mut worker));
+        self.tail.lock().state.check_open()?;
+        let result = self.write_and_sync(&mut worker);
         self.unlock_and_wake_worker(worker);
         result.map_err(|error| self.fail(error))
     }
@@ -255,73 +241,55 @@ impl CommitLog {
     ///
     /// A [shortage](ErrorKind::is_shortage) if no segment can be created. Others fail the log.
     pub fn switch_data_key(&self) -> Result<()> {
+        self.switch_with(|worker| {
+            let key = active_key(self.store.disk.as_ref());
+            // The next segment may be outdated too, so this can take two rounds.
+            while self.tail.lock().active.data_key() != key {
+                self.leave_segment(worker)?;
+            }
+            self.store.remove_unencrypted_spares()
+        })
+    }
+
+    /// Seals the active segment, so that it can be recycled. Fails like
+    /// [`CommitLog::switch_data_key`].
+    pub(crate) fn switch_segment(&self) -> Result<()> {
+        self.switch_with(|worker| self.leave_segment(worker))
+    }
+
+    fn switch_with(&self, switch: impl FnOnce(&mut Worker) -> Result<()>) -> Result<()> {
         let mut worker = self.worker.lock();
-        let result = self
-            .leave_outdated_segments(&mut worker)
-            .and_then(|()| self.store.remove_unencrypted_spares());
+        let result = switch(&mut worker);
         self.unlock_and_wake_worker(worker);
         // The worker prepares the next segment.
         self.work_signal.notify_all();
         result
     }
 
-    /// The next segment may be outdated too, so this can take two rounds.
-    fn leave_outdated_segments(&self, worker: &mut Worker) -> Result<()> {
-        let key = active_key(self.store.disk.as_ref());
-        while self.tail.lock().active().data_key() != key {
-            self.leave_segment(worker)?;
-        }
-        Ok(())
-    }
-
-    /// Seals the active segment, so that it can be recycled. Fails like
-    /// [`CommitLog::switch_data_key`].
-    pub(crate) fn switch_segment(&self) -> Result<()> {
-        let mut worker = self.worker.lock();
-        let result = self.leave_segment(&mut worker);
-        self.unlock_and_wake_worker(worker);
-        self.work_signal.notify_all();
-        result
-    }
-
     fn leave_segment(&self, worker: &mut Worker) -> Result<()> {
-        self.check_open()?;
+        self.tail.lock().state.check_open()?;
         worker.retry_at = Duration::ZERO;
         let prepared = self.prepare_next_segment(worker, self.clock.monotonic());
         prepared.map_err(|error| self.fail(error))?;
-        let switched = self.tail.lock().switch_segment(&self.sealed_segments);
-        if let Err(rejection) = switched {
-            // This succeeds if an append has just taken the next segment.
-            map_rejection::<()>(rejection)?;
-        }
-        let written = self.write(worker).and_then(|()| self.sync_written(worker));
-        written.map_err(|error| self.fail(error))
-    }
-
-    /// Blocks until the write or sync that holds up new records, if there is one, has ended.
-    pub(crate) fn wait_for_writer(&self) {
-        self.unlock_and_wake_worker(self.worker.lock());
+        // This does nothing if an append has just taken the next segment.
+        self.tail.lock().switch_segment(&self.sealed_segments)?;
+        self.write_and_sync(worker).map_err(|error| self.fail(error))
     }
 
     /// Rejects further records and syncs the log, so that the next start finds no torn tail.
     pub fn close(&self) -> Result<()> {
         let worker = &mut *self.worker.lock();
         match &self.tail.lock().state {
-            LogState::Open => {}
             LogState::Closed => return Ok(()),
-            LogState::Failed(error) => return Err(log_failed(error)),
+            state => state.check_open()?,
         }
         // Sync twice, so that the seal records everything before it as durable.
-        let sync_result = self.write(worker).and_then(|()| self.sync_written(worker));
-        let close_result = sync_result.and_then(|()| {
-            self.tail.lock().close(&self.sealed_segments);
-            self.write(worker)?;
-            self.sync_written(worker)
-        });
-        close_result.map_err(|error| self.fail(error))?;
+        self.write_and_sync(worker).map_err(|error| self.fail(error))?;
+        self.tail.lock().close(&self.sealed_segments);
+        self.write_and_sync(worker).map_err(|error| self.fail(error))?;
         debug_assert_eq!(
             self.durable().0,
-            self.tail.lock().position(),
+            self.tail.lock().position,
             "a closed log is durable up to its seal"
         );
         if self.starts_small {
@@ -387,6 +355,11 @@ impl CommitLog {
         self.tail.lock().mark_written(bytes);
         self.publish_written(worker.written);
         Ok(())
+    }
+
+    fn write_and_sync(&self, worker: &mut Worker) -> Result<()> {
+        self.write(worker)?;
+        self.sync_written(worker)
     }
 
     /// Writes a group and its padding.
@@ -465,13 +438,12 @@ impl CommitLog {
     /// Creates the next segment if there is none. A shortage is not fatal, and appends continue
     /// while the active segment has space.
     fn prepare_next_segment(&self, worker: &mut Worker, now: Duration) -> Result<()> {
-        let (base, previous) = {
-            let tail = self.tail.lock();
-            if !tail.status().needs_next_segment || now < worker.retry_at {
-                return Ok(());
-            }
-            (tail.active().limit(), tail.active().base())
-        };
+        let tail = self.tail.lock();
+        if !tail.status().needs_next_segment || now < worker.retry_at {
+            return Ok(());
+        }
+        let (base, previous) = (tail.active.limit(), tail.active.base());
+        drop(tail);
         let mut capacity = self.segment_bytes;
         if self.starts_small {
             capacity = capacity.min(SEGMENT_GROWTH_FACTOR * (base - previous));
@@ -489,11 +461,11 @@ impl CommitLog {
         Ok(())
     }
 
-    /// Meets a [request](CommitLog::request_small_segment) for a small segment, if there is one.
+    /// Meets a [request](super::LogHandle::request_small_segment) for a small segment, if there is one.
     fn create_small_segment(&self) -> Result<()> {
         let (wanted_bytes, base, previous) = {
             let tail = self.tail.lock();
-            (tail.small_segment.wanted_bytes, tail.active().limit(), tail.active().base())
+            (tail.small_segment.wanted_bytes, tail.active.limit(), tail.active.base())
         };
         if wanted_bytes == 0 {
             return Ok(());
@@ -535,11 +507,6 @@ impl CommitLog {
     }
 }
 
-pub(crate) fn log_failed(cause: &Error) -> Error {
-    let message = format!("the commit log failed and rejects writes until restart: {cause}");
-    Error::new(ErrorKind::Closed, message)
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;
@@ -562,7 +529,7 @@ mod tests {
             CommitLog::open(Arc::new(disk.clone()), Path::new("/log"), &options, random, clock)
                 .unwrap();
         let append = || {
-            let appended = log.append_deferred(&[b"record"], &[], |_| ()).unwrap();
+            let appended = log.append_if(&[b"record"], &[], || true, |_| (), false).unwrap();
             let AppendOutcome::Done(appended) = appended else { panic!("the log is full") };
             appended.end
         };

@@ -20,7 +20,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_platform::disk::{Disk, DiskLock, File};
+use helenus_platform::disk::{Disk, DiskLock, Entry, File};
 use parking_lot::Mutex;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -155,9 +155,7 @@ impl Directory {
     pub(super) fn write_temporary(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let temporary = self.path.join(format!("{name}{TEMPORARY_SUFFIX}"));
         let io_error = |error| Error::io("writing a temporary file", &temporary, error);
-        if self.exists(&temporary)? {
-            self.disk.remove(&temporary).map_err(io_error)?;
-        }
+        self.remove_if_exists(&temporary, "writing a temporary file")?;
         let file = self.disk.create(&temporary).map_err(io_error)?;
         let result = file.write_all_at(0, bytes).and_then(|()| file.sync_data());
         if result.is_err() {
@@ -180,9 +178,15 @@ impl Directory {
     }
 
     pub(crate) fn exists(&self, path: &Path) -> Result<bool> {
-        self.disk
-            .exists(path)
-            .map_err(|error| Error::io("checking whether a file exists", path, error))
+        self.disk.exists(path).map_err(|e| Error::io("checking whether a file exists", path, e))
+    }
+
+    /// `action` describes the removal in its error.
+    pub(crate) fn remove_if_exists(&self, path: &Path, action: &'static str) -> Result<()> {
+        if self.exists(path)? {
+            self.disk.remove(path).map_err(|error| Error::io(action, path, error))?;
+        }
+        Ok(())
     }
 }
 
@@ -193,14 +197,10 @@ fn check_is_data_directory(disk: &dyn Disk, path: &Path) -> Result<()> {
         return Ok(());
     }
     let format_temporary = format!("{FORMAT}{TEMPORARY_SUFFIX}");
-    match entries.iter().find(|entry| entry.name != LOCK && entry.name != format_temporary) {
-        None => Ok(()),
-        Some(unexpected) => Err(Error::invalid(format!(
-            "not a data directory: {FORMAT} is missing but {:?} exists",
-            unexpected.name
-        ))
-        .at_file(path, None)),
-    }
+    let unexpected = entries.iter().find(|e| e.name != LOCK && e.name != format_temporary);
+    let Some(Entry { name, .. }) = unexpected else { return Ok(()) };
+    let message = format!("not a data directory: {FORMAT} is missing but {name:?} exists");
+    Err(Error::invalid(message).at_file(path, None))
 }
 
 /// Parses the contents of FORMAT and checks that the version is supported.
@@ -209,17 +209,14 @@ pub(super) fn check_format(path: &Path, bytes: &[u8]) -> Result<u32> {
     let version = text
         .and_then(|text| text.strip_prefix(FORMAT_PREFIX)?.strip_suffix('\n')?.parse().ok())
         .ok_or_else(|| Error::corrupt("not a storage format marker").at_file(path, None))?;
-    match version {
-        1..=FORMAT_VERSION => Ok(version),
-        _ => Err(Error::new(
-            ErrorKind::NewerFormat,
-            format!(
-                "the data directory has format version {version}; this binary supports \
-                 versions up to {FORMAT_VERSION}"
-            ),
-        )
-        .at_file(path, None)),
+    if (1..=FORMAT_VERSION).contains(&version) {
+        return Ok(version);
     }
+    let message = format!(
+        "the data directory has format version {version}; this binary supports versions up to \
+         {FORMAT_VERSION}"
+    );
+    Err(Error::new(ErrorKind::NewerFormat, message).at_file(path, None))
 }
 
 /// Reads a file of at most a page.

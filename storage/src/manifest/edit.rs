@@ -71,104 +71,67 @@ pub(crate) struct ClockDoubt {
     pub(crate) new_until: i64,
 }
 
+/// Token ranges whose data is being removed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PendingCleanup {
+    /// Applies to log records that end at or before this position.
+    pub(crate) position: LogPosition,
+    pub(crate) tokens: Vec<(Token, Token)>,
+    /// The SSTables that contained any of the ranges when the cleanup started.
+    pub(crate) sstables: Vec<SsTableId>,
+}
+
 /// One change to the manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Edit {
     Instance([u8; 8]),
-    CreateTable {
-        table: TableId,
+    /// The first SSTable sequence number that is not reserved yet.
+    ReserveIds(u64),
+    /// In seconds since the Unix epoch.
+    TrustedTime(i64),
+    /// Replaces the previous value.
+    ClockDoubt(ClockDoubt),
+    LogCreated,
+    LogDurable(LogPosition),
+    LogClosed(Vec<String>),
+    LogGaps(SortedSet<LogPosition>),
+    /// Ignored if the SSTable is no longer live.
+    SsTableProperties(Arc<SsTableProperties>),
+    Table(TableId, TableEdit),
+}
+
+/// One change to a table. Its encoding has the table's id between its kind and its fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum TableEdit {
+    Create {
         keyspace: KeyspaceId,
         position: LogPosition,
     },
-    DropTable {
-        table: TableId,
-        position: LogPosition,
-    },
-    TruncateTable {
-        table: TableId,
+    Drop(LogPosition),
+    Truncate {
         position: LogPosition,
         sstables: Vec<SsTableId>,
     },
     AddSsTable {
-        table: TableId,
         id: SsTableId,
         file_bytes: u64,
     },
-    RemoveSsTable {
-        table: TableId,
-        id: SsTableId,
-    },
-    FlushedInterval {
-        table: TableId,
-        start: LogPosition,
-        end: LogPosition,
-    },
-    ReserveIds {
-        next: u64,
-    },
-    TrustedTime {
-        seconds: i64,
-    },
-    /// Replaces the previous value.
-    ClockDoubt(ClockDoubt),
+    RemoveSsTable(SsTableId),
+    FlushedInterval(LogPosition, LogPosition),
     /// Replaces the previous value. In microseconds since the Unix epoch.
-    PurgeHorizon {
-        table: TableId,
-        micros: i64,
-    },
-    LogCreated,
-    LogDurable {
-        position: LogPosition,
-    },
-    LogClosed {
-        files: Vec<String>,
-    },
-    LogGaps {
-        positions: SortedSet<LogPosition>,
-    },
-    SsTableTokens {
-        table: TableId,
-        id: SsTableId,
-        first: Token,
-        last: Token,
-    },
-    /// Ignored if the SSTable is no longer live.
-    SsTableProperties(Arc<SsTableProperties>),
-    Quarantine {
-        table: TableId,
-        id: SsTableId,
-    },
-    Cleanup {
-        table: TableId,
-        position: LogPosition,
-        tokens: Vec<(Token, Token)>,
-        /// The SSTables that contain any of the tokens.
-        sstables: Vec<SsTableId>,
-    },
-    CleanupComplete {
-        table: TableId,
-        position: LogPosition,
-    },
-    /// Ignored if the table was dropped.
-    RepairStarted {
-        table: TableId,
-        seconds: i64,
-    },
+    PurgeHorizon(i64),
+    SsTableTokens(SsTableId, (Token, Token)),
+    Quarantine(SsTableId),
+    Cleanup(PendingCleanup),
+    CleanupComplete(LogPosition),
+    /// In seconds since the Unix epoch. Ignored if the table was dropped.
+    RepairStarted(i64),
     /// Replaces the previous value.
-    LateWrites {
-        table: TableId,
-        late: LateWrites,
-    },
+    LateWrites(LateWrites),
     /// Replaces the previous arrivals, and never lowers the repair start.
-    LateTombstones {
-        table: TableId,
-        late: LateTombstones,
-    },
+    LateTombstones(LateTombstones),
     /// Replaces the previous value.
-    IncompleteRanges {
-        table: TableId,
-        tokens: Vec<(Token, Token)>,
-    },
+    IncompleteRanges(Vec<(Token, Token)>),
 }
 
 const INSTANCE: u8 = 1;
@@ -210,202 +173,65 @@ impl Edit {
                 out.put_u8(INSTANCE);
                 out.put_bytes(instance);
             }
-            Edit::CreateTable { table, keyspace, position } => {
-                put_varints(out, CREATE_TABLE, &[table.0.into(), keyspace.0.into(), position.0]);
+            Edit::ReserveIds(next) => put_varints(out, RESERVE_IDS, &[*next]),
+            Edit::TrustedTime(seconds) => put_zigzags(out, TIME, &[*seconds]),
+            Edit::ClockDoubt(ClockDoubt { confirmed, until, new_until }) => {
+                put_zigzags(out, CLOCK_DOUBT, &[*confirmed, *until, *new_until]);
             }
-            Edit::DropTable { table, position } => {
-                put_varints(out, DROP_TABLE, &[table.0.into(), position.0]);
-            }
-            Edit::TruncateTable { table, position, sstables } => {
-                let count = sstables.len() as u64;
-                put_varints(out, TRUNCATE_TABLE, &[table.0.into(), position.0, count]);
-                for id in sstables.iter() {
-                    out.put_bytes(&id.0);
-                }
-            }
-            Edit::AddSsTable { table, id, file_bytes } => {
-                put_varints(out, ADD_SSTABLE, &[table.0.into()]);
-                out.put_bytes(&id.0);
-                out.put_varint(*file_bytes);
-            }
-            Edit::RemoveSsTable { table, id } => {
-                put_varints(out, REMOVE_SSTABLE, &[table.0.into()]);
-                out.put_bytes(&id.0);
-            }
-            Edit::FlushedInterval { table, start, end } => {
-                put_varints(out, FLUSHED_INTERVAL, &[table.0.into(), start.0, end.0]);
-            }
-            Edit::ReserveIds { next } => put_varints(out, RESERVE_IDS, &[*next]),
-            Edit::TrustedTime { seconds } => put_zigzags(out, TIME, &[*seconds]),
             Edit::LogCreated => out.put_u8(LOG_CREATED),
-            Edit::LogDurable { position } => put_varints(out, LOG_DURABLE, &[position.0]),
-            Edit::LogClosed { files } => {
+            Edit::LogDurable(position) => put_varints(out, LOG_DURABLE, &[position.0]),
+            Edit::LogClosed(files) => {
                 put_varints(out, LOG_CLOSED, &[files.len() as u64]);
-                for name in files.iter() {
+                for name in files {
                     out.put_bytes_varint(name.as_bytes());
                 }
             }
-            Edit::LogGaps { positions } => {
+            Edit::LogGaps(positions) => {
                 put_varints(out, LOG_GAPS, &[positions.len() as u64]);
-                for position in positions.iter() {
+                for position in positions {
                     out.put_varint(position.0);
                 }
-            }
-            Edit::SsTableTokens { table, id, first, last } => {
-                put_varints(out, TOKENS, &[table.0.into()]);
-                out.put_bytes(&id.0);
-                out.put_zigzag(first.0);
-                out.put_zigzag(last.0);
             }
             Edit::SsTableProperties(properties) => {
                 out.put_u8(SSTABLE_PROPERTIES);
                 properties.encode(out);
             }
-            Edit::Quarantine { table, id } => {
-                put_varints(out, QUARANTINE, &[table.0.into()]);
-                out.put_bytes(&id.0);
-            }
-            Edit::Cleanup { table, position, tokens, sstables } => {
-                put_varints(out, CLEANUP, &[table.0.into(), position.0]);
-                put_pairs(out, tokens.iter().map(|(first, last)| (first.0, last.0)));
-                out.put_varint(sstables.len() as u64);
-                for id in sstables.iter() {
-                    out.put_bytes(&id.0);
-                }
-            }
-            Edit::CleanupComplete { table, position } => {
-                put_varints(out, CLEANUP_COMPLETE, &[table.0.into(), position.0]);
-            }
-            Edit::RepairStarted { table, seconds } => {
-                put_varints(out, REPAIR_STARTED, &[table.0.into()]);
-                out.put_zigzag(*seconds);
-            }
-            Edit::ClockDoubt(ClockDoubt { confirmed, until, new_until }) => {
-                put_zigzags(out, CLOCK_DOUBT, &[*confirmed, *until, *new_until]);
-            }
-            Edit::PurgeHorizon { table, micros } => {
-                put_varints(out, PURGE_HORIZON, &[table.0.into()]);
-                out.put_zigzag(*micros);
-            }
-            Edit::LateWrites { table, late } => {
-                put_varints(out, LATE_WRITES, &[table.0.into(), late.len() as u64]);
-                for (&(start, (first, last)), &timestamp) in late {
-                    for number in [start, first.0, last.0, timestamp] {
-                        out.put_zigzag(number);
-                    }
-                }
-            }
-            Edit::LateTombstones { table, late } => {
-                put_varints(out, LATE_TOMBSTONES, &[table.0.into()]);
-                out.put_zigzag(late.repair_started_at);
-                put_pairs(out, late.arrivals.iter().copied());
-            }
-            Edit::IncompleteRanges { table, tokens } => {
-                put_varints(out, INCOMPLETE_RANGES, &[table.0.into()]);
-                put_pairs(out, tokens.iter().map(|(first, last)| (first.0, last.0)));
-            }
+            Edit::Table(table, edit) => edit.encode(table.0.into(), out),
         }
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Edit, CodecError> {
         let kind = reader.u8()?;
         Ok(match kind {
-            INSTANCE => Edit::Instance(read_array(reader)?),
-            CREATE_TABLE => Edit::CreateTable {
-                table: read_table_id(reader)?,
-                keyspace: KeyspaceId(read_u32(reader)?),
-                position: read_position(reader)?,
-            },
-            DROP_TABLE => {
-                Edit::DropTable { table: read_table_id(reader)?, position: read_position(reader)? }
-            }
-            TRUNCATE_TABLE => {
-                let table = read_table_id(reader)?;
-                let position = read_position(reader)?;
-                Edit::TruncateTable { table, position, sstables: read_sstable_ids(reader)? }
-            }
-            ADD_SSTABLE => Edit::AddSsTable {
-                table: read_table_id(reader)?,
-                id: SsTableId(read_array(reader)?),
-                file_bytes: reader.varint()?,
-            },
-            REMOVE_SSTABLE => Edit::RemoveSsTable {
-                table: read_table_id(reader)?,
-                id: SsTableId(read_array(reader)?),
-            },
-            FLUSHED_INTERVAL => Edit::FlushedInterval {
-                table: read_table_id(reader)?,
-                start: read_position(reader)?,
-                end: read_position(reader)?,
-            },
-            RESERVE_IDS => Edit::ReserveIds { next: reader.varint()? },
-            TIME => Edit::TrustedTime { seconds: reader.zigzag()? },
-            LOG_CREATED => Edit::LogCreated,
-            LOG_DURABLE => Edit::LogDurable { position: read_position(reader)? },
-            LOG_CLOSED => {
-                let count = reader.varint()?;
-                if count > reader.remaining() as u64 {
-                    return Err(reader.error("file name count exceeds the remaining bytes"));
-                }
-                let names = (0..count).map(|_| read_file_name(reader));
-                Edit::LogClosed { files: names.collect::<Result<_, _>>()? }
-            }
-            LOG_GAPS => {
-                let count = reader.varint()?;
-                if count > reader.remaining() as u64 {
-                    return Err(reader.error("log position count exceeds the remaining bytes"));
-                }
-                let positions = (0..count).map(|_| read_position(reader));
-                Edit::LogGaps { positions: positions.collect::<Result<_, _>>()? }
-            }
-            TOKENS => Edit::SsTableTokens {
-                table: read_table_id(reader)?,
-                id: SsTableId(read_array(reader)?),
-                first: Token(reader.zigzag()?),
-                last: Token(reader.zigzag()?),
-            },
-            SSTABLE_PROPERTIES => {
-                Edit::SsTableProperties(Arc::new(SsTableProperties::decode(reader)?))
-            }
-            QUARANTINE => Edit::Quarantine {
-                table: read_table_id(reader)?,
-                id: SsTableId(read_array(reader)?),
-            },
-            CLEANUP => {
-                let table = read_table_id(reader)?;
-                let position = read_position(reader)?;
-                let tokens = read_pairs(reader, Token)?;
-                Edit::Cleanup { table, position, tokens, sstables: read_sstable_ids(reader)? }
-            }
-            CLEANUP_COMPLETE => Edit::CleanupComplete {
-                table: read_table_id(reader)?,
-                position: read_position(reader)?,
-            },
-            REPAIR_STARTED => {
-                Edit::RepairStarted { table: read_table_id(reader)?, seconds: reader.zigzag()? }
-            }
+            INSTANCE => Edit::Instance(reader.array()?),
+            RESERVE_IDS => Edit::ReserveIds(reader.varint()?),
+            TIME => Edit::TrustedTime(reader.zigzag()?),
             CLOCK_DOUBT => Edit::ClockDoubt(ClockDoubt {
                 confirmed: reader.zigzag()?,
                 until: reader.zigzag()?,
                 new_until: reader.zigzag()?,
             }),
-            PURGE_HORIZON => {
-                Edit::PurgeHorizon { table: read_table_id(reader)?, micros: reader.zigzag()? }
+            LOG_CREATED => Edit::LogCreated,
+            LOG_DURABLE => Edit::LogDurable(read_position(reader)?),
+            LOG_CLOSED => {
+                let count = read_count(reader, 1, "file name count exceeds the remaining bytes")?;
+                let names = (0..count).map(|_| read_file_name(reader));
+                Edit::LogClosed(names.collect::<Result<_, _>>()?)
             }
-            LATE_WRITES => {
-                Edit::LateWrites { table: read_table_id(reader)?, late: read_late_writes(reader)? }
+            LOG_GAPS => {
+                let count =
+                    read_count(reader, 1, "log position count exceeds the remaining bytes")?;
+                Edit::LogGaps((0..count).map(|_| read_position(reader)).collect::<Result<_, _>>()?)
             }
-            LATE_TOMBSTONES => Edit::LateTombstones {
-                table: read_table_id(reader)?,
-                late: LateTombstones {
-                    repair_started_at: reader.zigzag()?,
-                    arrivals: read_pairs(reader, |seconds| seconds)?,
-                },
-            },
-            INCOMPLETE_RANGES => Edit::IncompleteRanges {
-                table: read_table_id(reader)?,
-                tokens: read_pairs(reader, Token)?,
-            },
+            SSTABLE_PROPERTIES => {
+                Edit::SsTableProperties(SsTableProperties::decode(reader)?.into())
+            }
+            CREATE_TABLE..=FLUSHED_INTERVAL
+            | TOKENS..=CLEANUP_COMPLETE
+            | LATE_TOMBSTONES..=REPAIR_STARTED
+            | PURGE_HORIZON => {
+                Edit::Table(TableId(read_u32(reader)?), TableEdit::decode(kind, reader)?)
+            }
             _ => return Err(reader.error("unknown kind of manifest edit")),
         })
     }
@@ -416,78 +242,176 @@ impl fmt::Display for Edit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Edit::Instance(instance) => write!(f, "instance {}", instance.escape_ascii()),
-            Edit::CreateTable { table, keyspace, position } => {
-                write!(f, "create table {} of keyspace {}", table.0, keyspace.0)?;
-                write!(f, " at position {}", position.0)
-            }
-            Edit::DropTable { table, position } => {
-                write!(f, "drop table {} at position {}", table.0, position.0)
-            }
-            Edit::TruncateTable { table, position, sstables } => {
-                write!(f, "truncate table {} at position {}", table.0, position.0)?;
-                write!(f, ", removing SSTables {sstables:?}")
-            }
-            Edit::AddSsTable { table, id, file_bytes } => {
-                write!(f, "table {}: add SSTable {id}, {file_bytes} bytes", table.0)
-            }
-            Edit::RemoveSsTable { table, id } => {
-                write!(f, "table {}: remove SSTable {id}", table.0)
-            }
-            Edit::FlushedInterval { table, start, end } => {
-                write!(f, "table {}: log positions {} to {} covered", table.0, start.0, end.0)
-            }
-            Edit::ReserveIds { next } => write!(f, "reserve SSTable ids below {next}"),
-            Edit::TrustedTime { seconds } => write!(f, "time {seconds} s"),
+            Edit::ReserveIds(next) => write!(f, "reserve SSTable ids below {next}"),
+            Edit::TrustedTime(seconds) => write!(f, "time {seconds} s"),
             Edit::ClockDoubt(ClockDoubt { confirmed, until, new_until }) => {
                 write!(f, "time {confirmed} s confirmed until {until} s, new until {new_until} s")
             }
-            Edit::PurgeHorizon { table, micros } => {
-                write!(f, "table {}: purge horizon at {micros} us", table.0)
-            }
             Edit::LogCreated => write!(f, "commit log created"),
-            Edit::LogDurable { position } => {
-                write!(f, "commit log durable up to {}", position.0)
-            }
-            Edit::LogClosed { files } => write!(f, "commit log closed with files {files:?}"),
-            Edit::LogGaps { positions } => {
+            Edit::LogDurable(position) => write!(f, "commit log durable up to {}", position.0),
+            Edit::LogClosed(files) => write!(f, "commit log closed with files {files:?}"),
+            Edit::LogGaps(positions) => {
                 let positions: Vec<u64> = positions.iter().map(|position| position.0).collect();
                 write!(f, "commit log segments recycled at {positions:?}")
-            }
-            Edit::SsTableTokens { table, id, first, last } => {
-                write!(f, "table {}: SSTable {id} has tokens", table.0)?;
-                write!(f, " {} to {}", first.0, last.0)
             }
             Edit::SsTableProperties(properties) => {
                 let header = properties.header();
                 write!(f, "table {}: properties of SSTable {}", header.table.0, header.id)
             }
-            Edit::Quarantine { table, id } => {
-                write!(f, "quarantine corrupt SSTable {id} of table {}", table.0)
+            Edit::Table(table, edit) => edit.describe(table.0, f),
+        }
+    }
+}
+
+impl TableEdit {
+    fn encode(&self, table: u64, out: &mut Vec<u8>) {
+        match self {
+            Self::Create { keyspace, position } => {
+                put_varints(out, CREATE_TABLE, &[table, keyspace.0.into(), position.0])
             }
-            Edit::Cleanup { table, position, tokens, sstables } => {
-                write!(f, "clean up table {} before position {}", table.0, position.0)?;
-                write!(f, " and in SSTables {sstables:?}")?;
-                let tokens: Vec<(i64, i64)> = tokens.iter().map(|(a, b)| (a.0, b.0)).collect();
-                write!(f, ", token ranges {tokens:?}")
+            Self::Drop(position) => put_varints(out, DROP_TABLE, &[table, position.0]),
+            Self::Truncate { position, sstables } => {
+                put_varints(out, TRUNCATE_TABLE, &[table, position.0]);
+                put_sstable_ids(out, sstables);
             }
-            Edit::CleanupComplete { table, position } => {
-                write!(f, "cleanup of table {} complete up to position {}", table.0, position.0)
+            Self::AddSsTable { id, file_bytes } => {
+                put_sstable(out, ADD_SSTABLE, table, id);
+                out.put_varint(*file_bytes);
             }
-            Edit::RepairStarted { table, seconds } => {
-                write!(f, "table {}: repair started at {seconds} s", table.0)
+            Self::RemoveSsTable(id) => put_sstable(out, REMOVE_SSTABLE, table, id),
+            Self::FlushedInterval(start, end) => {
+                put_varints(out, FLUSHED_INTERVAL, &[table, start.0, end.0])
             }
-            Edit::LateWrites { table, late } => {
-                write!(f, "table {}: late writes {late:?}", table.0)
+            Self::PurgeHorizon(micros) => {
+                put_varints(out, PURGE_HORIZON, &[table]);
+                out.put_zigzag(*micros);
             }
-            Edit::LateTombstones { table, late } => {
-                write!(f, "table {}: repair started at {} s", table.0, late.repair_started_at)?;
-                write!(f, ", late tombstones {:?}", late.arrivals)
+            Self::SsTableTokens(id, (first, last)) => {
+                put_sstable(out, TOKENS, table, id);
+                out.put_zigzag(first.0);
+                out.put_zigzag(last.0);
             }
-            Edit::IncompleteRanges { table, tokens } => {
-                let tokens: Vec<(i64, i64)> = tokens.iter().map(|(a, b)| (a.0, b.0)).collect();
-                write!(f, "table {}: incomplete token ranges {tokens:?}", table.0)
+            Self::Quarantine(id) => put_sstable(out, QUARANTINE, table, id),
+            Self::Cleanup(PendingCleanup { position, tokens, sstables }) => {
+                put_varints(out, CLEANUP, &[table, position.0]);
+                put_pairs(out, &to_numbers(tokens));
+                put_sstable_ids(out, sstables);
+            }
+            Self::CleanupComplete(end) => put_varints(out, CLEANUP_COMPLETE, &[table, end.0]),
+            Self::RepairStarted(seconds) => {
+                put_varints(out, REPAIR_STARTED, &[table]);
+                out.put_zigzag(*seconds);
+            }
+            Self::LateWrites(late) => {
+                put_varints(out, LATE_WRITES, &[table, late.len() as u64]);
+                for (&(start, (first, last)), &timestamp) in late {
+                    for number in [start, first.0, last.0, timestamp] {
+                        out.put_zigzag(number);
+                    }
+                }
+            }
+            Self::LateTombstones(late) => {
+                put_varints(out, LATE_TOMBSTONES, &[table]);
+                out.put_zigzag(late.repair_started_at);
+                put_pairs(out, &late.arrivals);
+            }
+            Self::IncompleteRanges(tokens) => {
+                put_varints(out, INCOMPLETE_RANGES, &[table]);
+                put_pairs(out, &to_numbers(tokens));
             }
         }
+    }
+
+    fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<TableEdit, CodecError> {
+        Ok(match kind {
+            CREATE_TABLE => Self::Create {
+                keyspace: KeyspaceId(read_u32(reader)?),
+                position: read_position(reader)?,
+            },
+            DROP_TABLE => Self::Drop(read_position(reader)?),
+            TRUNCATE_TABLE => {
+                Self::Truncate { position: read_position(reader)?, sstables: read_ids(reader)? }
+            }
+            ADD_SSTABLE => Self::AddSsTable { id: read_id(reader)?, file_bytes: reader.varint()? },
+            REMOVE_SSTABLE => Self::RemoveSsTable(read_id(reader)?),
+            FLUSHED_INTERVAL => {
+                Self::FlushedInterval(read_position(reader)?, read_position(reader)?)
+            }
+            PURGE_HORIZON => Self::PurgeHorizon(reader.zigzag()?),
+            TOKENS => Self::SsTableTokens(read_id(reader)?, read_pair(reader, Token)?),
+            QUARANTINE => Self::Quarantine(read_id(reader)?),
+            CLEANUP => Self::Cleanup(PendingCleanup {
+                position: read_position(reader)?,
+                tokens: read_pairs(reader, Token)?,
+                sstables: read_ids(reader)?,
+            }),
+            CLEANUP_COMPLETE => Self::CleanupComplete(read_position(reader)?),
+            REPAIR_STARTED => Self::RepairStarted(reader.zigzag()?),
+            LATE_WRITES => Self::LateWrites(read_late_writes(reader)?),
+            LATE_TOMBSTONES => Self::LateTombstones(LateTombstones {
+                repair_started_at: reader.zigzag()?,
+                arrivals: read_pairs(reader, |seconds| seconds)?,
+            }),
+            INCOMPLETE_RANGES => Self::IncompleteRanges(read_pairs(reader, Token)?),
+            _ => unreachable!("kind {kind} is not that of a table edit"),
+        })
+    }
+
+    fn describe(&self, table: u32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Create { keyspace: KeyspaceId(keyspace), position: LogPosition(position) } => {
+                write!(f, "create table {table} of keyspace {keyspace} at position {position}")
+            }
+            Self::Drop(position) => write!(f, "drop table {table} at position {}", position.0),
+            Self::Truncate { position, sstables } => {
+                write!(f, "truncate table {table} at position {}", position.0)?;
+                write!(f, ", removing SSTables {sstables:?}")
+            }
+            Self::AddSsTable { id, file_bytes } => {
+                write!(f, "table {table}: add SSTable {id}, {file_bytes} bytes")
+            }
+            Self::RemoveSsTable(id) => write!(f, "table {table}: remove SSTable {id}"),
+            Self::FlushedInterval(start, end) => {
+                write!(f, "table {table}: log positions {} to {} covered", start.0, end.0)
+            }
+            Self::PurgeHorizon(micros) => write!(f, "table {table}: purge horizon at {micros} us"),
+            Self::SsTableTokens(id, (first, last)) => {
+                write!(f, "table {table}: SSTable {id} has tokens {} to {}", first.0, last.0)
+            }
+            Self::Quarantine(id) => write!(f, "quarantine corrupt SSTable {id} of table {table}"),
+            Self::Cleanup(PendingCleanup { position, tokens, sstables }) => {
+                write!(f, "clean up table {table} before position {}", position.0)?;
+                write!(f, " and in SSTables {sstables:?}, token ranges {:?}", to_numbers(tokens))
+            }
+            Self::CleanupComplete(position) => {
+                write!(f, "cleanup of table {table} complete up to position {}", position.0)
+            }
+            Self::RepairStarted(time) => write!(f, "table {table}: repair started at {time} s"),
+            Self::LateWrites(late) => write!(f, "table {table}: late writes {late:?}"),
+            Self::LateTombstones(late) => {
+                write!(f, "table {table}: repair started at {} s", late.repair_started_at)?;
+                write!(f, ", late tombstones {:?}", late.arrivals)
+            }
+            Self::IncompleteRanges(tokens) => {
+                write!(f, "table {table}: incomplete token ranges {:?}", to_numbers(tokens))
+            }
+        }
+    }
+}
+
+fn to_numbers(tokens: &[(Token, Token)]) -> Vec<(i64, i64)> {
+    tokens.iter().map(|(first, last)| (first.0, last.0)).collect()
+}
+
+fn put_sstable(out: &mut Vec<u8>, kind: u8, table: u64, id: &SsTableId) {
+    put_varints(out, kind, &[table]);
+    out.put_bytes(&id.0);
+}
+
+fn put_sstable_ids(out: &mut Vec<u8>, ids: &[SsTableId]) {
+    out.put_varint(ids.len() as u64);
+    for id in ids {
+        out.put_bytes(&id.0);
     }
 }
 
@@ -505,46 +429,54 @@ fn put_zigzags(out: &mut Vec<u8>, kind: u8, numbers: &[i64]) {
     }
 }
 
-fn put_pairs(out: &mut Vec<u8>, pairs: impl ExactSizeIterator<Item = (i64, i64)>) {
+fn put_pairs(out: &mut Vec<u8>, pairs: &[(i64, i64)]) {
     out.put_varint(pairs.len() as u64);
-    for (first, second) in pairs {
+    for &(first, second) in pairs {
         out.put_zigzag(first);
         out.put_zigzag(second);
     }
 }
 
-fn read_pairs<T>(reader: &mut Reader<'_>, wrap: fn(i64) -> T) -> Result<Vec<(T, T)>, CodecError> {
+/// Reads a count, and checks that the remaining bytes can hold `bytes_min` per item.
+fn read_count(
+    reader: &mut Reader<'_>,
+    bytes_min: u64,
+    error: &'static str,
+) -> Result<u64, CodecError> {
     let count = reader.varint()?;
-    if count > reader.remaining() as u64 / 2 {
-        return Err(reader.error("pair count exceeds the remaining bytes"));
-    }
-    (0..count).map(|_| Ok((wrap(reader.zigzag()?), wrap(reader.zigzag()?)))).collect()
+    if count > reader.remaining() as u64 / bytes_min { Err(reader.error(error)) } else { Ok(count) }
+}
+
+fn read_pair<T>(reader: &mut Reader<'_>, wrap: fn(i64) -> T) -> Result<(T, T), CodecError> {
+    Ok((wrap(reader.zigzag()?), wrap(reader.zigzag()?)))
+}
+
+fn read_pairs<T>(reader: &mut Reader<'_>, wrap: fn(i64) -> T) -> Result<Vec<(T, T)>, CodecError> {
+    let count = read_count(reader, 2, "pair count exceeds the remaining bytes")?;
+    (0..count).map(|_| read_pair(reader, wrap)).collect()
 }
 
 fn read_late_writes(reader: &mut Reader<'_>) -> Result<LateWrites, CodecError> {
     let mut late = LateWrites::new();
     for _ in 0..reader.varint()? {
         let start = reader.zigzag()?;
-        let tokens = (Token(reader.zigzag()?), Token(reader.zigzag()?));
+        let tokens = read_pair(reader, Token)?;
         late.insert((start, tokens), reader.zigzag()?);
     }
     Ok(late)
 }
 
-fn read_sstable_ids(reader: &mut Reader<'_>) -> Result<Vec<SsTableId>, CodecError> {
-    let count = reader.varint()?;
-    if count > reader.remaining() as u64 / 16 {
-        return Err(reader.error("SSTable count exceeds the remaining bytes"));
-    }
-    (0..count).map(|_| Ok(SsTableId(read_array(reader)?))).collect()
+fn read_ids(reader: &mut Reader<'_>) -> Result<Vec<SsTableId>, CodecError> {
+    let count = read_count(reader, 16, "SSTable count exceeds the remaining bytes")?;
+    (0..count).map(|_| read_id(reader)).collect()
 }
 
 fn read_u32(reader: &mut Reader<'_>) -> Result<u32, CodecError> {
     u32::try_from(reader.varint()?).map_err(|_| reader.error("id exceeds 32 bits"))
 }
 
-fn read_table_id(reader: &mut Reader<'_>) -> Result<TableId, CodecError> {
-    read_u32(reader).map(TableId)
+fn read_id(reader: &mut Reader<'_>) -> Result<SsTableId, CodecError> {
+    reader.array().map(SsTableId)
 }
 
 fn read_position(reader: &mut Reader<'_>) -> Result<LogPosition, CodecError> {
@@ -554,11 +486,6 @@ fn read_position(reader: &mut Reader<'_>) -> Result<LogPosition, CodecError> {
 fn read_file_name(reader: &mut Reader<'_>) -> Result<String, CodecError> {
     let bytes = reader.bytes_varint(NAME_BYTES_MAX)?;
     String::from_utf8(bytes.to_vec()).map_err(|_| reader.error("file name is not valid UTF-8"))
-}
-
-fn read_array<const N: usize>(reader: &mut Reader<'_>) -> Result<[u8; N], CodecError> {
-    let bytes = reader.bytes(N)?;
-    bytes.try_into().map_err(|_| reader.error("id too short"))
 }
 
 #[cfg(test)]
@@ -571,36 +498,47 @@ mod tests {
         let position = LogPosition(1 << 40);
         vec![
             Edit::Instance([9; 8]),
-            Edit::CreateTable { table, keyspace: KeyspaceId(2), position },
-            Edit::DropTable { table, position },
-            Edit::TruncateTable { table, position, sstables: vec![id, SsTableId([8; 16])] },
-            Edit::AddSsTable { table, id, file_bytes: 12345 },
-            Edit::RemoveSsTable { table, id },
-            Edit::FlushedInterval { table, start: LogPosition(0), end: LogPosition(300) },
-            Edit::ReserveIds { next: 1025 },
-            Edit::TrustedTime { seconds: -5 },
+            Edit::Table(table, TableEdit::Create { keyspace: KeyspaceId(2), position }),
+            Edit::Table(table, TableEdit::Drop(position)),
+            Edit::Table(
+                table,
+                TableEdit::Truncate { position, sstables: vec![id, SsTableId([8; 16])] },
+            ),
+            Edit::Table(table, TableEdit::AddSsTable { id, file_bytes: 12345 }),
+            Edit::Table(table, TableEdit::RemoveSsTable(id)),
+            Edit::Table(table, TableEdit::FlushedInterval(LogPosition(0), LogPosition(300))),
+            Edit::ReserveIds(1025),
+            Edit::TrustedTime(-5),
             Edit::ClockDoubt(ClockDoubt { confirmed: 3, until: 700, new_until: 1 }),
-            Edit::PurgeHorizon { table, micros: i64::MIN },
+            Edit::Table(table, TableEdit::PurgeHorizon(i64::MIN)),
             Edit::LogCreated,
-            Edit::LogDurable { position },
-            Edit::LogClosed { files: vec!["segment-1.log".to_owned(), String::new()] },
-            Edit::LogGaps { positions: SortedSet::from([LogPosition(0), position]) },
-            Edit::SsTableTokens { table, id, first: Token(i64::MIN), last: Token(7) },
-            Edit::Quarantine { table, id },
-            Edit::Cleanup {
+            Edit::LogDurable(position),
+            Edit::LogClosed(vec!["segment-1.log".to_owned(), String::new()]),
+            Edit::LogGaps(SortedSet::from([LogPosition(0), position])),
+            Edit::Table(table, TableEdit::SsTableTokens(id, (Token(i64::MIN), Token(7)))),
+            Edit::Table(table, TableEdit::Quarantine(id)),
+            Edit::Table(
                 table,
-                position,
-                tokens: vec![(Token(-9), Token(i64::MAX)); 2],
-                sstables: vec![id],
-            },
-            Edit::CleanupComplete { table, position },
-            Edit::RepairStarted { table, seconds: 9 },
-            Edit::LateWrites { table, late: [((9, (Token(-9), Token(4))), i64::MIN)].into() },
-            Edit::LateTombstones {
+                TableEdit::Cleanup(PendingCleanup {
+                    position,
+                    tokens: vec![(Token(-9), Token(i64::MAX)); 2],
+                    sstables: vec![id],
+                }),
+            ),
+            Edit::Table(table, TableEdit::CleanupComplete(position)),
+            Edit::Table(table, TableEdit::RepairStarted(9)),
+            Edit::Table(
                 table,
-                late: LateTombstones { repair_started_at: 9, arrivals: vec![(8, i64::MIN)] },
-            },
-            Edit::IncompleteRanges { table, tokens: vec![(Token(-9), Token(i64::MAX))] },
+                TableEdit::LateWrites([((9, (Token(-9), Token(4))), i64::MIN)].into()),
+            ),
+            Edit::Table(
+                table,
+                TableEdit::LateTombstones(LateTombstones {
+                    repair_started_at: 9,
+                    arrivals: vec![(8, i64::MIN)],
+                }),
+            ),
+            Edit::Table(table, TableEdit::IncompleteRanges(vec![(Token(-9), Token(i64::MAX))])),
         ]
     }
 

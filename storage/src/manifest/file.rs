@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_platform::checksum::{Crc32, crc32};
-use helenus_platform::codec::{Put, Reader};
+use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::disk::{Disk, File};
 
 use super::directory::{CURRENT, Directory, read_bounded, read_small_file};
@@ -41,7 +41,7 @@ use crate::error::{Error, ErrorKind, Result};
 
 const MAGIC: &[u8; 8] = b"HELMANIF";
 const VERSION: u32 = 1;
-const HEADER_BYTES: usize = 28;
+pub(super) const HEADER_BYTES: usize = 28;
 const FRAME_HEADER_BYTES: usize = 8;
 const KIND_EDITS: u8 = 1;
 const KIND_CONFIRMATION: u8 = 2;
@@ -175,7 +175,7 @@ impl ManifestFile {
     /// a torn one.
     fn write_confirmation(&mut self, directory: &Directory) {
         // This fails on a full disk, in which case the previous CURRENT remains valid.
-        let _ = write_current(directory, self.number, self.end);
+        let _ = directory.replace_file(CURRENT, current_line(self.number, self.end).as_bytes());
         let mut bytes = Vec::new();
         put_frame(&mut bytes, self.salt, self.end, |out| {
             out.put_u8(KIND_CONFIRMATION);
@@ -205,10 +205,8 @@ fn write_snapshot(
     state: &ManifestState,
 ) -> Result<(Arc<dyn File>, u64)> {
     let io_error = |error| Error::io("creating a manifest", path, error);
-    if directory.exists(path)? {
-        // CURRENT names another file, so this one was never active.
-        directory.disk.remove(path).map_err(io_error)?;
-    }
+    // CURRENT names another file, so this one was never active.
+    directory.remove_if_exists(path, "creating a manifest")?;
     let file = directory.disk.create(path).map_err(io_error)?;
     let mut bytes = encode_header(number, salt);
     let mut end = 0;
@@ -237,13 +235,6 @@ pub(super) struct LoadedManifest {
     continuation: Option<u64>,
 }
 
-impl LoadedManifest {
-    /// Stands for the manifest of a new directory.
-    pub(super) fn initial(state: ManifestState) -> LoadedManifest {
-        LoadedManifest { state, ..LoadedManifest::default() }
-    }
-}
-
 /// The edits that a parser has applied.
 #[derive(Clone, Copy, Default)]
 struct AppliedEdits {
@@ -265,29 +256,19 @@ pub(super) fn load_active_manifest(directory: &Directory) -> Result<LoadedManife
     let file = disk.open(&path).map_err(|e| Error::io("opening the manifest", &path, e))?;
     let io_error = |error| Error::io("reading the manifest", &path, error);
     let file_bytes = file.len().map_err(io_error)?;
-    let mut state = ManifestState::default();
-    let mut applied = AppliedEdits::default();
-    let mut start = 0;
-    let mut salt = 0;
-    let mut bytes = Vec::new();
+    let mut parser = ManifestParser::new(&path, Vec::new());
     let mut read_bytes = READ_BYTES;
     loop {
-        bytes.resize(read_bytes.min(file_bytes - start as u64) as usize, 0);
-        file.read_exact_at(start as u64, &mut bytes).map_err(io_error)?;
-        let mut parser = ManifestParser { path: &path, bytes: &bytes, start, salt, state, applied };
+        let start = parser.start;
+        parser.bytes.resize(read_bytes.min(file_bytes - start as u64) as usize, 0);
+        file.read_exact_at(start as u64, &mut parser.bytes).map_err(io_error)?;
         if start == 0 {
-            (_, salt) = parser.parse_header(Some(number))?;
+            parser.parse_header(Some(number))?;
         }
         let end = parser.apply_frames(start.max(HEADER_BYTES))?;
-        if (start + bytes.len()) as u64 == file_bytes {
+        if (start + parser.bytes.len()) as u64 == file_bytes {
             parser.check_end(end, durable)?;
-            let ManifestParser { state, applied, .. } = parser;
-            let sstables: usize = state.tables.values().map(|table| table.sstables.len()).sum();
-            let is_worth_continuing = sstables >= CONTINUED_SSTABLES_MIN
-                && applied.count <= sstables * CONTINUED_EDITS_PER_SSTABLE_MAX;
-            let continuation = (is_worth_continuing && applied.end == durable).then_some(durable);
-            let has_plaintext = applied.has_plaintext;
-            return Ok(LoadedManifest { number, state, has_plaintext, salt, continuation });
+            break;
         }
         if end == start {
             // The frame is either large or invalid.
@@ -296,15 +277,14 @@ pub(super) fn load_active_manifest(directory: &Directory) -> Result<LoadedManife
         if read_bytes > FILE_BYTES_MAX {
             return Err(parser.corrupt_error(end, "the manifest is corrupt"));
         }
-        start = end;
-        applied = parser.applied;
-        state = parser.state;
+        parser.start = end;
     }
-}
-
-/// Points CURRENT at this manifest and records its durable length.
-fn write_current(directory: &Directory, number: u64, durable: u64) -> Result<()> {
-    directory.replace_file(CURRENT, current_line(number, durable).as_bytes())
+    let ManifestParser { state, salt, applied, .. } = parser;
+    let sstables: usize = state.tables.values().map(|table| table.sstables.len()).sum();
+    let is_worth_continuing = sstables >= CONTINUED_SSTABLES_MIN
+        && applied.count <= sstables * CONTINUED_EDITS_PER_SSTABLE_MAX;
+    let continuation = (is_worth_continuing && applied.end == durable).then_some(durable);
+    Ok(LoadedManifest { number, state, has_plaintext: applied.has_plaintext, salt, continuation })
 }
 
 fn current_line(number: u64, durable: u64) -> String {
@@ -391,7 +371,7 @@ fn frame_crc(salt: u32, offset: u64, payload: &[u8]) -> u32 {
 /// Parses a manifest file and applies its edits.
 pub(super) struct ManifestParser<'a> {
     path: &'a Path,
-    bytes: &'a [u8],
+    bytes: Vec<u8>,
     /// The file offset of `bytes`.
     start: usize,
     salt: u32,
@@ -407,19 +387,15 @@ pub(super) enum FramePayload {
 }
 
 impl<'a> ManifestParser<'a> {
-    pub(super) fn new(path: &'a Path, bytes: &'a [u8]) -> ManifestParser<'a> {
+    pub(super) fn new(path: &'a Path, bytes: Vec<u8>) -> ManifestParser<'a> {
         let state = ManifestState::default();
         ManifestParser { path, bytes, start: 0, salt: 0, state, applied: AppliedEdits::default() }
-    }
-
-    pub(super) fn first_frame_offset() -> usize {
-        HEADER_BYTES
     }
 
     /// Validates the header and returns the file number and salt. The number must match `expected`,
     /// if given.
     pub(super) fn parse_header(&mut self, expected: Option<u64>) -> Result<(u64, u32)> {
-        let mut reader = Reader::new(self.bytes);
+        let mut reader = Reader::new(&self.bytes);
         let with_location = |error: Error| error.at_file(self.path, Some(0));
         let fields = (|| {
             let magic = reader.bytes(MAGIC.len())?;
@@ -476,22 +452,20 @@ impl<'a> ManifestParser<'a> {
     /// Returns the frame at `offset` and the offset of the next, or `None` if the frame is invalid.
     pub(super) fn decode_frame(&self, offset: usize) -> Result<Option<(FramePayload, usize)>> {
         let Some(payload) = self.valid_payload(offset) else { return Ok(None) };
-        let corrupt_error = |message| self.corrupt_error(offset, message);
+        let malformed = |error: CodecError| self.corrupt_error(offset, error.expected);
         let mut reader = Reader::new(payload);
         let decoded = match reader.u8().ok() {
-            Some(KIND_CONFIRMATION) => FramePayload::Confirmation(
-                reader.u64_le().map_err(|error| corrupt_error(error.expected))?,
-            ),
+            Some(KIND_CONFIRMATION) => {
+                FramePayload::Confirmation(reader.u64_le().map_err(malformed)?)
+            }
             Some(KIND_EDITS) => {
                 let mut edits = Vec::new();
                 while !reader.is_empty() {
-                    edits.push(
-                        Edit::decode(&mut reader).map_err(|error| corrupt_error(error.expected))?,
-                    );
+                    edits.push(Edit::decode(&mut reader).map_err(malformed)?);
                 }
                 FramePayload::Edits(edits)
             }
-            _ => return Err(corrupt_error("unknown manifest frame kind")),
+            _ => return Err(self.corrupt_error(offset, "unknown manifest frame kind")),
         };
         Ok(Some((decoded, offset + FRAME_HEADER_BYTES + payload.len())))
     }
@@ -503,7 +477,7 @@ impl<'a> ManifestParser<'a> {
     }
 
     /// Returns the payload of the frame at `offset` if its checksum is valid.
-    fn valid_payload(&self, offset: usize) -> Option<&'a [u8]> {
+    fn valid_payload(&self, offset: usize) -> Option<&[u8]> {
         let mut reader = Reader::new(self.bytes.get(offset - self.start..)?);
         let len = reader.u32_le().ok()? as usize;
         let crc = reader.u32_le().ok()?;

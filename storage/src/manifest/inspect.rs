@@ -6,19 +6,20 @@ use std::path::Path;
 use helenus_platform::disk::Disk;
 
 use super::directory::{check_format, read_small_file};
-use super::file::{FramePayload, ManifestParser, read_current_file, read_file};
+use super::file::{FramePayload, HEADER_BYTES, ManifestParser, read_current_file, read_file};
 use super::state::ManifestState;
 use crate::error::Result;
 
 /// Dumps the manifest at `path` as lines of text: each edit, then the resulting tables.
 pub fn inspect(disk: &dyn Disk, path: &Path, print_line: &mut dyn FnMut(&str)) -> Result<()> {
     let bytes = read_file(disk, path)?;
-    let mut parser = ManifestParser::new(path, &bytes);
+    let file_bytes = bytes.len();
+    let mut parser = ManifestParser::new(path, bytes);
     let (number, salt) = parser.parse_header(None)?;
     print_line(&format!("manifest number {number} salt {salt:08x}"));
-    let mut offset = ManifestParser::first_frame_offset();
+    let mut offset = HEADER_BYTES;
     let mut result = Ok(());
-    while offset < bytes.len() {
+    while offset < file_bytes {
         let Some((payload, next_offset)) = parser.decode_frame(offset)? else {
             print_line(&format!("{offset:>8} torn or corrupt frame"));
             result = parser.check_torn(offset, 0);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helenus_platform::collections::{PersistentMap, SortedSet};
 
-use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites};
+use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites, PendingCleanup, TableEdit};
 use super::intervals::IntervalSet;
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token, TokenRanges};
 use crate::sstable::SsTableProperties;
@@ -58,38 +58,61 @@ pub(crate) struct TableState {
     pub(crate) incomplete: TokenRanges,
 }
 
-/// Token ranges whose data is being removed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PendingCleanup {
-    /// Applies to log records that end at or before this position.
-    pub(crate) position: LogPosition,
-    pub(crate) tokens: Vec<(Token, Token)>,
-    /// The SSTables that contained any of the ranges when the cleanup started.
-    pub(crate) sstables: Vec<SsTableId>,
-}
-
 impl TableState {
+    fn apply(&mut self, edit: &TableEdit) -> Result<(), &'static str> {
+        match edit {
+            TableEdit::Create { .. } | TableEdit::Drop(_) => {
+                unreachable!("the manifest applies it")
+            }
+            TableEdit::Truncate { position, sstables } => {
+                self.truncated_at = self.truncated_at.max(*position);
+                self.flushed_intervals.insert(LogPosition(0), *position);
+                self.incomplete = TokenRanges::default();
+                for id in sstables {
+                    self.sstables.remove(id).ok_or("truncation of an unknown SSTable")?;
+                }
+            }
+            TableEdit::Cleanup(cleanup) => self.cleanups.push(cleanup.clone()),
+            TableEdit::CleanupComplete(end) => self.cleanups.retain(|other| other.position > *end),
+            TableEdit::LateTombstones(late) => {
+                let stored = &mut self.late_tombstones;
+                stored.repair_started_at = stored.repair_started_at.max(late.repair_started_at);
+                stored.arrivals.clone_from(&late.arrivals);
+            }
+            TableEdit::LateWrites(late) => self.late_writes.clone_from(late),
+            TableEdit::RepairStarted(seconds) => {
+                let stored = &mut self.late_tombstones;
+                stored.repair_started_at = stored.repair_started_at.max(*seconds);
+            }
+            TableEdit::IncompleteRanges(tokens) => self.incomplete = TokenRanges::new(tokens),
+            &TableEdit::AddSsTable { id, file_bytes } => {
+                let sstable = SsTableState { file_bytes, tokens: None, properties: None };
+                if self.sstables.insert(id, sstable).is_some() {
+                    return Err("SSTable added twice");
+                }
+            }
+            TableEdit::RemoveSsTable(id) => {
+                self.sstables.remove(id).ok_or("removal of an unknown SSTable")?;
+            }
+            TableEdit::SsTableTokens(id, tokens) => {
+                let sstable = self.sstables.get_mut(id);
+                sstable.ok_or("token range for an unknown SSTable")?.tokens = Some(*tokens);
+            }
+            // A manifest snapshot has no `AddSsTable` edit for a quarantined SSTable, so it may be
+            // absent.
+            TableEdit::Quarantine(id) => {
+                self.sstables.remove(id);
+                self.quarantined.insert(*id);
+            }
+            TableEdit::FlushedInterval(start, end) => self.flushed_intervals.insert(*start, *end),
+            TableEdit::PurgeHorizon(micros) => self.purge_horizon = Some(*micros),
+        }
+        Ok(())
+    }
+
     /// Returns whether a pending cleanup affects the SSTable.
     pub(crate) fn needs_cleanup(&self, file: SsTableId) -> bool {
         self.cleanups.iter().any(|cleanup| cleanup.sstables.contains(&file))
-    }
-
-    /// Returns the token ranges to remove from records that end at or before `end`.
-    pub(crate) fn cleanup_ranges_in_log(
-        &self,
-        end: LogPosition,
-    ) -> impl Iterator<Item = (Token, Token)> + '_ {
-        let applicable = self.cleanups.iter().filter(move |cleanup| end <= cleanup.position);
-        applicable.flat_map(|cleanup| cleanup.tokens.iter().copied())
-    }
-
-    /// Returns the token ranges to remove from an SSTable.
-    pub(crate) fn cleanup_ranges_in_sstable(
-        &self,
-        file: SsTableId,
-    ) -> impl Iterator<Item = (Token, Token)> + '_ {
-        let matching = self.cleanups.iter().filter(move |cleanup| cleanup.sstables.contains(&file));
-        matching.flat_map(|cleanup| cleanup.tokens.iter().copied())
     }
 
     /// Returns the highest log position of a pending cleanup.
@@ -111,21 +134,34 @@ pub(crate) struct SsTableState {
 impl ManifestState {
     /// Returns the token ranges to remove from an SSTable.
     pub(crate) fn cleanup_ranges_in_sstable(&self, table: TableId, file: SsTableId) -> TokenRanges {
-        let table = self.tables.get(&table);
-        table.map(|table| table.cleanup_ranges_in_sstable(file).collect()).unwrap_or_default()
+        let cleanups =
+            self.cleanups(table).iter().filter(|cleanup| cleanup.sstables.contains(&file));
+        cleanups.flat_map(|cleanup| cleanup.tokens.iter().copied()).collect()
     }
 
     /// Returns the token ranges to remove from a memtable that ends at `end`.
     pub(crate) fn cleanup_ranges_in_log(&self, table: TableId, end: LogPosition) -> TokenRanges {
-        let table = self.tables.get(&table);
-        table.map(|table| table.cleanup_ranges_in_log(end).collect()).unwrap_or_default()
+        let cleanups = self.cleanups(table).iter().filter(|cleanup| end <= cleanup.position);
+        cleanups.flat_map(|cleanup| cleanup.tokens.iter().copied()).collect()
+    }
+
+    fn cleanups(&self, table: TableId) -> &[PendingCleanup] {
+        self.tables.get(&table).map_or(&[], |table| &table.cleanups)
     }
 
     /// Applies one edit. Fails with a description if it conflicts with the state.
     pub(crate) fn apply(&mut self, edit: &Edit) -> Result<(), &'static str> {
         match edit {
             Edit::Instance(instance) => self.instance = *instance,
-            Edit::CreateTable { table, keyspace, position } => {
+            Edit::ReserveIds(next) => self.reserved_id_limit = self.reserved_id_limit.max(*next),
+            Edit::TrustedTime(seconds) => self.trusted_time = self.trusted_time.max(*seconds),
+            Edit::ClockDoubt(doubt) => self.clock_doubt = Some(*doubt),
+            Edit::LogCreated => self.has_log = true,
+            Edit::LogClosed(files) => self.log_files.clone_from(files),
+            Edit::LogGaps(positions) => self.log_gaps.clone_from(positions),
+            Edit::LogDurable(position) => self.log_durable = self.log_durable.max(*position),
+            Edit::SsTableProperties(properties) => self.set_properties(properties),
+            Edit::Table(table, TableEdit::Create { keyspace, position }) => {
                 if self.tables.contains_key(table) || self.dropped.contains_key(table) {
                     return Err("table created twice");
                 }
@@ -144,79 +180,13 @@ impl ManifestState {
                 };
                 self.tables.insert(*table, Arc::new(state));
             }
-            Edit::DropTable { table, position } => {
+            Edit::Table(table, TableEdit::Drop(position)) => {
                 self.tables.remove(table);
                 self.dropped.insert(*table, *position);
             }
-            Edit::TruncateTable { table, position, sstables } => {
-                let state = self.table_mut(table)?;
-                state.truncated_at = state.truncated_at.max(*position);
-                state.flushed_intervals.insert(LogPosition(0), *position);
-                state.incomplete = TokenRanges::default();
-                for id in sstables {
-                    state.sstables.remove(id).ok_or("truncation of an unknown SSTable")?;
-                }
+            Edit::Table(table, TableEdit::RepairStarted(_)) if self.dropped.contains_key(table) => {
             }
-            Edit::Cleanup { table, position, tokens, sstables } => {
-                let tokens = tokens.clone();
-                let sstables = sstables.clone();
-                let cleanup = PendingCleanup { position: *position, tokens, sstables };
-                self.table_mut(table)?.cleanups.push(cleanup);
-            }
-            Edit::CleanupComplete { table, position } => {
-                self.table_mut(table)?.cleanups.retain(|cleanup| cleanup.position > *position);
-            }
-            Edit::LateTombstones { table, late } => {
-                let stored = &mut self.table_mut(table)?.late_tombstones;
-                stored.repair_started_at = stored.repair_started_at.max(late.repair_started_at);
-                stored.arrivals.clone_from(&late.arrivals);
-            }
-            Edit::LateWrites { table, late } => self.table_mut(table)?.late_writes.clone_from(late),
-            Edit::RepairStarted { table, .. } if self.dropped.contains_key(table) => {}
-            Edit::RepairStarted { table, seconds } => {
-                let stored = &mut self.table_mut(table)?.late_tombstones;
-                stored.repair_started_at = stored.repair_started_at.max(*seconds);
-            }
-            Edit::IncompleteRanges { table, tokens } => {
-                self.table_mut(table)?.incomplete = TokenRanges::new(tokens);
-            }
-            Edit::AddSsTable { table, id, file_bytes } => {
-                let sstable =
-                    SsTableState { file_bytes: *file_bytes, tokens: None, properties: None };
-                let previous = self.table_mut(table)?.sstables.insert(*id, sstable);
-                if previous.is_some() {
-                    return Err("SSTable added twice");
-                }
-            }
-            Edit::RemoveSsTable { table, id } => {
-                let removed = self.table_mut(table)?.sstables.remove(id);
-                removed.ok_or("removal of an unknown SSTable")?;
-            }
-            Edit::SsTableTokens { table, id, first, last } => {
-                let sstable = self.table_mut(table)?.sstables.get_mut(id);
-                sstable.ok_or("token range for an unknown SSTable")?.tokens = Some((*first, *last));
-            }
-            Edit::SsTableProperties(properties) => self.set_properties(properties),
-            // A manifest snapshot has no `AddSsTable` edit for a quarantined SSTable, so it may be
-            // absent.
-            Edit::Quarantine { table, id } => {
-                let table = self.table_mut(table)?;
-                table.sstables.remove(id);
-                table.quarantined.insert(*id);
-            }
-            Edit::FlushedInterval { table, start, end } => {
-                self.table_mut(table)?.flushed_intervals.insert(*start, *end);
-            }
-            Edit::ReserveIds { next } => self.reserved_id_limit = self.reserved_id_limit.max(*next),
-            Edit::TrustedTime { seconds } => self.trusted_time = self.trusted_time.max(*seconds),
-            Edit::ClockDoubt(doubt) => self.clock_doubt = Some(*doubt),
-            Edit::PurgeHorizon { table, micros } => {
-                self.table_mut(table)?.purge_horizon = Some(*micros);
-            }
-            Edit::LogCreated => self.has_log = true,
-            Edit::LogClosed { files } => self.log_files.clone_from(files),
-            Edit::LogGaps { positions } => self.log_gaps.clone_from(positions),
-            Edit::LogDurable { position } => self.log_durable = self.log_durable.max(*position),
+            Edit::Table(table, edit) => self.table_mut(table)?.apply(edit)?,
         }
         Ok(())
     }
@@ -227,33 +197,31 @@ impl ManifestState {
         debug_assert!(self.log_durable >= previous.log_durable, "a durable log stays durable");
         debug_assert!(self.trusted_time >= previous.trusted_time, "trusted time never goes back");
         for edit in edits {
+            let &Edit::Table(table, ref edit) = edit else { continue };
             match *edit {
-                Edit::FlushedInterval { table, start, end } => {
+                TableEdit::FlushedInterval(start, end) => {
                     debug_assert!(
                         start >= end || self.covers(table, start, end),
                         "replay skips flushed records"
                     );
                 }
-                Edit::TruncateTable { table, position, .. } => {
+                TableEdit::Truncate { position, .. } => {
                     debug_assert!(
                         position == LogPosition::START
                             || self.covers(table, LogPosition::START, position),
                         "replay skips truncated records"
                     );
                 }
-                Edit::CreateTable { table, .. } | Edit::DropTable { table, .. } => {
+                TableEdit::Create { .. } | TableEdit::Drop(_) => {
                     debug_assert_ne!(
                         self.tables.contains_key(&table),
                         self.dropped.contains_key(&table),
                         "a table is either live or dropped"
                     );
                 }
-                Edit::AddSsTable { table, id, .. } => {
+                TableEdit::AddSsTable { id, .. } if let Some(table) = self.tables.get(&table) => {
                     debug_assert!(
-                        self.tables
-                            .get(&table)
-                            .is_none_or(|table| !(table.quarantined.contains(&id)
-                                && table.sstables.contains_key(&id))),
+                        !(table.quarantined.contains(&id) && table.sstables.contains_key(&id)),
                         "a quarantined SSTable never returns under its id"
                     );
                 }
@@ -290,52 +258,49 @@ impl ManifestState {
     pub(crate) fn snapshot(&self) -> Vec<Edit> {
         let mut edits = vec![
             Edit::Instance(self.instance),
-            Edit::ReserveIds { next: self.reserved_id_limit },
-            Edit::TrustedTime { seconds: self.trusted_time },
+            Edit::ReserveIds(self.reserved_id_limit),
+            Edit::TrustedTime(self.trusted_time),
         ];
         edits.extend(self.clock_doubt.map(Edit::ClockDoubt));
         if self.has_log {
             edits.push(Edit::LogCreated);
-            edits.push(Edit::LogDurable { position: self.log_durable });
-            edits.push(Edit::LogClosed { files: self.log_files.clone() });
-            edits.push(Edit::LogGaps { positions: self.log_gaps.clone() });
+            edits.push(Edit::LogDurable(self.log_durable));
+            edits.push(Edit::LogClosed(self.log_files.clone()));
+            edits.push(Edit::LogGaps(self.log_gaps.clone()));
         }
         for (&table, state) in &self.tables {
-            let keyspace = state.keyspace;
-            let position = state.created_at;
-            edits.push(Edit::CreateTable { table, keyspace, position });
+            let edit = |edit| Edit::Table(table, edit);
+            edits.push(edit(TableEdit::Create {
+                keyspace: state.keyspace,
+                position: state.created_at,
+            }));
             if state.truncated_at > LogPosition(0) {
                 let position = state.truncated_at;
-                edits.push(Edit::TruncateTable { table, position, sstables: Vec::new() });
+                edits.push(edit(TableEdit::Truncate { position, sstables: Vec::new() }));
             }
             for (start, end) in state.flushed_intervals.iter() {
-                edits.push(Edit::FlushedInterval { table, start, end });
+                edits.push(edit(TableEdit::FlushedInterval(start, end)));
             }
             for (&id, &SsTableState { file_bytes, tokens, ref properties }) in &state.sstables {
-                edits.push(Edit::AddSsTable { table, id, file_bytes });
-                let tokens_edit =
-                    tokens.map(|(first, last)| Edit::SsTableTokens { table, id, first, last });
-                edits.extend(tokens_edit);
+                edits.push(edit(TableEdit::AddSsTable { id, file_bytes }));
+                edits.extend(tokens.map(|tokens| edit(TableEdit::SsTableTokens(id, tokens))));
                 edits.extend(properties.clone().map(Edit::SsTableProperties));
             }
-            edits.extend(state.quarantined.iter().map(|&id| Edit::Quarantine { table, id }));
-            edits.extend(state.cleanups.iter().cloned().map(|cleanup| {
-                let PendingCleanup { position, tokens, sstables } = cleanup;
-                Edit::Cleanup { table, position, tokens, sstables }
-            }));
+            edits.extend(state.quarantined.iter().map(|&id| edit(TableEdit::Quarantine(id))));
+            edits.extend(state.cleanups.iter().cloned().map(TableEdit::Cleanup).map(edit));
             if state.late_tombstones != LateTombstones::default() {
-                edits.push(Edit::LateTombstones { table, late: state.late_tombstones.clone() });
+                edits.push(edit(TableEdit::LateTombstones(state.late_tombstones.clone())));
             }
             if !state.late_writes.is_empty() {
-                edits.push(Edit::LateWrites { table, late: state.late_writes.clone() });
+                edits.push(edit(TableEdit::LateWrites(state.late_writes.clone())));
             }
-            edits.extend(state.purge_horizon.map(|micros| Edit::PurgeHorizon { table, micros }));
+            edits.extend(state.purge_horizon.map(|micros| edit(TableEdit::PurgeHorizon(micros))));
             if !state.incomplete.is_empty() {
-                edits.push(Edit::IncompleteRanges { table, tokens: state.incomplete.to_vec() });
+                edits.push(edit(TableEdit::IncompleteRanges(state.incomplete.to_vec())));
             }
         }
         for (&table, &position) in &self.dropped {
-            edits.push(Edit::DropTable { table, position });
+            edits.push(Edit::Table(table, TableEdit::Drop(position)));
         }
         edits
     }
@@ -345,10 +310,8 @@ impl ManifestState {
         let tables = self.tables.values().map(|table| {
             let flushed_end =
                 table.flushed_intervals.iter().map(|(_, end)| end).max().unwrap_or_default();
-            flushed_end
-                .max(table.truncated_at)
-                .max(table.created_at)
-                .max(table.last_cleanup_position())
+            let changed_at = table.truncated_at.max(table.created_at);
+            flushed_end.max(changed_at).max(table.last_cleanup_position())
         });
         let positions = tables.chain(self.dropped.values().copied()).chain([self.log_durable]);
         positions.max().unwrap_or_default()
@@ -364,10 +327,9 @@ impl ManifestState {
 
     /// Returns whether replay must skip a partition of a record that ends at `end`.
     pub(crate) fn is_cleaned_up(&self, table: TableId, token: Token, end: LogPosition) -> bool {
-        let state = self.tables.get(&table).filter(|state| !state.cleanups.is_empty());
-        state.is_some_and(|state| {
-            state.cleanup_ranges_in_log(end).any(|(first, last)| first <= token && token <= last)
-        })
+        let cleanups = self.cleanups(table).iter().filter(|cleanup| end <= cleanup.position);
+        let mut ranges = cleanups.flat_map(|cleanup| &cleanup.tokens);
+        ranges.any(|(first, last)| *first <= token && token <= *last)
     }
 }
 
@@ -386,51 +348,54 @@ mod tests {
     }
 
     fn create() -> Edit {
-        Edit::CreateTable { table: TABLE, keyspace: KeyspaceId(1), position: LogPosition(5) }
+        Edit::Table(TABLE, TableEdit::Create { keyspace: KeyspaceId(1), position: LogPosition(5) })
     }
 
     fn add(n: u8) -> Edit {
-        Edit::AddSsTable { table: TABLE, id: SsTableId([n; 16]), file_bytes: 10 }
+        Edit::Table(TABLE, TableEdit::AddSsTable { id: SsTableId([n; 16]), file_bytes: 10 })
     }
 
     #[test]
     fn snapshot_rebuilds_state() {
         let original = state(&[
             Edit::Instance([3; 8]),
-            Edit::ReserveIds { next: 7 },
-            Edit::TrustedTime { seconds: 99 },
+            Edit::ReserveIds(7),
+            Edit::TrustedTime(99),
             Edit::ClockDoubt(ClockDoubt { confirmed: 9, until: 999, new_until: 5 }),
             Edit::LogCreated,
-            Edit::LogDurable { position: LogPosition(4711) },
-            Edit::LogClosed { files: vec!["segment".to_owned()] },
-            Edit::LogGaps { positions: SortedSet::from([LogPosition(3)]) },
+            Edit::LogDurable(LogPosition(4711)),
+            Edit::LogClosed(vec!["segment".to_owned()]),
+            Edit::LogGaps(SortedSet::from([LogPosition(3)])),
             create(),
-            Edit::PurgeHorizon { table: TABLE, micros: 88 },
+            Edit::Table(TABLE, TableEdit::PurgeHorizon(88)),
             add(1),
             add(2),
             add(3),
-            Edit::SsTableTokens {
-                table: TABLE,
-                id: SsTableId([2; 16]),
-                first: Token(-4),
-                last: Token(i64::MAX),
-            },
-            Edit::Quarantine { table: TABLE, id: SsTableId([3; 16]) },
-            Edit::TruncateTable {
-                table: TABLE,
-                position: LogPosition(50),
-                sstables: vec![SsTableId([1; 16])],
-            },
-            Edit::FlushedInterval { table: TABLE, start: LogPosition(60), end: LogPosition(70) },
-            Edit::LateTombstones {
-                table: TABLE,
-                late: LateTombstones { repair_started_at: 9, arrivals: vec![(8, 1)] },
-            },
-            Edit::IncompleteRanges { table: TABLE, tokens: vec![(Token(1), Token(2))] },
+            Edit::Table(
+                TABLE,
+                TableEdit::SsTableTokens(SsTableId([2; 16]), (Token(-4), Token(i64::MAX))),
+            ),
+            Edit::Table(TABLE, TableEdit::Quarantine(SsTableId([3; 16]))),
+            Edit::Table(
+                TABLE,
+                TableEdit::Truncate {
+                    position: LogPosition(50),
+                    sstables: vec![SsTableId([1; 16])],
+                },
+            ),
+            Edit::Table(TABLE, TableEdit::FlushedInterval(LogPosition(60), LogPosition(70))),
+            Edit::Table(
+                TABLE,
+                TableEdit::LateTombstones(LateTombstones {
+                    repair_started_at: 9,
+                    arrivals: vec![(8, 1)],
+                }),
+            ),
+            Edit::Table(TABLE, TableEdit::IncompleteRanges(vec![(Token(1), Token(2))])),
             cleanup_edit(61, &[]),
             cleanup_edit(65, &[(5, 9)]),
-            Edit::CleanupComplete { table: TABLE, position: LogPosition(61) },
-            Edit::DropTable { table: TableId(2), position: LogPosition(3) },
+            Edit::Table(TABLE, TableEdit::CleanupComplete(LogPosition(61))),
+            Edit::Table(TableId(2), TableEdit::Drop(LogPosition(3))),
         ]);
         assert_eq!(state(&original.snapshot()), original);
     }
@@ -440,9 +405,9 @@ mod tests {
         let mut state = state(&[create(), add(1)]);
         assert!(state.apply(&create()).is_err());
         assert!(state.apply(&add(1)).is_err());
-        let remove = Edit::RemoveSsTable { table: TABLE, id: SsTableId([9; 16]) };
+        let remove = Edit::Table(TABLE, TableEdit::RemoveSsTable(SsTableId([9; 16])));
         assert!(state.apply(&remove).is_err());
-        let drop = Edit::DropTable { table: TABLE, position: LogPosition(9) };
+        let drop = Edit::Table(TABLE, TableEdit::Drop(LogPosition(9)));
         state.apply(&drop).unwrap();
         assert!(state.apply(&create()).is_err());
     }
@@ -451,7 +416,14 @@ mod tests {
     fn cleanup_edit(position: u64, tokens: &[(i64, i64)]) -> Edit {
         let tokens = tokens.iter().map(|(first, last)| (Token(*first), Token(*last))).collect();
         let sstables = vec![SsTableId([5; 16])];
-        Edit::Cleanup { table: TABLE, position: LogPosition(position), tokens, sstables }
+        Edit::Table(
+            TABLE,
+            TableEdit::Cleanup(PendingCleanup {
+                position: LogPosition(position),
+                tokens,
+                sstables,
+            }),
+        )
     }
 
     #[test]
@@ -465,10 +437,9 @@ mod tests {
         };
         assert!(is_removed(&state, 5, 50) && is_removed(&state, 20, 1));
         assert!(!is_removed(&state, 5, 51) && !is_removed(&state, 10, 50));
-        let range_count =
-            |id| state.tables[&TABLE].cleanup_ranges_in_sstable(SsTableId([id; 16])).count();
+        let range_count = |id| state.cleanup_ranges_in_sstable(TABLE, SsTableId([id; 16])).len();
         assert_eq!([4, 5, 6].map(range_count), [0, 2, 0]);
-        state.apply(&Edit::CleanupComplete { table: TABLE, position: LogPosition(50) }).unwrap();
+        state.apply(&Edit::Table(TABLE, TableEdit::CleanupComplete(LogPosition(50)))).unwrap();
         assert!(!is_removed(&state, 5, 50));
     }
 
@@ -476,7 +447,9 @@ mod tests {
     fn truncation_covers_earlier_records() {
         let mut state = state(&[create()]);
         let position = LogPosition(50);
-        state.apply(&Edit::TruncateTable { table: TABLE, position, sstables: Vec::new() }).unwrap();
+        state
+            .apply(&Edit::Table(TABLE, TableEdit::Truncate { position, sstables: Vec::new() }))
+            .unwrap();
         assert!(state.covers(TABLE, LogPosition(10), LogPosition(50)));
         assert!(!state.covers(TABLE, LogPosition(40), LogPosition(51)));
         assert!(!state.covers(TableId(9), LogPosition(0), LogPosition(1)));

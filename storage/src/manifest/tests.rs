@@ -17,7 +17,7 @@ fn open(disk: &MemoryDisk) -> Result<Manifest> {
 
 fn create(table: u32) -> Edit {
     let position = LogPosition(u64::from(table));
-    Edit::CreateTable { table: TableId(table), keyspace: KeyspaceId(1), position }
+    Edit::Table(TableId(table), TableEdit::Create { keyspace: KeyspaceId(1), position })
 }
 
 fn file_names(disk: &MemoryDisk) -> Vec<String> {
@@ -58,7 +58,7 @@ fn large_manifest_is_continued_until_it_is_mostly_obsolete() {
     };
     let number = |manifest: &Manifest| manifest.writer.lock().file.number;
     let id = |number: u128| SsTableId(number.to_be_bytes());
-    let add = |n| Edit::AddSsTable { table: TableId(1), id: id(n), file_bytes: 1 };
+    let add = |n| Edit::Table(TableId(1), TableEdit::AddSsTable { id: id(n), file_bytes: 1 });
     let manifest = open().unwrap();
     manifest.commit(&[create(1)]).unwrap();
     manifest.commit(&Vec::from_iter((0..2000).map(add))).unwrap();
@@ -83,7 +83,7 @@ fn large_manifest_is_continued_until_it_is_mostly_obsolete() {
     assert!(!acknowledged.is_empty() && acknowledged.iter().all(|id| sstables.contains_key(id)));
 
     let number_before = number(&manifest);
-    manifest.commit(&vec![Edit::TrustedTime { seconds: 1 }; 8000]).unwrap();
+    manifest.commit(&vec![Edit::TrustedTime(1); 8000]).unwrap();
     drop(manifest);
     assert_eq!(number(&open().unwrap()), number_before + 1);
 }
@@ -96,7 +96,7 @@ fn manifest_is_read_in_parts() {
     manifest.commit(&(1..3000).map(create).collect::<Vec<_>>()).unwrap();
     // One frame exceeds a read, and others straddle the end of one.
     for count in [20_000, 4000, 4000, 4000, 4000] {
-        manifest.commit(&[Edit::LogClosed { files: vec!["x".repeat(255); count] }]).unwrap();
+        manifest.commit(&[Edit::LogClosed(vec!["x".repeat(255); count])]).unwrap();
     }
     let state = manifest.state();
     drop(manifest);
@@ -135,8 +135,8 @@ fn long_manifest_rolls_over() {
         let mut id = [0; 16];
         id[8..].copy_from_slice(&n.to_be_bytes());
         let id = SsTableId(id);
-        let add = Edit::AddSsTable { table, id, file_bytes: n };
-        manifest.commit(&[add, Edit::RemoveSsTable { table, id }]).unwrap();
+        let add = Edit::Table(table, TableEdit::AddSsTable { id, file_bytes: n });
+        manifest.commit(&[add, Edit::Table(table, TableEdit::RemoveSsTable(id))]).unwrap();
     }
     assert!(!file_names(&disk).contains(&"manifest-0000000001".to_owned()));
     drop(manifest);
@@ -154,8 +154,7 @@ fn rollover_survives_a_descriptor_shortage_at_every_step() {
         let manifest = open(&disk);
         disk.exhaust_descriptors_after(opens);
         // These edits outgrow the snapshot.
-        let gaps =
-            |count| Edit::LogGaps { positions: (0..count).map(|n| LogPosition(n << 40)).collect() };
+        let gaps = |count| Edit::LogGaps((0..count).map(|n| LogPosition(n << 40)).collect());
         manifest.commit(&[gaps(200_000), gaps(0), create(1)]).unwrap();
         let is_committed = manifest.commit(&[create(2)]).is_ok();
         let image = disk.deep_copy(2);
@@ -184,7 +183,7 @@ fn rollover_is_postponed_while_disk_is_full() {
     open().commit(&(1..=100).map(create).collect::<Vec<_>>()).unwrap();
     let manifest = open();
     let number = || manifest.writer.lock().file.number;
-    let edits = |next| vec![Edit::ReserveIds { next: 1 << 50 | next }; 50];
+    let edits = |next| vec![Edit::ReserveIds(1 << 50 | next); 50];
     // Each commit is 450 bytes.
     let (initial_number, rounds) = (number(), 3000);
     for next in 0..rounds {
@@ -319,9 +318,10 @@ fn format_document_matches_implementation() {
     state.apply(&create(3)).unwrap();
     let mut file = ManifestFile::create(&directory, 7, 0x0102_0304, &state).unwrap();
     let table = TableId(3);
-    let add_edit = Edit::AddSsTable { table, id: SsTableId([0xAB; 16]), file_bytes: 300 };
+    let add_edit =
+        Edit::Table(table, TableEdit::AddSsTable { id: SsTableId([0xAB; 16]), file_bytes: 300 });
     let flushed_edit =
-        Edit::FlushedInterval { table, start: LogPosition(0), end: LogPosition(300) };
+        Edit::Table(table, TableEdit::FlushedInterval(LogPosition(0), LogPosition(300)));
     file.append(&directory, &[add_edit, flushed_edit]).unwrap();
     let mut bytes = vec![0; disk.open(&file.path).unwrap().len().unwrap() as usize];
     disk.open(&file.path).unwrap().read_exact_at(0, &mut bytes).unwrap();

@@ -34,11 +34,7 @@ impl MemPartition {
 
     #[inline]
     pub(crate) fn key_ref(&self) -> PartitionKeyRef<'_> {
-        let key = match &self.slot {
-            StoredPartition::Packed(packed) => packed.key(),
-            StoredPartition::Wide(wide) => &wide.key,
-        };
-        PartitionKeyRef { token: self.token, key }
+        PartitionKeyRef { token: self.token, key: self.slot.key() }
     }
 
     /// Returns the partition deletion, unless there is a static row.

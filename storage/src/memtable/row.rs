@@ -70,11 +70,15 @@ impl RowEntry {
 
     /// Adds all versions to `row`, without merging them.
     pub(super) fn add_versions(&self, row: &mut RowVersions) {
-        let newest = self.row_offset()..self.block.len();
-        row.versions.push(Slice::from(self.block.clone()).into_subslice(newest));
+        row.versions.push(self.newest_version());
         if let Some(older) = &self.older_versions {
             row.versions.extend(older.iter().cloned());
         }
+    }
+
+    #[inline]
+    fn newest_version(&self) -> Slice {
+        Slice::from(self.block.clone()).into_subslice(self.row_offset()..self.block.len())
     }
 
     /// Returns the size of all versions.
@@ -86,8 +90,7 @@ impl RowEntry {
     /// Returns the row with all versions merged. Before merging a large row, passes its size to
     /// `reserve`.
     pub(super) fn row(&self, reserve: impl FnOnce(usize) -> Result<()>) -> Result<Slice> {
-        let newest =
-            Slice::from(self.block.clone()).into_subslice(self.row_offset()..self.block.len());
+        let newest = self.newest_version();
         let Some(older) = &self.older_versions else { return Ok(newest) };
         let mut versions = older.to_vec();
         versions.push(newest.clone());
@@ -112,8 +115,7 @@ impl RowEntry {
         );
         let newest = self.block.get(self.row_offset()..).unwrap_or_default();
         if newest.len() > MERGE_ALWAYS_BYTES.max(2 * row.bytes().len()) {
-            let newest =
-                Slice::from(self.block.clone()).subslice(self.row_offset()..self.block.len());
+            let newest = self.newest_version();
             let added = RowEntry::new(self.position(), row.bytes(), scratch);
             self.block = added.block;
             Arc::make_mut(self.older_versions.get_or_insert_default()).push(newest);

@@ -10,13 +10,13 @@ use crate::model::{Entry, RowRef, TableUpdateRef, position};
 #[derive(Clone, Debug)]
 pub(crate) struct UpdateSummary<'a> {
     /// Number of non-empty rows, excluding the static row.
-    pub(super) rows: u64,
+    pub(crate) rows: u64,
     /// The last of those rows and its position.
     pub(super) last_row: Option<(&'a [u8], RowRef<'a>)>,
     pub(super) has_static_row: bool,
     pub(super) has_partition_deletion: bool,
     pub(super) has_range_tombstones: bool,
-    pub(super) timestamps: TimestampRange,
+    pub(crate) timestamps: TimestampRange,
     /// A deletion with a higher timestamp shadows all rows of the update.
     pub(super) rows_shadowed_above: i64,
 }
@@ -84,26 +84,6 @@ impl<'a> UpdateSummary<'a> {
             timestamps,
             rows_shadowed_above,
         })
-    }
-
-    /// Returns the highest timestamp in the update.
-    pub(crate) fn timestamp_max(&self) -> i64 {
-        self.timestamps.max
-    }
-
-    /// Returns the lowest timestamp in the update.
-    pub(crate) fn timestamp_min(&self) -> i64 {
-        self.timestamps.min
-    }
-
-    /// Returns the earliest time at which the grace period of a tombstone or expiring cell starts.
-    pub(crate) fn deletion_time_min(&self) -> i64 {
-        self.timestamps.deletion_time_min
-    }
-
-    /// Returns the number of non-empty rows, excluding the static row.
-    pub(crate) fn row_count(&self) -> u64 {
-        self.rows
     }
 
     /// Returns whether the update deletes its partition or a range of rows.

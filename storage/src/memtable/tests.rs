@@ -203,7 +203,7 @@ proptest! {
         updates in vec((0..9u8, vec(operation(), 1..4)), 1..120),
         shards in 1..9usize, start in 0..12u8, end in 0..12u8
     ) {
-        let memtable = Memtable::new(TABLE, shards, LogPosition::START);
+        let memtable = Memtable::new(TABLE, shards);
         let mut models: BTreeMap<PartitionKey, Model> = BTreeMap::new();
         let range = PositionRange::new(row_position(start), row_position(end));
         let mut snapshot = None;
@@ -237,7 +237,7 @@ proptest! {
 
 #[test]
 fn batched_scan_returns_all_partitions_in_order() {
-    let memtable = Memtable::new(TABLE, 2, LogPosition::START);
+    let memtable = Memtable::new(TABLE, 2);
     let count = 320;
     for number in 0..count {
         // Spread the keys over both shards, out of order.
@@ -254,7 +254,7 @@ fn batched_scan_returns_all_partitions_in_order() {
 
 #[test]
 fn growing_collection_is_not_copied_on_every_write() {
-    let memtable = Memtable::new(TABLE, 1, LogPosition::START);
+    let memtable = Memtable::new(TABLE, 1);
     let key = key(1);
     let mut model = Model::default();
     for path in 0..20_000u16 {
@@ -274,7 +274,7 @@ fn growing_collection_is_not_copied_on_every_write() {
 
 #[test]
 fn updates_are_atomic_for_readers() {
-    let memtable = Memtable::new(TABLE, 4, LogPosition::START);
+    let memtable = Memtable::new(TABLE, 4);
     let key = key(2);
     let write = |number: i64| {
         let value = number.to_be_bytes();
@@ -308,7 +308,7 @@ fn updates_are_atomic_for_readers() {
 
 #[test]
 fn malformed_update_changes_nothing() {
-    let memtable = Memtable::new(TABLE, 1, LogPosition::START);
+    let memtable = Memtable::new(TABLE, 1);
     let key = key(0);
     let valid_row = row(|row| row.liveness(Liveness::new(1)));
     let mut truncated_row = row(|row| row.cell(Cell::live(ColumnId(1), 1, b"value")));
@@ -329,11 +329,11 @@ fn malformed_update_changes_nothing() {
 
 #[test]
 fn shard_order_matches_token_order() {
-    let memtable = Memtable::new(TABLE, 6, LogPosition::START);
+    let memtable = Memtable::new(TABLE, 6);
     assert_eq!(memtable.shards.len(), 8);
     let index = |token| memtable.shard_index(Token(token));
     assert_eq!((index(i64::MIN), index(-1), index(0), index(i64::MAX)), (0, 3, 4, 7));
-    let single = Memtable::new(TABLE, 1, LogPosition::START);
+    let single = Memtable::new(TABLE, 1);
     assert_eq!(single.shard_index(Token(i64::MAX)), 0);
     assert_eq!((single.min_timestamp(), single.max_timestamp()), (i64::MAX, i64::MIN));
 }
@@ -341,7 +341,7 @@ fn shard_order_matches_token_order() {
 /// Returns heap bytes per value byte for `partitions` x `rows` rows with `columns` values of
 /// `bytes` each.
 fn overhead(partitions: u32, rows: u32, columns: u32, bytes: usize) -> f64 {
-    let memtable = Memtable::new(TABLE, 16, LogPosition::START);
+    let memtable = Memtable::new(TABLE, 16);
     let value = vec![b'v'; bytes];
     for number in 0..partitions * rows {
         let partition = number % partitions;

@@ -97,7 +97,7 @@ impl RequestStamp {
         const CLOCK_SKEW_MICROS_MAX: i64 = 5_000_000;
         let mut micros = now_micros;
         for update in mutation.tables() {
-            let timestamp = crate::memtable::UpdateSummary::new(&update?)?.timestamp_max();
+            let timestamp = crate::memtable::UpdateSummary::new(&update?)?.timestamps.max;
             if timestamp.saturating_sub(now_micros) <= CLOCK_SKEW_MICROS_MAX {
                 micros = micros.max(timestamp.saturating_add(Self::READ_REPAIR_LEAD_MICROS));
             }

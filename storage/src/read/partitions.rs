@@ -291,7 +291,7 @@ impl PartitionScanner {
             }
             // The scan must not pass the start of an unreadable SSTable.
             let is_reached = |file: &&Arc<UnreadableSsTable>| {
-                next_key.is_none_or(|next_key| file.tokens().0 <= next_key.token)
+                next_key.is_none_or(|next_key| file.tokens.0 <= next_key.token)
             };
             if let Some(file) = self.unreadable.iter().find(is_reached) {
                 return Err(file.error());

@@ -1,5 +1,7 @@
 //! Replica read commands and paging positions.
 
+use std::borrow::Cow;
+
 use crate::model::position::ROW;
 use crate::model::{PartitionBound, PartitionKey, PositionRange, Slice};
 use crate::read::{PartitionProgress, Partitions, ReadCommand, RowKey};
@@ -113,6 +115,38 @@ impl PagingPosition {
                 Some(Slice::from([components, &[ROW - 1]].concat()))
             }
             _ => Some(bound),
+        }
+    }
+}
+
+/// A page that a reconciliation needs from a replica.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PageRequest {
+    /// Index of the replica.
+    pub replica: usize,
+    /// The position at which the page starts, or `None` for the start of the read.
+    pub from: Option<PagingPosition>,
+    /// Restricts the page to this partition, to fetch rows that the regular pages omitted because
+    /// of `rows_per_partition_max` or `distinct`.
+    pub only_partition: Option<PartitionKey>,
+}
+
+impl PageRequest {
+    /// Builds the command for the replica, with the limits of `base`.
+    pub fn command(&self, base: &ReplicaCommand) -> ReplicaCommand {
+        let mut command = ReplicaCommand { resume_from: self.from.clone(), ..base.clone() };
+        if let Some(key) = &self.only_partition {
+            command.read.partitions = Partitions::Single(key.clone());
+        }
+        command
+    }
+
+    /// Like [`PageRequest::command`], but borrows `base` if it already describes this page.
+    pub fn borrow_command<'a>(&self, base: &'a ReplicaCommand) -> Cow<'a, ReplicaCommand> {
+        if self.only_partition.is_none() && self.from == base.resume_from {
+            Cow::Borrowed(base)
+        } else {
+            Cow::Owned(self.command(base))
         }
     }
 }

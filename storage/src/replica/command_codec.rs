@@ -33,7 +33,8 @@ use std::sync::Arc;
 use helenus_platform::codec::{Put, Reader};
 
 use super::command::{DigestEnd, PagingPosition, ReplicaCommand};
-use crate::error::{Error, ErrorKind, Result};
+use super::page::check_version;
+use crate::error::Result;
 use crate::model::{
     ColumnId, ColumnSet, ElementSet, MAX_KEY_BYTES, PartitionBound, PartitionKey, PositionRange,
     Slice, TableId, Token,
@@ -237,13 +238,7 @@ struct Decoder<'a> {
 
 impl Decoder<'_> {
     fn command(&mut self, decode_filter: FilterDecoder) -> Result<ReplicaCommand> {
-        let version = self.reader.u8()?;
-        if version != COMMAND_VERSION {
-            return Err(Error::new(
-                if version > COMMAND_VERSION { ErrorKind::NewerFormat } else { ErrorKind::Corrupt },
-                format!("replica command has format version {version}, expected {COMMAND_VERSION}"),
-            ));
-        }
+        check_version("replica command", self.reader.u8()?, COMMAND_VERSION)?;
         let table = TableId(self.u32("invalid table id")?);
         let flags = self.reader.u8()?;
         let now = self.reader.zigzag()?;
@@ -348,10 +343,8 @@ impl Decoder<'_> {
     fn paging_position(&mut self, partitions: &Partitions) -> Result<PagingPosition> {
         let key = self.key()?;
         if !partitions.contains(&key) {
-            return Err(self
-                .reader
-                .error("paging position is outside the selected partitions")
-                .into());
+            let message = "paging position is outside the selected partitions";
+            return Err(self.reader.error(message).into());
         }
         let rows = self.u32("invalid row count in paging position")?;
         let progress = match self.reader.u8()? {

@@ -2,7 +2,7 @@
 //! The stream stalls at the end of a limited page and resumes when the next is added.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use super::command::PagingPosition;
+use super::command::{PageRequest, PagingPosition};
 use super::reader::{PageEnd, PageItem, PageReader, PlainRows};
 use crate::error::{Error, Result};
 use crate::model::{Deletion, PartitionHeader, PartitionKey, Slice};
@@ -19,9 +19,9 @@ pub(super) struct ReplicaStream {
     next_partition: Option<(usize, PartitionHeader)>,
     partition_state: PartitionState,
     /// The next row or marker of the current partition, if loaded.
-    head: Option<StreamItem>,
+    pub(super) head: Option<PageItem>,
     /// The item after `head`, if loaded.
-    lookahead: Option<StreamItem>,
+    lookahead: Option<PageItem>,
     /// The open range deletion in the current partition.
     pub(super) open_deletion: Deletion,
 }
@@ -57,21 +57,6 @@ enum PartitionState {
     },
 }
 
-/// A row or marker of the current partition.
-#[derive(Clone, Debug)]
-pub(super) enum StreamItem {
-    Row { position: Slice, row: Slice },
-    Marker { position: Slice, open_deletion: Deletion },
-}
-
-impl StreamItem {
-    pub(super) fn position(&self) -> &Slice {
-        match self {
-            StreamItem::Row { position, .. } | StreamItem::Marker { position, .. } => position,
-        }
-    }
-}
-
 /// The result of peeking at a stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Peek<T> {
@@ -79,13 +64,6 @@ pub(super) enum Peek<T> {
     Exhausted,
     /// Another page is required.
     NeedsPage,
-}
-
-/// The page that a stalled stream needs.
-pub(super) struct NeededPage {
-    pub(super) resume_from: Option<PagingPosition>,
-    /// Restricts the page to this partition.
-    pub(super) only_partition: Option<PartitionKey>,
 }
 
 impl ReplicaStream {
@@ -101,26 +79,21 @@ impl ReplicaStream {
         }
     }
 
-    /// Returns the page needed if the stream is stalled. `current` is the partition being merged
-    /// and the number of rows emitted from it.
-    pub(super) fn needed_page(&self, current: Option<(&PartitionKey, u32)>) -> Option<NeededPage> {
-        if let (PartitionState::Ended { progress, is_page_end }, Some((key, rows))) =
-            (&self.partition_state, current)
+    /// Returns the request for replica 0 of the page needed, if the stream is stalled. `current` is
+    /// the partition being merged and the number of rows emitted from it.
+    pub(super) fn needed_page(&self, current: Option<(&PartitionKey, u32)>) -> Option<PageRequest> {
+        if let PartitionState::Ended { progress, is_page_end } = &self.partition_state
+            && let Some((key, partition_rows)) = current
             && *progress != PartitionProgress::Complete
         {
-            let from = Some(PagingPosition {
-                key: key.clone(),
-                progress: progress.clone(),
-                partition_rows: rows,
-            });
-            return Some(NeededPage {
-                resume_from: from,
-                only_partition: (!is_page_end).then(|| key.clone()),
-            });
+            let from =
+                PagingPosition { key: key.clone(), progress: progress.clone(), partition_rows };
+            let only_partition = (!is_page_end).then(|| key.clone());
+            return Some(PageRequest { replica: 0, from: Some(from), only_partition });
         }
         match &self.pages {
             PageState::Needed(from) if self.next_partition.is_none() => {
-                Some(NeededPage { resume_from: from.clone(), only_partition: None })
+                Some(PageRequest { replica: 0, from: from.clone(), only_partition: None })
             }
             _ => None,
         }
@@ -133,8 +106,7 @@ impl ReplicaStream {
         command: &ReadCommand,
         current: Option<(&PartitionKey, u32)>,
     ) -> Result<()> {
-        let Some(NeededPage { resume_from: from, only_partition }) = self.needed_page(current)
-        else {
+        let Some(PageRequest { from, only_partition, .. }) = self.needed_page(current) else {
             return Err(Error::invalid("received a page that was not requested"));
         };
         let is_inside = matches!(self.partition_state, PartitionState::Ended { .. });
@@ -172,7 +144,7 @@ impl ReplicaStream {
         match &self.head {
             // The new page continues the clipped range tombstone, or opens another at the same
             // bound.
-            Some(StreamItem::Marker { position, .. }) if *position == bound => {}
+            Some(PageItem::Marker { position, .. }) if *position == bound => {}
             _ if !self.open_deletion.is_none() => self.close_range(bound),
             _ => {}
         }
@@ -196,7 +168,7 @@ impl ReplicaStream {
     fn close_range(&mut self, position: Slice) {
         debug_assert!(self.lookahead.is_none(), "an inserted marker displaces no item");
         self.lookahead = self.head.take();
-        self.head = Some(StreamItem::Marker { position, open_deletion: Deletion::NONE });
+        self.head = Some(PageItem::Marker { position, open_deletion: Deletion::NONE });
     }
 
     /// Returns the next partition's index in the command's list and its key.
@@ -253,7 +225,7 @@ impl ReplicaStream {
     }
 
     /// Returns the next row or marker of the current partition.
-    pub(super) fn peek(&mut self, command: &ReadCommand) -> Result<Peek<&StreamItem>> {
+    pub(super) fn peek(&mut self, command: &ReadCommand) -> Result<Peek<&PageItem>> {
         self.fill(command)?;
         Ok(match (&self.head, &self.partition_state) {
             (Some(item), _) => Peek::Next(item),
@@ -266,13 +238,18 @@ impl ReplicaStream {
         })
     }
 
-    /// Returns the item loaded by `peek`, if any.
-    pub(super) fn head(&self) -> Option<&StreamItem> {
-        self.head.as_ref()
+    /// Consumes the loaded item if it is the row at `position`.
+    pub(super) fn take_row(&mut self, position: &Slice) -> Option<Slice> {
+        if matches!(&self.head, Some(PageItem::Row { position: head, .. }) if head == position)
+            && let Some(PageItem::Row { row, .. }) = self.take()
+        {
+            return Some(row);
+        }
+        None
     }
 
     /// Consumes the loaded item.
-    pub(super) fn take(&mut self) -> Option<StreamItem> {
+    pub(super) fn take(&mut self) -> Option<PageItem> {
         std::mem::replace(&mut self.head, self.lookahead.take())
     }
 
@@ -317,10 +294,7 @@ impl ReplicaStream {
             (None, _) => return Ok(()),
         };
         match item {
-            PageItem::Row { position, row } => self.head = Some(StreamItem::Row { position, row }),
-            PageItem::Marker { position, open_deletion } => {
-                self.head = Some(StreamItem::Marker { position, open_deletion });
-            }
+            PageItem::Row { .. } | PageItem::Marker { .. } => self.head = Some(item),
             PageItem::PartitionEnd(progress) => {
                 let mut is_page_end = false;
                 match self.partition_page.take() {

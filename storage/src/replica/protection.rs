@@ -9,9 +9,8 @@ use std::sync::Arc;
 
 use helenus_platform::collections::IndirectSort;
 
-use super::command::PagingPosition;
+use super::command::{PageRequest, PagingPosition};
 use super::reader::{PageItem, PageReader};
-use super::reconcile::PageRequest;
 use crate::error::Result;
 use crate::model::{PartitionKey, PositionRange, Slice};
 use crate::read::{PartitionProgress, ReadCommand, RowFilter, RowKey, RowList, RowSelection};

@@ -54,33 +54,32 @@ impl PurgeHorizon {
 /// Estimated encoding overhead per item.
 const OVERHEAD_BYTES: usize = 64;
 
+/// What the mutations of one read have in common.
+#[derive(Clone, Copy)]
+pub(super) struct RepairOptions {
+    pub(super) keyspace: KeyspaceId,
+    pub(super) table: TableId,
+    pub(super) bytes_max: usize,
+    pub(super) horizon: PurgeHorizon,
+    pub(super) reversed: bool,
+}
+
 /// Builds a sequence of size-limited, single-partition mutations.
 pub(super) struct MutationBatcher {
-    keyspace: KeyspaceId,
-    table: TableId,
-    bytes_max: usize,
-    pub(super) horizon: PurgeHorizon,
+    pub(super) options: RepairOptions,
     builder: Option<MutationBuilder>,
     bytes: usize,
     /// The open range tombstone: its start in read order and its deletion.
     open_range: Option<(Slice, Deletion)>,
-    finished_mutations: Vec<Vec<u8>>,
-    /// Set if data was omitted because it is too large for a mutation.
+    pub(super) finished_mutations: Vec<Vec<u8>>,
+    /// Set if data was omitted because it is too large for a mutation, or the read did not fetch it.
     pub(super) is_incomplete: bool,
 }
 
 impl MutationBatcher {
-    pub(super) fn new(
-        keyspace: KeyspaceId,
-        table: TableId,
-        bytes_max: usize,
-        horizon: PurgeHorizon,
-    ) -> MutationBatcher {
+    pub(super) fn new(options: RepairOptions) -> MutationBatcher {
         MutationBatcher {
-            keyspace,
-            table,
-            bytes_max,
-            horizon,
+            options,
             builder: None,
             bytes: 0,
             open_range: None,
@@ -95,41 +94,30 @@ impl MutationBatcher {
             self.builder.is_none() && self.open_range.is_none(),
             "a read repair mutation has one partition"
         );
-        if !self.horizon.filter(deletion).is_none() {
+        if !self.options.horizon.filter(deletion).is_none() {
             self.update(key, 0).partition_deletion(deletion);
         }
     }
 
-    /// Like [`MutationBatcher::add_row`], for the static row.
-    pub(super) fn add_static_row(
-        &mut self,
-        key: &PartitionKey,
-        merged: RowRef<'_>,
-        replica_row: Option<RowRef<'_>>,
-        columns: &ColumnSet,
-    ) -> Result<bool> {
-        let mut diff = RowDiff::new(merged, replica_row, columns, self.bytes_max, self.horizon)?;
-        while let Some(row) = diff.next()? {
-            self.update(key, row.len()).static_row(row)?;
-        }
-        Ok(diff.has_unfetched_differences)
-    }
-
-    /// Adds the part of `merged` that is missing from `replica_row`. Returns whether the replica is
-    /// also missing values that this read did not fetch.
+    /// Adds the part of `merged` that is missing from `replica_row`. The static row has no
+    /// `position`.
     pub(super) fn add_row(
         &mut self,
         key: &PartitionKey,
-        position: &[u8],
+        position: Option<&[u8]>,
         merged: RowRef<'_>,
         replica_row: Option<RowRef<'_>>,
         columns: &ColumnSet,
-    ) -> Result<bool> {
-        let mut diff = RowDiff::new(merged, replica_row, columns, self.bytes_max, self.horizon)?;
+    ) -> Result<()> {
+        let mut diff = RowDiff::new(merged, replica_row, columns, self.options)?;
         while let Some(row) = diff.next()? {
-            self.update(key, position.len() + row.len()).row(position, row);
+            match position {
+                Some(position) => self.update(key, position.len() + row.len()).row(position, row),
+                None => self.update(key, row.len()).static_row(row)?,
+            };
         }
-        Ok(diff.has_unfetched_differences)
+        self.is_incomplete |= diff.has_unfetched_differences;
+        Ok(())
     }
 
     /// Sets the range deletion to write from `position` onwards, in read order.
@@ -138,9 +126,8 @@ impl MutationBatcher {
         key: &PartitionKey,
         position: &Slice,
         deletion: Deletion,
-        reversed: bool,
     ) {
-        let deletion = self.horizon.filter(deletion);
+        let deletion = self.options.horizon.filter(deletion);
         let current_deletion =
             self.open_range.as_ref().map_or(Deletion::NONE, |(_, deletion)| *deletion);
         if current_deletion == deletion {
@@ -148,7 +135,7 @@ impl MutationBatcher {
         }
         if let Some((start, deletion)) = self.open_range.take() {
             let position = position.clone();
-            let range = if reversed {
+            let range = if self.options.reversed {
                 PositionRange { start: position, end: start }
             } else {
                 PositionRange { start, end: position }
@@ -177,11 +164,6 @@ impl MutationBatcher {
         Ok(())
     }
 
-    /// Takes the finished mutations.
-    pub(super) fn take_finished(&mut self) -> Vec<Vec<u8>> {
-        std::mem::take(&mut self.finished_mutations)
-    }
-
     /// Returns the current partition's update, starting a new mutation if `bytes` more would not
     /// fit.
     fn update(&mut self, key: &PartitionKey, bytes: usize) -> &mut TableUpdateBuilder {
@@ -191,7 +173,7 @@ impl MutationBatcher {
             "the size limit applies to the open mutation"
         );
         let bytes = bytes + OVERHEAD_BYTES;
-        if self.bytes > 0 && self.bytes + bytes > self.bytes_max {
+        if self.bytes > 0 && self.bytes + bytes > self.options.bytes_max {
             let range = self.open_range.take();
             if self.end_partition().is_err() {
                 self.is_incomplete = true;
@@ -199,8 +181,7 @@ impl MutationBatcher {
             self.open_range = range;
         }
         self.bytes += bytes;
-        let keyspace = self.keyspace;
-        let table = self.table;
+        let RepairOptions { keyspace, table, .. } = self.options;
         let new_builder = || MutationBuilder::new(keyspace, key.as_ref());
         self.builder.get_or_insert_with(new_builder).table(table)
     }
@@ -210,8 +191,7 @@ impl MutationBatcher {
 struct RowDiff<'a> {
     merged: RowRef<'a>,
     columns: &'a ColumnSet,
-    bytes_max: usize,
-    horizon: PurgeHorizon,
+    options: RepairOptions,
     entries: Entries<'a>,
     replica_entries: Entries<'a>,
     next_replica_entry: Option<Entry<'a>>,
@@ -235,8 +215,7 @@ impl<'a> RowDiff<'a> {
         merged: RowRef<'a>,
         replica_row: Option<RowRef<'a>>,
         columns: &'a ColumnSet,
-        bytes_max: usize,
-        horizon: PurgeHorizon,
+        options: RepairOptions,
     ) -> Result<RowDiff<'a>> {
         let replica_row = match replica_row {
             Some(replica_row) => replica_row,
@@ -249,9 +228,9 @@ impl<'a> RowDiff<'a> {
         let liveness = merged
             .liveness()
             .filter(|_| needs_full_row || merged.liveness() != replica_row.liveness())
-            .filter(|liveness| !horizon.omits_liveness(liveness));
+            .filter(|liveness| !options.horizon.omits_liveness(liveness));
         let deletion = if needs_full_row || merged.deletion() != replica_row.deletion() {
-            horizon.filter(merged.deletion())
+            options.horizon.filter(merged.deletion())
         } else {
             Deletion::NONE
         };
@@ -260,8 +239,7 @@ impl<'a> RowDiff<'a> {
         Ok(RowDiff {
             merged,
             columns,
-            bytes_max,
-            horizon,
+            options,
             entries: merged.entries(),
             replica_entries: entries,
             next_replica_entry,
@@ -282,7 +260,7 @@ impl<'a> RowDiff<'a> {
         let mut bytes = 0;
         while let Some(entry) = self.next_entry()? {
             let entry_bytes = estimated_size(&entry);
-            if bytes > 0 && bytes + entry_bytes > self.bytes_max {
+            if bytes > 0 && bytes + entry_bytes > self.options.bytes_max {
                 self.overflow = Some(entry);
                 break;
             }
@@ -305,7 +283,7 @@ impl<'a> RowDiff<'a> {
         }
         while let Some(entry) = self.entries.next().transpose()? {
             let is_on_replica = self.is_on_replica(&entry)?;
-            if is_on_replica && !self.needs_full_row || self.horizon.omits_entry(&entry) {
+            if is_on_replica && !self.needs_full_row || self.options.horizon.omits_entry(&entry) {
                 continue;
             }
             match &entry {

@@ -9,6 +9,7 @@ use super::command::PagingPosition;
 use super::page::{
     COMPLETE, PAGE_BYTES_MAX, PAGE_VERSION, PARTITION, PARTITION_BEFORE_ROWS, PARTITION_DELETION,
     PARTITION_END, PARTITION_STOPPED, RANGE, RANGE_END, REVERSED, ROW, STATIC_ROW, STOPPED,
+    check_version,
 };
 use super::page_batch::{BATCH_ROWS_MIN, emit_batches, takes_batches};
 use crate::error::{Error, ErrorKind, Result};
@@ -157,13 +158,7 @@ impl PageReader {
             return Err(Error::new(ErrorKind::TooLarge, message));
         }
         let mut reader = Reader::new(&page);
-        let version = reader.u8()?;
-        if version != PAGE_VERSION {
-            return Err(Error::new(
-                if version > PAGE_VERSION { ErrorKind::NewerFormat } else { ErrorKind::Corrupt },
-                format!("page has format version {version}, expected {PAGE_VERSION}"),
-            ));
-        }
+        check_version("page", reader.u8()?, PAGE_VERSION)?;
         let table = reader.varint()?;
         if table != u64::from(command.table.0) {
             return Err(Error::corrupt(format!(
@@ -176,12 +171,9 @@ impl PageReader {
             return Err(Error::corrupt(format!("page flags {flags:#04x} do not match the read")));
         }
         let offset = reader.position();
-        let index_of = |start_position: &PagingPosition| {
+        let index_of = |from: &PagingPosition| {
             let keys = command.partitions.keys();
-            (
-                keys.iter().position(|key| *key == start_position.key).unwrap_or(keys.len()),
-                start_position.key.clone(),
-            )
+            (keys.iter().position(|key| *key == from.key).unwrap_or(keys.len()), from.key.clone())
         };
         Ok(PageReader {
             page,
@@ -189,9 +181,7 @@ impl PageReader {
             reversed: command.reversed,
             open_partition: None,
             last_partition: from.map(index_of),
-            progress: from.map_or(PartitionProgress::Complete, |start_position| {
-                start_position.progress.clone()
-            }),
+            progress: from.map_or(PartitionProgress::Complete, |from| from.progress.clone()),
             resume_from: from.cloned(),
             has_partition: false,
             end: None,
@@ -297,14 +287,9 @@ impl PageReader {
 
     /// Returns the bound that rows must follow if the page resumes this partition.
     fn resume_bound(&self, key: &PartitionKey) -> Option<(Slice, bool)> {
-        match &self.resume_from {
-            Some(PagingPosition {
-                key: start_key,
-                progress: PartitionProgress::UpTo(bound),
-                ..
-            }) if start_key == key => Some((bound.clone(), false)),
-            _ => None,
-        }
+        let from = self.resume_from.as_ref().filter(|from| from.key == *key)?;
+        let PartitionProgress::UpTo(bound) = &from.progress else { return None };
+        Some((bound.clone(), false))
     }
 
     /// Returns the key's index in the command's list, or `None` if it was not requested or is out
@@ -331,8 +316,7 @@ impl PageReader {
 
     fn read_row(&mut self, reader: &mut Reader<'_>, command: &ReadCommand) -> Result<PageItem> {
         let position = self.page.slice_ref(reader.bytes_varint(usize::MAX)?);
-        let slice = containing_slice(&position, command, true);
-        if slice.is_none() || !self.is_in_order(&position, true) {
+        if !is_in_slices(&position, command, true) || !self.is_in_order(&position, true) {
             return Err(reader.error("row is out of order or outside the slices").into());
         }
         let row = self.read_validated_row(reader)?;
@@ -359,8 +343,7 @@ impl PageReader {
         command: &ReadCommand,
     ) -> Result<PageItem> {
         let position = self.page.slice_ref(reader.bytes_varint(usize::MAX)?);
-        let slice = containing_slice(&position, command, false);
-        if slice.is_none() || !self.is_in_order(&position, false) {
+        if !is_in_slices(&position, command, false) || !self.is_in_order(&position, false) {
             return Err(reader.error("marker is out of order or outside the slices").into());
         }
         let open_deletion = if tag == RANGE { read_deletion(reader)? } else { Deletion::NONE };
@@ -436,15 +419,11 @@ impl PageReader {
     }
 }
 
-/// Returns the slice that can contain a row or marker at `position`.
-fn containing_slice<'c>(
-    position: &[u8],
-    command: &'c ReadCommand,
-    is_row: bool,
-) -> Option<&'c PositionRange> {
+/// Returns whether a slice can contain a row or marker at `position`.
+fn is_in_slices(position: &[u8], command: &ReadCommand, is_row: bool) -> bool {
     let is_before = |slice: &PositionRange| {
         if is_row { slice.end.as_bytes() <= position } else { slice.end.as_bytes() < position }
     };
     let index = command.slices.partition_point(is_before);
-    command.slices.get(index).filter(|slice| slice.start.as_bytes() <= position)
+    command.slices.get(index).is_some_and(|slice| slice.start.as_bytes() <= position)
 }

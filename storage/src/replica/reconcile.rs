@@ -1,23 +1,22 @@
 //! Reconciliation of several replicas' responses to one read.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use smallvec::SmallVec;
 
-use super::command::{PagingPosition, ReplicaCommand};
-use super::input::{NeededPage, Peek, ReplicaStream, StreamItem};
+use super::command::{PageRequest, PagingPosition};
+use super::input::{Peek, ReplicaStream};
 use super::page_batch::{emit_batches, takes_batches};
-use super::read_repair::{MutationBatcher, PurgeHorizon, ReadRepair};
+use super::read_repair::{MutationBatcher, PurgeHorizon, ReadRepair, RepairOptions};
+use super::reader::PageItem;
 use crate::error::{Error, Result};
 use crate::model::{
     ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHeader, PartitionKey, ReadTime,
     RowRef, Slice, merge_rows,
 };
 use crate::read::{
-    Consumer, Flow, LiveRowState, LiveRows, PartitionProgress, Partitions, ReadCommand, Sink,
-    UnfilteredRow,
+    Consumer, Flow, LiveRowState, LiveRows, PartitionProgress, ReadCommand, Sink, UnfilteredRow,
 };
 
 /// A list with at most one item per replica.
@@ -33,38 +32,6 @@ pub enum ReconcileStatus {
     /// These pages must be added before the read can continue, because a replica may hold data
     /// beyond the end of its page that changes the following rows.
     NeedsPages(Vec<PageRequest>),
-}
-
-/// A page that a reconciliation needs from a replica.
-#[derive(Clone, Debug, PartialEq)]
-pub struct PageRequest {
-    /// Index of the replica.
-    pub replica: usize,
-    /// The position at which the page starts, or `None` for the start of the read.
-    pub from: Option<PagingPosition>,
-    /// Restricts the page to this partition, to fetch rows that the regular pages omitted because
-    /// of `rows_per_partition_max` or `distinct`.
-    pub only_partition: Option<PartitionKey>,
-}
-
-impl PageRequest {
-    /// Builds the command for the replica, with the limits of `base`.
-    pub fn command(&self, base: &ReplicaCommand) -> ReplicaCommand {
-        let mut command = ReplicaCommand { resume_from: self.from.clone(), ..base.clone() };
-        if let Some(key) = &self.only_partition {
-            command.read.partitions = Partitions::Single(key.clone());
-        }
-        command
-    }
-
-    /// Like [`PageRequest::command`], but borrows `base` if it already describes this page.
-    pub fn borrow_command<'a>(&self, base: &'a ReplicaCommand) -> Cow<'a, ReplicaCommand> {
-        if self.only_partition.is_none() && self.from == base.resume_from {
-            Cow::Borrowed(base)
-        } else {
-            Cow::Owned(self.command(base))
-        }
-    }
 }
 
 /// Merges the pages of several replicas and emits the live rows that [`crate::Engine::read`] would
@@ -84,13 +51,10 @@ pub struct Reconciliation {
     /// without read repair.
     repair_batchers: Vec<MutationBatcher>,
     has_read_repair: bool,
-    keyspace: KeyspaceId,
-    mutation_bytes_max: usize,
-    purge_horizon: PurgeHorizon,
+    repair_options: RepairOptions,
     current: Option<CurrentPartition>,
     /// The partition at which the read resumes, with the rows already emitted from it.
     resume_from: Option<PagingPosition>,
-    has_unfetched_differences: bool,
     is_finished: bool,
     merged: Vec<u8>,
     live_row_state: LiveRowState,
@@ -127,14 +91,17 @@ impl Reconciliation {
             replica_count,
             repair_batchers: Vec::new(),
             has_read_repair: true,
-            keyspace,
-            mutation_bytes_max,
-            purge_horizon: PurgeHorizon::NONE,
+            repair_options: RepairOptions {
+                keyspace,
+                table: command.table,
+                bytes_max: mutation_bytes_max,
+                horizon: PurgeHorizon::NONE,
+                reversed: command.reversed,
+            },
             output_columns: command.columns.clone(),
             command,
             current: None,
             resume_from: from,
-            has_unfetched_differences: false,
             is_finished: false,
             merged: Vec::new(),
             live_row_state: LiveRowState::default(),
@@ -156,11 +123,8 @@ impl Reconciliation {
         {
             let shared = shared.clone();
             self.streams.resize(self.replica_count, shared);
-            let table = self.command.table;
-            let bytes_max = self.mutation_bytes_max;
-            let new_batcher =
-                || MutationBatcher::new(self.keyspace, table, bytes_max, self.purge_horizon);
             if self.has_read_repair {
+                let new_batcher = || MutationBatcher::new(self.repair_options);
                 self.repair_batchers.resize_with(self.replica_count, new_batcher);
             }
         }
@@ -168,28 +132,21 @@ impl Reconciliation {
             self.repair_batchers.is_empty() || self.repair_batchers.len() == self.streams.len(),
             "each replica's differences go to its own read repair"
         );
-        let current = self
-            .current
-            .as_ref()
-            .map(|current| (&current.header.key, self.live_row_state.partition_rows));
+        let rows = self.live_row_state.partition_rows;
+        let current = self.current.as_ref().map(|current| (&current.header.key, rows));
         let Some(stream) = self.streams.get_mut(replica) else {
             return Err(Error::invalid(format!("replica {replica} is not part of this read")));
         };
-        stream
-            .add_page(page, &self.command, current)
-            .map_err(|error| with_replica_context(replica, error))
+        stream.add_page(page, &self.command, current).map_err(in_replica(replica))
     }
 
     /// Adds one page for all replicas, which must all need the same page and be known to agree on
     /// it. The replicas share one stream until their pages diverge.
     pub fn add_page_for_all(&mut self, page: &Slice) -> Result<()> {
-        let current = self
-            .current
-            .as_ref()
-            .map(|current| (&current.header.key, self.live_row_state.partition_rows));
+        let rows = self.live_row_state.partition_rows;
+        let current = self.current.as_ref().map(|current| (&current.header.key, rows));
         for (replica, stream) in self.streams.iter_mut().enumerate() {
-            let result = stream.add_page(page.clone(), &self.command, current);
-            result.map_err(|error| with_replica_context(replica, error))?;
+            stream.add_page(page.clone(), &self.command, current).map_err(in_replica(replica))?;
         }
         Ok(())
     }
@@ -207,9 +164,9 @@ impl Reconciliation {
     /// would postpone purging on those replicas, which would then spread them in turn.
     pub fn set_purge_horizon(&mut self, gc_before: i64) {
         let horizon = PurgeHorizon { now: self.command.now, gc_before };
-        self.purge_horizon = horizon;
+        self.repair_options.horizon = horizon;
         for batcher in self.repair_batchers.iter_mut() {
-            batcher.horizon = horizon;
+            batcher.options.horizon = horizon;
         }
     }
 
@@ -241,9 +198,8 @@ impl Reconciliation {
     /// read repairs up to there.
     pub fn stop_at(&mut self, position: &PagingPosition) {
         if let PartitionProgress::UpTo(bound) = &position.progress {
-            let reversed = self.command.reversed;
             for batcher in &mut self.repair_batchers {
-                batcher.set_range_deletion(&position.key, bound, Deletion::NONE, reversed);
+                batcher.set_range_deletion(&position.key, bound, Deletion::NONE);
             }
         }
         self.current = None;
@@ -257,8 +213,8 @@ impl Reconciliation {
             if self.current.is_none() {
                 batcher.end_partition()?;
             }
-            let finished = batcher.take_finished();
-            repairs.extend(finished.into_iter().map(|mutation| ReadRepair { replica, mutation }));
+            let finished = batcher.finished_mutations.drain(..);
+            repairs.extend(finished.map(|mutation| ReadRepair { replica, mutation }));
         }
         Ok(repairs)
     }
@@ -266,8 +222,7 @@ impl Reconciliation {
     /// Returns whether replicas differ in data that the read repairs omit: unselected columns, or
     /// an oversized cell. Reading all columns fixes the former.
     pub fn is_read_repair_incomplete(&self) -> bool {
-        self.has_unfetched_differences
-            || self.repair_batchers.iter().any(|batcher| batcher.is_incomplete)
+        self.repair_batchers.iter().any(|batcher| batcher.is_incomplete)
     }
 
     /// Advances to the next partition in read order across all replicas.
@@ -278,8 +233,7 @@ impl Reconciliation {
         let mut first: Option<(usize, PartitionKey)> = None;
         let mut stalled = PerReplica::new();
         for (replica, stream) in self.streams.iter_mut().enumerate() {
-            let peeked = stream.peek_partition(&self.command);
-            match peeked.map_err(|error| with_replica_context(replica, error))? {
+            match stream.peek_partition(&self.command).map_err(in_replica(replica))? {
                 Peek::Exhausted => {}
                 Peek::NeedsPage => stalled.push(replica),
                 Peek::Next(next) => {
@@ -322,10 +276,7 @@ impl Reconciliation {
         current: &CurrentPartition,
         sink: &mut dyn Sink,
     ) -> Result<Option<Flow>> {
-        if self.replica_count < 2 {
-            return Ok(None);
-        }
-        let [stream] = self.streams.as_mut_slice() else {
+        let ([stream], 2..) = (self.streams.as_mut_slice(), self.replica_count) else {
             return Ok(None);
         };
         let mut consumer =
@@ -357,12 +308,8 @@ impl Reconciliation {
         let static_row = self.merge_static_rows(&key, deletion, headers)?;
         let header = PartitionHeader { key, deletion, static_row };
         let flow = self.live_rows(sink).partition(&header, from.is_some())?;
-        self.apply_flow(
-            flow,
-            CurrentPartition { header, open_deletion: Deletion::NONE },
-            None,
-            sink,
-        )
+        let current = CurrentPartition { header, open_deletion: Deletion::NONE };
+        self.apply_flow(flow, current, None, sink)
     }
 
     /// Returns the consumer that filters merged data into `sink`.
@@ -387,8 +334,7 @@ impl Reconciliation {
         };
         let columns = &self.command.columns;
         for (version, batcher) in versions.iter().zip(&mut self.repair_batchers) {
-            self.has_unfetched_differences |=
-                batcher.add_static_row(key, merged, *version, columns)?;
+            batcher.add_row(key, None, merged, *version, columns)?;
         }
         Ok(Some(Slice::copy(merged.bytes())))
     }
@@ -426,11 +372,12 @@ impl Reconciliation {
         let mut first: Option<(Option<Slice>, ItemKind)> = None;
         let mut stalled = PerReplica::new();
         for (replica, stream) in self.streams.iter_mut().enumerate() {
-            let peeked =
-                stream.peek(&self.command).map_err(|error| with_replica_context(replica, error))?;
+            let peeked = stream.peek(&self.command).map_err(in_replica(replica))?;
             let next = match peeked {
                 Peek::Exhausted => continue,
-                Peek::Next(item) => (Some(item.position()), ItemKind::from_item(item)),
+                Peek::Next(PageItem::Row { position, .. }) => (Some(position), ItemKind::Row),
+                Peek::Next(PageItem::Marker { position, .. }) => (Some(position), ItemKind::Marker),
+                Peek::Next(_) => unreachable!("a stream loads only rows and markers"),
                 Peek::NeedsPage => match stream.progress() {
                     Some(PartitionProgress::UpTo(bound)) => (Some(bound), ItemKind::NeedsPage),
                     _ => (None, ItemKind::NeedsPage),
@@ -470,15 +417,10 @@ impl Reconciliation {
         let current =
             current.map(|current| (&current.header.key, self.live_row_state.partition_rows));
         let requests_for = |&stream: &usize| {
-            let NeededPage { resume_from: from, only_partition } =
-                self.streams.get(stream)?.needed_page(current)?;
+            let request = self.streams.get(stream)?.needed_page(current)?;
             let replica_range =
                 if self.streams.len() == 1 { 0..self.replica_count } else { stream..stream + 1 };
-            Some(replica_range.map(move |replica| PageRequest {
-                replica,
-                from: from.clone(),
-                only_partition: only_partition.clone(),
-            }))
+            Some(replica_range.map(move |replica| PageRequest { replica, ..request.clone() }))
         };
         ReconcileStatus::NeedsPages(replicas.iter().filter_map(requests_for).flatten().collect())
     }
@@ -486,13 +428,13 @@ impl Reconciliation {
     /// Consumes all range tombstone markers at `position`.
     fn merge_markers(&mut self, current: &mut CurrentPartition, position: &Slice) -> Result<()> {
         for (replica, stream) in self.streams.iter_mut().enumerate() {
-            while let Some(StreamItem::Marker { position: item_position, open_deletion: open }) =
-                stream.head()
+            while let Some(PageItem::Marker { position: item_position, open_deletion: open }) =
+                &stream.head
                 && item_position == position
             {
                 stream.open_deletion = *open;
                 stream.take();
-                stream.peek(&self.command).map_err(|error| with_replica_context(replica, error))?;
+                stream.peek(&self.command).map_err(in_replica(replica))?;
             }
         }
         let newest = self.streams.iter().map(|stream| stream.open_deletion);
@@ -500,17 +442,9 @@ impl Reconciliation {
         let is_shadowed = current.header.deletion.deletes(newest.timestamp);
         current.open_deletion = if is_shadowed { Deletion::NONE } else { newest };
         for (stream, batcher) in self.streams.iter().zip(&mut self.repair_batchers) {
-            let missing_deletion = if stream.open_deletion == current.open_deletion {
-                Deletion::NONE
-            } else {
-                current.open_deletion
-            };
-            batcher.set_range_deletion(
-                &current.header.key,
-                position,
-                missing_deletion,
-                self.command.reversed,
-            );
+            let is_current = stream.open_deletion == current.open_deletion;
+            let missing = if is_current { Deletion::NONE } else { current.open_deletion };
+            batcher.set_range_deletion(&current.header.key, position, missing);
         }
         Ok(())
     }
@@ -523,15 +457,7 @@ impl Reconciliation {
     ) -> Result<Option<ReconcileStatus>> {
         let mut rows = PerReplica::new();
         for stream in &mut self.streams {
-            let has_row = matches!(
-                stream.head(),
-                Some(StreamItem::Row { position: head, .. }) if head == position
-            );
-            let item = if has_row { stream.take() } else { None };
-            rows.push(match item {
-                Some(StreamItem::Row { row, .. }) => Some(row),
-                _ => None,
-            });
+            rows.push(stream.take_row(position));
         }
         debug_assert!(rows.iter().any(Option::is_some), "merging a row consumes a version of it");
         let mut versions = PerReplica::new();
@@ -547,9 +473,7 @@ impl Reconciliation {
         let columns = &self.command.columns;
         for (version, batcher) in versions.iter().zip(&mut self.repair_batchers) {
             if version.is_none_or(|local| local.bytes() != merged.bytes()) {
-                let has_unfetched =
-                    batcher.add_row(&current.header.key, position, merged, *version, columns)?;
-                self.has_unfetched_differences |= has_unfetched;
+                batcher.add_row(&current.header.key, Some(position), merged, *version, columns)?;
             }
         }
         let merged_row = UnfilteredRow { position, row: merged, covering, is_last: false };
@@ -575,7 +499,7 @@ impl Reconciliation {
         let merged_to = last_row.map(|position| PartitionProgress::after_row(position, reversed));
         for batcher in &mut self.repair_batchers {
             if let Some(PartitionProgress::UpTo(bound)) = &merged_to {
-                batcher.set_range_deletion(&current.header.key, bound, Deletion::NONE, reversed);
+                batcher.set_range_deletion(&current.header.key, bound, Deletion::NONE);
             }
             batcher.end_partition()?;
         }
@@ -583,9 +507,7 @@ impl Reconciliation {
             return Ok(Some(ReconcileStatus::Stopped));
         }
         for (replica, stream) in self.streams.iter_mut().enumerate() {
-            stream
-                .skip_partition(&self.command)
-                .map_err(|error| with_replica_context(replica, error))?;
+            stream.skip_partition(&self.command).map_err(in_replica(replica))?;
         }
         let flow = self.live_rows(sink).end_partition(&current.header);
         Ok((flow == Flow::Stop).then_some(ReconcileStatus::Stopped))
@@ -643,13 +565,6 @@ enum ItemKind {
 }
 
 impl ItemKind {
-    fn from_item(item: &StreamItem) -> ItemKind {
-        match item {
-            StreamItem::Row { .. } => ItemKind::Row,
-            StreamItem::Marker { .. } => ItemKind::Marker,
-        }
-    }
-
     /// Orders items at the same position. A page's end bound is exclusive in forward order;
     /// in reverse order it includes the row at that position.
     fn rank(self, reversed: bool) -> u8 {
@@ -674,6 +589,6 @@ fn cmp_read_order(
     position_order.then_with(|| a_kind.rank(reversed).cmp(&b_kind.rank(reversed)))
 }
 
-fn with_replica_context(replica: usize, error: Error) -> Error {
-    error.context(format!("reading the page of replica {replica}"))
+fn in_replica(replica: usize) -> impl FnOnce(Error) -> Error {
+    move |error| error.context(format!("reading the page of replica {replica}"))
 }

@@ -5,7 +5,6 @@ use std::ops::Range;
 use arc_swap::ArcSwap;
 
 use super::command::{DigestEnd, PagingPosition, ReplicaCommand};
-use super::page::digest;
 use super::writer::PageWriter;
 use crate::engine::{ReadTracker, TableView};
 use crate::error::{Error, Result};
@@ -149,11 +148,6 @@ impl ReplicaRead {
     /// Returns the page once the read has returned `ReadStatus::Done` or `ReadStatus::Stopped`.
     pub fn page(&self) -> Option<&[u8]> {
         if let PageState::Finished(page) = &self.page { Some(page) } else { None }
-    }
-
-    /// Returns the page's digest once the page is finished.
-    pub fn digest(&self) -> Option<u128> {
-        self.page().map(digest)
     }
 
     /// Consumes the read and returns its page.
@@ -325,7 +319,7 @@ impl PageConsumer<'_> {
         rows: &mut Range<usize>,
     ) -> Result<Flow> {
         let first = rows.start;
-        if !batch.is_filtered() || !batch.is_plain(first) || !self.writer.is_partition_started() {
+        if !batch.is_filtered() || !batch.is_plain(first) || !self.writer.is_partition_started {
             rows.start += 1;
             return self.row(header, batch.unfiltered_row(first, &mut Vec::with_capacity(256))?);
         }
@@ -412,7 +406,7 @@ impl Consumer for PageConsumer<'_> {
             if !self.matches(filter, header, (row.position, Some(row.row), row.covering))? {
                 return Ok(Flow::Continue);
             }
-            if !self.writer.is_partition_started() {
+            if !self.writer.is_partition_started {
                 self.writer.begin_partition(header, self.command)?;
             }
         }
@@ -471,7 +465,7 @@ impl Consumer for PageConsumer<'_> {
         let mut progress =
             std::mem::replace(&mut self.partition_progress, PartitionProgress::Complete);
         let list_end = self.list_end.filter(|end| end.key == header.key);
-        let is_written = self.writer.is_partition_started();
+        let is_written = self.writer.is_partition_started;
         if let Some(end) = list_end {
             if progress == PartitionProgress::Complete {
                 progress = end.progress.clone();
@@ -500,7 +494,7 @@ impl Consumer for PageConsumer<'_> {
             } else if let Some(end) = list_end {
                 progress = end.progress.clone();
             }
-        } else if self.omits_tombstones && !self.writer.is_partition_started() {
+        } else if self.omits_tombstones && !self.writer.is_partition_started {
             // The coordinator takes the deletion and the static row from a partition's first page.
             self.writer.begin_partition(header, self.command)?;
         }

@@ -28,7 +28,7 @@ pub(super) struct PageWriter {
     retained_since: Option<i64>,
     dropped_columns: DroppedColumns,
     /// Whether the current partition's header has been written.
-    is_partition_started: bool,
+    pub(super) is_partition_started: bool,
     /// The partition deletion in the sources, even if it is purgeable.
     partition_deletion: Deletion,
     /// The open range deletion as written to the page.
@@ -76,10 +76,6 @@ impl PageWriter {
         self.out.len() >= command.bytes_max || self.live_rows >= command.rows_max
     }
 
-    pub(super) fn is_partition_started(&self) -> bool {
-        self.is_partition_started
-    }
-
     /// Starts a partition and returns the stats of its static row. The header is deferred until
     /// there is something to write.
     pub(super) fn begin_partition(
@@ -125,21 +121,14 @@ impl PageWriter {
         let columns = &command.read.columns;
         let dropped = &self.dropped_columns;
         let start = self.out.len();
-        let mut stats = canonical_row(
-            row,
-            covering,
-            self.time,
-            self.gc_before,
-            columns,
-            dropped,
-            &mut self.out,
-        )?;
+        let write = |gc_before, out: &mut Vec<u8>| {
+            canonical_row(row, covering, self.time, gc_before, columns, dropped, out)
+        };
+        let mut stats = write(self.gc_before, &mut self.out)?;
         let has_omissions = self.out.len() - start != row.bytes().len();
         if has_omissions && self.gc_before_for(row)? != self.gc_before {
             self.out.truncate(start);
-            let retained =
-                canonical_row(row, covering, self.time, i64::MIN, columns, dropped, &mut self.out)?;
-            stats.is_non_empty = retained.is_non_empty;
+            stats.is_non_empty = write(i64::MIN, &mut self.out)?.is_non_empty;
         }
         if !stats.is_non_empty {
             self.out.truncate(start);

@@ -522,7 +522,7 @@ impl Twins {
 
     fn equal_page(&self, command: &ReplicaCommand, units: u64) -> ReplicaRead {
         let [by_rows, by_columns] = self.dbs.each_ref().map(|db| read_page(db, command, units));
-        assert_eq!(by_columns.digest().unwrap(), by_rows.digest().unwrap());
+        assert_eq!(by_columns.page().unwrap(), by_rows.page().unwrap());
         assert_eq!(by_columns.scanned(), by_rows.scanned());
         by_columns
     }

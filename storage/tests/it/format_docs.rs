@@ -184,7 +184,7 @@ fn page_example_matches_writer() {
     let status = db.engine().read_replica(&mut read, &mut Budget::new(1000)).unwrap();
     assert!(matches!(status, helenus_storage::ReadStatus::Done));
     assert_eq!(read.page(), Some(&parse_hex_dump(PAGE_DOC)[..]));
-    let digest = format!("`{:032x}`", read.digest().unwrap());
+    let digest = format!("`{:032x}`", helenus_storage::replica::digest(read.page().unwrap()));
     assert!(PAGE_DOC.contains(&digest), "{digest}");
 }
 

@@ -8,8 +8,9 @@ use std::time::Duration;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, FaultyDisk};
 use helenus_platform::encryption::{Keyring, KeyringDisk};
-use helenus_platform::fork_join::InterleavedExecutor;
+use helenus_platform::fork_join::{ForkJoin, SteppedJob};
 use helenus_platform::random::SeededRandom;
+use helenus_platform::runtime::SimRuntime;
 use helenus_storage::compaction::RingBoundaries;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId, Token};
 use helenus_storage::{
@@ -19,6 +20,29 @@ use helenus_storage::{
 pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// 2023-11-14, in seconds.
 pub(crate) const START_SECONDS: i64 = 1_700_000_000;
+
+/// Interleaves the steps of all jobs on the calling thread, in seeded random order.
+#[derive(Debug)]
+pub(crate) struct InterleavedExecutor {
+    runtime: SimRuntime,
+    parallelism: usize,
+}
+
+impl InterleavedExecutor {
+    pub(crate) fn new(seed: u64, parallelism: usize) -> InterleavedExecutor {
+        InterleavedExecutor { runtime: SimRuntime::new(seed, Arc::default()), parallelism }
+    }
+}
+
+impl ForkJoin for InterleavedExecutor {
+    fn parallelism(&self) -> usize {
+        self.parallelism
+    }
+
+    fn fork_join(&self, name: &'static str, jobs: Vec<SteppedJob<'_>>) {
+        self.runtime.fork_join(name, jobs);
+    }
+}
 
 /// An engine with its disk, clock and configuration.
 pub(crate) struct TestDb {

@@ -8,8 +8,9 @@ use std::time::Duration;
 use helenus_platform::clock::Clock as _;
 use helenus_platform::disk::Disk as _;
 use helenus_platform::disk::faulty::IoOpKind;
+use helenus_storage::JobStep;
 use helenus_storage::error::ErrorKind;
-use helenus_storage::log::{AppendOutcome, Durability, LogOptions, SyncStep};
+use helenus_storage::log::{AppendOutcome, Durability, LogOptions};
 use helenus_storage::model::{LogPosition, TableId};
 
 use crate::log_fixture::{LogFixture, dir, disk, files, records, replay_mutations, small_options};
@@ -23,7 +24,7 @@ const PERIODIC: Durability = Durability::Periodic {
 fn records_replay_in_order_with_tables() {
     let disk = disk(1);
     let (fixture, replay) = LogFixture::open(&disk, &small_options()).unwrap();
-    assert!(replay.is_empty());
+    assert!(replay.segments.is_empty());
     let tables = [TableId(7), TableId(1)];
     let AppendOutcome::Done(first) =
         fixture.log.append(&[b"a", b"", b"c"], &tables, |end| end).unwrap()
@@ -63,7 +64,7 @@ fn watermarks_follow_durability_mode() {
         assert!(fixture.log.acknowledged_position() >= appended.end);
         assert!(fixture.log.signal().version() > version_before);
         if !is_durable {
-            let SyncStep::WaitUntil(deadline) = fixture.log.sync_step() else {
+            let JobStep::WaitUntil(deadline) = fixture.log.sync_step() else {
                 panic!("no sync planned")
             };
             assert_eq!(deadline, fixture.clock.monotonic() + Duration::from_secs(10));
@@ -98,9 +99,9 @@ fn single_write_syncs_immediately_and_group_commit_is_delayed() {
         work_version + 1,
         "expected one wake-up for both appends"
     );
-    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(start + group_commit_delay));
+    assert_eq!(fixture.log.sync_step(), JobStep::WaitUntil(start + group_commit_delay));
     fixture.clock.advance(Duration::from_micros(499));
-    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(start + group_commit_delay));
+    assert_eq!(fixture.log.sync_step(), JobStep::WaitUntil(start + group_commit_delay));
     fixture.clock.advance(Duration::from_micros(1));
     let syncs = fixture.log.sync_count();
     fixture.log.sync_step();
@@ -123,13 +124,13 @@ fn first_of_several_writers_waits_for_group() {
     fixture.append(b"two", 1);
     fixture.log.sync_step();
     let deadline = fixture.clock.monotonic() + group_commit_delay;
-    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(deadline));
+    assert_eq!(fixture.log.sync_step(), JobStep::WaitUntil(deadline));
     // The worker wakes on its timer, not on a signal, and syncs everything appended until then as
     // one group.
     let (work_version, syncs) = (fixture.log.work_signal().version(), fixture.log.sync_count());
     let third_record = fixture.append(b"three", 1);
     fixture.clock.advance(group_commit_delay - Duration::from_micros(1));
-    assert_eq!(fixture.log.sync_step(), SyncStep::WaitUntil(deadline));
+    assert_eq!(fixture.log.sync_step(), JobStep::WaitUntil(deadline));
     assert_eq!(fixture.log.work_signal().version(), work_version);
     fixture.clock.advance(Duration::from_micros(1));
     fixture.log.sync_step();
@@ -168,7 +169,7 @@ fn sync_starts_once_all_writers_have_appended() {
             fixture.append(b"together", 1);
         }
         fixture.log.sync_step();
-        assert!(matches!(fixture.log.sync_step(), SyncStep::WaitUntil(_)));
+        assert!(matches!(fixture.log.sync_step(), JobStep::WaitUntil(_)));
         for _ in 0..4 {
             let (work_version, syncs) =
                 (fixture.log.work_signal().version(), fixture.log.sync_count());
@@ -179,7 +180,7 @@ fn sync_starts_once_all_writers_have_appended() {
                 work_version,
                 "one writer has not appended yet"
             );
-            assert!(matches!(fixture.log.sync_step(), SyncStep::WaitUntil(_)));
+            assert!(matches!(fixture.log.sync_step(), JobStep::WaitUntil(_)));
             let last = fixture.append(b"the last", 1);
             assert_eq!(fixture.log.work_signal().version(), work_version + 1);
             fixture.log.sync_step();
@@ -211,7 +212,7 @@ fn append_during_sync_waits_for_previous_writers() {
     disk.set_delay_hook(None);
     let syncs = fixture.log.sync_count();
     assert!(
-        matches!(fixture.log.sync_step(), SyncStep::WaitUntil(_)),
+        matches!(fixture.log.sync_step(), JobStep::WaitUntil(_)),
         "expected a wait for the first writer"
     );
     let second = fixture.append(b"second", 1);
@@ -238,10 +239,8 @@ fn single_closed_loop_writer_is_not_delayed() {
     fixture.append(b"first", 1);
     for _ in 0..3 {
         let syncs = fixture.log.sync_count();
-        fixture
-            .log
-            .signal()
-            .register_waker(&Waker::from(Arc::new(ImmediateWriter(fixture.clone()))));
+        let waker = Waker::from(Arc::new(ImmediateWriter(fixture.clone())));
+        fixture.log.signal().register(&mut Default::default(), &waker);
         fixture.log.sync_step();
         assert_eq!(fixture.log.sync_count(), syncs + 1, "expected an immediate sync");
     }
@@ -260,7 +259,7 @@ fn group_commit_delay_is_capped_at_one_millisecond() {
     fixture.run_until_idle();
     fixture.append(b"y", 1);
     fixture.append(b"z", 1);
-    let SyncStep::WaitUntil(deadline) = fixture.log.sync_step() else {
+    let JobStep::WaitUntil(deadline) = fixture.log.sync_step() else {
         panic!("expected a group commit delay")
     };
     assert_eq!(deadline, fixture.clock.monotonic() + Duration::from_millis(1));
@@ -516,7 +515,7 @@ fn closed_log_rejects_appends_and_reopens_cleanly() {
     fixture.log.close().unwrap();
     let error = fixture.log.append(&[b"y"], &[], |_| ()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Closed);
-    assert_eq!(fixture.log.sync_step(), SyncStep::Idle);
+    assert_eq!(fixture.log.sync_step(), JobStep::Done);
     disk.power_loss(Default::default());
     assert_eq!(replay_mutations(&disk, &small_options()).unwrap(), [b"x"]);
 }

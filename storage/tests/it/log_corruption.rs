@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use helenus_platform::disk::{Disk as _, FaultyDisk, PowerLossOptions};
 use helenus_platform::random::{Random as _, SeededRandom};
+use helenus_storage::JobStep;
 use helenus_storage::error::{Error, ErrorKind, ErrorLocation};
-use helenus_storage::log::{LogOptions, SyncStep, inspect};
+use helenus_storage::log::{LogOptions, inspect};
 use helenus_storage::model::LogPosition;
 
-use crate::log_fixture::{LogFixture, dir, disk, files, records, replay_mutations, small_options};
+use crate::log_fixture::{
+    LogFixture, dir, disk, files, read_segment, records, replay_mutations, small_options,
+};
 
 fn options() -> LogOptions {
     LogOptions { segment_bytes: 2048, ..small_options() }
@@ -50,9 +53,9 @@ fn populated_log(shutdown: Shutdown) -> (FaultyDisk, Vec<Vec<u8>>) {
     match shutdown {
         Shutdown::Closed => fixture.log.close().unwrap(),
         Shutdown::KilledIdle => {
-            assert!(matches!(fixture.log.sync_step(), SyncStep::WaitUntil(_)));
+            assert!(matches!(fixture.log.sync_step(), JobStep::WaitUntil(_)));
             fixture.clock.advance(Duration::from_secs(2));
-            assert_eq!(fixture.log.sync_step(), SyncStep::Idle);
+            assert_eq!(fixture.log.sync_step(), JobStep::Done);
         }
         Shutdown::Killed => {}
     }
@@ -241,7 +244,7 @@ fn segment_with_corrupt_header_is_skipped_and_quarantined() {
     let file = files(&disk)[1].clone();
     disk.flip_bit(&file, 20 * 8).unwrap();
     let (fixture, replay) = LogFixture::open(&disk, &skip_options).unwrap();
-    assert_corrupt_at(&replay.skipped()[0], &file, "header");
+    assert_corrupt_at(&replay.skipped[0], &file, "header");
     let replayed = records(replay).unwrap();
     assert!(!replayed.is_empty() && replayed.len() < expected.len());
     let last_file = LogPosition(4 * 2048);
@@ -260,10 +263,8 @@ fn corrupt_segment_is_quarantined_instead_of_recycled() {
     disk.flip_bit(&files(&disk)[1], 200 * 8).unwrap();
     let (fixture, replay) = LogFixture::open(&disk, &skip_options).unwrap();
     let mut skipped = 0;
-    for segment in replay.into_segments() {
-        let mut records = segment.records().unwrap();
-        records.by_ref().for_each(|record| drop(record.unwrap()));
-        skipped += records.skipped().len();
+    for segment in replay.segments {
+        skipped += read_segment(segment, &mut Vec::new()).unwrap();
     }
     assert_eq!(skipped, 1);
     assert!(fixture.log.recycle(&|_, _, _| true, &|_| Ok(())).unwrap() > 2);
@@ -307,7 +308,7 @@ fn failed_sync_closes_log_and_wakes_waiters() {
     assert_eq!(error.kind(), ErrorKind::Closed);
     assert!(error.to_string().contains("syncing the commit log"), "{error}");
     assert!(fixture.log.sync().is_err() && fixture.log.close().is_err());
-    assert_eq!(fixture.log.sync_step(), SyncStep::Idle);
+    assert_eq!(fixture.log.sync_step(), JobStep::Done);
     disk.power_loss(PowerLossOptions::default());
     let replayed = replay_mutations(&disk, &options()).unwrap();
     assert_eq!(replayed[0], b"safe");
@@ -368,5 +369,5 @@ fn skipping_corruption_reports_a_missing_tail() {
     let durable_position = LogPosition(1 << 20);
     let options = LogOptions { skip_corrupt: true, durable_position, ..options() };
     let (_fixture, replay) = LogFixture::open(&disk, &options).unwrap();
-    assert_eq!(replay.skipped().len(), 1);
+    assert_eq!(replay.skipped.len(), 1);
 }

@@ -8,11 +8,12 @@ use std::time::Duration;
 use helenus_platform::clock::{Clock as _, ManualClock};
 use helenus_platform::disk::{Disk, FaultyDisk};
 use helenus_platform::random::SeededRandom;
+use helenus_storage::JobStep;
 use helenus_storage::error::Result;
 use helenus_storage::log::{
-    AppendOutcome, AppendedRecord, CommitLog, LogOptions, LogRecord, Replay, SyncStep,
+    AppendOutcome, AppendedRecord, CommitLog, LogOptions, Replay, ReplaySegment,
 };
-use helenus_storage::model::{LogPosition, TableId};
+use helenus_storage::model::{LogPosition, Slice, TableId};
 
 /// Returns the log directory.
 pub(crate) fn dir() -> &'static Path {
@@ -75,9 +76,9 @@ impl LogFixture {
     pub(crate) fn run_until_idle(&self) {
         loop {
             match self.log.sync_step() {
-                SyncStep::Again => {}
-                SyncStep::Idle => return,
-                SyncStep::WaitUntil(deadline) => {
+                JobStep::Again => {}
+                JobStep::Done => return,
+                JobStep::WaitUntil(deadline) => {
                     let wait = deadline.saturating_sub(self.clock.monotonic());
                     if wait > Duration::from_millis(1) {
                         return;
@@ -100,13 +101,34 @@ impl CloneDisk for FaultyDisk {
     }
 }
 
+/// A replayed record that owns its mutations.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LogRecord {
+    pub(crate) start: LogPosition,
+    pub(crate) end: LogPosition,
+    pub(crate) tables: Vec<TableId>,
+    pub(crate) mutations: Vec<Slice>,
+}
+
+/// Appends the records of a segment to `out`, and returns the number of errors that it skipped.
+pub(crate) fn read_segment(segment: ReplaySegment, out: &mut Vec<LogRecord>) -> Result<usize> {
+    let to_owned = |record: helenus_storage::log::LogRecord<'_>| {
+        let mutations = record.mutations.into_iter().map(Slice::copy).collect();
+        Ok(LogRecord { start: record.start, end: record.end, tables: record.tables, mutations })
+    };
+    let mut records = segment.read(Vec::new())?;
+    while let Some(record) = records.next_with(to_owned) {
+        out.push(record?);
+    }
+    Ok(records.skipped.len())
+}
+
 /// Collects all records of a replay.
 pub(crate) fn records(replay: Replay) -> Result<Vec<LogRecord>> {
     let mut records = Vec::new();
-    replay.for_each(|record| {
-        records.push(record);
-        Ok(())
-    })?;
+    for segment in replay.segments {
+        read_segment(segment, &mut records)?;
+    }
     Ok(records)
 }
 

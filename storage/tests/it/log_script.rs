@@ -11,12 +11,11 @@ use helenus_platform::clock::{Clock as _, ManualClock};
 use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, FaultyDisk};
 use helenus_platform::random::{Random as _, SeededRandom};
-use helenus_storage::log::{
-    AppendOutcome, CommitLog, Durability, LogOptions, LogRecord, Replay, SyncStep,
-};
+use helenus_storage::JobStep;
+use helenus_storage::log::{AppendOutcome, CommitLog, Durability, LogOptions, Replay};
 use helenus_storage::model::{LogPosition, TableId};
 
-use crate::log_fixture::dir;
+use crate::log_fixture::{LogRecord, dir, read_segment};
 
 /// The three durability modes, with a sync period short enough to elapse several times per script.
 pub(crate) const MODES: [Durability; 3] = [
@@ -263,11 +262,7 @@ impl Script {
         let table = TableId((number % 4) as u32);
         // Some writers write out their own records, immediately or later.
         let deferred = number % 16 < 8;
-        let appended = if deferred {
-            log.append_deferred(&mutation_refs, &[table], |_| ())
-        } else {
-            log.append(&mutation_refs, &[table], |_| ())
-        };
+        let appended = log.append_if(&mutation_refs, &[table], || true, |_| (), !deferred);
         if let Ok(AppendOutcome::Done(appended)) = appended {
             self.oracle
                 .records
@@ -282,12 +277,12 @@ impl Script {
     fn step(&mut self, log: &CommitLog) {
         for _ in 0..3 {
             match log.sync_step() {
-                SyncStep::Again => {}
-                SyncStep::WaitUntil(deadline) if self.random.next_bool(0.7) => {
+                JobStep::Again => {}
+                JobStep::WaitUntil(deadline) if self.random.next_bool(0.7) => {
                     let wait = deadline.saturating_sub(self.clock.monotonic());
                     self.clock.advance(wait.min(Duration::from_millis(5)));
                 }
-                SyncStep::Idle | SyncStep::WaitUntil(_) => break,
+                JobStep::Done | JobStep::WaitUntil(_) => break,
             }
             self.record_watermarks(log);
         }
@@ -323,9 +318,8 @@ fn collect_records(
     replay: Replay,
     replayed: &mut Vec<LogRecord>,
 ) -> helenus_storage::error::Result<()> {
-    replay.for_each(|record| {
-        replayed.push(record);
-        Ok(())
-    })?;
+    for segment in replay.segments {
+        read_segment(segment, replayed)?;
+    }
     Ok(())
 }

@@ -13,12 +13,13 @@ use helenus_platform::disk::faulty::IoOpKind;
 use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::block_on;
+use helenus_storage::JobStep;
 use helenus_storage::log::{
-    AppendOutcome, CommitLog, Durability, LogOptions, LogRecord, Replay, ReplaySegment, SyncStep,
+    AppendOutcome, CommitLog, Durability, LogOptions, Replay, ReplaySegment,
 };
 use helenus_storage::model::{LogPosition, TableId};
 
-use crate::log_fixture::LogFixture;
+use crate::log_fixture::{LogFixture, LogRecord, read_segment};
 
 const WRITERS: u64 = 4;
 const RECORDS: u64 = 3_000;
@@ -57,7 +58,7 @@ impl Drop for TempDir {
 fn run_polling_worker(log: &CommitLog, stop: &AtomicBool) {
     let clock = RealClock::new();
     while !stop.load(Ordering::SeqCst) {
-        if log.sync_step() != SyncStep::Again {
+        if log.sync_step() != JobStep::Again {
             let version = log.work_signal().version();
             let start = clock.monotonic();
             // Spin until there is work, for at most about one group commit delay.
@@ -117,7 +118,9 @@ fn record_numbers_by_writer(records: impl Iterator<Item = LogRecord>) -> Vec<Vec
 }
 
 fn segment_records(segment: ReplaySegment) -> Vec<LogRecord> {
-    segment.records().unwrap().map(|record| record.unwrap()).collect()
+    let mut records = Vec::new();
+    read_segment(segment, &mut records).unwrap();
+    records
 }
 
 #[test]
@@ -149,7 +152,7 @@ fn concurrent_writers_lose_nothing_in_any_mode() {
         let (log, replay) = directory.open(durability);
         let replayed: Vec<Vec<LogRecord>> = thread::scope(|scope| {
             let segments: Vec<_> = replay
-                .into_segments()
+                .segments
                 .into_iter()
                 .map(|segment| scope.spawn(|| segment_records(segment)))
                 .collect();
@@ -170,7 +173,7 @@ fn run_signaled_worker(log: &CommitLog, stop: &AtomicBool) {
         if stop.load(Ordering::SeqCst) {
             return;
         }
-        if log.sync_step() != SyncStep::Again {
+        if log.sync_step() != JobStep::Again {
             block_on(log.work_signal().changed_since(version));
         }
     }
@@ -178,7 +181,7 @@ fn run_signaled_worker(log: &CommitLog, stop: &AtomicBool) {
 
 fn append_deferred(log: &CommitLog, mutation: &[u8]) -> LogPosition {
     loop {
-        match log.append_deferred(&[mutation], &[TableId(1)], |_| ()).unwrap() {
+        match log.append_if(&[mutation], &[TableId(1)], || true, |_| (), false).unwrap() {
             AppendOutcome::Done(appended) => return appended.end,
             AppendOutcome::Full | AppendOutcome::PreconditionFailed => thread::yield_now(),
         }

@@ -7,7 +7,7 @@ use helenus_storage::model::{
 };
 use helenus_storage::options::InjectedFault;
 use helenus_storage::read::{Cursor, ReadStatus};
-use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
+use helenus_storage::replica::{ReplicaCommand, ReplicaRead, digest};
 use helenus_storage::{BlockLayout, Budget, Options, Partitions, ReadCommand, TableOptions};
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put};
@@ -290,8 +290,8 @@ fn compare_with_eager_reads(seed: u64, injected_fault: Option<InjectedFault>) {
             let actual = replica_page(&lazy, &command, paging.budget_units);
             assert_eq!(actual.page(), expected.page(), "wrong rows for seed {seed}: {command:?}");
             assert_eq!(
-                actual.digest(),
-                expected.digest(),
+                actual.page().map(digest),
+                expected.page().map(digest),
                 "wrong rows for seed {seed}: {command:?}"
             );
             let Some(position) = expected.stopped_at() else { break };

@@ -6,15 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_platform::disk::{Disk, PowerLossOptions};
-use helenus_platform::fork_join::{
-    ForkJoin, InterleavedExecutor, SequentialExecutor, ThreadExecutor,
-};
+use helenus_platform::fork_join::{ForkJoin, SequentialExecutor, ThreadExecutor};
 use helenus_storage::model::{Deletion, PartitionBound};
 use helenus_storage::{ErrorKind, JobKind, Options, Partitions, ReadCommand, TableOptions};
 
 use crate::behaviors::{TABLE, delete, mutation, put};
 use crate::collect::{Paging, ResultPartition, read};
-use crate::harness::{TestDb, small_options};
+use crate::harness::{InterleavedExecutor, TestDb, small_options};
 
 /// Builds a closed or killed data directory with many unflushed log segments.
 fn unflushed_db(rows: u32, is_closed: bool) -> TestDb {

@@ -8,7 +8,7 @@ use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{
     Cell, CellKind, ColumnId, ColumnSet, Deletion, Liveness, PositionRange, RowBuilder, Slice,
 };
-use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
+use helenus_storage::replica::{ReplicaCommand, ReplicaRead, digest};
 use helenus_storage::{Budget, Cursor, Options, Partitions, ReadCommand, ReadStatus, TableOptions};
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position};
@@ -211,7 +211,7 @@ fn pages_of_omitted_tombstones_end_at_the_same_row_in_any_layout() {
     let mut pages = 0;
     loop {
         let first = page(&replicas[0], &command);
-        assert_eq!(first.digest(), page(&replicas[1], &command).digest());
+        assert_eq!(first.page().map(digest), page(&replicas[1], &command).page().map(digest));
         pages += 1;
         let Some(position) = first.stopped_at() else { break };
         command.resume_from = Some(position.clone());

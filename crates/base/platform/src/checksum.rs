@@ -43,7 +43,7 @@ pub fn crc32_salted(salt: u32, bytes: &[u8]) -> u32 {
 }
 
 /// An incremental CRC-32 hasher.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Crc32(crc32fast::Hasher);
 
 impl Crc32 {
@@ -70,12 +70,6 @@ impl Crc32 {
     #[must_use]
     pub fn finish(self) -> u32 {
         if are_disabled() { 0 } else { self.0.finalize() }
-    }
-}
-
-impl Default for Crc32 {
-    fn default() -> Self {
-        Crc32::new()
     }
 }
 

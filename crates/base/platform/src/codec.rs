@@ -6,29 +6,20 @@
 //! zigzag is a varint of `(n << 1) ^ (n >> 63)`, which keeps small negative numbers short.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::fmt;
-
 use bytes::BytesMut;
 
 /// Maximum length of a LEB128-encoded `u64`, in bytes.
 pub const VARINT_BYTES_MAX: usize = 10;
 
 /// A decoding error: the offset and the item that was expected there.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("cannot read {expected} at byte {offset}")]
 pub struct CodecError {
     /// Offset from the start of the reader's slice.
     pub offset: usize,
     /// The item being decoded.
     pub expected: &'static str,
 }
-
-impl fmt::Display for CodecError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot read {} at byte {}", self.expected, self.offset)
-    }
-}
-
-impl std::error::Error for CodecError {}
 
 /// A bounds-checked cursor over borrowed bytes.
 ///
@@ -161,13 +152,9 @@ impl<'a> Reader<'a> {
     /// Reads the next `n` bytes without copying.
     #[inline]
     pub fn bytes(&mut self, n: usize) -> Result<&'a [u8], CodecError> {
-        match self.rest.split_at_checked(n) {
-            Some((head, rest)) => {
-                self.rest = rest;
-                Ok(head)
-            }
-            None => Err(self.error("bytes")),
-        }
+        let (head, rest) = self.rest.split_at_checked(n).ok_or_else(|| self.error("bytes"))?;
+        self.rest = rest;
+        Ok(head)
     }
 
     /// Reads a byte string with a varint length prefix. Fails if the length exceeds `max`.

@@ -215,13 +215,10 @@ fn pad(bytes: &[u8], len: u64) -> Vec<u8> {
 }
 
 /// A lock guard. Dropping it releases the lock.
-pub trait DiskLock: Send + Sync {
-    /// Returns the path of the lock file.
-    fn path(&self) -> &Path;
-}
+pub trait DiskLock: Send + Sync {}
 
 /// A failure to acquire a lock.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub struct LockError {
     /// The path of the lock file.
     pub path: PathBuf,
@@ -239,11 +236,5 @@ impl fmt::Display for LockError {
             (None, Some(holder)) => write!(f, "{path} is in use by {holder}"),
             (None, None) => write!(f, "{path} is in use by another process"),
         }
-    }
-}
-
-impl std::error::Error for LockError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.source.as_ref().map(|error| error as _)
     }
 }

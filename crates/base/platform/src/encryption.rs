@@ -38,13 +38,25 @@ impl fmt::Display for KeyId {
 }
 
 /// The reason a key is unavailable. It says nothing about the integrity of the encrypted file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// The text of a master key is malformed.
+    #[error(
+        "expected a master key of 64 hexadecimal digits; create one with `openssl rand -hex 32`"
+    )]
     InvalidMasterKey,
     /// No master key is configured.
+    #[error(
+        "the data is encrypted, but no master key is configured: set encryption.key_file or \
+         encryption.key_command"
+    )]
     NoMasterKey,
     /// A data key is wrapped by a master key that is not configured.
+    #[error(
+        "wrong master key: the data is encrypted under master key {required}, but the configured \
+         key is {configured}; supply the right one as encryption.key_file or, to rotate it, as \
+         encryption.previous_key_file"
+    )]
     WrongMasterKey {
         /// The master key that wraps it.
         required: KeyId,
@@ -52,44 +64,17 @@ pub enum KeyError {
         configured: KeyId,
     },
     /// A wrapped data key fails authentication under the master key that it names.
+    #[error(
+        "the wrapped data key {0} fails authentication, so it was modified; restore it from a copy"
+    )]
     InvalidWrappedKey(KeyId),
     /// A file names a data key that is not in the keyring.
+    #[error(
+        "the data is encrypted with data key {0}, which no configured master key unlocks; supply \
+         its master key as encryption.key_file or encryption.previous_key_file"
+    )]
     UnknownDataKey(KeyId),
 }
-
-impl fmt::Display for KeyError {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            KeyError::InvalidMasterKey => formatter.write_str(
-                "expected a master key of 64 hexadecimal digits; create one with `openssl rand \
-                 -hex 32`",
-            ),
-            KeyError::NoMasterKey => formatter.write_str(
-                "the data is encrypted, but no master key is configured: set encryption.key_file \
-                 or encryption.key_command",
-            ),
-            KeyError::WrongMasterKey { required, configured } => write!(
-                formatter,
-                "wrong master key: the data is encrypted under master key {required}, but the \
-                 configured key is {configured}; supply the right one as encryption.key_file or, \
-                 to rotate it, as encryption.previous_key_file"
-            ),
-            KeyError::InvalidWrappedKey(key) => write!(
-                formatter,
-                "the wrapped data key {key} fails authentication, so it was modified; restore it \
-                 from a copy"
-            ),
-            KeyError::UnknownDataKey(key) => write!(
-                formatter,
-                "the data is encrypted with data key {key}, which no configured master key \
-                 unlocks; supply its master key as encryption.key_file or \
-                 encryption.previous_key_file"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for KeyError {}
 
 /// Returns the data key of new files on `disk`, or `None` if they are not encrypted.
 pub fn active_key(disk: &dyn Disk) -> Option<KeyId> {

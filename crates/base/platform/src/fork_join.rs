@@ -6,8 +6,6 @@ use std::thread;
 
 use parking_lot::Mutex;
 
-use crate::random::{Random, SeededRandom};
-
 /// A job that runs in steps. Each call performs one step and returns whether more remain.
 pub type SteppedJob<'a> = Box<dyn FnMut() -> bool + Send + 'a>;
 
@@ -69,48 +67,6 @@ impl ForkJoin for ThreadExecutor {
     }
 }
 
-/// Interleaves the steps of all jobs on the calling thread, in seeded random order.
-#[derive(Debug)]
-pub struct InterleavedExecutor {
-    random: SeededRandom,
-    parallelism: usize,
-}
-
-impl InterleavedExecutor {
-    /// Creates an executor seeded with `seed` that reports the given `parallelism`.
-    #[must_use]
-    pub fn new(seed: u64, parallelism: usize) -> Self {
-        Self { random: SeededRandom::new(seed), parallelism: parallelism.max(1) }
-    }
-}
-
-impl ForkJoin for InterleavedExecutor {
-    fn parallelism(&self) -> usize {
-        self.parallelism
-    }
-
-    fn fork_join(&self, _name: &'static str, jobs: Vec<SteppedJob<'_>>) {
-        run_interleaved(&self.random, jobs, |_| {});
-    }
-}
-
-/// Runs steps of randomly chosen jobs until all finish, passing each job's index to `on_step`.
-pub(crate) fn run_interleaved(
-    random: &dyn Random,
-    jobs: Vec<SteppedJob<'_>>,
-    mut on_step: impl FnMut(u64),
-) {
-    let mut remaining: Vec<(u64, SteppedJob<'_>)> = (0..).zip(jobs).collect();
-    while !remaining.is_empty() {
-        let index = usize::try_from(random.below(remaining.len() as u64)).unwrap_or(0);
-        let Some((job_index, job)) = remaining.get_mut(index) else { return };
-        on_step(*job_index);
-        if !job() {
-            drop(remaining.remove(index));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -119,6 +75,10 @@ mod tests {
 
     use crate::clock::ManualClock;
     use crate::runtime::{Runtime, SimRuntime};
+
+    fn simulated(seed: u64) -> SimRuntime {
+        SimRuntime::new(seed, Arc::new(ManualClock::new(0)))
+    }
 
     /// Returns the job index of each step, in execution order.
     fn step_order(executor: &dyn ForkJoin) -> Vec<usize> {
@@ -140,7 +100,7 @@ mod tests {
     #[test]
     fn every_step_runs_exactly_once() {
         assert_eq!(step_order(&SequentialExecutor), [0, 1, 1, 2, 2, 2, 3, 3, 3, 3]);
-        for executor in [&ThreadExecutor as &dyn ForkJoin, &InterleavedExecutor::new(3, 4)] {
+        for executor in [&ThreadExecutor as &dyn ForkJoin, &simulated(3)] {
             let mut order = step_order(executor);
             order.sort_unstable();
             assert_eq!(order, [0, 1, 1, 2, 2, 2, 3, 3, 3, 3], "{executor:?}");
@@ -170,21 +130,15 @@ mod tests {
 
     #[test]
     fn interleaving_is_deterministic_and_traced() {
-        assert_eq!(
-            step_order(&InterleavedExecutor::new(1, 4)),
-            step_order(&InterleavedExecutor::new(1, 4))
-        );
-        assert!((2..20).any(|seed| step_order(&InterleavedExecutor::new(seed, 4))
-            != step_order(&InterleavedExecutor::new(1, 4))));
         let simulated_order = |seed| {
-            let runtime = SimRuntime::new(seed, Arc::new(ManualClock::new(0)));
+            let runtime = simulated(seed);
             let runtime: Arc<dyn Runtime> = Arc::new(runtime);
             step_order(runtime.as_ref())
         };
         assert_eq!(simulated_order(1), simulated_order(1));
         assert!((2..20).any(|seed| simulated_order(seed) != simulated_order(1)));
         let trace_hash = |seed| {
-            let runtime = SimRuntime::new(seed, Arc::new(ManualClock::new(0)));
+            let runtime = simulated(seed);
             step_order(&runtime);
             runtime.trace_hash()
         };

@@ -26,17 +26,12 @@ pub struct MemoryPool {
 impl MemoryPool {
     /// Creates a pool of `limit` bytes that wakes its waiters on any release.
     pub fn new(limit: usize) -> Arc<MemoryPool> {
-        MemoryPool::with_resume_threshold(limit, limit)
+        MemoryPool::with_reserve(limit, limit, 0)
     }
 
     /// Creates a pool of `limit` bytes that wakes its waiters only once usage has fallen to
-    /// `resume_threshold`.
-    pub fn with_resume_threshold(limit: usize, resume_threshold: usize) -> Arc<MemoryPool> {
-        MemoryPool::with_reserve(limit, resume_threshold, 0)
-    }
-
-    /// Like [`MemoryPool::with_resume_threshold`], with a separate reserve of `reserve_limit` bytes
-    /// for small consumers, which large ones therefore cannot starve.
+    /// `resume_threshold`. It has a separate reserve of `reserve_limit` bytes for small consumers,
+    /// which large ones therefore cannot starve.
     pub fn with_reserve(
         limit: usize,
         resume_threshold: usize,

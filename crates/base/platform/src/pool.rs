@@ -79,27 +79,18 @@ const IDLE_CLIENTS_MIN: usize = 64;
 const WORKER_IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// The reason a job did not complete.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
     /// The queue is at capacity.
+    #[error("the worker queue is full")]
     Full,
     /// The pool has been closed.
+    #[error("the node is stopping")]
     Closed,
     /// The job panicked. The worker survives.
+    #[error("the job panicked")]
     Panicked,
 }
-
-impl std::fmt::Display for PoolError {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(match self {
-            PoolError::Full => "the worker queue is full",
-            PoolError::Closed => "the node is stopping",
-            PoolError::Panicked => "the job panicked",
-        })
-    }
-}
-
-impl std::error::Error for PoolError {}
 
 #[derive(Default)]
 struct ClientQueue {

@@ -31,13 +31,10 @@ pub struct Signal {
     state: AtomicU64,
     waiters: WaiterList,
     /// See [`Signal::for_requests`].
-    requests: Option<Box<RequestWaiters>>,
+    requests: Option<Box<OnceLock<RequestLists>>>,
 }
 
-#[derive(Debug, Default)]
-struct RequestWaiters {
-    lists: OnceLock<(Striped<WaiterList>, RequestExecutor)>,
-}
+type RequestLists = (Striped<WaiterList>, RequestExecutor);
 
 #[derive(Debug, Default)]
 struct WaiterList {
@@ -127,8 +124,8 @@ impl Signal {
         others.into_iter().flatten().chain(last)
     }
 
-    fn request_lists(&self) -> Option<&(Striped<WaiterList>, RequestExecutor)> {
-        self.requests.as_ref()?.lists.get()
+    fn request_lists(&self) -> Option<&RequestLists> {
+        self.requests.as_ref()?.get()
     }
 
     #[inline]
@@ -145,7 +142,7 @@ impl Signal {
         else {
             return MAIN_LIST;
         };
-        requests.lists.get_or_init(|| (Striped::default(), RequestExecutor::current()));
+        requests.get_or_init(|| (Striped::default(), RequestExecutor::current()));
         stripe()
     }
 
@@ -199,12 +196,6 @@ impl Signal {
                 self.state.fetch_and(!(1 << list_index), Ordering::SeqCst);
             }
         }
-    }
-
-    /// Registers `waker` until the next notification, without a slot. Frequent waiters should keep
-    /// a [`WaiterSlot`] instead.
-    pub fn register_waker(&self, waker: &Waker) {
-        self.register(&mut WaiterSlot::default(), waker);
     }
 
     /// Waits until the signal's version exceeds `version`.

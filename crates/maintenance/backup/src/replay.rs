@@ -51,7 +51,7 @@ struct TableBuffer {
 }
 
 fn new_memtable(table: TableId) -> Memtable {
-    Memtable::new(table, 1, LogPosition::START)
+    Memtable::new(table, 1)
 }
 
 impl ArchivedLog {

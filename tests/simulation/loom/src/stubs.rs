@@ -55,13 +55,13 @@ pub(crate) mod options {
 pub(crate) mod memtable {
     use loom::sync::atomic::{AtomicUsize, Ordering};
 
-    use super::model::{LogPosition, TableId};
+    use super::model::TableId;
 
     /// Like the real one, it counts its contents without any ordering.
     pub(crate) struct Memtable(AtomicUsize);
 
     impl Memtable {
-        pub(crate) fn new(_: TableId, _shards: usize, _start: LogPosition) -> Memtable {
+        pub(crate) fn new(_: TableId, _shards: usize) -> Memtable {
             Memtable(AtomicUsize::new(0))
         }
 

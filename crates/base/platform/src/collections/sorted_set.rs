@@ -2,7 +2,7 @@
 
 use std::borrow::Borrow;
 use std::fmt;
-use std::ops::{BitAnd, BitOr, RangeBounds, Sub};
+use std::ops::{BitOr, RangeBounds, Sub};
 
 use super::SortedMap;
 use super::iter::{IntoKeys, Keys};
@@ -130,11 +130,6 @@ impl<T: Ord> SortedSet<T> {
     pub fn is_subset(&self, other: &Self) -> bool {
         self.difference(other).next().is_none()
     }
-
-    /// Returns whether the sets have no element in common.
-    pub fn is_disjoint(&self, other: &Self) -> bool {
-        self.intersection(other).next().is_none()
-    }
 }
 
 impl<T> IntoIterator for SortedSet<T> {
@@ -190,14 +185,6 @@ impl<T: Ord + Clone> BitOr for &SortedSet<T> {
 
     fn bitor(self, other: Self) -> SortedSet<T> {
         self.iter().chain(other).cloned().collect()
-    }
-}
-
-impl<T: Ord + Clone> BitAnd for &SortedSet<T> {
-    type Output = SortedSet<T>;
-
-    fn bitand(self, other: Self) -> SortedSet<T> {
-        self.intersection(other).cloned().collect()
     }
 }
 

@@ -42,7 +42,7 @@ impl State {
     fn used_bytes(&self) -> u64 {
         let mut seen = BTreeSet::new();
         let mut bytes = 0;
-        for (_, file) in self.namespace.cached.files() {
+        for file in self.namespace.cached.files() {
             if seen.insert(Arc::as_ptr(file)) {
                 bytes += file.lock().used_bytes();
             }
@@ -138,10 +138,9 @@ impl FaultyDisk {
         let state = &mut *self.state.lock();
         state.namespace.power_loss(options, &state.random);
         // Process hard-linked files only once.
-        let mut seen: Vec<*const Mutex<Inode>> = Vec::new();
-        for (_, file) in state.namespace.durable.files() {
-            if !seen.contains(&Arc::as_ptr(file)) {
-                seen.push(Arc::as_ptr(file));
+        let mut seen = BTreeSet::new();
+        for file in state.namespace.durable.files() {
+            if seen.insert(Arc::as_ptr(file)) {
                 file.lock().power_loss(options, &state.random);
             }
         }
@@ -182,11 +181,7 @@ impl FaultyDisk {
 
     /// Like `begin_op`, for operations that have no effect when they fail.
     fn begin_atomic_op(&self, op_kind: IoOpKind) -> io::Result<MutexGuard<'_, State>> {
-        let active_op = self.begin_op(op_kind)?;
-        match active_op.injected {
-            Some(kind) => Err(injected_error(kind)),
-            None => Ok(active_op.state),
-        }
+        self.begin_op(op_kind)?.fail_if_injected()
     }
 
     /// Like `begin_atomic_op`, for operations that need a new file descriptor.
@@ -222,6 +217,15 @@ struct ActiveOp<'a> {
     state: MutexGuard<'a, State>,
     /// The error to fail the operation with.
     injected: Option<io::ErrorKind>,
+}
+
+impl<'a> ActiveOp<'a> {
+    fn fail_if_injected(self) -> io::Result<MutexGuard<'a, State>> {
+        match self.injected {
+            Some(kind) => Err(injected_error(kind)),
+            None => Ok(self.state),
+        }
+    }
 }
 
 fn injected_error(kind: io::ErrorKind) -> io::Error {
@@ -270,10 +274,8 @@ impl Disk for FaultyDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
-        self.begin_opening_op(IoOpKind::Lookup)?
-            .namespace
-            .cached
-            .list(dir, |file| file.lock().len())
+        let state = self.begin_opening_op(IoOpKind::Lookup)?;
+        state.namespace.cached.list(dir, |file| file.lock().len())
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -290,11 +292,7 @@ impl Disk for FaultyDisk {
         let mut state = self.begin_opening_op(IoOpKind::Namespace)?;
         state.namespace.cached.check_dir(dir)?;
         state.faults.check_writable()?;
-        let mut removed: Vec<PathBuf> =
-            state.namespace.cached.descendants(dir).map(|(path, _)| path.clone()).collect();
-        removed.reverse();
-        removed.push(dir.to_path_buf());
-        for path in removed {
+        for path in state.namespace.cached.removal_order(dir) {
             state.namespace.set(vec![(path, None)]);
         }
         Ok(())
@@ -319,18 +317,13 @@ impl Disk for FaultyDisk {
 
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
         let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
-        let mut state = self
-            .begin_opening_op(IoOpKind::Namespace)
-            .map_err(|error| lock_error(None, Some(error)))?;
+        let io_error = |error| lock_error(None, Some(error));
+        let mut state = self.begin_opening_op(IoOpKind::Namespace).map_err(io_error)?;
         if let Some(holder) = state.locks.get(path) {
             return Err(lock_error(Some(holder.clone()), None));
         }
-        state
-            .namespace
-            .cached
-            .check_file_target(path)
-            .map_err(|error| lock_error(None, Some(error)))?;
-        state.faults.check_writable().map_err(|error| lock_error(None, Some(error)))?;
+        state.namespace.cached.check_file_target(path).map_err(io_error)?;
+        state.faults.check_writable().map_err(io_error)?;
         if !state.namespace.cached.exists(path) {
             let inode = Arc::new(Mutex::new(Inode::default()));
             state.namespace.set(vec![(path.to_path_buf(), Some(Node::File(inode)))]);
@@ -356,11 +349,7 @@ struct FaultyLock {
     path: PathBuf,
 }
 
-impl DiskLock for FaultyLock {
-    fn path(&self) -> &Path {
-        &self.path
-    }
-}
+impl DiskLock for FaultyLock {}
 
 impl Drop for FaultyLock {
     fn drop(&mut self) {
@@ -430,16 +419,12 @@ impl File for FaultyFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let ActiveOp { state, injected } = self.disk.begin_op(IoOpKind::Sync)?;
-        match injected {
-            Some(kind) => {
-                self.inode.lock().fail_sync(&state.random);
-                Err(injected_error(kind))
-            }
-            None => {
-                self.inode.lock().sync();
-                Ok(())
-            }
+        if let Some(kind) = injected {
+            self.inode.lock().fail_sync(&state.random);
+            return Err(injected_error(kind));
         }
+        self.inode.lock().sync();
+        Ok(())
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -448,18 +433,12 @@ impl File for FaultyFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let active_op = self.begin_write()?;
-        match active_op.injected {
-            Some(kind) => Err(injected_error(kind)),
-            None => self.inode.lock().set_len(len),
-        }
+        let _state = self.begin_write()?.fail_if_injected()?;
+        self.inode.lock().set_len(len)
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let ActiveOp { state, injected } = self.begin_write()?;
-        if let Some(kind) = injected {
-            return Err(injected_error(kind));
-        }
+        let state = self.begin_write()?.fail_if_injected()?;
         let used = self.inode.lock().used_bytes();
         state.check_space(len.saturating_sub(used))?;
         self.inode.lock().allocate(len)

@@ -39,13 +39,12 @@ impl Content {
         n
     }
 
-    pub(super) fn write_at(&mut self, start: usize, end: usize, bytes: &[u8]) {
+    pub(super) fn write_at(&mut self, start: usize, bytes: &[u8]) {
+        let end = start.saturating_add(bytes.len());
         if self.written.len() < end {
             self.written.resize(end, 0);
         }
-        if let Some(to) = self.written.get_mut(start..end) {
-            to.copy_from_slice(bytes);
-        }
+        self.written[start..end].copy_from_slice(bytes);
         self.len = self.len.max(end);
     }
 
@@ -132,12 +131,9 @@ impl Disk for MemoryDisk {
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
         let tree = &mut self.namespace.lock().tree;
         tree.check_dir(dir)?;
-        let descendants: Vec<PathBuf> =
-            tree.descendants(dir).map(|(path, _)| path.clone()).collect();
-        for path in &descendants {
-            tree.set(path, None);
+        for path in tree.removal_order(dir) {
+            tree.set(&path, None);
         }
-        tree.set(dir, None);
         Ok(())
     }
 
@@ -177,11 +173,7 @@ struct MemoryLock {
     path: PathBuf,
 }
 
-impl DiskLock for MemoryLock {
-    fn path(&self) -> &Path {
-        &self.path
-    }
-}
+impl DiskLock for MemoryLock {}
 
 impl Drop for MemoryLock {
     fn drop(&mut self) {
@@ -219,8 +211,8 @@ impl File for MemoryFile {
 
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let start = to_index(offset)?;
-        let end = start.checked_add(bytes.len()).ok_or(io::ErrorKind::InvalidInput)?;
-        self.modify(|content| content.write_at(start, end, bytes))
+        start.checked_add(bytes.len()).ok_or(io::ErrorKind::InvalidInput)?;
+        self.modify(|content| content.write_at(start, bytes))
     }
 
     fn sync_data(&self) -> io::Result<()> {

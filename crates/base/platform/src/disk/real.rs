@@ -16,7 +16,7 @@ mod windows;
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -167,7 +167,7 @@ impl Disk for RealDisk {
         let mut previous_text = Vec::new();
         let result = (&file).take(LOCK_OWNER_BYTES_MAX).read_to_end(&mut previous_text);
         result.map_err(|error| lock_error(None, Some(error)))?;
-        let lock = RealLock { path: path.to_path_buf(), file, previous_text };
+        let lock = RealLock { file, previous_text };
         lock.set_text(format!("{owner} (pid {})\n", std::process::id()).as_bytes());
         Ok(Box::new(lock))
     }
@@ -183,7 +183,6 @@ impl Disk for RealDisk {
 
 /// Held until it is dropped. The kernel releases it when the process dies.
 struct RealLock {
-    path: PathBuf,
     file: fs::File,
     /// Restored on release, so that a process that gives up leaves the file as it was.
     previous_text: Vec<u8>,
@@ -208,11 +207,7 @@ impl Drop for RealLock {
     }
 }
 
-impl DiskLock for RealLock {
-    fn path(&self) -> &Path {
-        &self.path
-    }
-}
+impl DiskLock for RealLock {}
 
 struct RealFile {
     file: fs::File,
@@ -372,7 +367,7 @@ mod tests {
         let path = std::env::temp_dir().join(format!("helenus-shared-lock-{}", std::process::id()));
         let file = system::open_locked(&path).unwrap();
         let _inherited = file.try_clone().unwrap();
-        drop(RealLock { path: path.clone(), file, previous_text: Vec::new() });
+        drop(RealLock { file, previous_text: Vec::new() });
         let second = system::open_locked(&path);
         fs::remove_file(&path).unwrap();
         second.unwrap();

@@ -70,9 +70,9 @@ impl<F: Clone> Tree<F> {
     /// Inserts or removes a node without validation.
     pub(super) fn set(&mut self, path: &Path, node: Option<Node<F>>) {
         match node {
-            Some(node) => drop(self.0.insert(path.to_path_buf(), node)),
-            None => drop(self.0.remove(path)),
-        }
+            Some(node) => self.0.insert(path.to_path_buf(), node),
+            None => self.0.remove(path),
+        };
     }
 
     pub(super) fn list(&self, dir: &Path, len: impl Fn(&F) -> u64) -> io::Result<Vec<Entry>> {
@@ -90,8 +90,16 @@ impl<F: Clone> Tree<F> {
         Ok(entries)
     }
 
+    /// Returns `dir` and its descendants, each directory after its contents.
+    pub(super) fn removal_order(&self, dir: &Path) -> Vec<PathBuf> {
+        let mut paths = vec![dir.to_path_buf()];
+        paths.extend(self.descendants(dir).map(|(path, _)| path.clone()));
+        paths.reverse();
+        paths
+    }
+
     /// Iterates over the descendants of `dir` in path order.
-    pub(super) fn descendants<'a>(
+    fn descendants<'a>(
         &'a self,
         dir: &'a Path,
     ) -> impl Iterator<Item = (&'a PathBuf, &'a Node<F>)> {
@@ -129,22 +137,25 @@ impl<F: Clone> Tree<F> {
         *self = reachable;
     }
 
-    pub(super) fn files(&self) -> impl Iterator<Item = (&PathBuf, &F)> {
-        self.0.iter().filter_map(|(path, node)| match node {
-            Node::File(file) => Some((path, file)),
+    pub(super) fn files(&self) -> impl Iterator<Item = &F> {
+        self.0.values().filter_map(|node| match node {
+            Node::File(file) => Some(file),
             Node::Dir => None,
         })
     }
 
     /// Returns a copy with every file mapped through `replace`.
     pub(super) fn map(&self, mut replace: impl FnMut(&F) -> F) -> Self {
-        let copy = |(path, node): (&PathBuf, &Node<F>)| {
-            let node = match node {
-                Node::Dir => Node::Dir,
-                Node::File(file) => Node::File(replace(file)),
-            };
-            (path.clone(), node)
-        };
-        Tree(self.0.iter().map(copy).collect())
+        Tree(self.0.iter().map(|(path, node)| (path.clone(), node.map(&mut replace))).collect())
+    }
+}
+
+#[cfg(feature = "simulation")]
+impl<F> Node<F> {
+    pub(super) fn map(&self, replace: impl FnOnce(&F) -> F) -> Node<F> {
+        match self {
+            Node::Dir => Node::Dir,
+            Node::File(file) => Node::File(replace(file)),
+        }
     }
 }

@@ -78,10 +78,7 @@ impl EncryptionHeader {
     ///
     /// Fails if fewer than [`EncryptionHeader::BYTES`] remain.
     pub fn decode(reader: &mut Reader<'_>) -> Result<EncryptionHeader, CodecError> {
-        let key = KeyId(reader.u64_le()?);
-        let mut salt = [0; SALT_BYTES];
-        salt.copy_from_slice(reader.bytes(SALT_BYTES)?);
-        Ok(EncryptionHeader { key, salt })
+        Ok(EncryptionHeader { key: KeyId(reader.u64_le()?), salt: reader.array()? })
     }
 }
 

@@ -81,10 +81,7 @@ impl WrappedKey {
         }
         let id = KeyId(reader.u64_le()?);
         let header = EncryptionHeader::decode(&mut reader)?;
-        let mut key = WrappedKey { id, header, sealed: [0; KEY_BYTES], tag: [0; TAG_BYTES] };
-        key.sealed.copy_from_slice(reader.bytes(KEY_BYTES)?);
-        key.tag.copy_from_slice(reader.bytes(TAG_BYTES)?);
-        Ok(key)
+        Ok(WrappedKey { id, header, sealed: reader.array()?, tag: reader.array()? })
     }
 }
 

@@ -28,6 +28,14 @@ struct Pipe {
     writer: Option<Waker>,
 }
 
+impl Pipe {
+    /// Returns the reader to wake once the pipe is unlocked.
+    fn close_write(&mut self) -> Option<Waker> {
+        self.write_closed = true;
+        self.reader.take()
+    }
+}
+
 type Shared<T> = Arc<Mutex<T>>;
 
 fn wake(waker: Option<Waker>) {
@@ -48,12 +56,6 @@ struct Backlog {
 pub struct MemoryNetwork {
     listeners: Shared<BTreeMap<SocketAddr, Shared<Backlog>>>,
     next_port: Shared<u16>,
-}
-
-impl std::fmt::Debug for MemoryNetwork {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_set().entries(self.listeners.lock().keys()).finish()
-    }
 }
 
 impl MemoryNetwork {
@@ -193,11 +195,7 @@ impl Stream for MemoryStream {
     }
 
     fn poll_shutdown(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let reader = {
-            let mut pipe = self.output.lock();
-            pipe.write_closed = true;
-            pipe.reader.take()
-        };
+        let reader = self.output.lock().close_write();
         wake(reader);
         Poll::Ready(Ok(()))
     }
@@ -205,11 +203,7 @@ impl Stream for MemoryStream {
 
 impl Drop for MemoryStream {
     fn drop(&mut self) {
-        let reader = {
-            let mut pipe = self.output.lock();
-            pipe.write_closed = true;
-            pipe.reader.take()
-        };
+        let reader = self.output.lock().close_write();
         let writer = {
             let mut pipe = self.input.lock();
             pipe.read_closed = true;

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use self::connection::{Connection, Side};
+use self::connection::{Connection, Side, host_killed_error};
 use self::stream::SimStream;
 use super::{Listener, Network, Stream};
 use crate::clock::Clock;
@@ -92,7 +92,8 @@ struct Host {
 }
 
 struct Backlog {
-    pending: VecDeque<SimStream>,
+    /// Each with the address of its client.
+    pending: VecDeque<(SimStream, SocketAddr)>,
     acceptor: Option<Waker>,
     /// Distinguishes successive listeners on the same address.
     id: u64,
@@ -119,8 +120,9 @@ impl NetworkState {
         self.link_latency.get(&direction).unwrap_or(&self.latency).sample(&self.random)
     }
 
-    fn is_alive(&self, ip: IpAddr, generation: u64) -> bool {
-        self.hosts.get(&ip).is_some_and(|host| host.generation == generation)
+    #[expect(clippy::expect_used, reason = "it is removed after both of its streams")]
+    fn connection(&mut self, id: u64) -> &mut Connection {
+        self.connections.get_mut(&id).expect("a stream has a connection")
     }
 
     fn next_id(&mut self) -> u64 {
@@ -177,18 +179,6 @@ impl Shared {
 #[derive(Clone)]
 pub struct SimNetwork {
     shared: Arc<Shared>,
-}
-
-impl std::fmt::Debug for SimNetwork {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let state = self.shared.lock();
-        formatter
-            .debug_struct("SimNetwork")
-            .field("listeners", &state.listeners.keys().collect::<Vec<_>>())
-            .field("connections", &state.connections.len())
-            .field("blocked_links", &state.blocked_links)
-            .finish()
-    }
 }
 
 impl SimNetwork {
@@ -281,10 +271,7 @@ impl SimNetwork {
         let unaccepted = self.shared.update(|state, now, wakers| {
             state.hosts.entry(ip).or_default().generation += 1;
             let mut unaccepted = Vec::new();
-            let listener_addresses: Vec<SocketAddr> =
-                state.listeners.keys().copied().filter(|address| address.ip() == ip).collect();
-            for address in listener_addresses {
-                let Some(backlog) = state.listeners.remove(&address) else { continue };
+            for (_, backlog) in state.listeners.extract_if(.., |address, _| address.ip() == ip) {
                 wakers.extend(backlog.acceptor);
                 unaccepted.extend(backlog.pending);
             }
@@ -333,24 +320,10 @@ pub struct SimHost {
     generation: u64,
 }
 
-impl std::fmt::Debug for SimHost {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut fields = formatter.debug_struct("SimHost");
-        fields.field("ip", &self.ip).field("generation", &self.generation).finish_non_exhaustive()
-    }
-}
-
-fn host_killed_error() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "the host was killed")
-}
-
 impl SimHost {
     fn check_alive(&self) -> io::Result<()> {
-        if self.shared.lock().is_alive(self.ip, self.generation) {
-            Ok(())
-        } else {
-            Err(host_killed_error())
-        }
+        let generation = self.shared.lock().hosts[&self.ip].generation;
+        if generation == self.generation { Ok(()) } else { Err(host_killed_error()) }
     }
 
     /// Adds a connection to the listener's backlog and returns the client side.
@@ -364,9 +337,9 @@ impl SimHost {
             let from = SocketAddr::new(self.ip, state.ephemeral_port(self.ip));
             let id = state.next_id();
             state.connections.insert(id, Connection::new(from, address));
-            let stream = |side| SimStream::new(self.shared.clone(), id, side, from);
+            let stream = |side| SimStream { shared: self.shared.clone(), id, side, timer: None };
             if let Some(backlog) = state.listeners.get_mut(&address) {
-                backlog.pending.push_back(stream(Side::Server));
+                backlog.pending.push_back((stream(Side::Server), from));
                 wakers.extend(backlog.acceptor.take());
             }
             Ok(stream(Side::Client))
@@ -470,10 +443,7 @@ impl Listener for SimListener {
             return Poll::Ready(Err(host_killed_error()));
         };
         match backlog.pending.pop_front() {
-            Some(stream) => {
-                let from = stream.client_address();
-                Poll::Ready(Ok((Box::new(stream), from)))
-            }
+            Some((stream, from)) => Poll::Ready(Ok((Box::new(stream), from))),
             None => {
                 backlog.acceptor = Some(context.waker().clone());
                 Poll::Pending

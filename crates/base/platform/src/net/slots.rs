@@ -2,16 +2,14 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 
+use futures_util::future::{Either, select};
 use parking_lot::Mutex;
 
 use crate::open_files::auxiliary_connections_max;
-use crate::signal::WaiterSlot;
 use crate::stop::StopFlag;
 
 #[derive(Debug, Default)]
@@ -19,15 +17,6 @@ struct Occupants {
     /// The address and eviction flag of each connection, oldest first.
     by_sequence: BTreeMap<u64, (IpAddr, Arc<StopFlag>)>,
     next_sequence: u64,
-}
-
-impl Occupants {
-    fn insert(&mut self, peer: IpAddr) -> (u64, Arc<StopFlag>) {
-        let evicted = Arc::<StopFlag>::default();
-        self.next_sequence += 1;
-        self.by_sequence.insert(self.next_sequence, (peer, evicted.clone()));
-        (self.next_sequence, evicted)
-    }
 }
 
 /// A set of connections. It makes room by evicting the oldest connection of the address that holds
@@ -54,7 +43,11 @@ impl ConnectionSlots {
 
     /// Adds a connection from `peer`, and evicts none.
     pub fn insert(&self, peer: IpAddr) -> ConnectionSlot {
-        let (sequence, evicted) = self.0.lock().insert(peer);
+        let evicted = Arc::<StopFlag>::default();
+        let mut occupants = self.0.lock();
+        occupants.next_sequence += 1;
+        let sequence = occupants.next_sequence;
+        occupants.by_sequence.insert(sequence, (peer, evicted.clone()));
         ConnectionSlot { occupants: self.0.clone(), sequence, evicted }
     }
 
@@ -101,15 +94,10 @@ impl ConnectionSlots {
 impl ConnectionSlot {
     /// Returns the output of `future`, or `None` if the connection is evicted first.
     pub async fn run<F: Future>(self, future: F) -> Option<F::Output> {
-        let mut future = pin!(future);
-        let mut waiter = WaiterSlot::default();
-        poll_fn(|context| {
-            if self.evicted.poll(&mut waiter, context.waker()) {
-                return Poll::Ready(None);
-            }
-            future.as_mut().poll(context).map(Some)
-        })
-        .await
+        match select(self.evicted.triggered(), pin!(future)).await {
+            Either::Left(_) => None,
+            Either::Right((output, _)) => Some(output),
+        }
     }
 }
 

@@ -435,14 +435,12 @@ impl Future for Sleep {
         if uses_worker_timer {
             return Poll::Pending;
         }
-        if self.timer.is_none() {
-            let _context = self.handle.enter();
-            self.timer = Some(Box::pin(tokio::time::sleep_until(deadline.into())));
-        }
-        match self.timer.as_mut() {
-            Some(timer) => timer.as_mut().poll(context),
-            None => Poll::Pending,
-        }
+        let Sleep { handle, timer, .. } = &mut *self;
+        let timer = timer.get_or_insert_with(|| {
+            let _context = handle.enter();
+            Box::pin(tokio::time::sleep_until(deadline.into()))
+        });
+        timer.as_mut().poll(context)
     }
 }
 

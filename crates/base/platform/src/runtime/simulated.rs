@@ -25,7 +25,7 @@ pub use self::group::SimGroup;
 use self::group::{GroupState, ROOT};
 use super::{BoxFuture, Runtime};
 use crate::clock::{Clock, ManualClock};
-use crate::fork_join::{ForkJoin, SteppedJob, run_interleaved};
+use crate::fork_join::{ForkJoin, SteppedJob};
 use crate::random::{Random, SeededRandom};
 
 /// The parallelism reported to fork-join callers.
@@ -86,6 +86,19 @@ struct State {
     polls: u64,
 }
 
+impl State {
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Adds `value` to the trace hash, in one round of a multiply-and-rotate hash.
+    fn trace(&mut self, value: u64) {
+        self.trace_hash =
+            (self.trace_hash.rotate_left(5) ^ value).wrapping_mul(0x517c_c1b7_2722_0a95);
+    }
+}
+
 struct Inner {
     clock: Arc<ManualClock>,
     random: SeededRandom,
@@ -98,39 +111,8 @@ impl Inner {
         self.state.lock()
     }
 
-    fn spawn(
-        &self,
-        group: u64,
-        is_worker: bool,
-        name: &'static str,
-        future: BoxFuture<'static, ()>,
-    ) {
-        let task = {
-            let mut state = self.lock();
-            state.last_id += 1;
-            let task = state.last_id;
-            let delayed_until = None;
-            let future = Some(future);
-            state.tasks.insert(task, Task { name, group, is_worker, delayed_until, future });
-            task
-        };
-        self.ready.push(task);
-    }
-
-    fn sleep(self: &Arc<Self>, duration: Duration) -> BoxFuture<'static, ()> {
-        let deadline = self.clock.monotonic() + duration;
-        Box::pin(Sleep { inner: self.clone(), deadline, timer: None })
-    }
-
     fn waker(&self, task: u64) -> Waker {
         Waker::from(Arc::new(TaskWaker { task, ready: self.ready.clone() }))
-    }
-
-    fn fork_join(&self, jobs: Vec<SteppedJob<'_>>) {
-        run_interleaved(&self.random, jobs, |job_index| {
-            let mut state = self.lock();
-            state.trace_hash = mix(state.trace_hash, job_index);
-        });
     }
 
     /// Returns whether the task may run now. If not, arranges for it to become ready later.
@@ -148,8 +130,8 @@ impl Inner {
                 let nanos = u64::try_from(group.worker_delay_max.as_nanos()).unwrap_or(u64::MAX);
                 let deadline = now + Duration::from_nanos(1 + self.random.below(nanos));
                 entry.delayed_until = Some(deadline);
-                state.last_id += 1;
-                state.timers.insert((deadline, state.last_id), self.waker(task));
+                let timer = state.next_id();
+                state.timers.insert((deadline, timer), self.waker(task));
                 return false;
             }
             None => {}
@@ -162,6 +144,10 @@ impl Inner {
 #[derive(Clone)]
 pub struct SimRuntime {
     inner: Arc<Inner>,
+    /// The group of the tasks that this handle spawns.
+    group: u64,
+    /// The generation of that group for which the handle is valid.
+    generation: u64,
 }
 
 impl std::fmt::Debug for SimRuntime {
@@ -183,7 +169,22 @@ impl SimRuntime {
         let random = SeededRandom::new(seed);
         let ready = Arc::default();
         let state = Mutex::default();
-        Self { inner: Arc::new(Inner { clock, random, ready, state }) }
+        Self { inner: Arc::new(Inner { clock, random, ready, state }), group: ROOT, generation: 0 }
+    }
+
+    /// Drops the task if the group has been killed since this handle was created.
+    fn spawn_task(&self, is_worker: bool, name: &'static str, future: BoxFuture<'static, ()>) {
+        let mut state = self.inner.lock();
+        if state.groups.get(&self.group).is_some_and(|group| group.generation != self.generation) {
+            return;
+        }
+        let id = state.next_id();
+        let future = Some(future);
+        state
+            .tasks
+            .insert(id, Task { name, group: self.group, is_worker, delayed_until: None, future });
+        drop(state);
+        self.inner.ready.push(id);
     }
 
     /// Runs all spawned tasks until `future` completes.
@@ -246,7 +247,7 @@ impl SimRuntime {
     pub fn record(&self, event: &[u8]) {
         let mut state = self.inner.lock();
         for byte in event {
-            state.trace_hash = mix(state.trace_hash, u64::from(*byte));
+            state.trace(u64::from(*byte));
         }
     }
 
@@ -273,53 +274,49 @@ impl SimRuntime {
     /// possible.
     fn step(&self) -> bool {
         let inner = &self.inner;
-        let task = {
-            let mut ready = inner.ready.lock();
-            if ready.is_empty() {
-                drop(ready);
-                return self.fire_next_timer();
-            }
-            let index = inner.random.below(ready.len() as u64);
-            ready.remove(usize::try_from(index).unwrap_or(0))
-        };
+        let mut ready = inner.ready.lock();
+        if ready.is_empty() {
+            drop(ready);
+            return self.fire_next_timer();
+        }
+        let index = inner.random.below(ready.len() as u64);
+        let task = ready.remove(usize::try_from(index).unwrap_or(0));
+        drop(ready);
+
         let now = inner.clock.monotonic();
-        let polled_future = {
-            let mut state = inner.lock();
-            if !inner.may_run(&mut state, task, now) {
-                return true;
-            }
-            let Some(entry) = state.tasks.get_mut(&task) else { return true };
-            let name = entry.name;
-            let group = entry.group;
-            let future = entry.future.take();
-            state.current_executor_task = (!entry.is_worker).then_some(name);
-            state.polls += 1;
-            state.current_group = group;
-            state.trace_hash = mix(state.trace_hash, task);
-            state.trace_hash = mix(state.trace_hash, now.as_nanos() as u64);
-            state.trace_hash =
-                name.bytes().fold(state.trace_hash, |hash, byte| mix(hash, u64::from(byte)));
-            future
-        };
-        let Some(mut future) = polled_future else { return true };
+        let mut state = inner.lock();
+        if !inner.may_run(&mut state, task, now) {
+            return true;
+        }
+        let Some(entry) = state.tasks.get_mut(&task) else { return true };
+        let Task { name, group, is_worker, .. } = *entry;
+        let future = entry.future.take();
+        state.current_executor_task = (!is_worker).then_some(name);
+        state.polls += 1;
+        state.current_group = group;
+        state.trace(task);
+        state.trace(now.as_nanos() as u64);
+        for byte in name.bytes() {
+            state.trace(u64::from(byte));
+        }
+        drop(state);
+
+        let Some(mut future) = future else { return true };
         let waker = inner.waker(task);
         let is_finished = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         inner.clock.advance(Duration::from_nanos(1_000 + inner.random.below(POLL_NANOS_MAX)));
-        let finished_future = {
-            let mut state = inner.lock();
-            state.current_group = ROOT;
-            state.current_executor_task = None;
-            if is_finished {
-                state.tasks.remove(&task);
-                Some(future)
-            } else if let Some(entry) = state.tasks.get_mut(&task) {
-                entry.future = Some(future);
-                None
-            } else {
-                Some(future)
-            }
-        };
-        drop(finished_future);
+
+        let mut state = inner.lock();
+        state.current_group = ROOT;
+        state.current_executor_task = None;
+        let mut future = Some(future);
+        if is_finished {
+            state.tasks.remove(&task);
+        } else if let Some(entry) = state.tasks.get_mut(&task) {
+            entry.future = future.take();
+        }
+        drop(state);
+        drop(future);
         self.fire_due_timers();
         true
     }
@@ -349,43 +346,41 @@ impl SimRuntime {
 }
 
 /// The simulation ran out of runnable tasks or exceeded its poll limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("simulation stalled: no task is ready and no timer is set")]
 pub struct Stalled;
-
-impl std::fmt::Display for Stalled {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("simulation stalled: no task is ready and no timer is set")
-    }
-}
-
-impl std::error::Error for Stalled {}
-
-/// One round of a multiply-and-rotate hash.
-fn mix(hash: u64, value: u64) -> u64 {
-    (hash.rotate_left(5) ^ value).wrapping_mul(0x517c_c1b7_2722_0a95)
-}
 
 impl ForkJoin for SimRuntime {
     fn parallelism(&self) -> usize {
         FORK_JOIN_PARALLELISM
     }
 
+    /// Runs steps of randomly chosen jobs until all finish.
     fn fork_join(&self, _name: &'static str, jobs: Vec<SteppedJob<'_>>) {
-        self.inner.fork_join(jobs);
+        let mut remaining: Vec<(u64, SteppedJob<'_>)> = (0..).zip(jobs).collect();
+        while !remaining.is_empty() {
+            let index = self.inner.random.below(remaining.len() as u64) as usize;
+            let (job_index, job) = &mut remaining[index];
+            self.inner.lock().trace(*job_index);
+            if !job() {
+                drop(remaining.remove(index));
+            }
+        }
     }
 }
 
 impl Runtime for SimRuntime {
     fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>) {
-        self.inner.spawn(ROOT, false, name, future);
+        self.spawn_task(false, name, future);
     }
 
     fn spawn_worker(&self, name: &'static str, future: BoxFuture<'static, ()>) {
-        self.inner.spawn(ROOT, true, name, future);
+        self.spawn_task(true, name, future);
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.inner.sleep(duration)
+        let deadline = self.inner.clock.monotonic() + duration;
+        Box::pin(Sleep { inner: self.inner.clone(), deadline, timer: None })
     }
 }
 
@@ -403,10 +398,7 @@ impl Future for Sleep {
             return Poll::Ready(());
         }
         let mut state = self.inner.lock();
-        let timer = self.timer.unwrap_or_else(|| {
-            state.last_id += 1;
-            state.last_id
-        });
+        let timer = self.timer.unwrap_or_else(|| state.next_id());
         state.timers.insert((self.deadline, timer), context.waker().clone());
         drop(state);
         self.timer = Some(timer);

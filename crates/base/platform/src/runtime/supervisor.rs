@@ -48,19 +48,12 @@ struct State {
 pub struct Stopped;
 
 /// The panic that stopped a [`Supervisor`].
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("background task '{task}' panicked: {message}")]
 pub struct TaskPanic {
     task: &'static str,
     message: String,
 }
-
-impl std::fmt::Display for TaskPanic {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "background task '{}' panicked: {}", self.task, self.message)
-    }
-}
-
-impl std::error::Error for TaskPanic {}
 
 impl Supervisor {
     /// Creates a root supervisor. Once one of its tasks has panicked, it cancels the others at their

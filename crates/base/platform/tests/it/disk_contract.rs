@@ -187,7 +187,6 @@ fn invalid_paths_fail(disk: &dyn Disk, root: &Path) {
 fn lock_is_exclusive_and_names_holder(disk: &dyn Disk, root: &Path) {
     let path = root.join("LOCK");
     let guard = disk.lock(&path, "helenus test").unwrap();
-    assert_eq!(guard.path(), path);
     let error = disk.lock(&path, "another process").err().unwrap();
     assert!(error.source.is_none());
     let text = error.to_string();

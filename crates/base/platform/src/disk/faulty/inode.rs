@@ -40,7 +40,7 @@ pub(super) struct Inode {
 
 fn write(to: &mut Content, offset: u64, bytes: &[u8]) {
     let Ok(start) = to_index(offset) else { return };
-    to.write_at(start, start.saturating_add(bytes.len()), bytes);
+    to.write_at(start, bytes);
 }
 
 impl Change {

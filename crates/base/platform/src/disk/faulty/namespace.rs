@@ -90,17 +90,10 @@ impl<F: Clone> Namespace<F> {
 
     /// Returns a copy with every file mapped through `replace`.
     pub(super) fn map(&self, mut replace: impl FnMut(&F) -> F) -> Self {
-        let mut map_change = |map_change: &Change<F>| {
-            let names = map_change.0.iter().map(|(path, node)| {
-                let node = node.as_ref().map(|node| match node {
-                    Node::Dir => Node::Dir,
-                    Node::File(file) => Node::File(replace(file)),
-                });
-                (path.clone(), node)
-            });
-            Change(names.collect())
-        };
-        let pending = self.pending.iter().map(&mut map_change).collect();
+        let mut pending = self.pending.clone();
+        for (_, node) in pending.iter_mut().flat_map(|change| &mut change.0) {
+            *node = node.as_ref().map(|node| node.map(&mut replace));
+        }
         let cached = self.cached.map(&mut replace);
         Namespace { cached, durable: self.durable.map(&mut replace), pending }
     }

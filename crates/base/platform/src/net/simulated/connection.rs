@@ -1,11 +1,12 @@
 //! The state of one simulated connection: two endpoints, each with its sent but unread bytes.
 
 use std::collections::VecDeque;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::task::Waker;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, Bytes, BytesMut};
 
 use super::Direction;
 
@@ -62,22 +63,16 @@ impl Endpoint {
     }
 }
 
-pub(super) enum ReadOutcome {
-    Bytes(Bytes),
-    Eof,
-    Reset,
-    Killed,
-    /// No data yet. Holds the next arrival time, if anything is in flight.
+/// The outcome of a read or write that has not failed.
+pub(super) enum Transfer {
+    /// The number of bytes. A read of none is the end of the stream.
+    Done(usize),
+    /// The caller must wait. Holds the next arrival of data or of a reset, if any is in flight.
     Pending(Option<Duration>),
 }
 
-pub(super) enum WriteCapacity {
-    Bytes(usize),
-    Broken,
-    Reset,
-    Killed,
-    /// The buffer is full. Holds the arrival time of a reset, if one is in flight.
-    Full(Option<Duration>),
+pub(super) fn host_killed_error() -> io::Error {
+    io::Error::new(io::ErrorKind::ConnectionAborted, "the host was killed")
 }
 
 pub(super) struct Connection {
@@ -87,27 +82,16 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn new(client: SocketAddr, server: SocketAddr) -> Self {
-        Connection {
-            addresses: [client, server],
-            endpoints: [Endpoint::default(), Endpoint::default()],
-        }
+        Connection { addresses: [client, server], endpoints: Default::default() }
     }
 
     fn endpoint(&mut self, side: Side) -> &mut Endpoint {
-        let [client, server] = &mut self.endpoints;
-        match side {
-            Side::Client => client,
-            Side::Server => server,
-        }
+        &mut self.endpoints[side as usize]
     }
 
     /// Returns the link that carries writes from `side`.
     pub(super) fn direction(&self, side: Side) -> Direction {
-        let [client, server] = self.addresses.map(|address| address.ip());
-        match side {
-            Side::Client => (client, server),
-            Side::Server => (server, client),
-        }
+        (self.addresses[side as usize].ip(), self.addresses[side.other() as usize].ip())
     }
 
     /// Returns the sides that are on host `ip` and have not been killed.
@@ -121,72 +105,72 @@ impl Connection {
         self.endpoints.iter().all(|end| end.closed)
     }
 
-    /// Returns `None` if the peer has not reset the connection, `Some(Ok(()))` if its reset arrived
-    /// by `delivered_until`, and otherwise `Some(Err(_))` with the reset's arrival time.
-    fn peer_reset(
+    /// Fails if `side` was killed, or the peer's reset has arrived by `delivered_until`. Otherwise
+    /// returns the arrival time of a reset that is in flight.
+    fn check_open(
         &mut self,
         side: Side,
         delivered_until: Duration,
-    ) -> Option<Result<(), Duration>> {
-        let arrives_at = self.endpoint(side.other()).reset_at?;
-        Some(if arrives_at <= delivered_until { Ok(()) } else { Err(arrives_at) })
+    ) -> io::Result<Option<Duration>> {
+        if self.endpoint(side).killed {
+            return Err(host_killed_error());
+        }
+        match self.endpoint(side.other()).reset_at {
+            Some(at) if at <= delivered_until => Err(io::ErrorKind::ConnectionReset.into()),
+            reset_at => Ok(reset_at),
+        }
     }
 
-    /// Reads at most `max` of the bytes that have arrived by `delivered_until`.
+    /// Reads at most `max` of the bytes that have arrived by `delivered_until`. Registers `waker` if
+    /// there are none, and otherwise wakes the peer's writer, which has gained buffer space.
     pub(super) fn read(
         &mut self,
         side: Side,
         delivered_until: Duration,
+        buffer: &mut BytesMut,
         max: usize,
-    ) -> ReadOutcome {
-        if self.endpoint(side).killed {
-            return ReadOutcome::Killed;
-        }
-        let reset = match self.peer_reset(side, delivered_until) {
-            Some(Ok(())) => return ReadOutcome::Reset,
-            Some(Err(arrives_at)) => Some(arrives_at),
-            None => None,
-        };
+        waker: &Waker,
+        wakers: &mut Vec<Waker>,
+    ) -> io::Result<Transfer> {
+        let reset_at = self.check_open(side, delivered_until)?;
         let peer = self.endpoint(side.other());
-        let Some(front) = peer.sent.front_mut() else { return ReadOutcome::Pending(reset) };
-        if front.arrives_at > delivered_until {
-            return ReadOutcome::Pending(Some(
-                reset.map_or(front.arrives_at, |arrives_at| arrives_at.min(front.arrives_at)),
-            ));
-        }
+        let Some(front) = peer.sent.front_mut().filter(|front| front.arrives_at <= delivered_until)
+        else {
+            let data_at = peer.sent.front().map(|front| front.arrives_at);
+            self.endpoint(side).reader = Some(waker.clone());
+            return Ok(Transfer::Pending(data_at.into_iter().chain(reset_at).min()));
+        };
         if front.bytes.is_empty() {
-            return ReadOutcome::Eof;
+            return Ok(Transfer::Done(0));
         }
         let bytes = front.bytes.split_to(max.min(front.bytes.len()));
         if !front.bytes.has_remaining() {
             peer.sent.pop_front();
         }
         peer.sent_bytes -= bytes.len();
-        ReadOutcome::Bytes(bytes)
+        wakers.extend(peer.writer.take());
+        buffer.extend_from_slice(&bytes);
+        Ok(Transfer::Done(bytes.len()))
     }
 
-    /// Returns how many bytes `side` can write.
+    /// Returns how many of `len` bytes `side` can write. Registers `waker` if its buffer is full.
     pub(super) fn write_capacity(
         &mut self,
         side: Side,
         delivered_until: Duration,
-    ) -> WriteCapacity {
-        if self.endpoint(side).killed {
-            return WriteCapacity::Killed;
-        }
-        let reset = match self.peer_reset(side, delivered_until) {
-            Some(Ok(())) => return WriteCapacity::Reset,
-            Some(Err(arrives_at)) => Some(arrives_at),
-            None => None,
-        };
+        len: usize,
+        waker: &Waker,
+    ) -> io::Result<Transfer> {
+        let reset_at = self.check_open(side, delivered_until)?;
         let end = self.endpoint(side);
         if end.write_closed {
-            return WriteCapacity::Broken;
+            return Err(io::ErrorKind::BrokenPipe.into());
         }
-        match PIPE_BYTES_MAX.saturating_sub(end.sent_bytes) {
-            0 => WriteCapacity::Full(reset),
-            capacity => WriteCapacity::Bytes(capacity),
+        if end.sent_bytes >= PIPE_BYTES_MAX {
+            end.writer = Some(waker.clone());
+            return Ok(Transfer::Pending(reset_at));
         }
+        Ok(Transfer::Done(len.min(PIPE_BYTES_MAX - end.sent_bytes)))
     }
 
     /// Sends `bytes` to arrive at `arrives_at`, or after earlier writes if those are later. Writing
@@ -270,18 +254,5 @@ impl Connection {
             if arrives_at > blocked_at { arrives_at.max(redeliver_at) } else { arrives_at }
         });
         self.endpoint(side.other()).wake(wakers);
-    }
-
-    pub(super) fn register_reader(&mut self, side: Side, waker: &Waker) {
-        self.endpoint(side).reader = Some(waker.clone());
-    }
-
-    pub(super) fn register_writer(&mut self, side: Side, waker: &Waker) {
-        self.endpoint(side).writer = Some(waker.clone());
-    }
-
-    /// Wakes the peer's writer after `side` has read and freed buffer space.
-    pub(super) fn wake_peer_writer(&mut self, side: Side, wakers: &mut Vec<Waker>) {
-        wakers.extend(self.endpoint(side.other()).writer.take());
     }
 }

@@ -1,39 +1,45 @@
 //! A host's stream for one side of a simulated connection.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::connection::{ReadOutcome, Side, WriteCapacity};
-use super::{NetworkState, Shared, host_killed_error};
+use super::connection::{Side, Transfer};
+use super::{NetworkState, Shared};
 use crate::net::Stream;
 use crate::runtime::BoxFuture;
 
 pub(super) struct SimStream {
-    shared: Arc<Shared>,
-    id: u64,
-    side: Side,
-    client_address: SocketAddr,
+    pub(super) shared: Arc<Shared>,
+    pub(super) id: u64,
+    pub(super) side: Side,
     /// Wakes the task when the next bytes arrive.
-    timer: Option<(Duration, BoxFuture<'static, ()>)>,
+    pub(super) timer: Option<(Duration, BoxFuture<'static, ()>)>,
 }
 
 impl SimStream {
-    pub(super) fn new(
-        shared: Arc<Shared>,
-        id: u64,
-        side: Side,
-        client_address: SocketAddr,
-    ) -> Self {
-        SimStream { shared, id, side, client_address, timer: None }
-    }
-
-    pub(super) fn client_address(&self) -> SocketAddr {
-        self.client_address
+    /// Runs a read or write, passing it the time up to which data sent to this side has been
+    /// delivered. Later data waits for a blocked link to heal.
+    fn poll_transfer(
+        &mut self,
+        context: &mut Context<'_>,
+        transfer: impl FnOnce(&mut NetworkState, Duration, &mut Vec<Waker>) -> io::Result<Transfer>,
+    ) -> Poll<io::Result<usize>> {
+        let (outcome, is_blocked) = self.shared.update(|state, now, wakers| {
+            let inbound = state.connection(self.id).direction(self.side.other());
+            let blocked_at = state.blocked_links.get(&inbound).copied();
+            let delivered_until = blocked_at.map_or(now, |blocked_at| now.min(blocked_at));
+            (transfer(state, delivered_until, wakers), blocked_at.is_some())
+        });
+        match outcome? {
+            Transfer::Done(bytes) => return Poll::Ready(Ok(bytes)),
+            Transfer::Pending(Some(arrives_at)) if !is_blocked => self.wake_at(arrives_at, context),
+            Transfer::Pending(_) => {}
+        }
+        Poll::Pending
     }
 
     /// Schedules a wake-up at `arrives_at`. Bytes arrive in order, so a single replaceable timer
@@ -52,20 +58,6 @@ impl SimStream {
     }
 }
 
-/// Returns the time up to which data sent to `side` has been delivered, and whether the link is
-/// blocked. Later data waits for the link to heal.
-fn delivery_horizon(state: &NetworkState, id: u64, side: Side, now: Duration) -> (Duration, bool) {
-    let direction = state.connections.get(&id).map(|c| c.direction(side.other()));
-    match direction.and_then(|direction| state.blocked_links.get(&direction)) {
-        Some(blocked_at) => (now.min(*blocked_at), true),
-        None => (now, false),
-    }
-}
-
-fn reset_error() -> io::Error {
-    io::ErrorKind::ConnectionReset.into()
-}
-
 impl Stream for SimStream {
     fn poll_read(
         &mut self,
@@ -73,100 +65,39 @@ impl Stream for SimStream {
         buffer: &mut BytesMut,
         max: usize,
     ) -> Poll<io::Result<usize>> {
-        let id = self.id;
-        let side = self.side;
-        let outcome = self.shared.update(|state, now, wakers| {
-            let (delivered_until, is_blocked) = delivery_horizon(state, id, side, now);
-            let Some(connection) = state.connections.get_mut(&id) else {
-                return ReadOutcome::Killed;
-            };
-            let outcome = connection.read(side, delivered_until, max);
-            match outcome {
-                ReadOutcome::Bytes(_) => connection.wake_peer_writer(side, wakers),
-                ReadOutcome::Pending(arrives_at) => {
-                    connection.register_reader(side, context.waker());
-                    return ReadOutcome::Pending(arrives_at.filter(|_| !is_blocked));
-                }
-                ReadOutcome::Eof | ReadOutcome::Reset | ReadOutcome::Killed => {}
-            }
-            outcome
-        });
-        match outcome {
-            ReadOutcome::Bytes(bytes) => {
-                buffer.extend_from_slice(&bytes);
-                Poll::Ready(Ok(bytes.len()))
-            }
-            ReadOutcome::Eof => Poll::Ready(Ok(0)),
-            ReadOutcome::Reset => Poll::Ready(Err(reset_error())),
-            ReadOutcome::Killed => Poll::Ready(Err(host_killed_error())),
-            ReadOutcome::Pending(arrives_at) => {
-                if let Some(arrives_at) = arrives_at {
-                    self.wake_at(arrives_at, context);
-                }
-                Poll::Pending
-            }
-        }
+        let SimStream { id, side, .. } = *self;
+        let waker = context.waker();
+        self.poll_transfer(context, |state, delivered_until, wakers| {
+            state.connection(id).read(side, delivered_until, buffer, max, waker, wakers)
+        })
     }
 
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let id = self.id;
-        let side = self.side;
-        let capacity = self.shared.update(|state, now, wakers| {
-            let (delivered_until, is_blocked) = delivery_horizon(state, id, side, now);
-            let Some(connection) = state.connections.get(&id) else { return WriteCapacity::Killed };
-            let outbound = connection.direction(side);
+        let SimStream { id, side, .. } = *self;
+        let waker = context.waker();
+        let now = self.shared.clock.monotonic();
+        self.poll_transfer(context, |state, delivered_until, wakers| {
+            let outbound = state.connection(id).direction(side);
             let arrives_at = now + state.delay(outbound);
             let reset_arrival = arrives_at + state.delay((outbound.1, outbound.0));
-            let Some(connection) = state.connections.get_mut(&id) else {
-                return WriteCapacity::Killed;
-            };
-            match connection.write_capacity(side, delivered_until) {
-                WriteCapacity::Bytes(capacity) => {
-                    let chunk = bytes.get(..capacity.min(bytes.len())).unwrap_or_default();
-                    connection.write(
-                        side,
-                        Bytes::copy_from_slice(chunk),
-                        arrives_at,
-                        reset_arrival,
-                        wakers,
-                    );
-                    WriteCapacity::Bytes(chunk.len())
-                }
-                WriteCapacity::Full(reset_at) => {
-                    connection.register_writer(side, context.waker());
-                    WriteCapacity::Full(reset_at.filter(|_| !is_blocked))
-                }
-                error => error,
+            let connection = state.connection(id);
+            let transfer = connection.write_capacity(side, delivered_until, bytes.len(), waker)?;
+            if let Transfer::Done(count) = transfer {
+                let chunk = Bytes::copy_from_slice(&bytes[..count]);
+                connection.write(side, chunk, arrives_at, reset_arrival, wakers);
             }
-        });
-        match capacity {
-            WriteCapacity::Bytes(count) => Poll::Ready(Ok(count)),
-            WriteCapacity::Broken => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
-            WriteCapacity::Reset => Poll::Ready(Err(reset_error())),
-            WriteCapacity::Killed => Poll::Ready(Err(host_killed_error())),
-            WriteCapacity::Full(retry_at) => {
-                if let Some(retry_at) = retry_at {
-                    self.wake_at(retry_at, context);
-                }
-                Poll::Pending
-            }
-        }
+            Ok(transfer)
+        })
     }
 
     fn poll_shutdown(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let id = self.id;
-        let side = self.side;
         self.shared.update(|state, now, wakers| {
-            let Some(outbound) = state.connections.get(&id).map(|c| c.direction(side)) else {
-                return;
-            };
+            let outbound = state.connection(self.id).direction(self.side);
             let arrives_at = now + state.delay(outbound);
-            if let Some(connection) = state.connections.get_mut(&id) {
-                connection.shutdown(side, arrives_at, wakers);
-            }
+            state.connection(self.id).shutdown(self.side, arrives_at, wakers);
         });
         Poll::Ready(Ok(()))
     }
@@ -174,17 +105,13 @@ impl Stream for SimStream {
 
 impl Drop for SimStream {
     fn drop(&mut self) {
-        let id = self.id;
-        let side = self.side;
         self.shared.update(|state, now, wakers| {
-            let Some(outbound) = state.connections.get(&id).map(|c| c.direction(side)) else {
-                return;
-            };
+            let outbound = state.connection(self.id).direction(self.side);
             let arrives_at = now + state.delay(outbound);
-            let Some(connection) = state.connections.get_mut(&id) else { return };
-            connection.close(side, arrives_at, wakers);
+            let connection = state.connection(self.id);
+            connection.close(self.side, arrives_at, wakers);
             if connection.is_fully_closed() {
-                state.connections.remove(&id);
+                state.connections.remove(&self.id);
             }
         });
     }

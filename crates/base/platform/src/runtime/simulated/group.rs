@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use super::{BoxFuture, FORK_JOIN_PARALLELISM, Inner, Runtime, SimRuntime};
+use super::{Inner, Runtime, SimRuntime};
 use crate::clock::{Clock, ManualClock};
-use crate::fork_join::{ForkJoin, SteppedJob};
 
 /// The group of ungrouped tasks. It has no entry and is never delayed.
 pub(super) const ROOT: u64 = 0;
@@ -19,7 +18,7 @@ pub(super) const ROOT: u64 = 0;
 pub(super) struct GroupState {
     pub(super) name: String,
     /// Incremented on every kill. Handles from earlier generations can no longer spawn tasks.
-    generation: u64,
+    pub(super) generation: u64,
     pub(super) is_paused: bool,
     pub(super) are_workers_stalled: bool,
     /// Tasks that became ready while the group was paused, or its workers stalled.
@@ -39,31 +38,13 @@ pub struct SimGroup {
     clock: Arc<SkewedClock>,
 }
 
-impl std::fmt::Debug for SimGroup {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let state = self.inner.lock();
-        let tasks: Vec<_> =
-            state.tasks.values().filter(|task| task.group == self.id).map(|t| t.name).collect();
-        let mut fields = formatter.debug_struct("SimGroup");
-        if let Some(group) = state.groups.get(&self.id) {
-            fields.field("name", &group.name).field("generation", &group.generation);
-            fields.field("is_paused", &group.is_paused);
-        }
-        fields.field("tasks", &tasks).finish_non_exhaustive()
-    }
-}
-
 impl SimRuntime {
     /// Creates an empty group. Its clock matches this runtime's until it is skewed.
     #[must_use]
     pub fn group(&self, name: &str) -> SimGroup {
-        let id = {
-            let mut state = self.inner.lock();
-            state.last_id += 1;
-            let id = state.last_id;
-            state.groups.insert(id, GroupState { name: name.to_owned(), ..GroupState::default() });
-            id
-        };
+        let mut state = self.inner.lock();
+        let id = state.next_id();
+        state.groups.insert(id, GroupState { name: name.to_owned(), ..GroupState::default() });
         let skew = Mutex::new(Skew::default());
         let clock = Arc::new(SkewedClock { base: self.inner.clock.clone(), skew });
         SimGroup { inner: self.inner.clone(), id, clock }
@@ -71,12 +52,24 @@ impl SimRuntime {
 }
 
 impl SimGroup {
+    fn state(&self) -> MappedMutexGuard<'_, GroupState> {
+        MutexGuard::map(self.inner.lock(), |state| state.groups.entry(self.id).or_default())
+    }
+
+    /// Tasks that still may not run are parked again.
+    fn unpark(&self) {
+        let parked = std::mem::take(&mut self.state().parked);
+        for task in parked {
+            self.inner.ready.push(task);
+        }
+    }
+
     /// Returns a runtime for the process. Once the group is killed, it drops spawned tasks, so a
     /// restarted process needs a new one.
     #[must_use]
     pub fn runtime(&self) -> Arc<dyn Runtime> {
-        let generation = self.inner.lock().groups.get(&self.id).map_or(0, |group| group.generation);
-        Arc::new(GroupRuntime { inner: self.inner.clone(), id: self.id, generation })
+        let generation = self.state().generation;
+        Arc::new(SimRuntime { inner: self.inner.clone(), group: self.id, generation })
     }
 
     /// Returns the process's clock: shared monotonic time and skewed wall time. It persists across
@@ -103,43 +96,24 @@ impl SimGroup {
 
     /// Suspends the group's tasks, as SIGSTOP does. Time continues to pass.
     pub fn pause(&self) {
-        if let Some(group) = self.inner.lock().groups.get_mut(&self.id) {
-            group.is_paused = true;
-        }
+        self.state().is_paused = true;
     }
 
     /// Resumes the group. Tasks woken during the pause become ready.
     pub fn resume(&self) {
-        let parked = match self.inner.lock().groups.get_mut(&self.id) {
-            Some(group) => {
-                group.is_paused = false;
-                std::mem::take(&mut group.parked)
-            }
-            None => return,
-        };
-        for task in parked {
-            self.inner.ready.push(task);
-        }
+        self.state().is_paused = false;
+        self.unpark();
     }
 
     /// Suspends or resumes the group's workers, simulating a disk that does not respond.
     pub fn stall_workers(&self, is_stalled: bool) {
-        let mut state = self.inner.lock();
-        let Some(group) = state.groups.get_mut(&self.id) else { return };
-        group.are_workers_stalled = is_stalled;
-        let parked = std::mem::take(&mut group.parked);
-        drop(state);
-        // Tasks that still may not run are parked again.
-        for task in parked {
-            self.inner.ready.push(task);
-        }
+        self.state().are_workers_stalled = is_stalled;
+        self.unpark();
     }
 
     /// Delays each poll of a worker by a random time of up to `delay_max`, simulating a slow disk.
     pub fn set_worker_delay(&self, delay_max: Duration) {
-        if let Some(group) = self.inner.lock().groups.get_mut(&self.id) {
-            group.worker_delay_max = delay_max;
-        }
+        self.state().worker_delay_max = delay_max;
     }
 
     /// Steps the wall clock forward or backward by `micros`.
@@ -204,65 +178,5 @@ impl Clock for SkewedClock {
 
     fn monotonic(&self) -> Duration {
         self.base.monotonic()
-    }
-}
-
-/// The runtime handle for one generation of a group.
-struct GroupRuntime {
-    inner: Arc<Inner>,
-    id: u64,
-    generation: u64,
-}
-
-impl GroupRuntime {
-    fn spawn_if_current(
-        &self,
-        is_worker: bool,
-        name: &'static str,
-        future: BoxFuture<'static, ()>,
-    ) {
-        let is_current = self
-            .inner
-            .lock()
-            .groups
-            .get(&self.id)
-            .is_some_and(|group| group.generation == self.generation);
-        if is_current {
-            self.inner.spawn(self.id, is_worker, name, future);
-        }
-    }
-}
-
-impl std::fmt::Debug for GroupRuntime {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut fields = formatter.debug_struct("GroupRuntime");
-        fields
-            .field("group", &self.id)
-            .field("generation", &self.generation)
-            .finish_non_exhaustive()
-    }
-}
-
-impl ForkJoin for GroupRuntime {
-    fn parallelism(&self) -> usize {
-        FORK_JOIN_PARALLELISM
-    }
-
-    fn fork_join(&self, _name: &'static str, jobs: Vec<SteppedJob<'_>>) {
-        self.inner.fork_join(jobs);
-    }
-}
-
-impl Runtime for GroupRuntime {
-    fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>) {
-        self.spawn_if_current(false, name, future);
-    }
-
-    fn spawn_worker(&self, name: &'static str, future: BoxFuture<'static, ()>) {
-        self.spawn_if_current(true, name, future);
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.inner.sleep(duration)
     }
 }

@@ -1,17 +1,19 @@
 //! The positions of the commit log, and the requests that advance them.
 
+use std::sync::atomic::Ordering;
+
 use helenus_platform::signal::Signal;
 
+use super::{CommitLog, LogRecord};
 use crate::error::{ErrorKind, Result};
-use crate::log::{CommitLog, LogRecord};
 use crate::model::LogPosition;
 
-/// The commit log of an engine, from [`Engine::commit_log`](super::Engine::commit_log).
+/// The commit log of an engine, from [`Engine::commit_log`](crate::Engine::commit_log).
 ///
 /// It cannot append to the log or recycle it, which the engine orders with its tables.
 #[derive(Clone, Copy)]
 pub struct LogHandle<'a> {
-    pub(super) log: &'a CommitLog,
+    pub(crate) log: &'a CommitLog,
 }
 
 impl<'a> LogHandle<'a> {
@@ -29,19 +31,24 @@ impl<'a> LogHandle<'a> {
 
     /// Returns whether [`LogHandle::acknowledged_position`] implies durability.
     pub fn acknowledges_after_sync(self) -> bool {
-        self.log.acknowledges_after_sync()
+        self.log.durability.acknowledges_after_sync()
     }
 
     /// Like [`LogHandle::submit_deferred_writes`], but [`LogHandle::durable_position`]
-    /// reaches `position` promptly in every commit log mode.
+    /// reaches `position` promptly in every commit log mode. Concurrent requests share a sync.
     pub fn request_sync(self, position: LogPosition) {
-        self.log.request_sync(position);
+        self.log.submit_deferred(position);
+        if !self.acknowledges_after_sync()
+            && self.log.sync_requested.fetch_max(position.0, Ordering::SeqCst) < position.0
+        {
+            self.log.work_signal.notify_all();
+        }
     }
 
     /// Returns the log position at which the previous run ended. It is at least that run's
     /// [`LogHandle::durable_position`], unless synced data was lost or replaced by an older copy.
     pub fn recovered_position(self) -> LogPosition {
-        self.log.recovered_end()
+        self.log.recovered_end
     }
 
     /// Like [`LogHandle::recovered_position`], but ignores runs that wrote nothing.
@@ -62,7 +69,11 @@ impl<'a> LogHandle<'a> {
 
     /// Returns whether the commit log has more segments or used bytes than these.
     pub fn is_larger_than(self, segments: u64, bytes: u64) -> bool {
-        self.log.segment_count() > segments || self.log.used_bytes() > bytes
+        if self.log.segment_count() > segments {
+            return true;
+        }
+        let tail = self.log.tail.lock();
+        tail.position - tail.active.base() + self.log.sealed_segments.used_bytes() > bytes
     }
 
     /// Returns the position from which [`LogHandle::read`] yields all writes of this run.
@@ -75,7 +86,7 @@ impl<'a> LogHandle<'a> {
     ///
     /// `start` must be an earlier result, possibly of another run, [`LogHandle::run_start`] or
     /// [`LogHandle::durable_position`]. It must precede `end`, a result of
-    /// [`Engine::sync_log_tail`](super::Engine::sync_log_tail).
+    /// [`Engine::sync_log_tail`](crate::Engine::sync_log_tail).
     ///
     /// # Errors
     ///
@@ -84,7 +95,7 @@ impl<'a> LogHandle<'a> {
         self,
         start: LogPosition,
         end: LogPosition,
-        visit: &mut dyn FnMut(LogRecord<&[u8]>),
+        visit: &mut dyn FnMut(LogRecord<'_>),
     ) -> Result<LogPosition> {
         self.log.read(start, end, visit)
     }
@@ -96,15 +107,24 @@ impl<'a> LogHandle<'a> {
 
     /// Asks for a commit log segment that holds `mutations`, after their write has failed because
     /// the disk has no space for a whole one. Returns whether to wait for it, as after
-    /// [`WriteOutcome::Full`](super::WriteOutcome::Full).
+    /// [`WriteOutcome::Full`](crate::WriteOutcome::Full): not if none is needed, or if the last
+    /// such request has failed too.
     #[cold]
     pub fn request_small_segment(self, mutations: &[&[u8]]) -> bool {
         let bytes = mutations.iter().map(|mutation| mutation.len() as u64).sum();
-        self.log.request_small_segment(bytes)
+        let mut tail = self.log.tail.lock();
+        if tail.next_segment_error().is_none() {
+            return false;
+        }
+        tail.small_segment.wanted_bytes = tail.small_segment.wanted_bytes.max(bytes);
+        let has_failed = tail.small_segment.has_failed;
+        drop(tail);
+        self.log.work_signal.notify_all();
+        !has_failed
     }
 
     /// Blocks for as long as the commit log's current write does. Performs no I/O itself.
     pub fn wait_for_writer(self) {
-        self.log.wait_for_writer();
+        self.log.unlock_and_wake_worker(self.log.worker.lock());
     }
 }
