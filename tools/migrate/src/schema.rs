@@ -100,6 +100,7 @@ impl<'a> Planner<'a> {
         for parsed in parse_statements(script)? {
             let epoch = schema.epoch + 1;
             let context = DdlContext {
+                schema: &schema,
                 keyspace: None,
                 now: 0,
                 uuid: u128::from(epoch).to_be_bytes(),
@@ -109,7 +110,7 @@ impl<'a> Planner<'a> {
                 dialect: self.dialect,
                 meter: &helenus_platform::meter::Meter::unlimited(),
             };
-            let plan = ddl::plan(&schema, &context, &parsed.statement)
+            let plan = ddl::plan(&context, &parsed.statement)
                 .map_err(|error| Unsupported::Rejected(Box::new(error)))?;
             let changes = schema.with_derived_changes(plan.changes, &SeededRandom::new(epoch))?;
             schema = schema.apply_all(&changes, epoch)?;

@@ -59,6 +59,7 @@ pub(crate) fn plan_and_apply(
     statement: &Statement,
 ) -> Result<(DdlPlan, Schema), String> {
     let context = DdlContext {
+        schema,
         keyspace: Some(keyspace),
         now: 0,
         uuid: [0; 16],
@@ -68,7 +69,7 @@ pub(crate) fn plan_and_apply(
         dialect: Default::default(),
         meter: &Meter::unlimited(),
     };
-    let plan = ddl::plan(schema, &context, statement).map_err(|error| error.message)?;
+    let plan = ddl::plan(&context, statement).map_err(|error| error.message)?;
     if plan.requires_encryption {
         return Err("an import cannot check that the cluster encrypts its files, which \
                     scylla_encryption_options asks for"

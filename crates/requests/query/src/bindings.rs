@@ -74,7 +74,6 @@ impl<'a> Bindings<'a> {
         for (name, value) in values.iter() {
             values_by_name.entry(name).or_insert((value, false));
         }
-        let mut matched_count = 0;
         for marker in markers {
             if let Some((value, is_used)) = values_by_name.get_mut(&Some(marker.name.as_str())) {
                 if *is_used {
@@ -82,11 +81,10 @@ impl<'a> Bindings<'a> {
                 }
                 *is_used = true;
                 bindings.push(*value);
-                matched_count += 1;
             }
         }
-        if matched_count != markers.len() {
-            return Err(count_mismatch(matched_count, markers.len()));
+        if bindings.count != markers.len() {
+            return Err(count_mismatch(bindings.count, markers.len()));
         }
         Ok(bindings)
     }

@@ -1,5 +1,5 @@
-//! DDL planning: a pure function from the schema, a statement and a [`DdlContext`] to schema
-//! changes.
+//! DDL planning: a pure function from a statement and a [`DdlContext`], which has the schema, to
+//! schema changes.
 //!
 //! The caller proposes the changes to the metadata log. If another entry commits first, it plans
 //! again against the newer schema (decision D6).
@@ -30,6 +30,8 @@ pub(crate) use index::{has_known_index_class, suggest_index};
 pub(crate) use index_options::check_text_column;
 pub(crate) use view::check_no_markers;
 
+use std::sync::Arc;
+
 use cql_lite::ast::{self, QualifiedName, Statement};
 use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
@@ -40,7 +42,7 @@ use helenus_platform::meter::Meter;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
-    Change, Keyspace, KeyspaceKind, NativeProperties, Properties, Property, Schema,
+    Change, Keyspace, KeyspaceKind, NativeProperties, Properties, Property, Schema, Table,
 };
 
 use crate::guardrails::definition::DefinitionGuard;
@@ -51,9 +53,11 @@ const KEYSPACE_NAME_CHARS_MAX: usize = 48;
 /// The cost of checking one component of a type, in nanoseconds.
 const TYPE_COMPONENT_COST: usize = 100;
 
-/// The inputs to DDL planning other than the schema and statement.
+/// The inputs to DDL planning other than the statement.
 #[derive(Debug, Clone)]
 pub struct DdlContext<'a> {
+    /// The schema that the statement changes.
+    pub schema: &'a Schema,
     /// The session's keyspace, for unqualified names.
     pub keyspace: Option<&'a str>,
     /// A write timestamp greater than any this node has assigned, in microseconds since the Unix
@@ -76,25 +80,16 @@ pub struct DdlContext<'a> {
 
 impl DdlContext<'_> {
     /// Returns the keyspace and the name of an object that the statement creates or changes.
-    fn resolve_target<'n>(
-        &'n self,
-        schema: &Schema,
-        name: &'n QualifiedName,
-    ) -> Result<(&'n str, &'n str)> {
+    fn resolve_target<'n>(&'n self, name: &'n QualifiedName) -> Result<(&'n str, &'n str)> {
         let keyspace = resolve_keyspace(name, self.keyspace)?;
-        check_modifiable(schema, keyspace)?;
+        check_modifiable(self.schema, keyspace)?;
         Ok((keyspace, name.name.as_str()))
     }
 
     /// Resolves a type name. A short name can denote a type with thousands of components, which
     /// later checks traverse several times.
-    fn resolve_type(
-        &self,
-        schema: &Schema,
-        keyspace: &str,
-        name: &ast::TypeName,
-    ) -> Result<CqlType> {
-        let ty = crate::type_name::resolve(schema, keyspace, name)?;
+    fn resolve_type(&self, keyspace: &str, name: &ast::TypeName) -> Result<CqlType> {
+        let ty = crate::type_name::resolve(self.schema, keyspace, name)?;
         self.meter.charge(TYPE_COMPONENT_COST * cost::component_count(&ty))?;
         Ok(ty)
     }
@@ -129,6 +124,12 @@ impl DdlPlan {
         DdlPlan { changes: vec![change], event: Some(event), ..DdlPlan::default() }
     }
 
+    /// Creates or replaces `table`.
+    fn put_table(table: Table, kind: SchemaChangeKind) -> DdlPlan {
+        let table = Arc::new(table);
+        DdlPlan::table(Change::PutTable(Arc::clone(&table)), kind, &table.keyspace, &table.name)
+    }
+
     fn user_type(change: Change, kind: SchemaChangeKind, keyspace: &str, name: &str) -> DdlPlan {
         let event = SchemaChange::object(kind, SchemaTarget::Type, keyspace, name);
         DdlPlan { changes: vec![change], event: Some(event), ..DdlPlan::default() }
@@ -153,28 +154,28 @@ impl DdlPlan {
 }
 
 /// Plans a DDL statement.
-pub fn plan(schema: &Schema, context: &DdlContext<'_>, statement: &Statement) -> Result<DdlPlan> {
-    if let Some(plan) = scylla::alter_internal_table(schema, context, statement)? {
+pub fn plan(context: &DdlContext<'_>, statement: &Statement) -> Result<DdlPlan> {
+    if let Some(plan) = scylla::alter_internal_table(context, statement)? {
         return Ok(plan);
     }
     match statement {
-        Statement::CreateKeyspace(create) => keyspace::create(schema, context, create),
-        Statement::AlterKeyspace(alter) => keyspace::alter(schema, context, alter),
-        Statement::DropKeyspace(drop) => keyspace::drop(schema, context, drop),
-        Statement::CreateTable(create) => table_create::create(schema, context, create),
-        Statement::CreateTableLike(create) => table_copy::create(schema, context, create),
-        Statement::Annotate(annotate) => annotation::annotate(schema, context, annotate),
-        Statement::AlterTable(alter) => table_alter::alter(schema, context, alter),
-        Statement::DropTable(drop) => table_drop::drop(schema, context, drop),
-        Statement::CreateType(create) => user_type::create(schema, context, create),
-        Statement::AlterType(alter) => user_type::alter(schema, context, alter),
-        Statement::DropType(drop) => user_type::drop(schema, context, drop),
-        Statement::CreateIndex(create) => index::create(schema, context, create),
-        Statement::DropIndex(drop) => index::drop(schema, context, drop),
-        Statement::CreateView(create) => view::create(schema, context, create),
-        Statement::AlterView(alter) => view::alter(schema, context, alter),
-        Statement::DropView(drop) => view::drop(schema, context, drop),
-        other => unsupported::plan(schema, context, other),
+        Statement::CreateKeyspace(create) => keyspace::create(context, create),
+        Statement::AlterKeyspace(alter) => keyspace::alter(context, alter),
+        Statement::DropKeyspace(drop) => keyspace::drop(context, drop),
+        Statement::CreateTable(create) => table_create::create(context, create),
+        Statement::CreateTableLike(create) => table_copy::create(context, create),
+        Statement::Annotate(annotate) => annotation::annotate(context, annotate),
+        Statement::AlterTable(alter) => table_alter::alter(context, alter),
+        Statement::DropTable(drop) => table_drop::drop(context, drop),
+        Statement::CreateType(create) => user_type::create(context, create),
+        Statement::AlterType(alter) => user_type::alter(context, alter),
+        Statement::DropType(drop) => user_type::drop(context, drop),
+        Statement::CreateIndex(create) => index::create(context, create),
+        Statement::DropIndex(drop) => index::drop(context, drop),
+        Statement::CreateView(create) => view::create(context, create),
+        Statement::AlterView(alter) => view::alter(context, alter),
+        Statement::DropView(drop) => view::drop(context, drop),
+        other => unsupported::plan(context, other),
     }
 }
 
@@ -253,13 +254,4 @@ fn native_table_properties(
 ) -> Result<NativeProperties> {
     guard.check_properties(&mut properties)?;
     Ok(NativeProperties::of_table(properties)?)
-}
-
-/// Like [`native_table_properties`], for a materialized view.
-fn native_view_properties(
-    mut properties: Properties,
-    guard: &mut DefinitionGuard<'_>,
-) -> Result<NativeProperties> {
-    guard.check_properties(&mut properties)?;
-    Ok(NativeProperties::of_view(properties)?)
 }

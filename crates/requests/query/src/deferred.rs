@@ -3,7 +3,7 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use cql_lite::wire::{Consistency, ResponseCounts, ResponseWriter};
+use cql_lite::wire::{Consistency, ResponseCounts};
 use helenus_consensus::PendingCas;
 use helenus_coordinator::{CounterUpdate, PendingUpdate, ReplicatedWrite, WriteStart};
 use helenus_platform::stripe::LocalArc;
@@ -125,7 +125,7 @@ impl Deferred {
         context: &RequestContext,
         output: &mut impl DeferredOutput,
     ) -> Result<Option<LogPosition>> {
-        let coordinator = &services.coordinator;
+        let (coordinator, paxos) = (&services.coordinator, &services.paxos);
         let timed = self.1.as_deref();
         let context = timed.map_or(context, |timed| &timed.context);
         // The rarer statements are boxed to keep this future small for reads and blind writes.
@@ -140,30 +140,19 @@ impl Deferred {
                 (WriteStart::Pending(write), read_position)
             }
             RemainingWork::Update(update) => {
-                let update_result = Box::pin(update.complete(coordinator, context, output)).await?;
-                let respond = |writer: &mut ResponseWriter<'_>| {
-                    Modification::respond(update_result, context, writer)
-                };
-                output.response().with_writer(respond)?
+                let outcome = Box::pin(update.complete(coordinator, context, output)).await?;
+                output.response().with_writer(|out| Modification::respond(outcome, context, out))?
             }
             RemainingWork::Cas(update) => {
-                let update_result =
-                    Box::pin(update.complete(&services.paxos, context, output)).await?;
-                let respond = |writer: &mut ResponseWriter<'_>| {
-                    Modification::respond(update_result, context, writer)
-                };
-                output.response().with_writer(respond)?
+                let outcome = Box::pin(update.complete(paxos, context, output)).await?;
+                output.response().with_writer(|out| Modification::respond(outcome, context, out))?
             }
             RemainingWork::TransactionalBatch(batch) => {
-                let outcome =
-                    Box::pin(batch.complete(coordinator, &services.paxos, context)).await?;
-                let respond = |writer: &mut ResponseWriter<'_>| {
-                    Modification::respond(outcome, context, writer)
-                };
-                output.response().with_writer(respond)?
+                let outcome = Box::pin(batch.complete(coordinator, paxos, context)).await?;
+                output.response().with_writer(|out| Modification::respond(outcome, context, out))?
             }
             RemainingWork::Transaction(transaction) => {
-                Box::pin(transaction.complete(&services.paxos, context, output)).await?
+                Box::pin(transaction.complete(paxos, context, output)).await?
             }
             RemainingWork::CounterUpdate(update) => {
                 (Box::pin(update.complete(coordinator, context, output)).await?.write?, None)

@@ -1,8 +1,6 @@
 //! Server-side DESCRIBE: returns the names, types and CREATE statements of schema objects.
 
-use std::sync::Arc;
-
-use cql_lite::ast::{Describe, DescribeTarget, QualifiedName};
+use cql_lite::ast::{Describe, DescribeTarget, Identifier, QualifiedName};
 use cql_lite::types::CqlType;
 use cql_lite::types::serialization::CollectionBuilder;
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
@@ -14,9 +12,10 @@ use helenus_schema::describe::{
     Element, describe_keyspace, describe_table, index_element, is_system, keyspace_element,
     table_element, type_element,
 };
-use helenus_schema::{Keyspace, Schema, Table};
+use helenus_schema::{Keyspace, Schema};
 
 use super::services::Services;
+use crate::names::system_column_spec;
 
 /// The cost of printing a column, in nanoseconds.
 const COLUMN_COST: usize = 500;
@@ -86,12 +85,7 @@ pub(super) fn execute(
 }
 
 fn column_spec(name: &str, ty: CqlType) -> ColumnSpec {
-    ColumnSpec {
-        keyspace: "system".to_owned(),
-        table: "describe".to_owned(),
-        name: name.to_owned(),
-        ty,
-    }
+    system_column_spec("describe", name, ty)
 }
 
 fn find_keyspace<'s>(schema: &'s Schema, name: &str) -> Result<&'s Keyspace> {
@@ -101,13 +95,13 @@ fn find_keyspace<'s>(schema: &'s Schema, name: &str) -> Result<&'s Keyspace> {
     }
 }
 
+/// Finds the keyspace `name`, or else the current one.
 fn resolve_keyspace<'s>(
     schema: &'s Schema,
     current_keyspace: Option<&str>,
-    name: &QualifiedName,
+    name: Option<&Identifier>,
 ) -> Result<&'s Keyspace> {
-    let explicit_keyspace = name.keyspace.as_ref().map(|keyspace| keyspace.as_str());
-    match explicit_keyspace.or(current_keyspace) {
+    match name.map(Identifier::as_str).or(current_keyspace) {
         Some(keyspace) => find_keyspace(schema, keyspace),
         None => Err(Error::invalid("No keyspace specified and no current keyspace")),
     }
@@ -127,6 +121,8 @@ fn describe_elements(
             None => Ok(schema.keyspaces().values().map(AsRef::as_ref).collect()),
         }
     };
+    let keyspace_of =
+        |name: &QualifiedName| resolve_keyspace(schema, current_keyspace, name.keyspace.as_ref());
     match &describe.target {
         DescribeTarget::Keyspaces => {
             out.extend(schema.keyspaces().values().map(|ks| keyspace_element(ks, false)));
@@ -157,11 +153,7 @@ fn describe_elements(
             }
         }
         DescribeTarget::Keyspace { only, name } => {
-            let name =
-                name.as_ref().map(|name| name.as_str()).or(current_keyspace).ok_or_else(|| {
-                    Error::invalid("No keyspace specified and no current keyspace")
-                })?;
-            let keyspace = find_keyspace(schema, name)?;
+            let keyspace = resolve_keyspace(schema, current_keyspace, name.as_ref())?;
             if *only {
                 out.push(keyspace_element(keyspace, true));
             } else {
@@ -169,63 +161,49 @@ fn describe_elements(
             }
         }
         DescribeTarget::Table(name) => {
-            let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
-            let table = keyspace.tables.get(name.name.as_str()).filter(|table| !table.is_view());
+            let keyspace = keyspace_of(name)?;
+            let name = name.name.as_str();
+            let table = keyspace.tables.get(name).filter(|table| !table.is_view());
             let table = table.ok_or_else(|| {
-                not_found("Table", name, &format!("keyspace '{}'", keyspace.name))
+                Error::invalid(format!("Table '{name}' not found in keyspace '{}'", keyspace.name))
             })?;
             describe_table(schema, table, with_internals, &mut out);
         }
         DescribeTarget::View(name) => {
-            let view = find_view(resolve_keyspace(schema, current_keyspace, name)?, name)?;
+            let keyspace = keyspace_of(name)?;
+            let view = keyspace.tables.get(name.name.as_str()).filter(|table| table.is_view());
+            let view = view.ok_or_else(|| not_found("Materialized view", name, keyspace))?;
             describe_table(schema, view, with_internals, &mut out);
         }
         DescribeTarget::Index(name) => {
-            let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
-            let (table, index) = keyspace.index(name.name.as_str()).ok_or_else(|| {
-                not_found("Table for existing index", name, &format!("'{}'", keyspace.name))
-            })?;
+            let keyspace = keyspace_of(name)?;
+            let missing = || not_found("Table for existing index", name, keyspace);
+            let (table, index) = keyspace.index(name.name.as_str()).ok_or_else(missing)?;
             out.push(index_element(table, index));
         }
         DescribeTarget::Type(name) => {
-            let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
-            let udt = keyspace.types.get(name.name.as_str()).ok_or_else(|| {
-                not_found("User defined type", name, &format!("'{}'", keyspace.name))
-            })?;
+            let keyspace = keyspace_of(name)?;
+            let udt = keyspace.types.get(name.name.as_str());
+            let udt = udt.ok_or_else(|| not_found("User defined type", name, keyspace))?;
             out.push(type_element(keyspace, udt, true));
         }
         DescribeTarget::Any(name) => {
             describe_by_name(schema, current_keyspace, name, with_internals, &mut out)?
         }
-        unsupported => {
-            return Err(unsupported_target_error(schema, current_keyspace, unsupported)?);
+        // Helenus does not support these kinds of objects.
+        DescribeTarget::Function(name) => {
+            return Err(not_found("User defined function", name, keyspace_of(name)?));
         }
+        DescribeTarget::Aggregate(name) => {
+            return Err(not_found("User defined aggregate", name, keyspace_of(name)?));
+        }
+        _ => return Err(Error::invalid("unsupported DESCRIBE target")),
     }
     Ok((out, false))
 }
 
-fn find_view<'s>(keyspace: &'s Keyspace, name: &QualifiedName) -> Result<&'s Arc<Table>> {
-    let view = keyspace.tables.get(name.name.as_str()).filter(|table| table.is_view());
-    view.ok_or_else(|| not_found("Materialized view", name, &format!("'{}'", keyspace.name)))
-}
-
-fn not_found(kind: &str, name: &QualifiedName, scope: &str) -> Error {
-    Error::invalid(format!("{kind} '{}' not found in {scope}", name.name.as_str()))
-}
-
-/// Returns the not-found error for object kinds that Helenus does not support.
-fn unsupported_target_error(
-    schema: &Schema,
-    current_keyspace: Option<&str>,
-    target: &DescribeTarget,
-) -> Result<Error> {
-    let (kind, name) = match target {
-        DescribeTarget::Function(name) => ("User defined function", name),
-        DescribeTarget::Aggregate(name) => ("User defined aggregate", name),
-        _ => return Ok(Error::invalid("unsupported DESCRIBE target")),
-    };
-    let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
-    Ok(not_found(kind, name, &format!("'{}'", keyspace.name)))
+fn not_found(kind: &str, name: &QualifiedName, keyspace: &Keyspace) -> Error {
+    Error::invalid(format!("{kind} '{}' not found in '{}'", name.name.as_str(), keyspace.name))
 }
 
 /// Handles `DESCRIBE name`, where the name may be a keyspace, a table, a view or an index.

@@ -17,7 +17,7 @@ use crate::extension::{execute_in_level, start_batch_in_level};
 use crate::guardrails::statement::{check_maximum_timestamp, check_modifications, check_select};
 use crate::masks::ColumnMasks;
 use crate::modify::{self, ModifyPlan, WriteRequest, WriteStatement};
-use crate::prepared::{Plan, Prepared, begin_rows};
+use crate::prepared::{Plan, Prepared, batch_member_timeout_error, begin_rows};
 use crate::rate_limit;
 use crate::request::{Request, check_read_consistency};
 use crate::roles::RoleStatement;
@@ -139,7 +139,9 @@ pub fn execute_batch(
             ));
         };
         if let Some(extension) = &prepared.extension {
-            extension.check_batch_member()?;
+            if extension.timeout.is_some() {
+                return Err(batch_member_timeout_error());
+            }
             has_extension = true;
         }
         request.meter.charge(prepared.execution_cost)?;
@@ -195,14 +197,13 @@ pub(crate) fn check_write(
     timestamp: Option<i64>,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Option<i64>> {
-    let Request { services, options, context, .. } = *request;
+    let Request { services, options, .. } = *request;
     check_write_consistency(request, statements)?;
     if timestamp.is_some() {
         modify::check_batch_timestamp(statements)?;
     }
     if services.guardrails.checks_writes {
-        let now = context.timestamp_micros;
-        check_modifications(services, statements, timestamp, options, now, request.meter, writer)?;
+        check_modifications(request, statements, timestamp, writer)?;
     }
     let timestamp = timestamp.or(options.timestamp);
     if let Some(warning) = check_maximum_timestamp(request, statements, timestamp)? {

@@ -53,10 +53,8 @@ pub(crate) fn explain(
 ) -> Result<Explanation> {
     let mut out = Explanation::default();
     if let Some(timeout) = request.context.timeout {
-        out.push(
-            "timeout",
-            format!("{} ms, in place of the configured timeouts", timeout.as_millis()),
-        );
+        let millis = timeout.as_millis();
+        out.push("timeout", format!("{millis} ms, in place of the configured timeouts"));
     }
     let (plans, batch) = match &explain.plan {
         Plan::Select(plan) => {

@@ -21,7 +21,7 @@ use crate::bindings::Bindings;
 use crate::deferred::{Execution, TimedRequest, no_responses};
 use crate::execution::execute_plan;
 use crate::modify::ModifyPlan;
-use crate::prepared::{Extension, Plan, Prepared, batch_member_timeout_error};
+use crate::prepared::{Extension, Plan, Prepared};
 use crate::rate_limit;
 use crate::request::Request;
 use crate::schema_change::require_level;
@@ -38,24 +38,9 @@ impl TermCompiler<'_> {
         self.timeout = Some(self.compile(term, &Receiver::new("[timeout]", CqlType::Duration))?);
         Ok(())
     }
-
-    /// Returns the extension of a statement with `USING TIMEOUT`.
-    pub(crate) fn take_extension(&mut self) -> Option<Box<Extension>> {
-        let timeout = self.timeout.take()?;
-        Some(Box::new(Extension { timeout: Some(timeout), ..Extension::default() }))
-    }
 }
 
 impl Extension {
-    /// Checks that the statement may be part of a protocol-level batch.
-    #[cold]
-    pub(crate) fn check_batch_member(&self) -> Result<()> {
-        if self.timeout.is_some() {
-            return Err(batch_member_timeout_error());
-        }
-        Ok(())
-    }
-
     /// Executes `prepared`, whose extension this is.
     #[cold]
     pub(crate) fn execute(

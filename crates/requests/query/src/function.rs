@@ -11,7 +11,6 @@ use cql_lite::ast;
 use cql_lite::types::error::ValueErrorKind;
 use cql_lite::types::functions::{self, Argument, ScalarFunction, time};
 use cql_lite::types::{CqlType, partition_key};
-use helenus_platform::codec::Put;
 use helenus_platform::meter::Meter;
 use helenus_platform::murmur3;
 use helenus_platform::random::Random;
@@ -155,9 +154,7 @@ fn token(arguments: &[Option<&[u8]>]) -> Result<Option<Vec<u8>>> {
     };
     let key =
         partition_key::compose(&components).map_err(|error| Error::invalid(error.to_string()))?;
-    let mut bytes = Vec::with_capacity(8);
-    bytes.put_i64_be(murmur3::token(&key));
-    Ok(Some(bytes))
+    Ok(Some(murmur3::token(&key).to_be_bytes().to_vec()))
 }
 
 /// A function call with compiled arguments.
@@ -184,19 +181,12 @@ pub(crate) fn native_name(name: &ast::QualifiedName) -> Result<&str> {
     }
 }
 
-/// Resolves the overload of `name` for `arguments`.
-///
-/// `receiver` is the expected result type, if known. `partition_key` holds the types of the table's
-/// partition key columns.
-pub(crate) fn resolve(
+/// Resolves the overload of a scalar function. `receiver` is the expected result type, if known.
+fn resolve_scalar(
     name: &str,
     arguments: &[Argument],
     receiver: Option<&CqlType>,
-    partition_key: &[CqlType],
 ) -> Result<Function> {
-    if name == "token" {
-        return resolve_token(arguments, partition_key);
-    }
     match functions::resolve(name, arguments, receiver)? {
         Some(function) => Ok(Function::Scalar(Arc::new(function))),
         None => Err(Error::invalid(match (name.strip_prefix("cast_as_"), arguments) {
@@ -206,6 +196,7 @@ pub(crate) fn resolve(
     }
 }
 
+/// `partition_key` holds the types of the table's partition key columns.
 fn resolve_token(arguments: &[Argument], partition_key: &[CqlType]) -> Result<Function> {
     let required = partition_key.len();
     let provided = arguments.len();

@@ -41,6 +41,12 @@ impl Violation {
     }
 }
 
+impl std::fmt::Display for Violation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} threshold of {}", self.severity(), self.threshold())
+    }
+}
+
 /// A named guardrail, with an optional reason that is appended to its messages.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Guardrail {

@@ -33,6 +33,7 @@ use super::term::{Markers, Term, TermCompiler};
 use super::transaction::{self, TransactionPlan};
 use crate::dialect::cassandra;
 use crate::dialect::scylla::{self, SharedParameters};
+use crate::names::system_column_spec;
 use crate::rate_limit;
 use crate::request::Request;
 
@@ -170,12 +171,7 @@ impl Prepared {
             Plan::Select(_) => OperationType::Range,
             Plan::Transaction(plan) if plan.is_read_only() => OperationType::Read,
             Plan::Modify(_) | Plan::Batch(_) | Plan::Transaction(_) => OperationType::Write,
-            Plan::Use(_)
-            | Plan::Truncate(_)
-            | Plan::Describe(_)
-            | Plan::Ddl(_)
-            | Plan::Role(_)
-            | Plan::Explain(_) => OperationType::Other,
+            _ => OperationType::Other,
         }
     }
 
@@ -196,12 +192,7 @@ impl Prepared {
             Plan::Use(_) | Plan::Describe(_) => true,
             // Building the mutations of a write may advance the timestamp generator.
             Plan::Explain(_) => false,
-            Plan::Modify(_)
-            | Plan::Batch(_)
-            | Plan::Transaction(_)
-            | Plan::Truncate(_)
-            | Plan::Ddl(_)
-            | Plan::Role(_) => false,
+            _ => false,
         }
     }
 
@@ -383,14 +374,7 @@ fn parse_and_plan(
         Dialect::Cassandra5 => planner.plan_as_cassandra(text, statement)?,
         Dialect::ScyllaDb => planner.plan_as_scylla(statement)?,
     };
-    let Signature {
-        markers,
-        shared_parameters,
-        key_indexes,
-        columns,
-        has_changeable_columns,
-        extension,
-    } = planner.signature;
+    let signature = planner.signature;
     let id = statement_id(keyspace, text, dialect);
     Ok(Prepared {
         id,
@@ -401,13 +385,13 @@ fn parse_and_plan(
         execution_cost: 0,
         has_password: matches!(shown_text, Cow::Owned(_)),
         dialect,
-        markers,
-        shared_parameters,
-        key_indexes,
-        metadata_id: metadata_id(columns.as_deref()),
-        has_changeable_columns,
-        columns,
-        extension: Extension::with_rate_limit(extension, &plan),
+        markers: signature.markers,
+        shared_parameters: signature.shared_parameters,
+        key_indexes: signature.key_indexes,
+        metadata_id: metadata_id(signature.columns.as_deref()),
+        has_changeable_columns: signature.has_changeable_columns,
+        columns: signature.columns,
+        extension: Extension::with_rate_limit(signature.extension, &plan),
         plan,
         schema_version: schema.epoch,
         encoded_columns_by_version: [const { OnceLock::new() }; 3],
@@ -416,16 +400,17 @@ fn parse_and_plan(
 }
 
 /// Plans one statement, and collects its signature.
-struct Planner<'a> {
+pub(crate) struct Planner<'a> {
     schema: &'a Schema,
+    /// The connection's current keyspace.
     keyspace: Option<&'a str>,
-    text: &'a Arc<str>,
+    pub(crate) text: &'a Arc<str>,
     dialect: Dialect,
-    meter: &'a Meter,
-    signature: Signature,
+    pub(crate) meter: &'a Meter,
+    pub(crate) signature: Signature,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
     #[cold]
     fn plan_as_cassandra(&mut self, text: &str, statement: Statement) -> Result<Plan> {
         let Planner { schema, keyspace, meter, .. } = *self;
@@ -494,36 +479,30 @@ impl Planner<'_> {
     }
 
     fn plan_statement(&mut self, statement: Statement) -> Result<Plan> {
-        let plan = match statement {
+        Ok(match statement {
             Statement::Select(select) => self.prepare_select(&select)?,
-            Statement::Insert(insert) => {
-                self.prepare_modification(&Modification::Insert(*insert))?
-            }
-            Statement::Update(update) => {
-                self.prepare_modification(&Modification::Update(*update))?
-            }
-            Statement::Delete(delete) => {
-                self.prepare_modification(&Modification::Delete(*delete))?
-            }
+            Statement::Insert(insert) => self.prepare_write(&Modification::Insert(*insert))?,
+            Statement::Update(update) => self.prepare_write(&Modification::Update(*update))?,
+            Statement::Delete(delete) => self.prepare_write(&Modification::Delete(*delete))?,
             Statement::Use(name) => Plan::Use(name.name),
             Statement::Truncate(truncate) => {
-                let table = find_table(self.schema, self.keyspace, &truncate.table, self.dialect)?;
+                let table = self.find_table(&truncate.table)?;
                 if table.source == TableSource::Virtual {
                     let hint = crate::system_auth::modification_hint(&table);
                     return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));
                 }
                 check_not_derived(&table, DirectChange::Truncate)?;
                 if let Some(timeout) = &truncate.timeout {
-                    let mut compiler = new_compiler(self.schema, &table, self.dialect, self.meter)?;
+                    let mut compiler = self.compiler(&table)?;
                     compiler.compile_timeout(timeout)?;
-                    self.signature.extension = compiler.take_extension();
-                    self.signature.markers = compiler.markers.finish()?;
+                    self.finish(compiler)?;
                 }
                 Plan::Truncate(table)
             }
             Statement::Batch(batch) => self.prepare_batch(batch)?,
             Statement::Transaction(ref transaction) => {
-                self.prepare_transaction(transaction, statement.bind_markers().len())?
+                let marker_count = statement.bind_markers().len();
+                Plan::Transaction(Arc::new(transaction::prepare(self, transaction, marker_count)?))
             }
             Statement::Describe(describe) => Plan::Describe(describe),
             Statement::Explain(statement) => self.prepare_explain(*statement)?,
@@ -533,8 +512,7 @@ impl Planner<'_> {
             }
             statement if is_role_statement(&statement) => Plan::Role(Box::new(statement)),
             statement => Plan::Ddl(Box::new(statement)),
-        };
-        Ok(plan)
+        })
     }
 
     fn prepare_select(&mut self, select: &ast::Select) -> Result<Plan> {
@@ -543,12 +521,11 @@ impl Planner<'_> {
 
     #[inline]
     fn plan_select(&mut self, select: &ast::Select, text: &Arc<str>) -> Result<SelectPlan> {
-        let table = find_selected_table(self.schema, self.keyspace, select, self.dialect)?;
-        let mut compiler = new_compiler(self.schema, &table, self.dialect, self.meter)?;
+        let table = self.find_selected_table(select)?;
+        let mut compiler = self.compiler(&table)?;
         let plan = select::prepare(&mut compiler, &table, select, text)?;
-        self.signature.extension = compiler.take_extension();
         self.signature.key_indexes = compiler.markers.key_indexes(&table);
-        self.signature.markers = compiler.markers.finish()?;
+        self.finish(compiler)?;
         self.signature.has_changeable_columns = select.selection == Selection::All
             || plan.columns.iter().any(|column| has_udt(&column.ty));
         self.signature.columns = Some(plan.columns.clone());
@@ -574,41 +551,27 @@ impl Planner<'_> {
             }
             statement => self.plan_statement(statement)?,
         };
-        self.signature.columns = Some(explain_columns());
+        let column = |name| system_column_spec("explain", name, CqlType::Text);
+        self.signature.columns = Some(vec![column("property"), column("value")]);
         self.signature.has_changeable_columns = false;
         Ok(Plan::Explain(Box::new(ExplainPlan { plan, filtering_error })))
     }
 
-    fn prepare_modification(&mut self, statement: &Modification) -> Result<Plan> {
-        let table = find_table(self.schema, self.keyspace, table_name(statement), self.dialect)?;
-        let mut compiler = new_compiler(self.schema, &table, self.dialect, self.meter)?;
+    fn prepare_write(&mut self, statement: &Modification) -> Result<Plan> {
+        let table = self.find_table(table_name(statement))?;
+        let mut compiler = self.compiler(&table)?;
         let plan = plan_modification(&mut compiler, &table, statement)?;
-        self.signature.extension = compiler.take_extension();
         self.signature.key_indexes = compiler.markers.key_indexes(&table);
-        self.signature.markers = compiler.markers.finish()?;
+        self.finish(compiler)?;
         Ok(Plan::Modify(Arc::new(plan)))
-    }
-
-    #[inline(never)]
-    fn prepare_transaction(
-        &mut self,
-        statement: &ast::Transaction,
-        marker_count: usize,
-    ) -> Result<Plan> {
-        let Planner { schema, keyspace, text, dialect, meter, .. } = *self;
-        let (plan, signature) =
-            transaction::prepare(schema, keyspace, text, dialect, meter, statement, marker_count)?;
-        self.signature = signature;
-        Ok(Plan::Transaction(Arc::new(plan)))
     }
 
     fn prepare_batch(&mut self, batch: ast::Batch) -> Result<Plan> {
         let mut batch_markers = Markers::default();
         let mut statements = Vec::with_capacity(batch.statements.len());
         for statement in &batch.statements {
-            let table =
-                find_table(self.schema, self.keyspace, table_name(statement), self.dialect)?;
-            let mut compiler = new_compiler(self.schema, &table, self.dialect, self.meter)?;
+            let table = self.find_table(table_name(statement))?;
+            let mut compiler = self.compiler(&table)?;
             compiler.markers = batch_markers;
             statements.push(Arc::new(plan_modification(&mut compiler, &table, statement)?));
             if compiler.timeout.is_some() {
@@ -634,24 +597,56 @@ impl Planner<'_> {
         {
             self.signature.key_indexes = compiler.markers.key_indexes(&first.table);
         }
-        self.signature.extension = compiler.take_extension();
-        self.signature.markers = compiler.markers.finish()?;
+        self.finish(compiler)?;
         Ok(Plan::Batch(BatchPlan { kind, timestamp, statements }))
     }
-}
 
-/// Creates the compiler of a statement on `table`. Every plan has a slot for each of its columns.
-pub(crate) fn new_compiler<'a>(
-    schema: &'a Schema,
-    table: &'a Table,
-    dialect: Dialect,
-    meter: &'a Meter,
-) -> Result<TermCompiler<'a>> {
-    let key_columns = table.partition_key.len() + table.clustering.len();
-    // Restrictions on the primary key are matched by linear searches.
-    meter.charge(16 * table.column_count() + 8 * key_columns * key_columns)?;
-    meter.allocate(size_of::<usize>() * table.column_count() + size_of::<ModifyPlan>())?;
-    Ok(TermCompiler::new(schema, &table.keyspace, &table.name, dialect, meter))
+    /// Moves the timeout and the bind markers of the statement to its signature.
+    fn finish(&mut self, compiler: TermCompiler<'_>) -> Result<()> {
+        let with_timeout = |term| Box::new(Extension { timeout: Some(term), ..Default::default() });
+        self.signature.extension = compiler.timeout.map(with_timeout);
+        self.signature.markers = compiler.markers.finish()?;
+        Ok(())
+    }
+
+    /// Creates the compiler of a statement on `table`. Every plan has a slot for each of the
+    /// columns of the table.
+    pub(crate) fn compiler<'t>(&self, table: &'t Table) -> Result<TermCompiler<'t>>
+    where
+        'a: 't,
+    {
+        let Planner { schema, dialect, meter, .. } = *self;
+        let key_columns = table.partition_key.len() + table.clustering.len();
+        // Restrictions on the primary key are matched by linear searches.
+        meter.charge(16 * table.column_count() + 8 * key_columns * key_columns)?;
+        meter.allocate(size_of::<usize>() * table.column_count() + size_of::<ModifyPlan>())?;
+        Ok(TermCompiler::new(schema, &table.keyspace, &table.name, dialect, meter))
+    }
+
+    pub(crate) fn find_table(&self, name: &ast::QualifiedName) -> Result<Arc<Table>> {
+        self.table_in(resolve_keyspace(name, self.keyspace)?, name.name.as_str())
+    }
+
+    /// Resolves the table of a query. One without `FROM` reads the only row of `system.local`.
+    pub(crate) fn find_selected_table(&self, select: &ast::Select) -> Result<Arc<Table>> {
+        match &select.table {
+            Some(name) => self.find_table(name),
+            None => self.table_in("system", "local"),
+        }
+    }
+
+    /// Resolves a table name. Applications compare the errors with those of their own database.
+    fn table_in(&self, keyspace: &str, name: &str) -> Result<Arc<Table>> {
+        if let Some(table) = self.schema.table(keyspace, name) {
+            return Ok(Arc::clone(table));
+        }
+        Err(Error::invalid(match (self.schema.keyspace(keyspace), self.dialect) {
+            (None, Dialect::ScyllaDb) => format!("Keyspace {keyspace} does not exist"),
+            (None, _) => format!("keyspace {keyspace} does not exist"),
+            (Some(_), Dialect::ScyllaDb) => format!("unconfigured table {name}"),
+            (Some(_), _) => format!("table {name} does not exist"),
+        }))
+    }
 }
 
 /// Returns the result metadata id, which v5 clients compare to detect changes.
@@ -673,42 +668,6 @@ pub(crate) fn has_udt(ty: &CqlType) -> bool {
     ty.any(&|ty| matches!(ty, CqlType::Udt(_)))
 }
 
-/// Resolves a table name. Applications compare the errors with those of their own database.
-pub(crate) fn find_table(
-    schema: &Schema,
-    current_keyspace: Option<&str>,
-    name: &ast::QualifiedName,
-    dialect: Dialect,
-) -> Result<Arc<Table>> {
-    let keyspace = resolve_keyspace(name, current_keyspace)?;
-    let name = name.name.as_str();
-    if let Some(table) = schema.table(keyspace, name) {
-        return Ok(Arc::clone(table));
-    }
-    Err(Error::invalid(match (schema.keyspace(keyspace), dialect) {
-        (None, Dialect::ScyllaDb) => format!("Keyspace {keyspace} does not exist"),
-        (None, _) => format!("keyspace {keyspace} does not exist"),
-        (Some(_), Dialect::ScyllaDb) => format!("unconfigured table {name}"),
-        (Some(_), _) => format!("table {name} does not exist"),
-    }))
-}
-
-/// Resolves the table of a query. One without `FROM` reads the only row of `system.local`.
-pub(crate) fn find_selected_table(
-    schema: &Schema,
-    current_keyspace: Option<&str>,
-    select: &ast::Select,
-    dialect: Dialect,
-) -> Result<Arc<Table>> {
-    match &select.table {
-        Some(name) => find_table(schema, current_keyspace, name, dialect),
-        None => {
-            let local = ast::QualifiedName { keyspace: None, name: ast::Identifier::new("local") };
-            find_table(schema, Some("system"), &local, dialect)
-        }
-    }
-}
-
 pub(crate) fn table_name(statement: &Modification) -> &ast::QualifiedName {
     match statement {
         Modification::Insert(insert) => &insert.table,
@@ -724,12 +683,9 @@ pub(crate) fn plan_modification(
     statement: &Modification,
 ) -> Result<ModifyPlan> {
     if table.source == TableSource::Virtual {
-        return Err(Error::invalid(format!(
-            "Modification is not supported by table {}.{}{}",
-            table.keyspace,
-            table.name,
-            crate::system_auth::modification_hint(table)
-        )));
+        let name = table.qualified_name();
+        let hint = crate::system_auth::modification_hint(table);
+        return Err(Error::invalid(format!("Modification is not supported by table {name}{hint}")));
     }
     check_not_derived(table, DirectChange::Modify)?;
     let plan = match statement {
@@ -737,7 +693,7 @@ pub(crate) fn plan_modification(
         Modification::Update(update) => prepare_update(compiler, table, update),
         Modification::Delete(delete) => prepare_delete(compiler, table, delete),
     }?;
-    plan.complete(compiler.meter)
+    plan.complete(compiler)
 }
 
 /// A planned `EXPLAIN`.
@@ -747,17 +703,6 @@ pub(crate) struct ExplainPlan {
     pub(crate) plan: Plan,
     /// The error of the statement as it was written, if `plan` adds `ALLOW FILTERING` to it.
     pub(crate) filtering_error: Option<Error>,
-}
-
-/// Returns the result columns of every `EXPLAIN`.
-fn explain_columns() -> Vec<ColumnSpec> {
-    let column = |name: &str| ColumnSpec {
-        keyspace: "system".to_owned(),
-        table: "explain".to_owned(),
-        name: name.to_owned(),
-        ty: CqlType::Text,
-    };
-    vec![column("property"), column("value")]
 }
 
 /// Returns whether this module executes `statement`.

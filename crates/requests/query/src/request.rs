@@ -44,12 +44,8 @@ impl<'a> Request<'a> {
 
     /// Returns the environment in which a statement's terms are evaluated.
     pub(crate) fn environment(&self, bindings: &'a Bindings<'a>) -> Environment<'a> {
-        Environment::new(
-            bindings,
-            self.context.timestamp_micros,
-            &*self.services.random,
-            self.meter,
-        )
+        let now = self.context.timestamp_micros;
+        Environment::new(bindings, now, &*self.services.random, self.meter)
     }
 
     pub(crate) fn keyspace_id(&self, table: &Table) -> Result<KeyspaceId> {

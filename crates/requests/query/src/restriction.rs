@@ -28,12 +28,15 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
 use super::term::{Environment, Term, TermValue};
+use crate::names::column_names;
 
 pub(crate) use build::{RestrictionsBuilder, StatementKind};
 pub(crate) use filter::{Filter, FilterPredicate, LEGACY_VALUE_BYTES_MAX, evaluate_operand};
 pub(crate) use index::without_excluded_indexes;
 pub use keys::decorate_key;
-pub(crate) use keys::{partition_keys, read_partition_keys, retain_within, token_range};
+pub(crate) use keys::{
+    check_single_component_key, partition_keys, read_partition_keys, retain_within, token_range,
+};
 pub(crate) use ranking::{RankedBy, RankedOrdering, check_vector, vector_components};
 pub(crate) use relation::{TupleTerm, element_receiver, find_column, in_terms, scalar_predicates};
 pub(crate) use slices::{ClusteringRestriction, ClusteringRestrictionKind, row_keys, slices};
@@ -50,6 +53,13 @@ pub(crate) struct ColumnRef {
 }
 
 impl ColumnRef {
+    /// Returns the columns of `table` in the order of `SELECT *`, including hidden ones.
+    pub(crate) fn all(table: &Table) -> impl Iterator<Item = (ColumnRef, &Column)> {
+        let lists = [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
+        let columns = lists.into_iter().flat_map(|list| list.iter().enumerate());
+        columns.map(|(index, column)| (ColumnRef { kind: column.kind, index }, column))
+    }
+
     /// Returns the column's definition in `table`.
     pub(crate) fn definition(self, table: &Table) -> Option<&Column> {
         let columns = match self.kind {
@@ -91,8 +101,7 @@ impl InTerms {
                     if value == TermValue::Unset {
                         return Err(unset_value_error(column));
                     }
-                    environment.meter.allocate(value.bytes().map_or(0, <[u8]>::len))?;
-                    Ok(value.bytes().map(<[u8]>::to_vec))
+                    value.copy(environment.meter)
                 })
                 .collect(),
             InTerms::Marker { term, element } => match term.evaluate_unchecked(environment) {
@@ -168,18 +177,28 @@ fn too_many_combinations_error(subject: &str) -> Error {
 }
 
 /// Returns the error for an unset marker where a value is required.
-pub(crate) fn unset_value_error(column: &str) -> Error {
+fn unset_value_error(column: &str) -> Error {
     Error::invalid(format!("Invalid unset value for column {column}"))
 }
 
 /// Returns the error for a null where a value is required.
-pub(crate) fn null_value_error(column: &str) -> Error {
+fn null_value_error(column: &str) -> Error {
     Error::invalid(format!("Invalid null value in condition for column {column}"))
+}
+
+/// Returns the error for a modification that does not restrict the partition key `columns`.
+pub(crate) fn missing_partition_key_error(columns: Vec<&Column>) -> Error {
+    Error::invalid(format!("Some partition key parts are missing: {}", column_names(columns)))
+}
+
+/// Returns the error for a modification that does not restrict the clustering `columns`.
+pub(crate) fn missing_clustering_error<'c>(columns: impl IntoIterator<Item = &'c Column>) -> Error {
+    Error::invalid(format!("Some clustering keys are missing: {}", column_names(columns)))
 }
 
 /// Evaluates a term that must be neither null nor unset.
 #[inline(always)]
-fn required_value<'a>(
+pub(crate) fn required_value<'a>(
     term: &'a Term,
     column: &str,
     environment: &Environment<'a>,

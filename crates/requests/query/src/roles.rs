@@ -124,15 +124,9 @@ impl RoleStatement {
             ));
         }
         let keyspace = self.keyspace.as_deref();
-        let planner = Planner {
-            state,
-            roles,
-            authorizer,
-            identity,
-            keyspace,
-            password_hash,
-            bcrypt_cost: services.auth.bcrypt_cost,
-        };
+        let bcrypt_cost = services.auth.bcrypt_cost;
+        let planner =
+            Planner { state, roles, authorizer, identity, keyspace, password_hash, bcrypt_cost };
         let plan = planner.plan(statement)?;
         if !plan.changes.is_empty() {
             // Exceeding a limit is the client's error, not a failure of the metadata log.
@@ -217,38 +211,7 @@ impl<'a> Planner<'a> {
             S::ListUsers => self.list_users().map(RolePlan::from),
             S::ListSuperusers => self.list_superusers().map(RolePlan::from),
             S::ServiceLevel(statement) => self.plan_service_level(statement),
-            S::Select(_)
-            | S::Insert(_)
-            | S::Update(_)
-            | S::Delete(_)
-            | S::Batch(_)
-            | S::Transaction(_)
-            | S::Use(_)
-            | S::Truncate(_)
-            | S::Describe(_)
-            | S::Explain(_)
-            | S::CreateKeyspace(_)
-            | S::AlterKeyspace(_)
-            | S::DropKeyspace(_)
-            | S::CreateTable(_)
-            | S::CreateTableLike(_)
-            | S::Annotate(_)
-            | S::AlterTable(_)
-            | S::DropTable(_)
-            | S::CreateType(_)
-            | S::AlterType(_)
-            | S::DropType(_)
-            | S::CreateIndex(_)
-            | S::DropIndex(_)
-            | S::CreateView(_)
-            | S::AlterView(_)
-            | S::DropView(_)
-            | S::CreateFunction(_)
-            | S::DropFunction(_)
-            | S::CreateAggregate(_)
-            | S::DropAggregate(_)
-            | S::CreateTrigger(_)
-            | S::DropTrigger(_) => Err(misplanned()),
+            _ => Err(misplanned()),
         }
     }
 

@@ -8,6 +8,7 @@ use std::ops::{Deref, DerefMut};
 use cql_lite::types::cost;
 use cql_lite::types::key::clustering::{ClusteringReader, KeyColumn};
 use cql_lite::types::key::path;
+use cql_lite::types::serialization::put_length_prefixed;
 use cql_lite::types::{CqlType, partition_key};
 use helenus_platform::codec::Put;
 use helenus_platform::collections::IndirectSort;
@@ -21,6 +22,12 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
 use super::restriction::ColumnRef;
+
+/// Returns the clustering columns of `table`, as the encoding of positions describes them.
+pub(crate) fn key_columns(table: &Table) -> Vec<KeyColumn<'_>> {
+    let columns = table.clustering.iter();
+    columns.map(|column| KeyColumn { ty: &column.ty, descending: column.descending }).collect()
+}
 
 /// A static or regular column that a statement needs.
 #[derive(Debug, Clone)]
@@ -42,7 +49,7 @@ pub(crate) struct RowProjection {
     static_slots: Vec<usize>,
     regular_slots: Vec<usize>,
     /// The columns to request from storage.
-    column_set: ColumnSet,
+    pub(crate) column_set: ColumnSet,
 }
 
 impl RowProjection {
@@ -68,9 +75,7 @@ impl RowProjection {
             selected.sort_indirect_by_key(|(_, column)| column.id);
             let mut slots = vec![usize::MAX; list.len()];
             for (slot, (index, _)) in selected.iter().enumerate() {
-                if let Some(entry) = slots.get_mut(*index) {
-                    *entry = slot;
-                }
+                slots[*index] = slot;
             }
             let slot = |(index, column): &(usize, &Column)| ColumnSlot {
                 id: column.id,
@@ -84,22 +89,16 @@ impl RowProjection {
         let (statics, static_slots) = build_slots(ColumnKind::Static, &table.statics);
         let (regulars, regular_slots) = build_slots(ColumnKind::Regular, &table.regulars);
         let clustering = table.clustering.iter().map(|c| (c.ty.clone(), c.descending)).collect();
-        let key_columns = table.partition_key.len();
         let column_set = ColumnSet::new(statics.iter().chain(&regulars).map(|slot| slot.id));
         RowProjection {
             column_set,
-            partition_key_len: key_columns,
+            partition_key_len: table.partition_key.len(),
             clustering,
             statics,
             regulars,
             static_slots,
             regular_slots,
         }
-    }
-
-    /// Returns the columns to request from storage.
-    pub(crate) fn column_set(&self) -> ColumnSet {
-        self.column_set.clone()
     }
 
     fn slot(&self, column: ColumnRef) -> usize {
@@ -172,9 +171,9 @@ thread_local! {
 /// and `None` only while it is dropped.
 pub(crate) struct PooledRow(Option<Box<CurrentRow>>);
 
-impl PooledRow {
+impl Default for PooledRow {
     /// Returns an empty row, reusing this thread's pooled buffers.
-    pub(crate) fn take() -> PooledRow {
+    fn default() -> PooledRow {
         // The thread-local is unavailable during thread teardown.
         let pooled = POOLED_ROW.try_with(std::cell::Cell::take).ok().flatten();
         PooledRow(Some(pooled.unwrap_or_default()))
@@ -360,11 +359,8 @@ impl CurrentRow {
 
 impl DecodedCells {
     fn capacity(&self) -> usize {
-        let metadata_bytes: usize = self
-            .cell_metadata
-            .iter()
-            .map(|metadata_bytes| 24 + metadata_bytes.capacity() * 16)
-            .sum();
+        let metadata = self.cell_metadata.iter();
+        let metadata_bytes: usize = metadata.map(|cells| 24 + cells.capacity() * 16).sum();
         self.locations.capacity() * 12 + self.assembled.capacity() + metadata_bytes
     }
 
@@ -441,7 +437,8 @@ impl DecodedCells {
                 if let (CqlType::Udt(_), Some(path)) = (&slot.ty, cell.path) {
                     self.pad_metadata(index, usize::from(path::decode_field(path)?));
                 }
-                self.record_metadata(index, &cell);
+                let metadata = CellMetadata { timestamp: cell.timestamp, expiry: cell.expiry() };
+                self.metadata_mut(index).push(metadata);
             }
             if slot.ty.is_multi_cell() {
                 if let (CqlType::Set(key) | CqlType::Map(key, _), Some(path)) =
@@ -492,11 +489,6 @@ impl DecodedCells {
         }
     }
 
-    fn record_metadata(&mut self, slot: usize, cell: &Cell<'_>) {
-        let info = CellMetadata { timestamp: cell.timestamp, expiry: cell.expiry() };
-        self.metadata_mut(slot).push(info);
-    }
-
     /// Pads a slot to `count` entries with placeholders for missing UDT fields.
     fn pad_metadata(&mut self, slot: usize, count: usize) {
         let metadata = self.metadata_mut(slot);
@@ -535,11 +527,11 @@ impl CollectionAssembler {
         };
         self.count += 1;
         match ty {
-            CqlType::List(_) => put_bytes(out, cell.value),
+            CqlType::List(_) => put_length_prefixed(out, Some(cell.value)),
             CqlType::Set(element) => put_element(out, element, path, cell.original_path)?,
             CqlType::Map(key, _) => {
                 put_element(out, key, path, cell.original_path)?;
-                put_bytes(out, cell.value);
+                put_length_prefixed(out, Some(cell.value));
             }
             CqlType::Udt(_) => {
                 let field = path::decode_field(path)?;
@@ -547,7 +539,7 @@ impl CollectionAssembler {
                     out.put_i32_be(-1);
                     self.next_field += 1;
                 }
-                put_bytes(out, cell.value);
+                put_length_prefixed(out, Some(cell.value));
                 self.next_field = field.saturating_add(1);
             }
             _ => {}
@@ -567,11 +559,6 @@ impl CollectionAssembler {
     }
 }
 
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.put_i32_be(bytes.len() as i32);
-    out.put_bytes(bytes);
-}
-
 fn put_element(
     out: &mut Vec<u8>,
     ty: &CqlType,
@@ -587,8 +574,7 @@ fn put_element(
 }
 
 fn patch_count(out: &mut [u8], offset: usize, count: u32) {
-    let bytes = [24, 16, 8, 0].map(|shift| (count >> shift) as u8);
     if let Some(target) = out.get_mut(offset..offset + 4) {
-        target.copy_from_slice(&bytes);
+        target.copy_from_slice(&count.to_be_bytes());
     }
 }

@@ -80,15 +80,12 @@ impl SchemaChange {
         Box::pin(async move {
             let limits = &services.guardrails.limits;
             let uuid = services.random.uuid_v4();
+            let keyspace = self.keyspace.as_deref();
             let mut ddl_plan = DdlPlan::default();
             let plan = |state: &ClusterState| {
                 // A permission may have been revoked, or a name reused, since the statement started.
                 let authorizer = Authorizer::new(services, &state.roles, &self.identity)?;
-                authorizer.authorize(
-                    &state.schema,
-                    self.keyspace.as_deref(),
-                    &self.prepared.plan,
-                )?;
+                authorizer.authorize(&state.schema, keyspace, &self.prepared.plan)?;
                 ddl_plan = match &self.prepared.plan {
                     Plan::Truncate(table) => plan_truncation(state, table)?,
                     Plan::Ddl(statement) => {
@@ -97,7 +94,8 @@ impl SchemaChange {
                         let datacenters: SortedMap<String, usize> =
                             state.ring.data_centers().into_iter().map(to_owned_entry).collect();
                         let context = DdlContext {
-                            keyspace: self.keyspace.as_deref(),
+                            schema: &state.schema,
+                            keyspace,
                             now: self.now,
                             uuid,
                             datacenters: &datacenters,
@@ -106,7 +104,7 @@ impl SchemaChange {
                             dialect: self.prepared.dialect,
                             meter: &Meter::new(WorkClass::Exempt, self.account.clone()),
                         };
-                        let plan = ddl::plan(&state.schema, &context, statement)?;
+                        let plan = ddl::plan(&context, statement)?;
                         check_encryption(state, &plan)?;
                         check_feature_level(state, &plan)?;
                         let changes =

@@ -23,6 +23,7 @@ use helenus_schema::{Column, Table};
 
 use super::request::Request;
 use super::restriction::decorate_key;
+use crate::row::key_columns;
 use crate::virtual_table::VirtualRow;
 
 /// The cost of computing and sorting the row that describes a column, in nanoseconds.
@@ -158,14 +159,10 @@ impl VirtualTableRead {
             let resume_position = resume_key
                 .take_if(|(resume_key, _)| resume_key == key)
                 .map(|(_, position)| position.as_ref());
-            match resume_position {
-                Some(None) => continue,
-                resume_position => {
-                    if partition.read(key, command, resume_position.flatten(), sink)? == Flow::Stop
-                    {
-                        return Ok(ReadStatus::Stopped);
-                    }
-                }
+            if resume_position != Some(None)
+                && partition.read(key, command, resume_position.flatten(), sink)? == Flow::Stop
+            {
+                return Ok(ReadStatus::Stopped);
             }
         }
         Ok(ReadStatus::Done)
@@ -180,12 +177,9 @@ impl VirtualPartition {
         resume_position: Option<&Slice>,
         sink: &mut dyn Sink,
     ) -> Result<Flow> {
-        let contains = |range: &PositionRange, position: &[u8]| range.contains(position);
-        let mut rows: Vec<(&Vec<u8>, &Vec<u8>)> = self
-            .rows
-            .iter()
-            .filter(|(position, _)| command.slices.iter().any(|range| contains(range, position)))
-            .collect();
+        let is_selected = |position| command.slices.iter().any(|range| range.contains(position));
+        let mut rows: Vec<_> =
+            self.rows.iter().filter(|(position, _)| is_selected(position.as_slice())).collect();
         if command.reversed {
             rows.reverse();
         }
@@ -198,13 +192,8 @@ impl VirtualPartition {
         if rows.is_empty() && (self.static_row.is_none() || resume_position.is_some()) {
             return Ok(Flow::Continue);
         }
-        let static_row = self
-            .static_row
-            .as_ref()
-            .map(|row| RowRef::parse(row))
-            .transpose()
-            .map_err(storage_error)?;
-        let mut flow = sink.partition(key, static_row);
+        let static_row = self.static_row.as_deref().map(RowRef::parse).transpose();
+        let mut flow = sink.partition(key, static_row.map_err(storage_error)?);
         if flow == Flow::Continue && !command.distinct {
             for (position, row) in rows.into_iter().take(command.rows_per_partition_max as usize) {
                 flow = sink.row(position, RowRef::parse(row).map_err(storage_error)?);
@@ -234,11 +223,7 @@ fn to_storage(table: &Table, values: &[Option<Vec<u8>>]) -> Result<StorageRow> {
     let statics = take_values(&table.statics);
     let regulars = take_values(&table.regulars);
     let key = partition_key::compose(&key).map_err(|error| Error::server(error.to_string()))?;
-    let columns: Vec<KeyColumn<'_>> = table
-        .clustering
-        .iter()
-        .map(|column| KeyColumn { ty: &column.ty, descending: column.descending })
-        .collect();
+    let columns = key_columns(table);
     let position = row_position(&columns, &clustering)?;
     let mut row = RowBuilder::new();
     row.liveness(Liveness::new(0));
@@ -272,8 +257,7 @@ fn put_elements(row: &mut RowBuilder, id: ColumnId, ty: &CqlType, value: &[u8]) 
     match ty {
         CqlType::Set(element) => {
             for bytes in serialization::set_elements(value)? {
-                let bytes = bytes?;
-                row.cell(cell(&[]).with_path(&path::element(element, bytes)?));
+                row.cell(cell(&[]).with_path(&path::element(element, bytes?)?));
             }
         }
         CqlType::Map(key, _) => {

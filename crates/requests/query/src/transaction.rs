@@ -13,6 +13,7 @@ mod reference;
 
 use std::sync::{Arc, OnceLock};
 
+use cql_lite::ast::BooleanExpression;
 use helenus_request::workload::StatementStats;
 use helenus_schema::Table;
 
@@ -70,7 +71,7 @@ enum OutputValue {
 
 #[derive(Debug)]
 struct Branch {
-    condition: Option<Condition>,
+    condition: Option<BooleanExpression<Condition>>,
     writes: Vec<WritePlan>,
 }
 

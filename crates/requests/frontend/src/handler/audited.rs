@@ -61,11 +61,8 @@ impl StatementAudit {
 impl Drop for StatementAudit {
     fn drop(&mut self) {
         for event in self.events.drain(..) {
-            self.log.record(AuditEvent {
-                outcome: self.outcome,
-                error: self.error.clone(),
-                ..event
-            });
+            let error = self.error.clone();
+            self.log.record(AuditEvent { outcome: self.outcome, error, ..event });
         }
     }
 }

@@ -23,18 +23,10 @@ impl RejectionCounts {
     pub(crate) fn record(&self, error: &Error) {
         let (error_index, level) = match &*error.kind {
             ErrorKind::Unavailable { consistency, .. } => (0, *consistency),
-            ErrorKind::ReadTimeout { counts: replica_counts, .. } => {
-                (1, replica_counts.consistency)
-            }
-            ErrorKind::ReadFailure { counts: replica_counts, .. } => {
-                (2, replica_counts.consistency)
-            }
-            ErrorKind::WriteTimeout { counts: replica_counts, .. } => {
-                (3, replica_counts.consistency)
-            }
-            ErrorKind::WriteFailure { counts: replica_counts, .. } => {
-                (4, replica_counts.consistency)
-            }
+            ErrorKind::ReadTimeout { counts, .. } => (1, counts.consistency),
+            ErrorKind::ReadFailure { counts, .. } => (2, counts.consistency),
+            ErrorKind::WriteTimeout { counts, .. } => (3, counts.consistency),
+            ErrorKind::WriteFailure { counts, .. } => (4, counts.consistency),
             _ => return,
         };
         let level = Consistency::ALL.iter().position(|candidate| *candidate == level);

@@ -52,11 +52,8 @@ impl ClientRequest<'_> {
             ClientRequest::Execute(request, prepared) => {
                 let mut parameters = trace_parameters(&request.options);
                 parameters.insert("query".to_owned(), prepared.text.to_string());
-                insert_bound_values(
-                    &mut parameters,
-                    &request.options.values,
-                    prepared.parameters(),
-                );
+                let values = &request.options.values;
+                insert_bound_values(&mut parameters, values, prepared.parameters());
                 ("Execute CQL3 prepared query", parameters)
             }
             ClientRequest::Batch(request, statements) => {

@@ -211,11 +211,10 @@ impl Authorizer<'_> {
         let names = masks.names_among(table, probed_columns);
         if !may_probe && !names.is_empty() {
             return Err(Error::unauthorized(format!(
-                "User {} has no UNMASK nor SELECT_MASKED permission on table {}.{}, cannot query \
+                "User {} has no UNMASK nor SELECT_MASKED permission on table {}, cannot query \
                  masked columns [{}]",
                 self.identity.name(),
-                table.keyspace,
-                table.name,
+                table.qualified_name(),
                 names.join(", ")
             )));
         }

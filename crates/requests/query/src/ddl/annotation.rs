@@ -1,7 +1,5 @@
 //! `COMMENT ON` and `SECURITY LABEL ON`.
 
-use std::sync::Arc;
-
 use cql_lite::ast::{Annotate, AnnotationKind, AnnotationTarget, Identifier, QualifiedName};
 use cql_lite::wire::SchemaChangeKind;
 use helenus_request::error::{Error, Result};
@@ -16,20 +14,18 @@ use super::{DdlContext, DdlPlan, check_modifiable, existing_keyspace};
 const COMMENT_LENGTH_MAX: usize = 128;
 const SECURITY_LABEL_LENGTH_MAX: usize = 48;
 
-pub(super) fn annotate(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &Annotate,
-) -> Result<DdlPlan> {
+pub(super) fn annotate(context: &DdlContext<'_>, statement: &Annotate) -> Result<DdlPlan> {
     let mut plan = match &statement.target {
-        AnnotationTarget::Keyspace(name) => annotate_keyspace(schema, statement, name.as_str())?,
-        AnnotationTarget::Table(name) => annotate_table(schema, context, statement, name, None)?,
-        AnnotationTarget::Column(name, column) => {
-            annotate_table(schema, context, statement, name, Some(column))?
+        AnnotationTarget::Keyspace(name) => {
+            annotate_keyspace(context.schema, statement, name.as_str())?
         }
-        AnnotationTarget::Type(name) => annotate_type(schema, context, statement, name, None)?,
+        AnnotationTarget::Table(name) => annotate_table(context, statement, name, None)?,
+        AnnotationTarget::Column(name, column) => {
+            annotate_table(context, statement, name, Some(column))?
+        }
+        AnnotationTarget::Type(name) => annotate_type(context, statement, name, None)?,
         AnnotationTarget::Field(name, field) => {
-            annotate_type(schema, context, statement, name, Some(field))?
+            annotate_type(context, statement, name, Some(field))?
         }
     };
     // Cassandra 6 describes a table's `comment` option, of any length, with this statement too.
@@ -79,13 +75,8 @@ fn options_change(keyspace: &Keyspace, options: KeyspaceOptions) -> Option<Chang
     if options == keyspace.options {
         return None;
     }
-    let name = keyspace.name.clone();
-    Some(Change::PutKeyspace(KeyspaceDefinition {
-        id: keyspace.id,
-        name,
-        kind: keyspace.kind,
-        options,
-    }))
+    let (id, name, kind) = (keyspace.id, keyspace.name.clone(), keyspace.kind);
+    Some(Change::PutKeyspace(KeyspaceDefinition { id, name, kind, options }))
 }
 
 /// Returns the change that removes the texts of the type `name`, if it has any.
@@ -107,14 +98,13 @@ fn annotate_keyspace(schema: &Schema, statement: &Annotate, name: &str) -> Resul
 }
 
 fn annotate_table(
-    schema: &Schema,
     context: &DdlContext<'_>,
     statement: &Annotate,
     name: &QualifiedName,
     column: Option<&Identifier>,
 ) -> Result<DdlPlan> {
-    let (keyspace, name) = context.resolve_target(schema, name)?;
-    let Some(old_table) = existing_keyspace(schema, keyspace)?.tables.get(name) else {
+    let (keyspace, name) = context.resolve_target(name)?;
+    let Some(old_table) = existing_keyspace(context.schema, keyspace)?.tables.get(name) else {
         return Err(Error::invalid(format!("Table '{keyspace}.{name}' doesn't exist")));
     };
     if old_table.is_view() {
@@ -138,19 +128,17 @@ fn annotate_table(
     if table == **old_table {
         return Ok(DdlPlan::no_op());
     }
-    let change = Change::PutTable(Arc::new(table));
-    Ok(DdlPlan::table(change, SchemaChangeKind::Updated, keyspace, name))
+    Ok(DdlPlan::put_table(table, SchemaChangeKind::Updated))
 }
 
 fn annotate_type(
-    schema: &Schema,
     context: &DdlContext<'_>,
     statement: &Annotate,
     name: &QualifiedName,
     field: Option<&Identifier>,
 ) -> Result<DdlPlan> {
-    let (keyspace_name, name) = context.resolve_target(schema, name)?;
-    let keyspace = existing_keyspace(schema, keyspace_name)?;
+    let (keyspace_name, name) = context.resolve_target(name)?;
+    let keyspace = existing_keyspace(context.schema, keyspace_name)?;
     let Some(udt) = keyspace.types.get(name) else {
         return Err(Error::invalid(format!("Type '{keyspace_name}.{name}' doesn't exist")));
     };

@@ -5,6 +5,8 @@ use cql_lite::parser::parse_statements;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table, uncomment_compact_table};
 
+use crate::names::column_names;
+
 pub(super) fn is_requested(statement: &CreateTable) -> bool {
     statement.options.iter().any(|option| matches!(option, TableOption::CompactStorage(_)))
 }
@@ -20,11 +22,10 @@ pub(super) fn apply(table: &mut Table) -> Result<()> {
         return Err(Error::invalid("Static columns are not supported in COMPACT STORAGE tables"));
     }
     if table.is_clustered() && table.regulars.len() > 1 {
-        let names: Vec<&str> = table.regulars.iter().map(|column| column.name.as_str()).collect();
         return Err(Error::invalid(format!(
             "COMPACT STORAGE with composite PRIMARY KEY allows no more than one column not part of \
              the PRIMARY KEY (got: {})",
-            names.join(", ")
+            column_names(&table.regulars)
         )));
     }
     if !table.is_clustered() && table.regulars.is_empty() {

@@ -1,7 +1,5 @@
 //! CREATE INDEX and DROP INDEX. Checks run in Cassandra's order, so that the same error wins.
 
-use std::sync::Arc;
-
 use cql_lite::ast::{self, CreateIndex, Drop, IndexTargetKind};
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
@@ -10,8 +8,8 @@ use helenus_platform::collections::{SortedMap, SortedSet};
 
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
-    Change, Column, ColumnKind, Index, IndexClass, IndexOperator, IndexTarget, Keyspace,
-    KeyspaceKind, NativeProperties, Properties, Schema, Table,
+    Column, ColumnKind, Index, IndexClass, IndexOperator, IndexTarget, Keyspace, KeyspaceKind,
+    NativeProperties, Properties, Table,
 };
 
 use super::derived::{DirectChange, check_not_derived};
@@ -20,7 +18,8 @@ use super::{
     DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, properties,
     resolve_keyspace, scylla,
 };
-use crate::names::table_name;
+use crate::names::{duration_subject, table_name};
+use crate::restriction::find_column;
 
 const LEGACY_CLASS: &str = "legacy_local_table";
 const SAI_CLASS: &str = "org.apache.cassandra.index.sai.StorageAttachedIndex";
@@ -33,13 +32,8 @@ const SASI_WARNING: &str =
 /// Cassandra fails above this length, because `.<name>` is a directory name.
 const NAME_CHARS_MAX: usize = 254;
 
-pub(super) fn create(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &CreateIndex,
-) -> Result<DdlPlan> {
-    let keyspace = resolve_keyspace(&statement.table, context.keyspace)?;
-    check_modifiable(schema, keyspace)?;
+pub(super) fn create(context: &DdlContext<'_>, statement: &CreateIndex) -> Result<DdlPlan> {
+    let (keyspace, table_name) = context.resolve_target(&statement.table)?;
     let mut native = NativeProperties::of_index(properties(&statement.properties)?)?;
     let mut options = options(statement, &native.properties)?;
     if scylla::is_vector_index(statement) {
@@ -51,14 +45,10 @@ pub(super) fn create(
         warnings.push(SASI_WARNING.to_owned());
     }
     let already_exists = |message: String| {
-        if statement.if_not_exists {
-            Ok(DdlPlan { warnings: warnings.clone(), ..DdlPlan::no_op() })
-        } else {
-            Err(Error::invalid(message))
-        }
+        let plan = DdlPlan::no_op_if(statement.if_not_exists, message)?;
+        Ok(DdlPlan { warnings: warnings.clone(), ..plan })
     };
-    let keyspace = existing_keyspace(schema, keyspace)?;
-    let table_name = statement.table.name.as_str();
+    let keyspace = existing_keyspace(context.schema, keyspace)?;
     let Some(table) = keyspace.tables.get(table_name) else {
         return Err(Error::invalid(format!("Table '{table_name}' doesn't exist")));
     };
@@ -114,7 +104,8 @@ pub(super) fn create(
     for target in filter_columns {
         add_filter_index(keyspace, &mut table, target, &mut warnings)?;
     }
-    Ok(DdlPlan { warnings, ..update_table(table) }.with_foreign_options(native))
+    let plan = DdlPlan::put_table(table, SchemaChangeKind::Updated);
+    Ok(DdlPlan { warnings, ..plan }.with_foreign_options(native))
 }
 
 /// Gives a filtering column of ScyllaDB's `vector_index` an index of its own, unless it has one.
@@ -151,26 +142,24 @@ pub(super) fn check_index_name(name: &str) -> Result<()> {
     Err(Error::config(format!("Illegal index name {name}")))
 }
 
-pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
+pub(super) fn drop(context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
     let keyspace_name = resolve_keyspace(&statement.name, context.keyspace)?;
     let name = statement.name.name.as_str();
-    let keyspace = schema.keyspace(keyspace_name);
+    let keyspace = context.schema.keyspace(keyspace_name);
     if keyspace.is_some_and(|keyspace| keyspace.kind != KeyspaceKind::User) {
         return Err(Error::invalid(format!(
             "System keyspace '{keyspace_name}' is not user-modifiable"
         )));
     }
-    check_modifiable(schema, keyspace_name)?;
+    check_modifiable(context.schema, keyspace_name)?;
     let Some((table, _)) = keyspace.and_then(|keyspace| keyspace.index(name)) else {
-        if statement.if_exists {
-            return Ok(DdlPlan::no_op());
-        }
         // The unbalanced quote is Cassandra's.
-        return Err(Error::invalid(format!("Index '{keyspace_name}.{name}' doesn't exist'")));
+        let message = format!("Index '{keyspace_name}.{name}' doesn't exist'");
+        return DdlPlan::no_op_if(statement.if_exists, message);
     };
     let mut table = table.clone();
     table.indexes.retain(|index| index.name != name);
-    Ok(update_table(table))
+    Ok(DdlPlan::put_table(table, SchemaChangeKind::Updated))
 }
 
 /// Returns a valid `CREATE INDEX` statement whose index serves `operator` on `column`, if any.
@@ -198,12 +187,6 @@ pub(crate) fn suggest_index(
     let target = [Simple, Full, Values, Keys, Entries].into_iter().find(is_suitable)?;
     let name = table_name(table);
     Some(format!("CREATE INDEX ON {name} ({}) USING 'sai'", target.format(column)))
-}
-
-fn update_table(table: Table) -> DdlPlan {
-    let table = Arc::new(table);
-    let change = Change::PutTable(table.clone());
-    DdlPlan::table(change, SchemaChangeKind::Updated, &table.keyspace, &table.name)
 }
 
 /// Returns the class and the options of a custom index, and nothing for a plain one.
@@ -296,12 +279,7 @@ fn resolve_target<'t>(
     table: &'t Table,
     target: &ast::IndexTarget,
 ) -> Result<(&'t Column, IndexTarget)> {
-    let name = target.column.as_str();
-    let column = table.column(name).filter(|column| !table.is_hidden(column)).ok_or_else(|| {
-        let name = maybe_quote(name);
-        let table = table_name(table);
-        Error::invalid(format!("Undefined column name {name} in table {table}"))
-    })?;
+    let (_, column) = find_column(table, target.column.as_str())?;
     let target = match target.kind {
         IndexTargetKind::Simple if column.ty.is_collection() && !column.descending => {
             IndexTarget::Values
@@ -322,13 +300,10 @@ fn check_target(table: &Table, column: &Column, target: IndexTarget) -> Result<(
     let function = target.function();
     let is_frozen_collection = ty.is_collection() && !ty.is_multi_cell();
     let message = if ty.contains_duration() && !ty.is_vector() {
-        let subject = match ty.unfrozen() {
-            CqlType::Duration => "duration columns",
-            CqlType::Tuple(_) => "tuples containing durations",
-            CqlType::Udt(_) => "UDTs containing durations",
-            _ => "collections containing durations",
-        };
-        format!("Secondary indexes are not supported on {subject}")
+        format!(
+            "Secondary indexes are not supported on {}",
+            duration_subject(ty, "duration columns")
+        )
     } else if column.kind == ColumnKind::PartitionKey && table.partition_key.len() == 1 {
         format!("Cannot create secondary index on the only partition key column {name}")
     } else if is_frozen_collection && target != IndexTarget::Full {

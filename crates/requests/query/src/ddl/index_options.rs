@@ -125,11 +125,8 @@ pub(super) fn check_text_index(table: &Table, column: &Column, index: &Index) ->
         )));
     }
     // Phrases are checked in the rows, so they work with either value.
-    let is_boolean = |value: &str| ["true", "false"].contains(&&*value.to_ascii_lowercase());
-    if let Some(value) = option(index, "positions").filter(|value| !is_boolean(value)) {
-        return Err(Error::invalid(format!(
-            "Illegal value for boolean option 'positions': {value}"
-        )));
+    if let Some(value) = option(index, "positions") {
+        check_boolean("positions", value)?;
     }
     let is_rival = |other: &&Index| other.column == column.id && other.word_analyzer().is_some();
     if let Some(other) = table.indexes.iter().find(is_rival) {
@@ -166,13 +163,16 @@ fn check_text_options(column: &Column, index: &Index, term_type: &CqlType) -> Re
         if value.is_empty() {
             return Err(Error::invalid(format!("Empty value for boolean option '{name}'")));
         }
-        if !value.eq_ignore_ascii_case("true") && !value.eq_ignore_ascii_case("false") {
-            return Err(Error::invalid(format!(
-                "Illegal value for boolean option '{name}': {value}"
-            )));
-        }
+        check_boolean(name, value)?;
     }
     Ok(())
+}
+
+fn check_boolean(name: &str, value: &str) -> Result<()> {
+    if value.eq_ignore_ascii_case("true") || value.eq_ignore_ascii_case("false") {
+        return Ok(());
+    }
+    Err(Error::invalid(format!("Illegal value for boolean option '{name}': {value}")))
 }
 
 fn check_vector_options(index: &Index, term_type: &CqlType) -> Result<()> {

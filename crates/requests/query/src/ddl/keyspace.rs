@@ -5,8 +5,7 @@ use cql_lite::wire::SchemaChangeKind;
 use helenus_cluster::ring::StrategyError;
 use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_schema::{
-    Change, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, NativeProperties, Properties,
-    Schema, system,
+    Change, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, NativeProperties, Properties, system,
 };
 
 use super::{DdlContext, DdlPlan, check_modifiable, properties, replication};
@@ -14,19 +13,15 @@ use crate::guardrails::definition::{DefinitionGuard, check_drop_keyspace};
 
 const PROPERTY_NAMES: [&str; 2] = ["durable_writes", "replication"];
 
-pub(super) fn create(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &CreateKeyspace,
-) -> Result<DdlPlan> {
+pub(super) fn create(context: &DdlContext<'_>, statement: &CreateKeyspace) -> Result<DdlPlan> {
     let name = statement.keyspace.as_str();
     if !system::is_replicated(name) {
         // Unlike other statements, this one needs no permission on the keyspace itself.
-        check_modifiable(schema, name).map_err(|error| Error::invalid(error.message))?;
+        check_modifiable(context.schema, name).map_err(|error| Error::invalid(error.message))?;
     }
     let native = parse_properties(&statement.properties)?;
     let specified_properties = &native.properties;
-    if schema.keyspace(name).is_some() {
+    if context.schema.keyspace(name).is_some() {
         if statement.if_not_exists {
             return Ok(DdlPlan::no_op());
         }
@@ -34,14 +29,14 @@ pub(super) fn create(
         return Err(Error::new(kind, format!("Cannot add existing keyspace \"{name}\"")));
     }
     let mut guard = DefinitionGuard::new(context.limits);
-    guard.check_new_keyspace(schema, name)?;
+    guard.check_new_keyspace(context.schema, name)?;
     let replication = match specified_properties.map("replication")? {
         Some(map) => replication::normalize(context, name, map, None, &mut guard)?,
         None => replication::automatic(context, name, &mut guard)?,
     };
     let options = KeyspaceOptions::new(replication, durable_writes(specified_properties, true)?);
     let change = Change::PutKeyspace(KeyspaceDefinition {
-        id: schema.next_keyspace_id(),
+        id: context.schema.next_keyspace_id(),
         name: name.to_owned(),
         kind: KeyspaceKind::User,
         options,
@@ -50,18 +45,14 @@ pub(super) fn create(
     Ok(DdlPlan { warnings: guard.into_warnings(), ..plan }.with_foreign_options(native))
 }
 
-pub(super) fn alter(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &AlterKeyspace,
-) -> Result<DdlPlan> {
+pub(super) fn alter(context: &DdlContext<'_>, statement: &AlterKeyspace) -> Result<DdlPlan> {
     let name = statement.keyspace.as_str();
     if !system::is_replicated(name) {
-        check_modifiable(schema, name)?;
+        check_modifiable(context.schema, name)?;
     }
     let native = parse_properties(&statement.properties)?;
     let specified_properties = &native.properties;
-    let Some(keyspace) = schema.keyspace(name) else {
+    let Some(keyspace) = context.schema.keyspace(name) else {
         return handle_missing_keyspace(name, statement.if_exists);
     };
     let mut options = keyspace.options.clone();
@@ -87,14 +78,13 @@ pub(super) fn alter(
 }
 
 pub(super) fn drop(
-    schema: &Schema,
     context: &DdlContext<'_>,
     statement: &ast::Drop<ast::Identifier>,
 ) -> Result<DdlPlan> {
     let name = statement.name.as_str();
-    check_modifiable(schema, name)?;
+    check_modifiable(context.schema, name)?;
     check_drop_keyspace(context.limits)?;
-    if schema.keyspace(name).is_none() {
+    if context.schema.keyspace(name).is_none() {
         return handle_missing_keyspace(name, statement.if_exists);
     }
     let change = Change::DropKeyspace { name: name.to_owned() };

@@ -4,7 +4,7 @@ use cql_lite::ast;
 use cql_lite::types::functions::{Argument, ArgumentKind};
 use helenus_platform::random::SeededRandom;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{ColumnMask, Schema, Table};
+use helenus_schema::{ColumnMask, Table};
 
 use super::DdlContext;
 use crate::bindings::Bindings;
@@ -13,7 +13,6 @@ use crate::term::{Environment, Receiver, TermCompiler};
 
 /// Replaces the mask of `column`, or removes it if `mask` is `None`.
 pub(super) fn set_mask(
-    schema: &Schema,
     context: &DdlContext<'_>,
     table: &mut Table,
     column: &str,
@@ -36,8 +35,13 @@ pub(super) fn set_mask(
             "Not-masking function {name} cannot be used for masking table columns"
         )));
     }
-    let mut compiler =
-        TermCompiler::new(schema, &table.keyspace, &table.name, context.dialect, context.meter);
+    let mut compiler = TermCompiler::new(
+        context.schema,
+        &table.keyspace,
+        &table.name,
+        context.dialect,
+        context.meter,
+    );
     let kind = ArgumentKind::Typed(column.ty.clone());
     let mut described = vec![Argument { kind, text: column.name.clone() }];
     for term in &mask.arguments {

@@ -119,15 +119,12 @@ fn expand_topology(
     }
     if !context.is_single_copy {
         let datacenter_names: Vec<&str> = context.datacenters.keys().map(String::as_str).collect();
-        check_known_options(&options, &datacenter_names, NETWORK_TOPOLOGY, keyspace).map_err(
-            |error| {
-                let available = datacenter_names.join(", ");
-                Error::config(format!(
-                    "{}: the data centers of this cluster are {available}",
-                    error.message
-                ))
-            },
-        )?;
+        let available = datacenter_names.join(", ");
+        let explain = |Error { message, .. }| {
+            Error::config(format!("{message}: the data centers of this cluster are {available}"))
+        };
+        check_known_options(&options, &datacenter_names, NETWORK_TOPOLOGY, keyspace)
+            .map_err(explain)?;
     }
     for (datacenter, text) in &options {
         let factor = parse_replication_factor(text)?;
@@ -168,6 +165,7 @@ mod tests {
     fn automatic_replication_has_up_to_three_replicas_per_data_center() {
         let nodes = [("a", 2), ("b", 3), ("c", 7)].map(|(name, count)| (name.to_owned(), count));
         let context = DdlContext {
+            schema: &helenus_schema::Schema::default(),
             keyspace: None,
             now: 0,
             uuid: [0; 16],

@@ -1,10 +1,10 @@
 //! ScyllaDB's forms of `CREATE INDEX`, and the statements that alter its internal tables.
 
-use cql_lite::ast::{AlterTable, CreateIndex, Statement, TableAlteration};
+use cql_lite::ast::{CreateIndex, Statement, TableAlteration};
 use cql_lite::types::names::maybe_quote;
 use helenus_platform::collections::SortedMap;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Index, NativeProperties, Schema, Table, TableOptions};
+use helenus_schema::{Index, NativeProperties, Table, TableOptions};
 
 use super::{DdlContext, DdlPlan, properties, resolve_keyspace};
 use crate::names::table_name;
@@ -56,21 +56,19 @@ pub(super) fn translate_vector_index(
 /// Plans a statement that sets the options of a table that only ScyllaDB would have created: the
 /// change log of a table, or the view that stores an index. Returns `None` for any other.
 pub(super) fn alter_internal_table(
-    schema: &Schema,
     context: &DdlContext<'_>,
     statement: &Statement,
 ) -> Result<Option<DdlPlan>> {
     let (name, list) = match statement {
-        Statement::AlterTable(alter) => match &**alter {
-            AlterTable { table, alteration: TableAlteration::Properties(list), .. } => {
-                (table, list)
-            }
-            _ => return Ok(None),
-        },
+        Statement::AlterTable(alter)
+            if let TableAlteration::Properties(list) = &alter.alteration =>
+        {
+            (&alter.table, list)
+        }
         Statement::AlterView(alter) => (&alter.view, &alter.properties),
         _ => return Ok(None),
     };
-    let keyspace = schema.keyspace(resolve_keyspace(name, context.keyspace)?);
+    let keyspace = context.schema.keyspace(resolve_keyspace(name, context.keyspace)?);
     let name = name.name.as_str();
     let Some(keyspace) = keyspace.filter(|keyspace| !keyspace.tables.contains_key(name)) else {
         return Ok(None);

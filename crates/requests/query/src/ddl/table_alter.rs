@@ -1,13 +1,10 @@
 //! ALTER TABLE.
 
-use std::sync::Arc;
-
 use cql_lite::ast::{AlterTable, ColumnDefinition, Identifier, TableAlteration};
-use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::SchemaChangeKind;
 use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
+use helenus_schema::{Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
 
 use super::compact;
 use super::constraint::{add_declared_constraints, set_constraints};
@@ -20,6 +17,7 @@ use super::view::check_altered_base;
 use super::{DdlContext, DdlPlan, native_table_properties, properties};
 use crate::guardrails::definition::DefinitionGuard;
 use crate::names::table_name;
+use crate::restriction::find_column;
 
 /// The cost of moving a column when another is inserted or removed before it, in nanoseconds.
 const SHIFT_COST: usize = 4;
@@ -29,13 +27,9 @@ fn spans_data_centers(schema: &Schema, keyspace: &str) -> bool {
     schema.keyspace(keyspace).is_some_and(|keyspace| keyspace.options.replication.len() > 2)
 }
 
-pub(super) fn alter(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &AlterTable,
-) -> Result<DdlPlan> {
-    let (keyspace, name) = context.resolve_target(schema, &statement.table)?;
-    let Some(old_table) = schema.table(keyspace, name) else {
+pub(super) fn alter(context: &DdlContext<'_>, statement: &AlterTable) -> Result<DdlPlan> {
+    let (keyspace, name) = context.resolve_target(&statement.table)?;
+    let Some(old_table) = context.schema.table(keyspace, name) else {
         let message = format!("Table '{keyspace}.{name}' doesn't exist");
         return DdlPlan::no_op_if(statement.if_exists, message);
     };
@@ -52,7 +46,7 @@ pub(super) fn alter(
         }
         TableAlteration::Mask { if_exists, column, mask } => {
             if !if_exists || table.column(column.as_str()).is_some() {
-                set_mask(schema, context, &mut table, column.as_str(), mask.as_ref())?;
+                set_mask(context, &mut table, column.as_str(), mask.as_ref())?;
             }
         }
         TableAlteration::Check { if_exists, column, constraints } => {
@@ -63,7 +57,7 @@ pub(super) fn alter(
         TableAlteration::Add { if_not_exists, columns } => {
             for column in columns {
                 context.meter.charge(SHIFT_COST * table.column_count())?;
-                add_column(schema, context, &mut table, column, *if_not_exists, &mut guard)?;
+                add_column(context, &mut table, column, *if_not_exists, &mut guard)?;
             }
             guard.check_columns(name, table.columns().count())?;
         }
@@ -98,7 +92,7 @@ pub(super) fn alter(
             }
             if old_table.is_transactional()
                 && !table.is_transactional()
-                && spans_data_centers(schema, keyspace)
+                && spans_data_centers(context.schema, keyspace)
             {
                 plan.warnings.push(format!(
                     "LOCAL_SERIAL still means SERIAL on {keyspace}.{name}, because a local quorum \
@@ -108,16 +102,14 @@ pub(super) fn alter(
             plan = plan.with_foreign_options(native);
         }
     }
-    check_altered_base(schema, old_table, &table)?;
+    check_altered_base(context.schema, old_table, &table)?;
     plan.warnings.splice(0..0, guard.into_warnings());
     // Repeating the option creates the log of a table on which an older version has set it.
     let lacks_change_log = table.options.cdc && !table.has_change_log();
     if table == **old_table && !lacks_change_log {
         return Ok(plan);
     }
-    let change = Change::PutTable(Arc::new(table));
-    let DdlPlan { changes, event, .. } =
-        DdlPlan::table(change, SchemaChangeKind::Updated, keyspace, name);
+    let DdlPlan { changes, event, .. } = DdlPlan::put_table(table, SchemaChangeKind::Updated);
     Ok(DdlPlan { changes, event, ..plan })
 }
 
@@ -129,7 +121,6 @@ fn changes_columns(alteration: &TableAlteration) -> bool {
 }
 
 fn add_column(
-    schema: &Schema,
     context: &DdlContext<'_>,
     table: &mut Table,
     definition: &ColumnDefinition,
@@ -137,7 +128,7 @@ fn add_column(
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<()> {
     let name = definition.name.as_str();
-    let ty = context.resolve_type(schema, &table.keyspace, &definition.type_name)?;
+    let ty = context.resolve_type(&table.keyspace, &definition.type_name)?;
     guard.check_vectors(&format!("Column {name}"), &ty)?;
     if table.column(name).is_some() {
         if if_not_exists {
@@ -157,16 +148,12 @@ fn add_column(
     check_non_frozen_udt(&ty, &format!(" for column {name}"))?;
     let kind = if definition.is_static { ColumnKind::Static } else { ColumnKind::Regular };
     check_compatible_with_dropped_column(table, name, &ty, kind)?;
-    if table.counter != ty.is_counter() && table.counter {
-        return Err(Error::config(format!(
-            "{}.{}: Cannot have a non counter column (\"{name}\") in a counter table",
-            table.keyspace, table.name
-        )));
-    }
     if table.counter != ty.is_counter() {
+        let (column_kind, table_kind) =
+            if table.counter { ("non counter", "counter") } else { ("counter", "non counter") };
         return Err(Error::config(format!(
-            "{}.{}: Cannot have a counter column (\"{name}\") in a non counter table",
-            table.keyspace, table.name
+            "{}: Cannot have a {column_kind} column (\"{name}\") in a {table_kind} table",
+            table.qualified_name()
         )));
     }
     let previous_id = table.dropped.get(name).map(|dropped| dropped.column.id);
@@ -174,7 +161,7 @@ fn add_column(
     let name = name.to_owned();
     table.insert_column(Column { id, name, ty, kind, position: 0, descending: false });
     add_declared_constraints(table, definition, context.meter)?;
-    set_mask(schema, context, table, definition.name.as_str(), definition.mask.as_ref())
+    set_mask(context, table, definition.name.as_str(), definition.mask.as_ref())
 }
 
 /// Rejects a definition that cannot read the cells of a dropped column of the same name.
@@ -240,10 +227,8 @@ fn drop_column(
     if let Some(mut column) = table.remove_column(name) {
         column.ty = without_user_types(&column.ty);
         // Lowering the timestamp would restore cells on replicas that have not compacted yet.
-        let dropped_at = table
-            .dropped
-            .get(name)
-            .map_or(dropped_at, |previous_drop| previous_drop.dropped_at.max(dropped_at));
+        let previous = table.dropped.get(name);
+        let dropped_at = previous.map_or(dropped_at, |drop| drop.dropped_at.max(dropped_at));
         table.dropped.insert(name.to_owned(), DroppedColumn { column, dropped_at });
     }
     Ok(())
@@ -257,15 +242,10 @@ fn rename_column(
 ) -> Result<()> {
     let old_name = from.as_str();
     let new_name = to.as_str();
-    let Some(column) = table.column(old_name).filter(|column| !table.is_hidden(column)) else {
-        if if_exists {
-            return Ok(());
-        }
-        return Err(Error::invalid(format!(
-            "Undefined column name {} in table {}",
-            maybe_quote(old_name),
-            table_name(table)
-        )));
+    let column = match find_column(table, old_name) {
+        Ok((_, column)) => column,
+        Err(_) if if_exists => return Ok(()),
+        Err(error) => return Err(error),
     };
     if !column.kind.is_key() {
         return Err(Error::invalid(format!("Cannot rename non PRIMARY KEY column {old_name}")));

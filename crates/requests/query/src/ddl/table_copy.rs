@@ -7,11 +7,12 @@ use cql_lite::types::{CqlType, UdtType, cost};
 use cql_lite::wire::SchemaChangeKind;
 use helenus_platform::collections::SortedMap;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Change, Index, IndexClass, Keyspace, KeyspaceKind, Schema, Table};
+use helenus_schema::{Index, IndexClass, Keyspace, KeyspaceKind, Table};
 
 use super::index::{check_index_name, default_name};
 use super::table_alter::set_options;
 use super::table_create::{check_name, plan_for_existing};
+use super::user_type::map_user_types;
 use super::{
     DdlContext, DdlPlan, TYPE_COMPONENT_COST, existing_keyspace, native_table_properties,
     properties, resolve_keyspace,
@@ -19,18 +20,14 @@ use super::{
 use crate::guardrails::definition::DefinitionGuard;
 use crate::names::table_name;
 
-pub(super) fn create(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &CreateTableLike,
-) -> Result<DdlPlan> {
-    let (keyspace_name, name) = context.resolve_target(schema, &statement.table)?;
-    let source = find_source(schema, context, statement)?;
+pub(super) fn create(context: &DdlContext<'_>, statement: &CreateTableLike) -> Result<DdlPlan> {
+    let (keyspace_name, name) = context.resolve_target(&statement.table)?;
+    let source = find_source(context, statement)?;
     let mut guard = DefinitionGuard::new(context.limits);
     let native = native_table_properties(properties(&statement.properties)?, &mut guard)?;
-    let mut table = empty_copy(source, schema, context, keyspace_name, name);
+    let mut table = empty_copy(source, context, keyspace_name, name);
     set_options(&mut table, &native.properties)?;
-    let keyspace = existing_keyspace(schema, keyspace_name)?;
+    let keyspace = existing_keyspace(context.schema, keyspace_name)?;
     if keyspace.tables.contains_key(name) {
         return plan_for_existing(keyspace_name, name, statement.if_not_exists);
     }
@@ -46,7 +43,7 @@ pub(super) fn create(
         guard.check_compact_table()?;
     }
     guard.check_columns(name, table.visible_columns().count())?;
-    guard.check_new_table(schema, name)?;
+    guard.check_new_table(context.schema, name)?;
     guard.check_options(&table.options)?;
     let mut warnings = guard.into_warnings();
     warnings.extend(table.options.warnings(&native.properties));
@@ -62,19 +59,14 @@ pub(super) fn create(
         table.annotate(None, kind, source.annotation(None, kind).map(str::to_owned));
         copy_column_annotations(source, &mut table, kind);
     }
-    let change = Change::PutTable(Arc::new(table));
-    let plan = DdlPlan::table(change, SchemaChangeKind::Created, keyspace_name, name);
+    let plan = DdlPlan::put_table(table, SchemaChangeKind::Created);
     Ok(DdlPlan { warnings, ..plan }.with_foreign_options(native))
 }
 
-fn find_source<'s>(
-    schema: &'s Schema,
-    context: &DdlContext<'_>,
-    statement: &CreateTableLike,
-) -> Result<&'s Table> {
+fn find_source<'s>(context: &DdlContext<'s>, statement: &CreateTableLike) -> Result<&'s Table> {
     let keyspace_name = resolve_keyspace(&statement.source, context.keyspace)?;
     let name = statement.source.name.as_str();
-    let keyspace = existing_keyspace(schema, keyspace_name)?;
+    let keyspace = existing_keyspace(context.schema, keyspace_name)?;
     let Some(source) = keyspace.tables.get(name) else {
         return Err(Error::invalid(format!("Source Table '{keyspace_name}.{name}' doesn't exist")));
     };
@@ -91,15 +83,9 @@ fn find_source<'s>(
 }
 
 /// Returns the definition of `source` without its history and its optional parts.
-fn empty_copy(
-    source: &Table,
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    keyspace: &str,
-    name: &str,
-) -> Table {
+fn empty_copy(source: &Table, context: &DdlContext<'_>, keyspace: &str, name: &str) -> Table {
     let mut table = Table {
-        id: schema.next_table_id(),
+        id: context.schema.next_table_id(),
         uuid: context.uuid,
         keyspace: keyspace.to_owned(),
         name: name.to_owned(),
@@ -116,18 +102,12 @@ fn empty_copy(
 
 /// Replaces the user-defined types in `ty` with the equal ones of `keyspace`.
 fn type_in_keyspace(ty: &CqlType, keyspace: &Keyspace) -> Result<CqlType> {
-    let convert = |ty: &CqlType| type_in_keyspace(ty, keyspace);
-    Ok(match ty {
-        CqlType::List(element) => CqlType::List(convert(element)?.into()),
-        CqlType::Set(element) => CqlType::Set(convert(element)?.into()),
-        CqlType::Map(key, value) => CqlType::Map(convert(key)?.into(), convert(value)?.into()),
-        CqlType::Tuple(parts) => CqlType::Tuple(parts.iter().map(convert).collect::<Result<_>>()?),
-        CqlType::Vector(element, length) => CqlType::Vector(convert(element)?.into(), *length),
-        CqlType::Frozen(inner) => CqlType::Frozen(convert(inner)?.into()),
-        CqlType::Udt(udt) if udt.keyspace != keyspace.name => {
-            CqlType::Udt(equal_user_type(udt, keyspace)?)
+    map_user_types(ty, &|udt| {
+        if udt.keyspace == keyspace.name {
+            Ok(Arc::clone(udt))
+        } else {
+            equal_user_type(udt, keyspace)
         }
-        other => other.clone(),
     })
 }
 
@@ -181,10 +161,7 @@ fn copy_indexes(
 
 fn copy_column_annotations(source: &Table, table: &mut Table, kind: AnnotationKind) {
     for column in source.columns() {
-        table.annotate(
-            Some(column),
-            kind,
-            source.annotation(Some(column), kind).map(str::to_owned),
-        );
+        let text = source.annotation(Some(column), kind).map(str::to_owned);
+        table.annotate(Some(column), kind, text);
     }
 }

@@ -1,14 +1,12 @@
 //! CREATE TABLE.
 
-use std::sync::Arc;
-
 use cql_lite::ast::{CreateTable, Direction, Identifier, TableOption};
 use cql_lite::types::CqlType;
 use cql_lite::types::text::parse_hex;
 use cql_lite::wire::SchemaChangeKind;
 use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_request::error::{Error, ErrorKind, Result};
-use helenus_schema::{Change, Column, ColumnKind, Properties, Schema, Table, TableOptions};
+use helenus_schema::{Column, ColumnKind, Properties, Table, TableOptions};
 
 use super::compact;
 use super::constraint::add_declared_constraints;
@@ -25,16 +23,12 @@ use crate::type_name::is_reversed;
 /// fits in 255 bytes.
 const NAME_CHARS_MAX: usize = 222;
 
-pub(super) fn create(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &CreateTable,
-) -> Result<DdlPlan> {
+pub(super) fn create(context: &DdlContext<'_>, statement: &CreateTable) -> Result<DdlPlan> {
     let keyspace = resolve_keyspace(&statement.table, context.keyspace)?;
     let name = statement.table.name.as_str();
     let key = PrimaryKeyNames::from_statement(statement, name)?;
-    check_modifiable(schema, keyspace)?;
-    let tables = &existing_keyspace(schema, keyspace)?.tables;
+    check_modifiable(context.schema, keyspace)?;
+    let tables = &existing_keyspace(context.schema, keyspace)?.tables;
     if tables.contains_key(name) {
         return plan_for_existing(keyspace, name, statement.if_not_exists);
     }
@@ -44,21 +38,19 @@ pub(super) fn create(
     }
     let native = native_table_properties(specified_properties(&statement.options)?, &mut guard)?;
     guard.check_columns(name, statement.columns.len())?;
-    guard.check_new_table(schema, name)?;
+    guard.check_new_table(context.schema, name)?;
     let options = TableOptions::new(&native.properties)?;
     guard.check_options(&options)?;
-    let types = column_types(schema, context, keyspace, statement, name)?;
+    let types = column_types(context, keyspace, statement, name)?;
     for column in &statement.columns {
         let column = column.name.as_str();
-        types
-            .get(column)
-            .map_or(Ok(()), |ty| guard.check_vectors(&format!("Column {column}"), ty))?;
+        guard.check_vectors(&format!("Column {column}"), &types[column])?;
     }
     check_primary_key(&key, &types, statement, name)?;
-    let descending = clustering_order(statement, &key.clustering, name)?;
+    let descending = clustering_order(statement, key.clustering, name)?;
     let is_counter_table = check_static_and_counter_columns(statement, &key, &types, &options)?;
     let uuid = table_uuid(&native.properties, context)?;
-    let mut table = Table::new(schema.next_table_id(), uuid, keyspace, name, options);
+    let mut table = Table::new(context.schema.next_table_id(), uuid, keyspace, name, options);
     table.counter = is_counter_table;
     check_transactional_mode(&table)?;
     let mut warnings = guard.into_warnings();
@@ -68,14 +60,13 @@ pub(super) fn create(
         compact::apply(&mut table)?;
     }
     for column in statement.columns.iter().filter(|column| column.mask.is_some()) {
-        set_mask(schema, context, &mut table, column.name.as_str(), column.mask.as_ref())?;
+        set_mask(context, &mut table, column.name.as_str(), column.mask.as_ref())?;
     }
     for column in &statement.columns {
         add_declared_constraints(&mut table, column, context.meter)?;
     }
     check_name(keyspace, name)?;
-    let change = Change::PutTable(Arc::new(table));
-    let plan = DdlPlan::table(change, SchemaChangeKind::Created, keyspace, name);
+    let plan = DdlPlan::put_table(table, SchemaChangeKind::Created);
     Ok(DdlPlan { warnings, ..plan }.with_foreign_options(native))
 }
 
@@ -89,35 +80,31 @@ pub(super) fn plan_for_existing(
         return Ok(DdlPlan::no_op());
     }
     let kind = ErrorKind::AlreadyExists { keyspace: keyspace.to_owned(), table: name.to_owned() };
-    Err(Error::new(
-        kind,
-        format!("Cannot add already existing table \"{name}\" to keyspace \"{keyspace}\""),
-    ))
+    let message =
+        format!("Cannot add already existing table \"{name}\" to keyspace \"{keyspace}\"");
+    Err(Error::new(kind, message))
 }
 
 /// The primary key column names, whether declared inline or in a PRIMARY KEY clause.
 struct PrimaryKeyNames<'a> {
-    partition: Vec<&'a Identifier>,
-    clustering: Vec<&'a Identifier>,
+    partition: &'a [Identifier],
+    clustering: &'a [Identifier],
     names: SortedSet<&'a str>,
 }
 
 impl<'a> PrimaryKeyNames<'a> {
-    fn new(partition: Vec<&'a Identifier>, clustering: Vec<&'a Identifier>) -> PrimaryKeyNames<'a> {
-        let names = partition.iter().chain(&clustering).map(|column| column.as_str()).collect();
+    fn new(partition: &'a [Identifier], clustering: &'a [Identifier]) -> PrimaryKeyNames<'a> {
+        let names = partition.iter().chain(clustering).map(Identifier::as_str).collect();
         PrimaryKeyNames { partition, clustering, names }
     }
 
     fn from_statement(statement: &'a CreateTable, name: &str) -> Result<PrimaryKeyNames<'a>> {
         let mut keys: Vec<PrimaryKeyNames<'a>> = Vec::new();
         for column in statement.columns.iter().filter(|column| column.primary_key) {
-            keys.push(PrimaryKeyNames::new(vec![&column.name], Vec::new()));
+            keys.push(PrimaryKeyNames::new(std::slice::from_ref(&column.name), &[]));
         }
         for key in &statement.primary_keys {
-            keys.push(PrimaryKeyNames::new(
-                key.partition.iter().collect(),
-                key.clustering.iter().collect(),
-            ));
+            keys.push(PrimaryKeyNames::new(&key.partition, &key.clustering));
         }
         if keys.len() > 1 {
             return Err(Error::invalid(format!(
@@ -130,14 +117,6 @@ impl<'a> PrimaryKeyNames<'a> {
                 "No PRIMARY KEY specifed for table '{name}' (exactly one required)"
             ))
         })
-    }
-
-    fn columns(&self) -> impl Iterator<Item = &'a Identifier> {
-        self.partition.iter().chain(&self.clustering).copied()
-    }
-
-    fn contains(&self, name: &str) -> bool {
-        self.names.contains(name)
     }
 }
 
@@ -158,7 +137,6 @@ pub(super) fn table_uuid(
 }
 
 fn column_types<'a>(
-    schema: &Schema,
     context: &DdlContext<'_>,
     keyspace: &str,
     statement: &'a CreateTable,
@@ -175,7 +153,7 @@ fn column_types<'a>(
     }
     let mut types = SortedMap::new();
     for column in &statement.columns {
-        let ty = context.resolve_type(schema, keyspace, &column.type_name)?;
+        let ty = context.resolve_type(keyspace, &column.type_name)?;
         types.insert(column.name.as_str(), ty);
     }
     for ty in types.values() {
@@ -209,7 +187,7 @@ fn check_primary_key(
 ) -> Result<()> {
     let statics = static_names(statement);
     let mut seen = SortedSet::new();
-    for column in key.columns().map(Identifier::as_str) {
+    for column in key.partition.iter().chain(key.clustering).map(Identifier::as_str) {
         let Some(ty) = types.get(column) else {
             return Err(Error::invalid(format!(
                 "Unknown column '{column}' referenced in PRIMARY KEY for table '{table}'"
@@ -278,16 +256,13 @@ pub(super) fn specified_order<'o>(
 /// Returns, for each clustering column, whether it is descending.
 fn clustering_order(
     statement: &CreateTable,
-    clustering: &[&Identifier],
+    clustering: &[Identifier],
     table: &str,
 ) -> Result<Vec<bool>> {
     let order = specified_order(&statement.options, "table", table)?;
     let clustering_names: SortedSet<&str> = clustering.iter().map(|name| name.as_str()).collect();
-    let non_clustering: Vec<&str> = order
-        .iter()
-        .map(|(name, _)| *name)
-        .filter(|name| !clustering_names.contains(name))
-        .collect();
+    let names = order.iter().map(|(name, _)| *name);
+    let non_clustering: Vec<&str> = names.filter(|name| !clustering_names.contains(name)).collect();
     if !non_clustering.is_empty() {
         return Err(Error::invalid(format!(
             "Only clustering key columns can be defined in CLUSTERING ORDER directive: [{}] are \
@@ -310,7 +285,7 @@ fn clustering_order(
     }
     let reversed = statement.columns.iter().filter(|column| is_reversed(&column.type_name));
     let reversed_names: SortedSet<&str> = reversed.map(|column| column.name.as_str()).collect();
-    let is_descending = |(index, name): (usize, &&Identifier)| {
+    let is_descending = |(index, name): (usize, &Identifier)| {
         order.get(index).is_some_and(|(_, descending)| *descending)
             || reversed_names.contains(name.as_str())
     };
@@ -332,7 +307,7 @@ fn check_static_and_counter_columns(
     }
     let is_counter_table = types.values().any(CqlType::is_counter);
     if is_counter_table {
-        if types.iter().any(|(name, ty)| !key.contains(name) && !ty.is_counter()) {
+        if types.iter().any(|(name, ty)| !key.names.contains(name) && !ty.is_counter()) {
             return Err(Error::invalid(
                 "Cannot mix counter and non counter columns in the same table",
             ));
@@ -352,7 +327,7 @@ fn add_columns(
     descending: &[bool],
 ) {
     let key_columns =
-        [(&key.partition, ColumnKind::PartitionKey), (&key.clustering, ColumnKind::Clustering)];
+        [(key.partition, ColumnKind::PartitionKey), (key.clustering, ColumnKind::Clustering)];
     for (names, kind) in key_columns {
         for (position, name) in names.iter().enumerate() {
             let Some(ty) = types.get(name.as_str()) else {
@@ -368,7 +343,7 @@ fn add_columns(
     }
     let statics = static_names(statement);
     for (name, ty) in types {
-        if key.contains(name) {
+        if key.names.contains(name) {
             continue;
         }
         let kind = if statics.contains(name) { ColumnKind::Static } else { ColumnKind::Regular };

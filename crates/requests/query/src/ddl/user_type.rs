@@ -3,6 +3,7 @@
 //! Definitions embed the types they use, so altering a type also rewrites every type and table that
 //! uses it.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use cql_lite::ast::{AlterType, CreateType, Drop, Identifier, TypeAlteration, TypeName};
@@ -19,13 +20,9 @@ use crate::guardrails::definition::DefinitionGuard;
 use crate::names::table_name;
 use crate::type_name;
 
-pub(super) fn create(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &CreateType,
-) -> Result<DdlPlan> {
-    let (keyspace, name) = context.resolve_target(schema, &statement.name)?;
-    if existing_keyspace(schema, keyspace)?.types.contains_key(name) {
+pub(super) fn create(context: &DdlContext<'_>, statement: &CreateType) -> Result<DdlPlan> {
+    let (keyspace, name) = context.resolve_target(&statement.name)?;
+    if existing_keyspace(context.schema, keyspace)?.types.contains_key(name) {
         let message = format!("A user type with name '{name}' already exists");
         return DdlPlan::no_op_if(statement.if_not_exists, message);
     }
@@ -42,7 +39,7 @@ pub(super) fn create(
         check_field_type(ty)?;
     }
     let field = |(field, ty): &(Identifier, TypeName)| -> Result<(String, CqlType)> {
-        Ok((field.name.clone(), context.resolve_type(schema, keyspace, ty)?))
+        Ok((field.name.clone(), context.resolve_type(keyspace, ty)?))
     };
     let fields: Vec<(String, CqlType)> =
         statement.fields.iter().map(field).collect::<Result<_>>()?;
@@ -56,7 +53,8 @@ pub(super) fn create(
     check_sizes(std::slice::from_ref(&change))?;
     let mut plan = DdlPlan::user_type(change, SchemaChangeKind::Created, keyspace, name);
     // The restore of one table may have left the texts of a type that it did not need.
-    plan.changes.extend(remove_type_annotations(existing_keyspace(schema, keyspace)?, name));
+    plan.changes
+        .extend(remove_type_annotations(existing_keyspace(context.schema, keyspace)?, name));
     Ok(DdlPlan { warnings: guard.into_warnings(), ..plan })
 }
 
@@ -70,13 +68,10 @@ fn check_field_type(ty: &TypeName) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn alter(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &AlterType,
-) -> Result<DdlPlan> {
-    let (keyspace_name, name) = context.resolve_target(schema, &statement.name)?;
-    let existing = schema
+pub(super) fn alter(context: &DdlContext<'_>, statement: &AlterType) -> Result<DdlPlan> {
+    let (keyspace_name, name) = context.resolve_target(&statement.name)?;
+    let existing = context
+        .schema
         .keyspace(keyspace_name)
         .and_then(|keyspace| keyspace.types.get(name).map(|udt| (keyspace, udt)));
     let Some((keyspace, old_type)) = existing else {
@@ -88,7 +83,7 @@ pub(super) fn alter(
             return Err(Error::invalid("Altering field types is no longer supported"));
         }
         TypeAlteration::Add { if_not_exists, field, type_name } => {
-            with_field(schema, keyspace, old_type, field, type_name, *if_not_exists)?
+            with_field(context.schema, keyspace, old_type, field, type_name, *if_not_exists)?
         }
         TypeAlteration::Rename { if_exists, renames } => {
             with_renamed_fields(old_type, renames, *if_exists)?
@@ -231,15 +226,10 @@ fn dependent_changes(keyspace: &Keyspace, new: &Arc<UdtType>) -> Vec<Change> {
             continue;
         }
         let mut table = Table::clone(table);
-        let replace_in_columns = |columns: &mut Vec<Column>| {
-            for column in columns.iter_mut() {
-                column.ty = replace_udt(&column.ty, new);
-            }
-        };
-        replace_in_columns(&mut table.partition_key);
-        replace_in_columns(&mut table.clustering);
-        replace_in_columns(&mut table.statics);
-        replace_in_columns(&mut table.regulars);
+        let Table { partition_key, clustering, statics, regulars, .. } = &mut table;
+        for column in [partition_key, clustering, statics, regulars].into_iter().flatten() {
+            column.ty = replace_udt(&column.ty, new);
+        }
         changes.push(Change::PutTable(Arc::new(table)));
     }
     changes
@@ -262,26 +252,33 @@ fn replace_in_udt(udt: &Arc<UdtType>, new: &Arc<UdtType>) -> Arc<UdtType> {
 
 /// Returns `ty` with every occurrence of the user-defined type replaced by `new`.
 fn replace_udt(ty: &CqlType, new: &Arc<UdtType>) -> CqlType {
-    let replace_boxed = |ty: &CqlType| Box::new(replace_udt(ty, new));
-    match ty {
-        CqlType::List(element) => CqlType::List(replace_boxed(element)),
-        CqlType::Set(element) => CqlType::Set(replace_boxed(element)),
-        CqlType::Map(key, value) => CqlType::Map(replace_boxed(key), replace_boxed(value)),
-        CqlType::Tuple(components) => {
-            CqlType::Tuple(components.iter().map(|component| replace_udt(component, new)).collect())
-        }
-        CqlType::Vector(element, dimensions) => {
-            CqlType::Vector(replace_boxed(element), *dimensions)
-        }
-        CqlType::Frozen(inner) => CqlType::Frozen(replace_boxed(inner)),
-        CqlType::Udt(udt) => CqlType::Udt(replace_in_udt(udt, new)),
-        other => other.clone(),
-    }
+    let Ok(ty) = map_user_types::<Infallible>(ty, &|udt| Ok(replace_in_udt(udt, new)));
+    ty
 }
 
-pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
-    let (keyspace_name, name) = context.resolve_target(schema, &statement.name)?;
-    let existing = schema.keyspace(keyspace_name).filter(|ks| ks.types.contains_key(name));
+/// Returns `ty` with `replace` applied to its outermost user-defined types.
+pub(super) fn map_user_types<E>(
+    ty: &CqlType,
+    replace: &impl Fn(&Arc<UdtType>) -> std::result::Result<Arc<UdtType>, E>,
+) -> std::result::Result<CqlType, E> {
+    let map = |ty: &CqlType| map_user_types(ty, replace);
+    Ok(match ty {
+        CqlType::List(element) => CqlType::List(map(element)?.into()),
+        CqlType::Set(element) => CqlType::Set(map(element)?.into()),
+        CqlType::Map(key, value) => CqlType::Map(map(key)?.into(), map(value)?.into()),
+        CqlType::Tuple(parts) => {
+            CqlType::Tuple(parts.iter().map(map).collect::<std::result::Result<_, E>>()?)
+        }
+        CqlType::Vector(element, length) => CqlType::Vector(map(element)?.into(), *length),
+        CqlType::Frozen(inner) => CqlType::Frozen(map(inner)?.into()),
+        CqlType::Udt(udt) => CqlType::Udt(replace(udt)?),
+        other => other.clone(),
+    })
+}
+
+pub(super) fn drop(context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
+    let (keyspace_name, name) = context.resolve_target(&statement.name)?;
+    let existing = context.schema.keyspace(keyspace_name).filter(|ks| ks.types.contains_key(name));
     let Some(keyspace) = existing else {
         let message = format!("Type '{keyspace_name}.{name}' doesn't exist");
         return DdlPlan::no_op_if(statement.if_exists, message);

@@ -10,7 +10,8 @@ use helenus_platform::collections::{IndirectSort, SortedSet};
 use helenus_platform::random::SeededRandom;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
-    Change, Column, ColumnKind, Keyspace, KeyspaceKind, Schema, Table, TableOptions, View,
+    Change, Column, ColumnKind, Keyspace, KeyspaceKind, NativeProperties, Schema, Table,
+    TableOptions, View,
 };
 
 use super::table_create::{
@@ -18,11 +19,11 @@ use super::table_create::{
     table_uuid,
 };
 use super::{
-    DdlContext, DdlPlan, check_modifiable, existing_keyspace, native_view_properties, properties,
-    resolve_keyspace,
+    DdlContext, DdlPlan, check_modifiable, existing_keyspace, properties, resolve_keyspace,
 };
 use crate::bindings::Bindings;
 use crate::guardrails::definition::DefinitionGuard;
+use crate::names::column_names;
 use crate::restriction::{find_column, view_restrictions};
 use crate::term::{Environment, TermCompiler};
 
@@ -40,11 +41,7 @@ pub(crate) fn check_no_markers(statement: &Statement) -> Result<()> {
     Err(Error::invalid("Bind variables are not allowed in CREATE MATERIALIZED VIEW statements"))
 }
 
-pub(super) fn create(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &CreateView,
-) -> Result<DdlPlan> {
+pub(super) fn create(context: &DdlContext<'_>, statement: &CreateView) -> Result<DdlPlan> {
     let keyspace = resolve_keyspace(&statement.view, context.keyspace)?;
     let name = statement.view.name.as_str();
     if resolve_keyspace(&statement.base_table, Some(keyspace))? != keyspace {
@@ -53,8 +50,8 @@ pub(super) fn create(
         ));
     }
     let order = specified_order(&statement.options, "view", name)?;
-    check_modifiable(schema, keyspace)?;
-    let definition = existing_keyspace(schema, keyspace)?;
+    check_modifiable(context.schema, keyspace)?;
+    let definition = existing_keyspace(context.schema, keyspace)?;
     let base = base_table(definition, statement.base_table.name.as_str())?;
     if let Some(existing) = definition.tables.get(name) {
         if !existing.is_view() {
@@ -69,10 +66,11 @@ pub(super) fn create(
         return Err(Error::invalid("Materialized views are not supported on counter tables"));
     }
     let mut guard = DefinitionGuard::new(context.limits);
-    let specified = specified_properties(&statement.options)?;
-    let native = native_view_properties(specified, &mut guard)?;
+    let mut specified = specified_properties(&statement.options)?;
+    guard.check_properties(&mut specified)?;
+    let native = NativeProperties::of_view(specified)?;
     let specified = &native.properties;
-    guard.check_new_view(base, schema.views_of(base.id).len(), name)?;
+    guard.check_new_view(base, context.schema.views_of(base.id).len(), name)?;
     if base.options.gc_grace_seconds == 0 {
         return Err(Error::invalid(format!(
             "Cannot create materialized view '{name}' for base table '{}' with gc_grace_seconds of \
@@ -91,7 +89,7 @@ pub(super) fn create(
         )));
     }
     check_covers_base_key(base, &key, name)?;
-    let (view, warning) = view_definition(schema, context, base, &key, statement)?;
+    let (view, warning) = view_definition(context, base, &key, statement)?;
     let options = TableOptions::new(specified)?;
     check_options(&options)?;
     let mut warnings = guard.into_warnings();
@@ -99,26 +97,22 @@ pub(super) fn create(
     warnings.extend(warning);
 
     let uuid = table_uuid(specified, context)?;
-    let mut table = Table::new(schema.next_table_id(), uuid, keyspace, name, options);
+    let mut table = Table::new(context.schema.next_table_id(), uuid, keyspace, name, options);
     table.view = Some(view);
     add_columns(&mut table, statement, &selected, &key, &order);
     check_name(keyspace, name)?;
-    let change = Change::PutTable(Arc::new(table));
-    let plan = DdlPlan::table(change, SchemaChangeKind::Created, keyspace, name);
+    let plan = DdlPlan::put_table(table, SchemaChangeKind::Created);
     Ok(DdlPlan { warnings, ..plan }.with_foreign_options(native))
 }
 
-pub(super) fn alter(
-    schema: &Schema,
-    context: &DdlContext<'_>,
-    statement: &AlterView,
-) -> Result<DdlPlan> {
-    let Some(old) = find_view(schema, context, &statement.view, statement.if_exists)? else {
+pub(super) fn alter(context: &DdlContext<'_>, statement: &AlterView) -> Result<DdlPlan> {
+    let Some(old) = find_view(context, &statement.view, statement.if_exists)? else {
         return Ok(DdlPlan::no_op());
     };
     let mut guard = DefinitionGuard::new(context.limits);
-    let specified = properties(&statement.properties)?;
-    let native = native_view_properties(specified, &mut guard)?;
+    let mut specified = properties(&statement.properties)?;
+    guard.check_properties(&mut specified)?;
+    let native = NativeProperties::of_view(specified)?;
     let specified = &native.properties;
     if specified.has("id") {
         return Err(Error::config("Cannot alter table id."));
@@ -134,16 +128,16 @@ pub(super) fn alter(
     view.options.preserve_expiry(&old.options, context.now);
     let mut warnings = guard.into_warnings();
     warnings.extend(view.options.warnings(specified));
-    if view == **old {
-        return Ok(DdlPlan { warnings, ..DdlPlan::no_op() }.with_foreign_options(native));
-    }
-    let change = Change::PutTable(Arc::new(view));
-    let plan = DdlPlan::table(change, SchemaChangeKind::Updated, &old.keyspace, &old.name);
+    let plan = if view == **old {
+        DdlPlan::no_op()
+    } else {
+        DdlPlan::put_table(view, SchemaChangeKind::Updated)
+    };
     Ok(DdlPlan { warnings, ..plan }.with_foreign_options(native))
 }
 
-pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
-    let Some(view) = find_view(schema, context, &statement.name, statement.if_exists)? else {
+pub(super) fn drop(context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
+    let Some(view) = find_view(context, &statement.name, statement.if_exists)? else {
         return Ok(DdlPlan::no_op());
     };
     let change =
@@ -192,18 +186,18 @@ pub(super) fn check_renamable_fields(keyspace: &Keyspace, type_name: &str) -> Re
 
 /// Returns `None` if the view does not exist and `if_exists` is set.
 fn find_view<'s>(
-    schema: &'s Schema,
-    context: &DdlContext<'_>,
+    context: &DdlContext<'s>,
     name: &QualifiedName,
     if_exists: bool,
 ) -> Result<Option<&'s Arc<Table>>> {
     let keyspace = resolve_keyspace(name, context.keyspace)?;
-    if schema.keyspace(keyspace).is_some_and(|keyspace| keyspace.kind != KeyspaceKind::User) {
+    if context.schema.keyspace(keyspace).is_some_and(|keyspace| keyspace.kind != KeyspaceKind::User)
+    {
         return Err(Error::invalid(format!("System keyspace '{keyspace}' is not user-modifiable")));
     }
-    check_modifiable(schema, keyspace)?;
+    check_modifiable(context.schema, keyspace)?;
     let name = name.name.as_str();
-    let view = schema.table(keyspace, name).filter(|table| table.is_view());
+    let view = context.schema.table(keyspace, name).filter(|table| table.is_view());
     if view.is_none() && !if_exists {
         return Err(Error::invalid(format!("Materialized view '{keyspace}.{name}' doesn't exist")));
     }
@@ -290,22 +284,21 @@ fn primary_key<'t>(base: &'t Table, statement: &CreateView) -> Result<Vec<&'t Co
 fn check_covers_base_key(base: &Table, key: &[&Column], view: &str) -> Result<()> {
     let ids: SortedSet<_> = key.iter().map(|column| column.id).collect();
     let missing = base.primary_key().filter(|column| !ids.contains(&column.id));
-    let missing: Vec<&str> = missing.map(|column| column.name.as_str()).collect();
+    let missing: Vec<_> = missing.collect();
     if !missing.is_empty() {
         return Err(Error::invalid(format!(
             "Cannot create materialized view '{view}' without primary key columns {} from base \
              table '{}'",
-            missing.join(", "),
+            column_names(missing),
             base.name
         )));
     }
-    let regulars = key.iter().filter(|column| !column.kind.is_key());
-    let regulars: Vec<&str> = regulars.map(|column| column.name.as_str()).collect();
+    let regulars: Vec<_> = key.iter().copied().filter(|column| !column.kind.is_key()).collect();
     if regulars.len() > 1 {
         return Err(Error::invalid(format!(
             "Cannot include more than one non-primary key column in materialized view primary key \
              (got {})",
-            regulars.join(", ")
+            column_names(regulars)
         )));
     }
     Ok(())
@@ -313,7 +306,6 @@ fn check_covers_base_key(base: &Table, key: &[&Column], view: &str) -> Result<()
 
 /// Returns the definition, and a warning if a part of it has no effect.
 fn view_definition(
-    schema: &Schema,
     context: &DdlContext<'_>,
     base: &Table,
     key: &[&Column],
@@ -329,8 +321,13 @@ fn view_definition(
     if where_clause.len() > WHERE_BYTES_MAX {
         return Err(too_large());
     }
-    let mut compiler =
-        TermCompiler::new(schema, &base.keyspace, &base.name, context.dialect, context.meter);
+    let mut compiler = TermCompiler::new(
+        context.schema,
+        &base.keyspace,
+        &base.name,
+        context.dialect,
+        context.meter,
+    );
     // Planning is a pure function of the context.
     let random = &SeededRandom::new(u128::from_le_bytes(context.uuid) as u64);
     let bindings = Bindings::EMPTY;

@@ -11,7 +11,9 @@ use cql_lite::types::functions::{Argument, ArgumentKind, common_type};
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 
-use super::{Call, Function, check_result, format_argument, native_name, resolve};
+use super::{
+    Call, Function, check_result, format_argument, native_name, resolve_scalar, resolve_token,
+};
 use crate::dialect::cassandra;
 use crate::term::{Receiver, Term, TermCompiler};
 use crate::transaction::first_operand_reference;
@@ -138,17 +140,17 @@ impl TermCompiler<'_> {
         receiver: Option<&Receiver>,
     ) -> Result<Function> {
         self.meter.charge(RESOLUTION_COST)?;
-        let mut partition_key_types = Vec::new();
-        if name == "token"
-            && let Some(table) = self.schema.table(self.keyspace, self.table)
-        {
-            for column in &table.partition_key {
+        let function = if name == "token" {
+            let table = self.schema.table(self.keyspace, self.table);
+            let mut types = Vec::new();
+            for column in table.iter().flat_map(|table| &table.partition_key) {
                 self.charge_type(&column.ty)?;
-                partition_key_types.push(column.ty.clone());
+                types.push(column.ty.clone());
             }
-        }
-        let function =
-            resolve(name, arguments, receiver.map(|receiver| &receiver.ty), &partition_key_types)?;
+            resolve_token(arguments, &types)?
+        } else {
+            resolve_scalar(name, arguments, receiver.map(|receiver| &receiver.ty))?
+        };
         if name == "mask_default" && function.return_type().any(&CqlType::is_vector) {
             self.meter.allocate(DEFAULT_MASK_BYTES_MAX)?;
         }

@@ -155,33 +155,25 @@ impl<'a> DefinitionGuard<'a> {
             let limit = self.limits.vector_dimensions;
             let warning = DIMENSIONS.check_max(limit, *dimensions as u64, |violation| {
                 format!(
-                    "{subject} has a vector of {dimensions} dimensions, this exceeds the {} \
-                     threshold of {}.",
-                    violation.severity(),
-                    violation.threshold()
+                    "{subject} has a vector of {dimensions} dimensions, this exceeds the \
+                     {violation}."
                 )
             })?;
             self.warnings.extend(warning);
         }
         // A UDT's fields were checked when it was created.
-        let should_recurse = !matches!(ty, CqlType::Udt(_));
-        ty.children()
-            .into_iter()
-            .filter(|_| should_recurse)
-            .try_for_each(|child| self.check_vectors(subject, child))
+        if matches!(ty, CqlType::Udt(_)) {
+            return Ok(());
+        }
+        ty.children().into_iter().try_for_each(|child| self.check_vectors(subject, child))
     }
 
     /// Checks a keyspace's replication factor.
     pub(crate) fn check_replication_factor(&mut self, keyspace: &str, count: usize) -> Result<()> {
-        let message = |relation: &'static str| {
-            move |violation: Violation| {
-                format!(
-                    "The keyspace {keyspace} has a replication factor of {count}, {relation} the {} \
-                     threshold of {}.",
-                    violation.severity(),
-                    violation.threshold()
-                )
-            }
+        let subject = format!("The keyspace {keyspace} has a replication factor of {count}");
+        let message = |relation| {
+            let subject = &subject;
+            move |violation: Violation| format!("{subject}, {relation} the {violation}.")
         };
         let min = self.limits.minimum_replication_factor;
         let max = self.limits.maximum_replication_factor;

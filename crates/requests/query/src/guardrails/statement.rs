@@ -1,7 +1,6 @@
 //! Guardrails that are checked before a statement executes.
 
-use cql_lite::wire::{Consistency, QueryOptions, ResponseWriter};
-use helenus_platform::meter::Meter;
+use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_request::error::Result;
 use helenus_request::guardrails::GuardrailConfig;
 use helenus_schema::{Table, TableSource};
@@ -10,8 +9,6 @@ use super::{Guardrail, Violation};
 use crate::modify::{ModifyPlan, WriteStatement, timestamp_value};
 use crate::request::Request;
 use crate::select::SelectPlan;
-use crate::services::Services;
-use crate::term::Environment;
 
 const ALLOW_FILTERING: Guardrail = Guardrail::with_reason(
     "allow_filtering",
@@ -134,17 +131,16 @@ pub(crate) fn check_combinations(
 
 /// Checks modification statements. Called only if a write guardrail is enabled.
 ///
-/// `batch_timestamp` is the batch-level timestamp, if any. `now` is in microseconds.
+/// `batch_timestamp` is the batch-level timestamp, if any.
 #[cold]
 pub(crate) fn check_modifications(
-    services: &Services,
+    request: &Request<'_>,
     statements: &[WriteStatement<'_>],
     batch_timestamp: Option<i64>,
-    options: &QueryOptions<'_>,
-    now: i64,
-    meter: &Meter,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<()> {
+    let Request { services, options, .. } = *request;
+    let now = request.context.timestamp_micros;
     let limits = &services.guardrails.limits;
     let serial_consistency = options.serial_consistency.unwrap_or(Consistency::Serial);
     let subject = "write consistency levels";
@@ -159,10 +155,7 @@ pub(crate) fn check_modifications(
         check_list_operations(limits, plan)?;
         let timestamp = match &plan.timestamp {
             None => batch_timestamp,
-            Some(term) => {
-                let environment = Environment::new(bindings, now, &*services.random, meter);
-                timestamp_value(term, &environment)?.or(Some(now))
-            }
+            Some(term) => timestamp_value(term, &request.environment(bindings))?.or(Some(now)),
         };
         let Some(timestamp) = timestamp else { continue };
         let feature = "User provided timestamps (USING TIMESTAMP)";

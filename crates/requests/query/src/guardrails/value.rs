@@ -51,15 +51,11 @@ impl<'a> ValueGuard<'a> {
         }
     }
 
-    /// Checks one collection element, map key or UDT field.
+    /// Checks the size of a collection element, map key or UDT field, or of a single cell.
     #[inline]
     pub(crate) fn check_element(&self, column: &Column, value: &[u8]) -> Result<()> {
-        match self.limits {
-            None => Ok(()),
-            Some(limits) => {
-                self.check_size(COLUMN_VALUE_SIZE, limits.column_value_size, column, value.len())
-            }
-        }
+        let Some(limits) = self.limits else { return Ok(()) };
+        self.check_size(COLUMN_VALUE_SIZE, limits.column_value_size, column, value.len())
     }
 
     /// Returns whether any value guardrail is enabled.
@@ -86,38 +82,24 @@ impl<'a> ValueGuard<'a> {
         value: &[u8],
     ) -> Result<()> {
         let ty = &column.ty;
-        let Some(CollectionStats { items, bytes }) = collection_stats(ty, value, &|element| {
+        let visit = |element: &[u8]| {
             if ty.is_multi_cell() { self.check_element(column, element) } else { Ok(()) }
-        })?
-        else {
-            return self.check_size(
-                COLUMN_VALUE_SIZE,
-                limits.column_value_size,
-                column,
-                value.len(),
-            );
+        };
+        let Some(CollectionStats { items, bytes }) = collection_stats(ty, value, &visit)? else {
+            return self.check_element(column, value);
         };
         if !ty.is_multi_cell() {
-            self.check_size(COLUMN_VALUE_SIZE, limits.column_value_size, column, value.len())?;
+            self.check_element(column, value)?;
         }
         if matches!(ty.unfrozen(), CqlType::Udt(_)) {
             return Ok(());
         }
         let name = &column.name;
         self.warn(ITEMS.check_max(limits.items_per_collection, items, |violation| {
-            format!(
-                "Detected collection {name} with {items} items, this exceeds the {} threshold of \
-                 {}.",
-                violation.severity(),
-                violation.threshold()
-            )
+            format!("Detected collection {name} with {items} items, this exceeds the {violation}.")
         })?);
         self.warn(COLLECTION_SIZE.check_max(limits.collection_size, bytes, |violation| {
-            format!(
-                "Detected collection {name} of size {bytes}, this exceeds the {} threshold of {}.",
-                violation.severity(),
-                violation.threshold()
-            )
+            format!("Detected collection {name} of size {bytes}, this exceeds the {violation}.")
         })?);
         Ok(())
     }
@@ -130,12 +112,8 @@ impl<'a> ValueGuard<'a> {
         bytes: usize,
     ) -> Result<()> {
         self.warn(guardrail.check_max(threshold, bytes as u64, |violation| {
-            format!(
-                "Value of column '{}' has size {bytes}, this exceeds the {} threshold of {}.",
-                column.name,
-                violation.severity(),
-                violation.threshold()
-            )
+            let name = &column.name;
+            format!("Value of column '{name}' has size {bytes}, this exceeds the {violation}.")
         })?);
         Ok(())
     }

@@ -120,8 +120,7 @@ pub(super) fn check_size(
 
 /// Returns the plural suffix for "table" and the deduplicated list of qualified table names.
 fn format_table_names(tables: &[&Table]) -> (&'static str, String) {
-    let qualified_name = |table: &&Table| format!("{}.{}", table.keyspace, table.name);
-    let mut names: Vec<String> = tables.iter().map(qualified_name).collect();
+    let mut names: Vec<String> = tables.iter().map(|table| table.qualified_name()).collect();
     names.sort_indirect();
     names.dedup();
     (if names.len() == 1 { "" } else { "s" }, format!("[{}]", names.join(", ")))

@@ -269,14 +269,13 @@ fn counter_delta(value: TermValue<'_>, negative: bool) -> Result<Option<i64>> {
         }
         TermValue::Bytes(bytes) => {
             let delta = to_i64(&bytes);
-            match (negative, delta.checked_neg()) {
-                (false, _) => Ok(Some(delta)),
-                (true, Some(negated)) => Ok(Some(negated)),
-                (true, None) => Err(Error::invalid(format!(
+            if negative && delta == i64::MIN {
+                return Err(Error::invalid(format!(
                     "The negation of {delta} overflows supported counter precision (signed 8 bytes \
                      integer)"
-                ))),
+                )));
             }
+            Ok(Some(if negative { -delta } else { delta }))
         }
     }
 }

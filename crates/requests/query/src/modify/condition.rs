@@ -9,6 +9,7 @@ use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
+use crate::names::duration_subject;
 use crate::restriction::{ColumnRef, InTerms, element_receiver, find_column, in_terms};
 use crate::select;
 use crate::term::{Environment, Receiver, Term, TermCompiler, TermValue};
@@ -32,6 +33,8 @@ pub(crate) struct Condition {
     /// The column under test.
     pub(crate) column: ColumnRef,
     ty: CqlType,
+    /// The type of the tested column, element or field.
+    target_type: CqlType,
     target: ConditionTarget,
     predicate: ConditionPredicate,
 }
@@ -47,8 +50,7 @@ enum ConditionTarget {
 enum ConditionPredicate {
     Compare(CompareOperator, Term),
     In(InTerms),
-    Contains(Term),
-    ContainsKey(Term),
+    Contains { term: Term, is_key: bool },
 }
 
 impl Conditions {
@@ -130,25 +132,12 @@ fn compile_condition(
             ConditionPredicate::Compare(*operator, compiler.compile(value, &receiver)?)
         }
         Predicate::In(values) => ConditionPredicate::In(in_terms(compiler, &receiver, values)?),
-        Predicate::Contains(term) => {
-            let receiver = searched_receiver(column, false)?;
-            ConditionPredicate::Contains(compiler.compile(term, &receiver)?)
+        Predicate::Contains(term) | Predicate::ContainsKey(term) => {
+            let is_key = matches!(condition.predicate, Predicate::ContainsKey(_));
+            let term = compiler.compile(term, &searched_receiver(column, is_key)?)?;
+            ConditionPredicate::Contains { term, is_key }
         }
-        Predicate::ContainsKey(term) => {
-            let receiver = searched_receiver(column, true)?;
-            ConditionPredicate::ContainsKey(compiler.compile(term, &receiver)?)
-        }
-        Predicate::Between { .. }
-        | Predicate::NotIn(_)
-        | Predicate::NotContains(_)
-        | Predicate::NotContainsKey(_)
-        | Predicate::MatchesAny(_)
-        | Predicate::MatchesAll(_)
-        | Predicate::Like(_)
-        | Predicate::IsNull
-        | Predicate::IsNotNull => {
-            return Err(Error::invalid("Unsupported operator in a condition"));
-        }
+        _ => return Err(Error::invalid("Unsupported operator in a condition")),
     };
     if column_ref.kind.is_key() {
         return Err(Error::invalid(format!(
@@ -156,7 +145,11 @@ fn compile_condition(
             column.name
         )));
     }
-    Ok(Condition { column: column_ref, ty: column.ty.clone(), target, predicate })
+    let target_type = match target {
+        ConditionTarget::Column => ty.unfrozen().clone(),
+        _ => ty,
+    };
+    Ok(Condition { column: column_ref, ty: column.ty.clone(), target_type, target, predicate })
 }
 
 /// Rejects an ordering comparison of values that contain durations.
@@ -165,12 +158,7 @@ pub(crate) fn check_durations(operator: CompareOperator, ty: &CqlType) -> Result
     if is_equality || !ty.contains_duration() {
         return Ok(());
     }
-    let subject = match ty.unfrozen() {
-        CqlType::Duration => "durations",
-        CqlType::Tuple(_) => "tuples containing durations",
-        CqlType::Udt(_) => "UDTs containing durations",
-        _ => "collections containing durations",
-    };
+    let subject = duration_subject(ty, "durations");
     Err(Error::invalid(format!("Slice conditions are not supported on {subject}")))
 }
 
@@ -185,20 +173,12 @@ fn compile_target(
         ConditionPart::Whole => Ok((ConditionTarget::Column, column.ty.clone(), name.clone())),
         ConditionPart::Element(key) => {
             let (key_receiver, value) = match column.ty.unfrozen() {
-                CqlType::List(element) => {
-                    (Receiver::new(format!("idx({name})"), CqlType::Int), element)
-                }
-                CqlType::Map(key, value) => {
-                    (Receiver::new(format!("key({name})"), (**key).clone()), value)
-                }
-                CqlType::Set(_) => {
+                CqlType::List(element) => (Receiver::part("idx", name, &CqlType::Int), element),
+                CqlType::Map(key, value) => (Receiver::part("key", name, key), value),
+                ty => {
+                    let kind = if matches!(ty, CqlType::Set(_)) { "set" } else { "non-collection" };
                     return Err(Error::invalid(format!(
-                        "Invalid element access syntax for set column {name}"
-                    )));
-                }
-                _ => {
-                    return Err(Error::invalid(format!(
-                        "Invalid element access syntax for non-collection column {name}"
+                        "Invalid element access syntax for {kind} column {name}"
                     )));
                 }
             };
@@ -211,17 +191,11 @@ fn compile_target(
                     "Invalid field access syntax for non-UDT column {name}"
                 )));
             };
-            match udt.field(field.as_str()) {
-                Some((index, ty)) => Ok((
-                    ConditionTarget::Field(index),
-                    ty.clone(),
-                    format!("{name}.{}", field.as_str()),
-                )),
-                None => Err(Error::invalid(format!(
-                    "Unknown field {} for column {name}",
-                    field.as_str()
-                ))),
-            }
+            let field = field.as_str();
+            let Some((index, ty)) = udt.field(field) else {
+                return Err(Error::invalid(format!("Unknown field {field} for column {name}")));
+            };
+            Ok((ConditionTarget::Field(index), ty.clone(), format!("{name}.{field}")))
         }
     }
 }
@@ -257,10 +231,7 @@ fn in_values(terms: &InTerms, environment: &Environment<'_>) -> Result<Vec<Optio
     for term in terms {
         match term.evaluate(environment)? {
             TermValue::Unset => {}
-            value => {
-                environment.meter.allocate(value.bytes().map_or(0, <[u8]>::len))?;
-                values.push(value.bytes().map(<[u8]>::to_vec));
-            }
+            value => values.push(value.copy(environment.meter)?),
         }
     }
     Ok(values)
@@ -275,47 +246,40 @@ impl Condition {
     ) -> Result<bool> {
         let ty = self.ty.unfrozen();
         let meter = environment.meter;
-        let (value, target_type) = match &self.target {
-            ConditionTarget::Column => (value.map(<[u8]>::to_vec), ty.clone()),
+        let target_type = &self.target_type;
+        let value = value.map(Cow::Borrowed);
+        let value = match &self.target {
+            ConditionTarget::Column => value,
             ConditionTarget::Element(key) => {
                 collection_element(ty, value, evaluate_operand(key, environment)?, meter)?
             }
-            ConditionTarget::Field(index) => udt_field(ty, value, *index)?,
+            ConditionTarget::Field(index) => select::udt_field(ty, value, *index)?,
         };
+        let value = value.as_deref();
         // An empty multi-cell collection is equivalent to null.
         let is_multi_cell =
             matches!(self.target, ConditionTarget::Column) && self.ty.is_multi_cell();
         let normalize_operand = |value: Option<Vec<u8>>| {
-            value.filter(|bytes| !(is_multi_cell && is_empty_collection(&target_type, bytes)))
+            value.filter(|bytes| !(is_multi_cell && is_empty_collection(target_type, bytes)))
         };
         match &self.predicate {
             ConditionPredicate::Compare(operator, term) => {
                 let operand = normalize_operand(evaluate_operand(term, environment)?);
-                evaluate_comparison(
-                    *operator,
-                    &target_type,
-                    value.as_deref(),
-                    operand.as_deref(),
-                    meter,
-                )
+                evaluate_comparison(*operator, target_type, value, operand.as_deref(), meter)
             }
             ConditionPredicate::In(terms) => {
                 for operand in in_values(terms, environment)?.into_iter().map(normalize_operand) {
-                    if values_equal(&target_type, value.as_deref(), operand.as_deref(), meter)? {
+                    if values_equal(target_type, value, operand.as_deref(), meter)? {
                         return Ok(true);
                     }
                 }
                 Ok(false)
             }
-            ConditionPredicate::Contains(term) => {
-                let needle = evaluate_operand(term, environment)?
-                    .ok_or_else(|| null_comparison_error("CONTAINS"))?;
-                contains(&target_type, value.as_deref(), &needle, false, meter)
-            }
-            ConditionPredicate::ContainsKey(term) => {
-                let needle = evaluate_operand(term, environment)?
-                    .ok_or_else(|| null_comparison_error("CONTAINS KEY"))?;
-                contains(&target_type, value.as_deref(), &needle, true, meter)
+            ConditionPredicate::Contains { term, is_key } => {
+                let operator = if *is_key { "CONTAINS KEY" } else { "CONTAINS" };
+                let needle = evaluate_operand(term, environment)?;
+                let needle = needle.ok_or_else(|| null_comparison_error(operator))?;
+                contains(target_type, value, &needle, *is_key, meter)
             }
         }
     }
@@ -366,46 +330,24 @@ pub(crate) fn evaluate_comparison(
     })
 }
 
-type TargetValue = (Option<Vec<u8>>, CqlType);
-
-fn collection_element(
+fn collection_element<'v>(
     ty: &CqlType,
-    value: Option<&[u8]>,
+    value: Option<Cow<'v, [u8]>>,
     key: Option<Vec<u8>>,
     meter: &Meter,
-) -> Result<TargetValue> {
-    match ty {
-        CqlType::List(element) => {
-            let key = key
-                .filter(|key| !key.is_empty())
-                .ok_or_else(|| Error::invalid("Invalid null value for list element access"))?;
-            let index = i32::try_from(crate::number::to_i64(&key)).unwrap_or(-1);
-            let index = usize::try_from(index)
-                .map_err(|_| Error::invalid(format!("Invalid negative list index {index}")))?;
-            let entry_value = match value {
-                Some(bytes) => serialization::list_elements(bytes)?.nth(index).transpose()?,
-                None => None,
-            };
-            Ok((entry_value.map(<[u8]>::to_vec), (**element).clone()))
-        }
-        CqlType::Map(_, value_type) => {
-            let key =
-                key.ok_or_else(|| Error::invalid("Invalid null value for map element access"))?;
-            let entry =
-                select::collection_element(ty, value.map(Cow::Borrowed), Some(&key), meter)?;
-            Ok((entry.map(Cow::into_owned), (**value_type).clone()))
-        }
-        other => Ok((None, other.clone())),
+) -> Result<Option<Cow<'v, [u8]>>> {
+    if !matches!(ty, CqlType::List(_)) {
+        let key = key.ok_or_else(|| Error::invalid("Invalid null value for map element access"))?;
+        return select::collection_element(ty, value, Some(&key), meter);
     }
-}
-
-fn udt_field(ty: &CqlType, value: Option<&[u8]>, index: usize) -> Result<TargetValue> {
-    let CqlType::Udt(udt) = ty else { return Ok((None, ty.clone())) };
-    let field_type = udt.fields.get(index).map_or(CqlType::Empty, |(_, ty)| ty.clone());
-    let fields = value.map(|bytes| serialization::udt_fields(bytes, udt)).transpose()?;
-    let field_value =
-        fields.and_then(|fields| fields.get(index).copied().flatten().map(<[u8]>::to_vec));
-    Ok((field_value, field_type))
+    let key = key
+        .filter(|key| !key.is_empty())
+        .ok_or_else(|| Error::invalid("Invalid null value for list element access"))?;
+    let index = i32::try_from(crate::number::to_i64(&key)).unwrap_or(-1);
+    if index < 0 {
+        return Err(Error::invalid(format!("Invalid negative list index {index}")));
+    }
+    select::collection_element(ty, value, Some(&index.to_be_bytes()), meter)
 }
 
 fn contains(

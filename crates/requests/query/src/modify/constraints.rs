@@ -15,6 +15,7 @@ use super::operation::{Action, Operation};
 use super::plan::{ModifyKind, ModifyPlan};
 use crate::constraint::ColumnCheck;
 use crate::restriction::ColumnRef;
+use crate::term::TermCompiler;
 
 /// The cost of looking up the constraints of a column, in nanoseconds.
 const COLUMN_COST: usize = 30;
@@ -41,11 +42,12 @@ pub(super) fn check_deletable(table: &Table, column: &Column) -> Result<()> {
 
 impl ModifyPlan {
     /// Sorts the operations of a new plan, and derives its constraints and whether it is simple.
-    pub(crate) fn complete(mut self, meter: &Meter) -> Result<ModifyPlan> {
+    pub(crate) fn complete(mut self, compiler: &TermCompiler<'_>) -> Result<ModifyPlan> {
+        self.term_size = compiler.size;
         self.regulars.sort_indirect_by_key(|operation| operation.column.id);
         self.statics.sort_indirect_by_key(|operation| operation.column.id);
         if self.table.constraints.is_some() {
-            self.constraints = Some(Box::new(WriteConstraints::new(&self, meter)?));
+            self.constraints = Some(Box::new(WriteConstraints::new(&self, compiler.meter)?));
         }
         self.is_simple = self.qualifies_as_simple();
         Ok(self)

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use cql_lite::ast::{Delete, DeleteTarget};
 use helenus_request::error::{Error, Result};
-use helenus_schema::{ColumnKind, Table};
+use helenus_schema::Table;
 
 use super::compact;
 use super::condition;
 use super::constraints::check_deletable;
-use super::operation::{Operation, compile_deletion};
+use super::operation::compile_deletion;
 use super::plan::{ModifyKind, ModifyPlan, Target, check_counter_attributes, compile_attributes};
-use crate::restriction::{PartitionRestriction, RestrictionsBuilder, StatementKind, find_column};
+use crate::restriction::{StatementKind, find_column, missing_clustering_error};
 use crate::term::TermCompiler;
 
 /// Plans a `DELETE`.
@@ -20,8 +20,7 @@ pub(crate) fn prepare(
     table: &Arc<Table>,
     statement: &Delete,
 ) -> Result<ModifyPlan> {
-    let mut regulars = Vec::new();
-    let mut statics = Vec::new();
+    let mut plan = ModifyPlan::new(compiler, table, ModifyKind::Delete);
     for target in &statement.targets {
         let name = match target {
             DeleteTarget::Column(name) => name,
@@ -37,39 +36,28 @@ pub(crate) fn prepare(
         }
         check_deletable(table, column)?;
         let action = compile_deletion(compiler, column, target)?;
-        let operation = Operation { column: column.clone(), action };
-        match column_ref.kind {
-            ColumnKind::Static => statics.push(operation),
-            _ => regulars.push(operation),
-        }
+        plan.push(column, action);
     }
     check_counter_attributes(table, &statement.attributes)?;
-    let (timestamp, _) = compile_attributes(compiler, &statement.attributes)?;
+    (plan.timestamp, _) = compile_attributes(compiler, &statement.attributes)?;
     let clause = statement.condition.as_ref();
-    let conditions = condition::compile(compiler, table, clause, &statement.attributes)?;
-    let mut builder = RestrictionsBuilder::new(table, StatementKind::Delete, false);
-    for relation in &statement.relations {
-        builder.add(compiler, relation)?;
-    }
+    plan.conditions = condition::compile(compiler, table, clause, &statement.attributes)?;
     // A `DELETE` without a column list removes rows, whichever columns its conditions name.
-    let deletes_regular = !regulars.is_empty() || statics.is_empty();
-    let only_static = !deletes_regular && !conditions.has_regular_columns();
-    let restrictions = builder.finish(only_static, false)?;
-    let PartitionRestriction::Keys(partition) = restrictions.partition else {
-        return Err(Error::server("DELETE has no partition key restriction"));
-    };
-    let clustering_restrictions = restrictions.clustering;
+    let deletes_regular = !plan.regulars.is_empty() || plan.statics.is_empty();
+    let only_static = !deletes_regular && !plan.conditions.has_regular_columns();
+    let clustering_restrictions =
+        plan.restrict(compiler, StatementKind::Delete, &statement.relations, only_static)?;
     let restricted_columns = clustering_restrictions.last().map_or(0, |part| part.end());
     let is_range = clustering_restrictions.iter().any(|part| part.is_slice());
     let selects_single_rows = restricted_columns == table.clustering.len() && !is_range;
-    let target = if !table.is_clustered() && statement.targets.is_empty() {
+    plan.target = if !table.is_clustered() && statement.targets.is_empty() {
         Target::Partition
     } else if selects_single_rows {
         if statement.targets.is_empty() {
-            regulars.extend(compact::row_deletion(table));
+            plan.regulars.extend(compact::row_deletion(table));
         }
         Target::Rows(clustering_restrictions)
-    } else if conditions.is_conditional() && !only_static {
+    } else if plan.is_conditional() && !only_static {
         let purpose = if deletes_regular {
             "delete non static columns"
         } else {
@@ -79,7 +67,7 @@ pub(crate) fn prepare(
             "DELETE statements must restrict all PRIMARY KEY columns with equality relations in \
              order to {purpose}"
         )));
-    } else if !regulars.is_empty() {
+    } else if !plan.regulars.is_empty() {
         return Err(incomplete_clustering_error(table, restricted_columns, is_range));
     } else if only_static {
         Target::Static
@@ -88,21 +76,7 @@ pub(crate) fn prepare(
     } else {
         Target::Range(clustering_restrictions)
     };
-    Ok(ModifyPlan {
-        term_size: compiler.size,
-        dialect: compiler.dialect,
-        is_simple: false,
-        table: Arc::clone(table),
-        kind: ModifyKind::Delete,
-        timestamp,
-        ttl: None,
-        partition,
-        target,
-        regulars,
-        statics,
-        conditions,
-        constraints: None,
-    })
+    Ok(plan)
 }
 
 /// Returns the error for a column deletion that does not specify the full clustering key.
@@ -110,11 +84,5 @@ fn incomplete_clustering_error(table: &Table, restricted_columns: usize, is_rang
     if is_range || table.compact.is_some() {
         return Error::invalid("Range deletions are not supported for specific columns");
     }
-    let missing: Vec<&str> = table
-        .clustering
-        .iter()
-        .skip(restricted_columns)
-        .map(|column| column.name.as_str())
-        .collect();
-    Error::invalid(format!("Some clustering keys are missing: {}", missing.join(", ")))
+    missing_clustering_error(table.clustering.iter().skip(restricted_columns))
 }

@@ -20,7 +20,7 @@ use crate::bindings::Bindings;
 use crate::deferred::{Execution, RemainingWork};
 use crate::guardrails::value::ValueGuard;
 use crate::masks::ColumnMasks;
-use crate::request::Request;
+use crate::request::{Request, check_read_consistency};
 use crate::term::Environment;
 
 /// A modification statement with its bound values.
@@ -123,11 +123,12 @@ impl WriteRequest<'_> {
         let services = self.request.services;
         let value_guard = ValueGuard::new(&services.guardrails);
         let mut mutations = MutationSet::default();
-        for statement in self.statements {
-            let environment = self.request.environment(&statement.bindings);
-            let keyspace = self.request.keyspace_id(&statement.plan.table)?;
+        for WriteStatement { plan, bindings } in self.statements {
+            let environment = self.request.environment(bindings);
+            let keyspace = self.request.keyspace_id(&plan.table)?;
             let context = self.write_context(&environment, &value_guard);
-            statement.plan.write(keyspace, &context, &mut ReadSet::default(), &mut mutations)?;
+            let keys = plan.partition_keys(&environment)?;
+            plan.write(keyspace, &keys, &context, &mut ReadSet::default(), &mut mutations)?;
         }
         mutations.write_counters(self.timestamp)?;
         let tables = || self.statements.iter().map(|statement| &*statement.plan.table).collect();
@@ -237,20 +238,17 @@ impl WriteRequest<'_> {
             return Err(Error::invalid("Batch with conditions cannot span multiple partitions"));
         }
         // The read uses the write's consistency level.
-        if !is_conditional && options.consistency == Consistency::Any && self.requires_read() {
-            return Err(Error::invalid("ANY ConsistencyLevel is only supported for writes"));
+        if !is_conditional && self.requires_read() {
+            check_read_consistency(options.consistency)?;
         }
+        let first_key = selection.partitions().next().map(|(_, key)| key);
         let update = Modification {
             services: Arc::clone(services),
             statements,
             batch: self.batch,
             masks: self.masks.clone(),
             account: context.account.clone(),
-            conditional_key: selection
-                .partitions()
-                .next()
-                .filter(|_| is_conditional)
-                .map(|(_, key)| key.clone()),
+            conditional_key: first_key.filter(|_| is_conditional).cloned(),
             written_keys,
             now: context.timestamp_micros,
             now_seconds: self.request.now_seconds(),

@@ -10,44 +10,31 @@ use helenus_schema::{Column, ColumnKind, CompactLayout, Table};
 
 use super::compact;
 use super::condition::{self, Conditions};
-use super::operation::{Action, Operation};
+use super::operation::Action;
 use super::plan::{ModifyKind, ModifyPlan, Target, compile_attributes};
-use crate::restriction::{ClusteringRestriction, ColumnRef, KeyComponentRestriction, find_column};
+use crate::restriction::{
+    ClusteringRestriction, ColumnRef, KeyComponentRestriction, find_column,
+    missing_clustering_error, missing_partition_key_error,
+};
 use crate::term::{JsonColumn, JsonSource, Receiver, Term, TermCompiler};
 
-/// The terms that an `INSERT` assigns, grouped by column kind.
+/// The terms that an `INSERT` assigns to the primary key, and the plan with its other operations.
 struct Assignments {
     key: Vec<Option<KeyComponentRestriction>>,
     clustering: Vec<Option<ClusteringRestriction>>,
-    regulars: Vec<Operation>,
-    statics: Vec<Operation>,
+    plan: ModifyPlan,
 }
 
 impl Assignments {
-    fn new(table: &Table) -> Assignments {
-        Assignments {
-            key: vec![None; table.partition_key.len()],
-            clustering: vec![None; table.clustering.len()],
-            regulars: Vec::new(),
-            statics: Vec::new(),
-        }
-    }
-
-    fn add(&mut self, column_ref: ColumnRef, column: &Column, term: Term) {
-        let operation = |term| Operation { column: column.clone(), action: Action::Set(term) };
-        match column_ref.kind {
+    fn add(&mut self, ColumnRef { kind, index }: ColumnRef, column: &Column, term: Term) {
+        match kind {
             ColumnKind::PartitionKey => {
-                if let Some(slot) = self.key.get_mut(column_ref.index) {
-                    *slot = Some(KeyComponentRestriction::Equal(term));
-                }
+                self.key[index] = Some(KeyComponentRestriction::Equal(term))
             }
             ColumnKind::Clustering => {
-                if let Some(slot) = self.clustering.get_mut(column_ref.index) {
-                    *slot = Some(ClusteringRestriction::equal(column_ref.index, term));
-                }
+                self.clustering[index] = Some(ClusteringRestriction::equal(index, term))
             }
-            ColumnKind::Static => self.statics.push(operation(term)),
-            ColumnKind::Regular => self.regulars.push(operation(term)),
+            ColumnKind::Static | ColumnKind::Regular => self.plan.push(column, Action::Set(term)),
         }
     }
 
@@ -73,8 +60,7 @@ impl Assignments {
                 )));
             }
             let (column_ref, column) = find_column(table, name.as_str())?;
-            let receiver = Receiver::new(column.name.clone(), column.ty.clone());
-            let term = compiler.compile(value, &receiver)?;
+            let term = compiler.compile(value, &Receiver::column(column))?;
             compiler.markers.record_column_value(column, &term);
             self.add(column_ref, column, term);
         }
@@ -111,19 +97,14 @@ impl Assignments {
         }
         let source =
             Arc::new(JsonSource { term, columns, type_components, dialect: compiler.dialect });
-        let column_groups =
-            [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
-        for (index, column) in column_groups.into_iter().flat_map(|list| list.iter().enumerate()) {
-            if table.is_hidden(column) {
-                continue;
-            }
+        for (column_ref, column) in ColumnRef::all(table).filter(|(_, c)| !table.is_hidden(c)) {
             let term = Term::Json(Arc::new(JsonColumn {
                 source: Arc::clone(&source),
                 name: column.name.clone(),
                 ty: column.ty.clone(),
                 default_unset: default == JsonDefault::Unset,
             }));
-            self.add(ColumnRef { kind: column.kind, index }, column, term);
+            self.add(column_ref, column, term);
         }
         Ok(())
     }
@@ -140,7 +121,11 @@ pub(crate) fn prepare(
             "INSERT statements are not allowed on counter tables, use UPDATE instead",
         ));
     }
-    let mut assignments = Assignments::new(table);
+    let mut assignments = Assignments {
+        key: vec![None; table.partition_key.len()],
+        clustering: vec![None; table.clustering.len()],
+        plan: ModifyPlan::new(compiler, table, ModifyKind::Insert),
+    };
     match &statement.source {
         InsertSource::Values { columns, values } => {
             assignments.add_values(compiler, table, columns, values)?;
@@ -149,62 +134,35 @@ pub(crate) fn prepare(
             assignments.add_json(compiler, table, value, *default)?;
         }
     }
+    let Assignments { key, clustering, mut plan } = assignments;
     if statement.if_not_exists {
         condition::check_table(table, &statement.attributes)?;
+        plan.conditions = Conditions::NotExists;
     }
-    let (timestamp, ttl) = compile_attributes(compiler, &statement.attributes)?;
-    let Assignments { key, clustering, mut regulars, statics } = assignments;
-    let missing_columns: Vec<&str> = table
-        .partition_key
-        .iter()
-        .zip(&key)
-        .filter(|(_, part)| part.is_none())
-        .map(|(column, _)| column.name.as_str())
-        .collect();
-    if !missing_columns.is_empty() {
-        return Err(Error::invalid(format!(
-            "Some partition key parts are missing: {}",
-            missing_columns.join(", ")
-        )));
+    (plan.timestamp, plan.ttl) = compile_attributes(compiler, &statement.attributes)?;
+    let missing = unassigned(&table.partition_key, &key);
+    if !missing.is_empty() {
+        return Err(missing_partition_key_error(missing));
     }
-    let missing_columns: Vec<&str> = table
-        .clustering
-        .iter()
-        .zip(&clustering)
-        .filter(|(_, part)| part.is_none())
-        .map(|(column, _)| column.name.as_str())
-        .collect();
+    plan.partition = key.into_iter().flatten().collect();
+    let missing = unassigned(&table.clustering, &clustering);
     // Static columns alone may be inserted without a row.
-    let only_static = regulars.is_empty()
-        && !statics.is_empty()
-        && missing_columns.len() == table.clustering.len();
-    if !missing_columns.is_empty() && !only_static && !compact::is_dense_row(table, &clustering)? {
-        return Err(Error::invalid(format!(
-            "Some clustering keys are missing: {}",
-            missing_columns.join(", ")
-        )));
+    let only_static = plan.regulars.is_empty()
+        && !plan.statics.is_empty()
+        && missing.len() == table.clustering.len();
+    if !missing.is_empty() && !only_static && !compact::is_dense_row(table, &clustering)? {
+        return Err(missing_clustering_error(missing));
     }
-    let target = if only_static && !table.clustering.is_empty() {
-        Target::Static
-    } else {
-        Target::Rows(clustering.into_iter().flatten().collect())
-    };
-    if regulars.is_empty() {
-        regulars.extend(compact::implicit_value(table)?);
+    if !only_static || table.clustering.is_empty() {
+        plan.target = Target::Rows(clustering.into_iter().flatten().collect());
     }
-    Ok(ModifyPlan {
-        term_size: compiler.size,
-        dialect: compiler.dialect,
-        is_simple: false,
-        table: Arc::clone(table),
-        kind: ModifyKind::Insert,
-        timestamp,
-        ttl,
-        partition: key.into_iter().flatten().collect(),
-        target,
-        regulars,
-        statics,
-        conditions: if statement.if_not_exists { Conditions::NotExists } else { Conditions::None },
-        constraints: None,
-    })
+    if plan.regulars.is_empty() {
+        plan.regulars.extend(compact::implicit_value(table)?);
+    }
+    Ok(plan)
+}
+
+fn unassigned<'t, T>(columns: &'t [Column], values: &[Option<T>]) -> Vec<&'t Column> {
+    let missing = columns.iter().zip(values).filter(|(_, value)| value.is_none());
+    missing.map(|(column, _)| column).collect()
 }

@@ -91,11 +91,8 @@ impl RepeatedBytes {
             }
             let row = Some(RowRef::parse(row).map_err(storage_error)?);
             let bytes = reader.repeated_bytes(IndexedRow { key, position, row }, meter);
-            self.add(
-                table,
-                bytes.map_err(|error| metered_error(error, meter))?,
-                context.bytes_max,
-            )?;
+            let bytes = bytes.map_err(|error| metered_error(error, meter))?;
+            self.add(table, bytes, context.bytes_max)?;
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, Table};
 
 use crate::function::Function;
+use crate::restriction::element_receiver;
 use crate::term::{Receiver, Term, TermCompiler};
 
 /// An action applied to one column.
@@ -69,32 +70,14 @@ impl Action {
 
     /// Whether the row must be read first.
     pub(crate) fn requires_read(&self) -> bool {
-        matches!(
-            self,
-            Action::SetIndex(..)
-                | Action::RemoveIndex(_)
-                | Action::RemoveValues(_)
-                | Action::Arithmetic(..)
-                | Action::Increment(..)
-        )
+        self.read_before_write_description().is_some()
+            || matches!(self, Action::Arithmetic(..) | Action::Increment(..))
     }
 }
 
 /// Returns the error for an operation that a column of this `kind` does not support.
 fn operation_error(expression: &str, kind: &str, column: &Column) -> Error {
     Error::invalid(format!("Invalid operation ({expression}) for {kind} column {}", column.name))
-}
-
-fn list_index_receiver(column: &Column) -> Receiver {
-    Receiver::new(format!("idx({})", column.name), CqlType::Int)
-}
-
-fn key_receiver(column: &Column, ty: &CqlType) -> Receiver {
-    Receiver::new(format!("key({})", column.name), ty.clone())
-}
-
-fn value_receiver(column: &Column, ty: &CqlType) -> Receiver {
-    Receiver::new(format!("value({})", column.name), ty.clone())
 }
 
 /// Compiles one assignment of an `UPDATE`. `is_serial` tells whether it has a condition or is part
@@ -106,34 +89,26 @@ pub(super) fn compile_assignment(
     operation: &AssignmentOperation,
     is_serial: bool,
 ) -> Result<Action> {
-    let column_receiver = Receiver::new(column.name.clone(), column.ty.clone());
+    let column_receiver = Receiver::column(column);
     match operation {
+        AssignmentOperation::Set(_) if table.counter => Err(Error::invalid(format!(
+            "Cannot set the value of counter column {} (counters can only be \
+             incremented/decremented, not set)",
+            column.name
+        ))),
         AssignmentOperation::Set(term) => {
-            if table.counter {
-                return Err(Error::invalid(format!(
-                    "Cannot set the value of counter column {} (counters can only be \
-                     incremented/decremented, not set)",
-                    column.name
-                )));
-            }
             Ok(Action::Set(compiler.compile(term, &column_receiver)?))
         }
-        AssignmentOperation::Add(term) => {
-            match arithmetic::operation(ArithmeticOperator::Add, &column.ty, &column.ty) {
-                Some(add) if is_serial => Ok(Action::Arithmetic(
-                    Function::Scalar(add.into()),
-                    compiler.compile(term, &column_receiver)?,
-                )),
-                _ => compile_addition(compiler, column, term, &column_receiver),
-            }
-        }
-        AssignmentOperation::Subtract(term) => {
-            match arithmetic::operation(ArithmeticOperator::Subtract, &column.ty, &column.ty) {
-                Some(subtract) if is_serial && !table.counter => {
+        AssignmentOperation::Add(term) | AssignmentOperation::Subtract(term) => {
+            let is_subtraction = matches!(operation, AssignmentOperation::Subtract(_));
+            let operator =
+                if is_subtraction { ArithmeticOperator::Subtract } else { ArithmeticOperator::Add };
+            match arithmetic::operation(operator, &column.ty, &column.ty) {
+                Some(function) if is_serial && !(is_subtraction && table.counter) => {
                     let operand = compiler.compile(term, &column_receiver)?;
-                    Ok(Action::Arithmetic(Function::Scalar(subtract.into()), operand))
+                    Ok(Action::Arithmetic(Function::Scalar(function.into()), operand))
                 }
-                _ => compile_subtraction(compiler, column, term, &column_receiver),
+                _ => compile_change(compiler, column, term, is_subtraction),
             }
         }
         AssignmentOperation::Prepend(term) => match &column.ty {
@@ -161,53 +136,35 @@ pub(super) fn compile_assignment(
     }
 }
 
-fn compile_increment(delta: Term, negative: bool) -> Result<Action> {
-    match delta {
-        Term::Constant(None) => {
-            Err(Error::invalid("Invalid null value for counter increment/decrement"))
-        }
-        delta => Ok(Action::Increment(delta, negative)),
-    }
-}
-
-fn compile_addition(
+/// Compiles the addition or subtraction of a counter delta or of collection elements.
+fn compile_change(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
     term: &ast::Term,
-    column_receiver: &Receiver,
+    is_subtraction: bool,
 ) -> Result<Action> {
-    let expression = format!("{0} = {0} + {term}", column.name);
-    match &column.ty {
-        CqlType::Counter => compile_increment(compiler.compile(term, column_receiver)?, false),
-        CqlType::List(_) => Ok(Action::Append(compiler.compile(term, column_receiver)?)),
-        CqlType::Set(_) | CqlType::Map(..) => {
-            Ok(Action::Put(compiler.compile(term, column_receiver)?))
+    let symbol = if is_subtraction { '-' } else { '+' };
+    let expression = format!("{0} = {0} {symbol} {term}", column.name);
+    let mut compile = |ty: CqlType| compiler.compile(term, &Receiver::new(&column.name, ty));
+    let ty = column.ty.clone();
+    match (&column.ty, is_subtraction) {
+        (CqlType::Counter, _) => match compile(ty)? {
+            Term::Constant(None) => {
+                Err(Error::invalid("Invalid null value for counter increment/decrement"))
+            }
+            delta => Ok(Action::Increment(delta, is_subtraction)),
+        },
+        (CqlType::List(_), false) => compile(ty).map(Action::Append),
+        (CqlType::List(_), true) => compile(ty).map(Action::RemoveValues),
+        (CqlType::Set(_) | CqlType::Map(..), false) => compile(ty).map(Action::Put),
+        (CqlType::Set(_), true) => compile(ty).map(Action::RemoveKeys),
+        // The operand of a map subtraction is a set of keys.
+        (CqlType::Map(key, _), true) => {
+            compile(CqlType::Set(key.clone()).canonical()).map(Action::RemoveKeys)
         }
-        ty if ty.is_collection() => Err(operation_error(&expression, "frozen collection", column)),
-        ty if ty.is_udt() => Err(operation_error(&expression, "UDT", column)),
-        ty if ty.is_tuple() => Err(operation_error(&expression, "tuple", column)),
-        _ => Err(operation_error(&expression, "non counter", column)),
-    }
-}
-
-fn compile_subtraction(
-    compiler: &mut TermCompiler<'_>,
-    column: &Column,
-    term: &ast::Term,
-    column_receiver: &Receiver,
-) -> Result<Action> {
-    let expression = format!("{0} = {0} - {term}", column.name);
-    match &column.ty {
-        CqlType::Counter => compile_increment(compiler.compile(term, column_receiver)?, true),
-        CqlType::List(_) => Ok(Action::RemoveValues(compiler.compile(term, column_receiver)?)),
-        CqlType::Set(_) => Ok(Action::RemoveKeys(compiler.compile(term, column_receiver)?)),
-        CqlType::Map(key, _) => {
-            // The operand of a map subtraction is a set of keys.
-            let ty = CqlType::Set(key.clone()).canonical();
-            let receiver = Receiver::new(column.name.clone(), ty);
-            Ok(Action::RemoveKeys(compiler.compile(term, &receiver)?))
-        }
-        ty if ty.is_collection() => Err(operation_error(&expression, "frozen collection", column)),
+        _ if ty.is_collection() => Err(operation_error(&expression, "frozen collection", column)),
+        (_, false) if ty.is_udt() => Err(operation_error(&expression, "UDT", column)),
+        (_, false) if ty.is_tuple() => Err(operation_error(&expression, "tuple", column)),
         _ => Err(operation_error(&expression, "non counter", column)),
     }
 }
@@ -220,14 +177,15 @@ fn compile_set_element(
 ) -> Result<Action> {
     let expression = format!("{}[{key}] = {value}", column.name);
     match &column.ty {
-        CqlType::List(element) => {
-            let index = compiler.compile(key, &list_index_receiver(column))?;
-            let value = compiler.compile(value, &value_receiver(column, element))?;
+        CqlType::List(_) => {
+            let index =
+                compiler.compile(key, &Receiver::part("idx", &column.name, &CqlType::Int))?;
+            let value = compiler.compile(value, &element_receiver(column, false))?;
             Ok(Action::SetIndex(index, value))
         }
-        CqlType::Map(key_type, value_type) => {
-            let key = compiler.compile(key, &key_receiver(column, key_type))?;
-            let value = compiler.compile(value, &value_receiver(column, value_type))?;
+        CqlType::Map(..) => {
+            let key = compiler.compile(key, &element_receiver(column, true))?;
+            let value = compiler.compile(value, &element_receiver(column, false))?;
             Ok(Action::SetEntry(key, value))
         }
         CqlType::Set(_) => Err(operation_error(&expression, "set", column)),
@@ -254,37 +212,29 @@ pub(super) fn compile_deletion(
     column: &Column,
     target: &ast::DeleteTarget,
 ) -> Result<Action> {
+    let name = &column.name;
+    let invalid =
+        |kind| Error::invalid(format!("Invalid deletion operation for {kind} column {name}"));
     match target {
         ast::DeleteTarget::Column(_) => Ok(Action::Delete),
         ast::DeleteTarget::Element { key, .. } => match &column.ty {
             CqlType::List(_) => {
-                Ok(Action::RemoveIndex(compiler.compile(key, &list_index_receiver(column))?))
+                let receiver = Receiver::part("idx", name, &CqlType::Int);
+                Ok(Action::RemoveIndex(compiler.compile(key, &receiver)?))
             }
-            CqlType::Set(ty) => {
-                Ok(Action::RemoveKey(compiler.compile(key, &value_receiver(column, ty))?))
+            CqlType::Set(_) | CqlType::Map(..) => {
+                let receiver = element_receiver(column, matches!(column.ty, CqlType::Map(..)));
+                Ok(Action::RemoveKey(compiler.compile(key, &receiver)?))
             }
-            CqlType::Map(ty, _) => {
-                Ok(Action::RemoveKey(compiler.compile(key, &key_receiver(column, ty))?))
-            }
-            ty if ty.is_collection() => Err(Error::invalid(format!(
-                "Invalid deletion operation for frozen collection column {}",
-                column.name
-            ))),
-            _ => Err(Error::invalid(format!(
-                "Invalid deletion operation for non collection column {}",
-                column.name
-            ))),
+            ty if ty.is_collection() => Err(invalid("frozen collection")),
+            _ => Err(invalid("non collection")),
         },
         ast::DeleteTarget::Field { field, .. } => match &column.ty {
             CqlType::Udt(udt) => Ok(Action::RemoveField(find_field(column, udt, field)?.0)),
             ty if ty.is_udt() => Err(Error::invalid(format!(
-                "Frozen UDT column {} does not support field deletions",
-                column.name
+                "Frozen UDT column {name} does not support field deletions"
             ))),
-            _ => Err(Error::invalid(format!(
-                "Invalid deletion operation for non-UDT column {}",
-                column.name
-            ))),
+            _ => Err(invalid("non-UDT")),
         },
     }
 }

@@ -6,12 +6,15 @@ use cql_lite::ast;
 use cql_lite::types::CqlType;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
-use helenus_schema::Table;
+use helenus_schema::{Column, ColumnKind, Table};
 
 use super::condition::Conditions;
 use super::constraints::WriteConstraints;
 use super::operation::{Action, Operation};
-use crate::restriction::{ClusteringRestriction, KeyComponentRestriction};
+use crate::restriction::{
+    ClusteringRestriction, KeyComponentRestriction, PartitionRestriction, RestrictionsBuilder,
+    StatementKind,
+};
 use crate::term::{Receiver, Term, TermCompiler, TermSize};
 
 /// The data that a statement modifies within each selected partition.
@@ -109,6 +112,52 @@ pub(super) fn check_counter_attributes(table: &Table, attributes: &ast::Attribut
 }
 
 impl ModifyPlan {
+    /// Starts the plan of a statement that changes nothing yet, and targets the static row.
+    pub(super) fn new(compiler: &TermCompiler<'_>, table: &Arc<Table>, kind: ModifyKind) -> Self {
+        ModifyPlan {
+            table: Arc::clone(table),
+            kind,
+            timestamp: None,
+            ttl: None,
+            partition: Vec::new(),
+            target: Target::Static,
+            regulars: Vec::new(),
+            statics: Vec::new(),
+            conditions: Conditions::None,
+            constraints: None,
+            term_size: TermSize::default(),
+            dialect: compiler.dialect,
+            is_simple: false,
+        }
+    }
+
+    /// Adds an operation on a static or regular column.
+    pub(super) fn push(&mut self, column: &Column, action: Action) {
+        let is_static = column.kind == ColumnKind::Static;
+        let operations = if is_static { &mut self.statics } else { &mut self.regulars };
+        operations.push(Operation { column: column.clone(), action });
+    }
+
+    /// Compiles the `WHERE` clause. Sets the partition key, and returns the other restrictions.
+    pub(super) fn restrict(
+        &mut self,
+        compiler: &mut TermCompiler<'_>,
+        kind: StatementKind,
+        relations: &[ast::Relation],
+        only_static: bool,
+    ) -> Result<Vec<ClusteringRestriction>> {
+        let mut builder = RestrictionsBuilder::new(&self.table, kind, false);
+        for relation in relations {
+            builder.add(compiler, relation)?;
+        }
+        let restrictions = builder.finish(only_static, false)?;
+        let PartitionRestriction::Keys(partition) = restrictions.partition else {
+            return Err(Error::server(format!("{} has no partition key restriction", kind.name())));
+        };
+        self.partition = partition;
+        Ok(restrictions.clustering)
+    }
+
     /// Whether rows must be read before they are written.
     pub(crate) fn requires_read(&self) -> bool {
         self.conditions.is_conditional() || self.actions().any(Action::requires_read)

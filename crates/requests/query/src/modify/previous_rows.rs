@@ -14,7 +14,8 @@ use helenus_schema::Table;
 use super::condition::Conditions;
 use super::plan::ModifyPlan;
 use super::stored_row::StoredRow;
-use super::update_function::{Modification, STORED_COLUMN_COST, column_spec};
+use super::update_function::{Modification, STORED_COLUMN_COST};
+use crate::names::column_spec;
 use crate::restriction::ColumnRef;
 
 /// The memory of one value of the result, apart from its bytes.
@@ -28,7 +29,7 @@ pub(crate) struct PreviousRows {
     rows: Vec<Vec<Option<Vec<u8>>>>,
 }
 
-fn tests_existence(plan: &ModifyPlan) -> bool {
+pub(super) fn tests_existence(plan: &ModifyPlan) -> bool {
     matches!(plan.conditions, Conditions::Exists | Conditions::NotExists)
 }
 
@@ -38,13 +39,10 @@ fn result_columns(table: &Table, plans: &[&ModifyPlan], is_batch: bool) -> Vec<C
     let conditions = plans.iter().flat_map(|plan| plan.conditions.columns());
     let tested: SortedSet<ColumnRef> = conditions.map(|condition| condition.column).collect();
     let mut columns = Vec::new();
-    for list in [&table.partition_key, &table.clustering, &table.statics, &table.regulars] {
-        for (index, definition) in list.iter().enumerate() {
-            let column = ColumnRef { kind: definition.kind, index };
-            let is_wanted = has_all || is_batch && column.kind.is_key() || tested.contains(&column);
-            if is_wanted && !table.is_hidden(definition) {
-                columns.push(column);
-            }
+    for (column, definition) in ColumnRef::all(table) {
+        let is_wanted = has_all || is_batch && column.kind.is_key() || tested.contains(&column);
+        if is_wanted && !table.is_hidden(definition) {
+            columns.push(column);
         }
     }
     columns

@@ -35,7 +35,7 @@ const ASSIGNED_COLUMN_BYTES: usize = 64;
 impl ModifyPlan {
     /// Checks that the statement may be part of a transaction.
     pub(crate) fn check_in_transaction(&self) -> Result<()> {
-        let name = format!("{}.{}", self.table.keyspace, self.table.name);
+        let name = self.table.qualified_name();
         if self.is_conditional() {
             return Err(Error::invalid(format!(
                 "Updates within transactions may not specify their own conditions; test {name} \
@@ -111,15 +111,8 @@ impl<'a> Builder<'a> {
         meter: &'a Meter,
     ) -> Builder<'a> {
         let guard = ValueGuard::new(&services.guardrails);
-        Builder {
-            services,
-            bindings,
-            time,
-            meter,
-            guard,
-            list_operations: Cell::new(0),
-            repeated: Cell::default(),
-        }
+        let (list_operations, repeated) = Default::default();
+        Builder { services, bindings, time, meter, guard, list_operations, repeated }
     }
 
     /// Adds what a statement writes to the partition `key` to `mutations`.
@@ -137,7 +130,7 @@ impl<'a> Builder<'a> {
             WriteContext::new(self.services, &environment, &self.guard, timestamp, now_seconds);
         let context = WriteContext { list_operations: Some(&self.list_operations), ..context };
         mutations.repeated = self.repeated.get();
-        write.plan.write_keys(write.keyspace, slice::from_ref(key), &context, reads, mutations)?;
+        write.plan.write(write.keyspace, slice::from_ref(key), &context, reads, mutations)?;
         self.repeated.set(mutations.repeated);
         Ok(())
     }

@@ -6,9 +6,9 @@
 use std::borrow::Cow;
 
 use cql_lite::types::cost;
-use cql_lite::types::key::clustering::{KeyColumn, ROW, original_key};
+use cql_lite::types::key::clustering::{ROW, original_key};
 use cql_lite::types::key::{encode_component, needs_original_key};
-use cql_lite::types::partition_key::{self, PARTITION_KEY_BYTES_MAX, PartitionKeyError};
+use cql_lite::types::partition_key;
 use helenus_platform::murmur3;
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
@@ -23,7 +23,8 @@ use super::limits::{
 use super::operation::Action;
 use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::write::WriteContext;
-use crate::restriction::{KeyComponentRestriction, null_value_error, unset_value_error};
+use crate::restriction::{KeyComponentRestriction, check_single_component_key, required_value};
+use crate::row::key_columns;
 use crate::term::{Environment, Term, TermValue};
 
 /// An index cannot make a single row of this size, with its key, large or slow.
@@ -125,39 +126,19 @@ impl ModifyPlan {
     /// Returns the serialized partition key.
     fn simple_key<'a>(&'a self, environment: &Environment<'a>) -> Result<Cow<'a, [u8]>> {
         if let [KeyComponentRestriction::Equal(term)] = self.partition.as_slice() {
-            let bytes = self.key_value(term, 0, environment)?;
-            if bytes.is_empty() {
-                return Err(Error::invalid("Key may not be empty"));
-            }
-            if bytes.len() > PARTITION_KEY_BYTES_MAX {
-                let error = PartitionKeyError::TooLong(bytes.len());
-                return Err(Error::invalid(error.to_string()));
-            }
+            let bytes = required_value(term, &self.table.partition_key[0].name, environment)?;
+            check_single_component_key(&bytes)?;
             return Ok(bytes);
         }
         let mut components = Vec::with_capacity(self.partition.len());
-        for (index, part) in self.partition.iter().enumerate() {
+        for (part, column) in self.partition.iter().zip(&self.table.partition_key) {
             if let KeyComponentRestriction::Equal(term) = part {
-                components.push(self.key_value(term, index, environment)?);
+                components.push(required_value(term, &column.name, environment)?);
             }
         }
         let components: Vec<&[u8]> = components.iter().map(AsRef::as_ref).collect();
         let key = partition_key::compose(&components);
         key.map(Cow::Owned).map_err(|error| Error::invalid(error.to_string()))
-    }
-
-    fn key_value<'a>(
-        &self,
-        term: &'a Term,
-        index: usize,
-        environment: &Environment<'a>,
-    ) -> Result<Cow<'a, [u8]>> {
-        let name = || self.table.partition_key.get(index).map_or("", |c| c.name.as_str());
-        match term.evaluate(environment)? {
-            TermValue::Bytes(bytes) => Ok(bytes),
-            TermValue::Null => Err(null_value_error(name())),
-            TermValue::Unset => Err(unset_value_error(name())),
-        }
     }
 
     /// Encodes the clustering position, and stores the original key in the row if it is not
@@ -179,58 +160,27 @@ impl ModifyPlan {
                 debug_assert!(false, "a simple plan has one value per clustering column");
                 continue;
             };
-            match term.evaluate(environment)? {
-                TermValue::Bytes(bytes) => {
-                    is_too_long |= bytes.len() > CLUSTERING_BYTES_MAX;
-                    keeps_original_key |= needs_original_key(&column.ty, &bytes);
-                    if !cost::has_plain_order(&column.ty) {
-                        environment.meter.charge(cost::key(&column.ty, bytes.len()))?;
-                    }
-                    encode_component(&column.ty, Some(&bytes), column.descending, position)?;
-                }
-                TermValue::Null => return Err(null_value_error(&column.name)),
-                TermValue::Unset => return Err(unset_value_error(&column.name)),
+            let bytes = required_value(term, &column.name, environment)?;
+            is_too_long |= bytes.len() > CLUSTERING_BYTES_MAX;
+            keeps_original_key |= needs_original_key(&column.ty, &bytes);
+            if !cost::has_plain_order(&column.ty) {
+                environment.meter.charge(cost::key(&column.ty, bytes.len()))?;
             }
-        }
-        if is_too_long {
-            return self.check_clustering_lengths(environment);
+            encode_component(&column.ty, Some(&bytes), column.descending, position)?;
         }
         position.push(ROW);
-        if keeps_original_key {
-            self.put_original_key(environment, row)?;
-        }
-        Ok(())
-    }
-
-    fn check_clustering_lengths(&self, environment: &Environment<'_>) -> Result<()> {
-        let Target::Rows(restrictions) = &self.target else {
-            debug_assert!(false, "a simple plan targets one row");
+        if !is_too_long && !keeps_original_key {
             return Ok(());
-        };
-        let mut lengths = Vec::with_capacity(restrictions.len());
-        for term in restrictions.iter().filter_map(|part| part.single_term()) {
-            lengths.push(term.evaluate(environment)?.bytes().map_or(0, <[u8]>::len));
         }
-        check_clustering_size(lengths.iter().copied())
-    }
-
-    fn put_original_key(&self, environment: &Environment<'_>, row: &mut RowBuilder) -> Result<()> {
-        let Target::Rows(restrictions) = &self.target else {
-            debug_assert!(false, "a simple plan targets one row");
-            return Ok(());
-        };
         let mut values = Vec::with_capacity(restrictions.len());
-        for part in restrictions {
-            if let Some(term) = part.single_term() {
-                values.push(term.evaluate(environment)?);
-            }
+        for term in restrictions.iter().filter_map(|part| part.single_term()) {
+            values.push(term.evaluate(environment)?);
         }
         let values: Vec<Option<&[u8]>> = values.iter().map(TermValue::bytes).collect();
-        let columns = self.table.clustering.iter();
-        let columns: Vec<KeyColumn<'_>> = columns
-            .map(|column| KeyColumn { ty: &column.ty, descending: column.descending })
-            .collect();
-        if let Some(bytes) = original_key(&columns, &values) {
+        if is_too_long {
+            return check_clustering_size(values.iter().map(|value| value.map_or(0, <[u8]>::len)));
+        }
+        if let Some(bytes) = original_key(&key_columns(&self.table), &values) {
             row.original_key(&bytes);
         }
         Ok(())
@@ -295,8 +245,9 @@ mod tests {
             let keyspace = KeyspaceId(3);
             let fast_path_mutation = plan.write_simple(keyspace, &context).unwrap();
             let mut general_path_mutations = MutationSet::default();
-            plan.write(keyspace, &context, &mut ReadSet::default(), &mut general_path_mutations)
-                .unwrap();
+            let keys = plan.partition_keys(&environment).unwrap();
+            let mut reads = ReadSet::default();
+            plan.write(keyspace, &keys, &context, &mut reads, &mut general_path_mutations).unwrap();
             assert_eq!(
                 general_path_mutations.finish().unwrap().pop(),
                 fast_path_mutation,

@@ -40,17 +40,10 @@ impl<'r> StoredRow<'r> {
         let parsed_static_row = static_row.map(RowRef::parse).transpose().map_err(storage_error)?;
         let key = PartitionKey { token: key.token, key: Slice::copy(&key.key) };
         current.enter_partition(&shape, &key, parsed_static_row, meter)?;
-        let row = match position {
-            Some(position) => partition.and_then(|partition| partition.rows.get(position)),
-            None => None,
-        };
+        let row = position.and_then(|position| partition?.rows.get(position));
         if let (Some(row), Some(position)) = (row, position) {
-            current.load_row(
-                &shape,
-                position,
-                RowRef::parse(row).map_err(storage_error)?,
-                meter,
-            )?;
+            let row = RowRef::parse(row).map_err(storage_error)?;
+            current.load_row(&shape, position, row, meter)?;
         }
         // Decoding charges only for large rows, but a batch repeats it for each of its statements.
         meter.allocate(current.value_bytes().saturating_sub(meter.allocated() - mark))?;

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
-use cql_lite::wire::{BatchKind, ColumnSpec, EncodedColumns, ResponseWriter};
+use cql_lite::wire::{BatchKind, EncodedColumns, ResponseWriter};
 use helenus_coordinator::{SelectedRows, Update, UpdateOutcome, WriteStart};
 use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
@@ -20,13 +20,14 @@ use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey};
 use super::batch::{RowConditions, warn_if_zero_gc_grace};
 use super::condition::Conditions;
 use super::plan::{ModifyPlan, Target};
-use super::previous_rows::PreviousRows;
+use super::previous_rows::{PreviousRows, tests_existence};
 use super::read::ReadSet;
 use super::stored_row::StoredRow;
 use super::write::{MutationSet, WriteContext};
 use crate::bindings::{Bindings, OwnedBindings};
 use crate::guardrails::value::ValueGuard;
 use crate::masks::ColumnMasks;
+use crate::names::column_spec;
 use crate::restriction::{ColumnRef, slices};
 use crate::services::Services;
 use crate::term::Environment;
@@ -110,11 +111,11 @@ impl Modification {
                 WriteContext::new(services, &environment, &guard, timestamp, self.now_seconds);
             let context = WriteContext { is_conditional, list_operations, ..context };
             // Evaluated again, a key such as `uuid()` would not be the one that was selected.
-            if let Some(keys) = self.written_keys.get(index) {
-                plan.write_keys(*keyspace, keys, &context, &mut reads, &mut mutations)?;
-            } else {
-                plan.write(*keyspace, &context, &mut reads, &mut mutations)?;
-            }
+            let keys = match self.written_keys.get(index) {
+                Some(keys) => keys,
+                None => &plan.partition_keys(&environment)?,
+            };
+            plan.write(*keyspace, keys, &context, &mut reads, &mut mutations)?;
         }
         let tables = || self.statements.iter().map(|(plan, ..)| &*plan.table).collect();
         let mut warnings = Vec::new();
@@ -126,15 +127,6 @@ impl Modification {
         warnings.extend(guard.into_warnings());
         Ok((encoded, warnings))
     }
-}
-
-/// A result column with its name and type.
-type ResultColumn = (ColumnRef, String, CqlType);
-
-pub(super) fn column_spec(table: &Table, name: &str, ty: CqlType) -> ColumnSpec {
-    let keyspace = table.keyspace.clone();
-    let table = table.name.clone();
-    ColumnSpec { keyspace, table, name: name.to_owned(), ty }
 }
 
 impl Modification {
@@ -255,7 +247,7 @@ impl Modification {
         }
         let columns = self.result_columns(table);
         let mut specs = vec![column_spec(table, "[applied]", CqlType::Boolean)];
-        specs.extend(columns.iter().map(|(_, name, ty)| column_spec(table, name, ty.clone())));
+        specs.extend(columns.iter().map(|(_, c)| column_spec(table, &c.name, c.ty.clone())));
         writer.begin_rows(&EncodedColumns::new(&specs, writer.version()), false, None);
         for row in &rows {
             writer.cell(Some(&[0]));
@@ -331,11 +323,8 @@ impl Modification {
     /// Returns the static columns that appear in conditions, or all static columns if a conditional
     /// statement modifies one.
     fn reported_statics(&self, table: &Table) -> Vec<ColumnRef> {
-        if self
-            .statements
-            .iter()
-            .any(|(plan, ..)| plan.is_conditional() && !plan.statics.is_empty())
-        {
+        let mut plans = self.statements.iter().map(|(plan, ..)| plan);
+        if plans.any(|plan| plan.is_conditional() && !plan.statics.is_empty()) {
             let kind = ColumnKind::Static;
             return (0..table.statics.len()).map(|index| ColumnRef { kind, index }).collect();
         }
@@ -345,36 +334,26 @@ impl Modification {
     }
 
     /// Returns the result columns for a request whose conditions failed.
-    fn result_columns(&self, table: &Table) -> Vec<ResultColumn> {
-        let has_existence_condition = self.statements.iter().any(|(plan, ..)| {
-            matches!(plan.conditions, Conditions::Exists | Conditions::NotExists)
-        });
-        let mut names: Vec<&str> = Vec::new();
-        if has_existence_condition {
-            names.extend(table.visible_columns().map(|column| column.name.as_str()));
-        } else {
-            if self.batch.is_some() {
-                let keys = table.partition_key.iter().chain(&table.clustering);
-                names.extend(keys.map(|column| column.name.as_str()));
-            }
-            for (plan, ..) in &self.statements {
-                // Within each statement, regular columns precede static ones.
-                for (kind, list) in
-                    [(ColumnKind::Regular, &table.regulars), (ColumnKind::Static, &table.statics)]
-                {
-                    let conditions = plan.conditions.columns().iter().map(|c| c.column);
-                    for column in conditions.filter(|column| column.kind == kind) {
-                        let name = list.get(column.index).map(|column| column.name.as_str());
-                        names.extend(name.filter(|name| !names.contains(name)));
+    fn result_columns<'t>(&self, table: &'t Table) -> Vec<(ColumnRef, &'t Column)> {
+        let all = ColumnRef::all(table);
+        if self.statements.iter().any(|(plan, ..)| tests_existence(plan)) {
+            return all.filter(|(_, column)| !table.is_hidden(column)).collect();
+        }
+        let mut columns = Vec::new();
+        if self.batch.is_some() {
+            // As in Cassandra, the key of a batch includes the hidden column of a compact table.
+            columns.extend(all.take_while(|(column, _)| column.kind.is_key()));
+        }
+        for (plan, ..) in &self.statements {
+            // Within each statement, regular columns precede static ones.
+            for kind in [ColumnKind::Regular, ColumnKind::Static] {
+                for column in plan.conditions.columns().iter().map(|condition| condition.column) {
+                    if column.kind == kind && columns.iter().all(|(other, _)| *other != column) {
+                        columns.extend(column.definition(table).map(|found| (column, found)));
                     }
                 }
             }
         }
-        // As in Cassandra, the key of a batch includes the hidden column of a compact table.
-        let columns = names.into_iter().filter_map(|name| table.find_column(name));
-        let result_column = |(index, column): (usize, &Column)| {
-            (ColumnRef { kind: column.kind, index }, column.name.clone(), column.ty.clone())
-        };
-        columns.map(result_column).collect()
+        columns
     }
 }

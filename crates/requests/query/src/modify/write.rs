@@ -1,7 +1,7 @@
 //! Encodes a modification plan and its bound values as storage mutations.
 
 use cql_lite::types::cost;
-use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_position};
+use cql_lite::types::key::clustering::{original_key, row as row_position};
 use cql_lite::wire::BatchKind;
 use helenus_coordinator::{ReadSelection, TimestampGenerator};
 use helenus_platform::codec::Reader;
@@ -25,6 +25,7 @@ use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::read::{ReadSet, RowScope};
 use crate::guardrails::value::ValueGuard;
 use crate::restriction::{partition_keys, row_keys, slices};
+use crate::row::key_columns;
 use crate::services::Services;
 use crate::term::{Environment, Term, TermValue};
 
@@ -220,20 +221,9 @@ impl ModifyPlan {
         }
     }
 
-    /// Adds the statement's updates to `mutations`. `reads` holds its read-before-write results.
-    pub(crate) fn write(
-        &self,
-        keyspace: KeyspaceId,
-        context: &WriteContext<'_>,
-        reads: &mut ReadSet<'_>,
-        mutations: &mut MutationSet,
-    ) -> Result<()> {
-        let keys = self.partition_keys(context.environment)?;
-        self.write_keys(keyspace, &keys, context, reads, mutations)
-    }
-
-    /// Like [`Self::write`], with partition keys that have already been evaluated.
-    pub(super) fn write_keys(
+    /// Adds the statement's updates of the partitions `keys` to `mutations`. `reads` holds its
+    /// read-before-write results.
+    pub(super) fn write(
         &self,
         keyspace: KeyspaceId,
         keys: &[PartitionKey],
@@ -264,11 +254,8 @@ impl ModifyPlan {
             if let Some(constraints) = &self.constraints {
                 constraints.check_partition_key(&self.table, &key.key, environment.meter)?;
             }
-            let events = if matches!(target, BoundTarget::Ranges(_)) {
-                2 * target.len()
-            } else {
-                target.len()
-            };
+            let events =
+                target.len() * if matches!(target, BoundTarget::Ranges(_)) { 2 } else { 1 };
             mutations.repeated.add_events(&self.table, &key.key, events, context.bytes_max)?;
             let previous_bytes = mutations.bytes;
             self.write_partition((keyspace, key), &target, times, context, reads, mutations)?;
@@ -344,6 +331,8 @@ impl ModifyPlan {
         // cell deletions still win against writes of the same batch, as in Cassandra.
         let range_deletion =
             if context.is_conditional { times.overwrite_deletion() } else { times.deletion() };
+        let check_size =
+            |bytes| check_mutation_size(&self.table, &key.key, bytes, context.bytes_max);
         let mut bytes = mutations.bytes;
         let mut repeated = mutations.repeated;
         let mut counters = std::mem::take(&mut mutations.counters);
@@ -356,7 +345,7 @@ impl ModifyPlan {
             if !row.is_empty() {
                 let row = row.finish().map_err(storage_error)?;
                 bytes += row.len();
-                check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
+                check_size(bytes)?;
                 self.check_row(key, &[], &row, context, &mut repeated)?;
                 table.static_row(&row).map_err(storage_error)?;
             }
@@ -369,7 +358,7 @@ impl ModifyPlan {
             BoundTarget::Ranges(ranges) => {
                 for range in ranges {
                     bytes += range.start.len() + range.end.len();
-                    check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
+                    check_size(bytes)?;
                     table.range_tombstone(range, range_deletion);
                 }
             }
@@ -394,14 +383,12 @@ impl ModifyPlan {
                     if let Some(original_key) = scope.original_key {
                         row.original_key(original_key);
                     }
-                    self.fill_row(&mut row, times, context, &scope, reads, &mut counters)?;
+                    self.begin_row(&mut row, times);
+                    for operation in &self.regulars {
+                        apply(&mut row, operation, times, context, &scope, reads, &mut counters)?;
+                    }
                     if row.is_empty() {
-                        check_mutation_size(
-                            &self.table,
-                            &key.key,
-                            counters.bytes,
-                            context.bytes_max,
-                        )?;
+                        check_size(counters.bytes)?;
                         continue;
                     }
                     let row = row.finish().map_err(storage_error)?;
@@ -409,14 +396,14 @@ impl ModifyPlan {
                     if !is_single_row {
                         context.environment.meter.allocate(position.len() + row.len())?;
                     }
-                    check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
+                    check_size(bytes)?;
                     self.check_row(key, &position, &row, context, &mut repeated)?;
                     table.row(&position, &row);
                 }
             }
         }
         (mutations.bytes, mutations.counters, mutations.repeated) = (bytes, counters, repeated);
-        check_mutation_size(&self.table, &key.key, mutations.counters.bytes, context.bytes_max)
+        check_size(mutations.counters.bytes)
     }
 
     #[inline]
@@ -451,15 +438,8 @@ impl ModifyPlan {
         check_indexed_values(&self.table, &key.key, position, row, context.guard)
     }
 
-    fn fill_row(
-        &self,
-        row: &mut RowBuilder,
-        times: CellTimes,
-        context: &WriteContext<'_>,
-        scope: &RowScope<'_>,
-        reads: &mut ReadSet<'_>,
-        counters: &mut CounterDeltas,
-    ) -> Result<()> {
+    /// Adds the liveness or the deletion of the row as a whole.
+    fn begin_row(&self, row: &mut RowBuilder, times: CellTimes) {
         match self.kind {
             ModifyKind::Insert if self.table.compact.is_none() => {
                 row.liveness(Liveness::expiring(times.timestamp, times.ttl, times.expiry()));
@@ -469,9 +449,6 @@ impl ModifyPlan {
             }
             ModifyKind::Insert | ModifyKind::Update | ModifyKind::Delete => {}
         }
-        let mut operations = self.regulars.iter();
-        operations
-            .try_for_each(|operation| apply(row, operation, times, context, scope, reads, counters))
     }
 }
 
@@ -481,11 +458,7 @@ pub(super) fn clustering_position(
     values: &[Vec<u8>],
 ) -> Result<(Vec<u8>, Option<Vec<u8>>)> {
     check_clustering_size(values.iter().map(Vec::len))?;
-    let columns: Vec<KeyColumn<'_>> = table
-        .clustering
-        .iter()
-        .map(|column| KeyColumn { ty: &column.ty, descending: column.descending })
-        .collect();
+    let columns = key_columns(table);
     // In a compact table, the values may be a prefix, and the other columns are then null.
     let value = |index: usize| values.get(index).map(Vec::as_slice);
     let values: Vec<Option<&[u8]>> = (0..columns.len()).map(value).collect();

@@ -56,14 +56,9 @@ impl Program {
     pub(super) fn new(syntax: Syntax) -> Result<Program, String> {
         let Syntax { root, classes, group_count, table_count } = syntax;
         let slot_count = 2 * (group_count + 1);
-        let mut program = Program {
-            instructions: Vec::new(),
-            classes,
-            slot_count,
-            group_count,
-            table_count,
-            size: 0,
-        };
+        let instructions = Vec::new();
+        let mut program =
+            Program { instructions, classes, slot_count, group_count, table_count, size: 0 };
         program.add(&root)?;
         program.push(Instruction::Accept);
         Ok(program)
@@ -81,9 +76,7 @@ impl Program {
     }
 
     fn replace(&mut self, index: usize, instruction: Instruction) {
-        if let Some(reserved) = self.instructions.get_mut(index) {
-            *reserved = instruction;
-        }
+        self.instructions[index] = instruction;
     }
 
     fn add(&mut self, node: &Node) -> Result<(), String> {

@@ -16,9 +16,10 @@ use super::merge::{ColumnRestriction, add_clustering_restriction, single_column_
 use super::relation::{Relation, TupleTerm, compile, compile_filters};
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
 use super::{
-    ColumnRef, InTerms, IndexUsage, KeyComponentRestriction, PartitionRestriction, RankedBy,
-    RankedOrdering, Restrictions, TokenBounds,
+    ColumnRef, IndexUsage, KeyComponentRestriction, PartitionRestriction, RankedBy, RankedOrdering,
+    Restrictions, TokenBounds, missing_clustering_error, missing_partition_key_error,
 };
+use crate::names::column_names;
 use crate::term::TermCompiler;
 
 /// The type of statement that contains a `WHERE` clause.
@@ -57,7 +58,8 @@ pub(crate) struct RestrictionsBuilder<'t> {
     /// `IS [NOT] NULL`, which may accompany any other relation on its column.
     null_tests: Vec<Filter>,
     disjunctions: Vec<BooleanExpression<Filter>>,
-    ranking: Option<RankedOrdering>,
+    /// The `ANN OF` or `BM25` ordering, if there is one.
+    pub(crate) ranking: Option<RankedOrdering>,
 }
 
 impl<'t> RestrictionsBuilder<'t> {
@@ -110,7 +112,10 @@ impl<'t> RestrictionsBuilder<'t> {
             match relation {
                 Relation::Single(column, predicate) => self.add_single(column, predicate)?,
                 Relation::Multi(restriction) => self.add_clustering(restriction)?,
-                Relation::Token(predicate) => self.add_token(predicate)?,
+                Relation::Token(predicate) => {
+                    let name = format!("token({})", column_names(&self.table.partition_key));
+                    self.token.add(&name, predicate)?;
+                }
             }
         }
         Ok(())
@@ -150,16 +155,6 @@ impl<'t> RestrictionsBuilder<'t> {
         self.null_tests.iter().chain(nested).any(|filter| filter.column.kind == kind)
     }
 
-    /// Compiles and adds the `ANN OF` or `BM25` ordering among `orderings`, if there is one.
-    pub(crate) fn add_orderings(
-        &mut self,
-        compiler: &mut TermCompiler<'_>,
-        orderings: &[ast::Ordering],
-    ) -> Result<()> {
-        self.ranking = RankedOrdering::compile(compiler, self.table, orderings)?;
-        Ok(())
-    }
-
     fn column_name(&self, column: ColumnRef) -> String {
         column.definition(self.table).map_or_else(String::new, |column| column.name.clone())
     }
@@ -168,48 +163,28 @@ impl<'t> RestrictionsBuilder<'t> {
         let name = self.column_name(column);
         let is_read = self.kind == StatementKind::Select;
         match column.kind {
-            ColumnKind::PartitionKey => match self.partition.get_mut(column.index) {
-                Some(restriction) => restriction.add(&name, predicate),
-                None => Ok(()),
-            },
+            ColumnKind::PartitionKey => self.partition[column.index].add(&name, predicate),
             ColumnKind::Clustering => {
                 match single_column_restriction(column.index, predicate.clone(), is_read) {
                     Some(part) => self.add_clustering(part),
-                    None => match self.clustering_filters.get_mut(column.index) {
-                        Some(restriction) => restriction.add(&name, predicate),
-                        None => Ok(()),
-                    },
+                    None => self.clustering_filters[column.index].add(&name, predicate),
                 }
             }
             ColumnKind::Static | ColumnKind::Regular => {
-                let existing = self
-                    .non_key_columns
-                    .iter()
-                    .position(|(existing_column, _)| *existing_column == column);
+                let columns = &mut self.non_key_columns;
+                let existing = columns.iter().position(|(other, _)| *other == column);
                 let index = existing.unwrap_or_else(|| {
-                    self.non_key_columns.push((column, ColumnRestriction::default()));
-                    self.non_key_columns.len() - 1
+                    columns.push((column, ColumnRestriction::default()));
+                    columns.len() - 1
                 });
-                match self.non_key_columns.get_mut(index) {
-                    Some((_, restriction)) => restriction.add(&name, predicate),
-                    None => Ok(()),
-                }
+                columns[index].1.add(&name, predicate)
             }
         }
     }
 
-    fn add_token(&mut self, predicate: FilterPredicate) -> Result<()> {
-        let names: Vec<&str> = self.table.partition_key.iter().map(|c| c.name.as_str()).collect();
-        self.token.add(&format!("token({})", names.join(", ")), predicate)
-    }
-
     fn add_clustering(&mut self, part: ClusteringRestriction) -> Result<()> {
         self.check_clustering_order(&part)?;
-        let table = self.table;
-        let name = |index: usize| {
-            table.clustering.get(index).map_or_else(String::new, |column| column.name.clone())
-        };
-        add_clustering_restriction(&mut self.clustering, part, &name)
+        add_clustering_restriction(&mut self.clustering, part, &self.table.clustering)
     }
 
     /// Without filtering, no column after a slice restriction may be restricted.
@@ -434,19 +409,12 @@ impl<'t> RestrictionsBuilder<'t> {
         filters: &mut Vec<Filter>,
     ) -> Result<PartitionRestriction> {
         let is_modification = self.kind != StatementKind::Select;
-        let missing: Vec<String> = self
-            .partition
-            .iter()
-            .zip(&self.table.partition_key)
-            .filter(|(restriction, _)| restriction.is_empty())
-            .map(|(_, column)| column.name.clone())
-            .collect();
+        let columns = self.table.partition_key.iter().zip(&self.partition);
+        let missing = columns.filter(|(_, restriction)| restriction.is_empty());
+        let missing: Vec<_> = missing.map(|(column, _)| column).collect();
         let has_slice = self.partition.iter().any(ColumnRestriction::is_slice);
         if is_modification && !missing.is_empty() {
-            return Err(Error::invalid(format!(
-                "Some partition key parts are missing: {}",
-                missing.join(", ")
-            )));
+            return Err(missing_partition_key_error(missing));
         }
         if is_modification && has_slice {
             return Err(Error::invalid(format!(
@@ -492,17 +460,12 @@ impl<'t> RestrictionsBuilder<'t> {
                 restrictions.iter().any(|p| p.first_column <= index && index < p.end())
             };
             let columns = self.table.clustering.iter().enumerate();
-            let missing: Vec<&str> = columns
-                .filter(|(index, _)| !is_restricted(*index))
-                .map(|(_, column)| column.name.as_str())
-                .collect();
+            let missing = columns.filter(|(index, _)| !is_restricted(*index));
+            let missing: Vec<_> = missing.map(|(_, column)| column).collect();
             // A prefix identifies a row of a compact table. Gaps are rejected below.
             let is_prefix = self.table.compact.is_some() && !restrictions.is_empty();
             if !only_static && !missing.is_empty() && !is_prefix {
-                return Err(Error::invalid(format!(
-                    "Some clustering keys are missing: {}",
-                    missing.join(", ")
-                )));
+                return Err(missing_clustering_error(missing));
             }
         }
         if self.clustering_filters.iter().any(|restriction| !restriction.is_empty()) {
@@ -547,12 +510,12 @@ impl<'t> RestrictionsBuilder<'t> {
             return Ok(());
         }
         if self.kind != StatementKind::Select {
-            let names: Vec<String> =
-                self.non_key_columns.iter().map(|(column, _)| self.column_name(*column)).collect();
+            let columns = self.non_key_columns.iter();
+            let names =
+                column_names(columns.filter_map(|(column, _)| column.definition(self.table)));
             // The trailing space matches Cassandra's message.
             return Err(Error::invalid(format!(
-                "Non PRIMARY KEY columns found in where clause: {} ",
-                names.join(", ")
+                "Non PRIMARY KEY columns found in where clause: {names} "
             )));
         }
         if !may_filter {
@@ -617,14 +580,6 @@ fn multi_column_slice_error() -> Error {
     Error::invalid("Multi-column slice restrictions cannot be used for filtering.")
 }
 
-/// Returns the operands of a negated restriction, which must be in the single-column notation.
-fn single_column_values(restriction: ClusteringRestriction) -> Result<InTerms> {
-    match restriction.kind {
-        ClusteringRestrictionKind::InSingle(values) => Ok(values),
-        _ => Err(multi_column_slice_error()),
-    }
-}
-
 /// Converts a clustering restriction outside the usable prefix into row filters.
 fn push_clustering_filters(
     table: &Table,
@@ -658,7 +613,11 @@ fn push_clustering_filters(
                 push(first, FilterPredicate::Range(lower, upper));
             }
             for restriction in excluded {
-                push(first, FilterPredicate::NotIn(single_column_values(restriction)?));
+                // A negated restriction must be in the single-column notation.
+                let ClusteringRestrictionKind::InSingle(values) = restriction.kind else {
+                    return Err(multi_column_slice_error());
+                };
+                push(first, FilterPredicate::NotIn(values));
             }
         }
         ClusteringRestrictionKind::InTuples { .. } | ClusteringRestrictionKind::InMarker { .. }

@@ -78,17 +78,12 @@ impl FilterPredicate {
     pub(super) fn operator(&self) -> Option<IndexOperator> {
         match self {
             FilterPredicate::Equal(target, _) => Some(IndexOperator::Equal(*target)),
-            FilterPredicate::In(_)
-            | FilterPredicate::NotIn(_)
-            | FilterPredicate::NotContains(..)
-            | FilterPredicate::UnequalEntry(..)
-            | FilterPredicate::IsNull
-            | FilterPredicate::IsNotNull => None,
             FilterPredicate::Range(..) => Some(IndexOperator::Range),
             FilterPredicate::Entry(..) => Some(IndexOperator::Equal(IndexTarget::Entries)),
             FilterPredicate::Like(_) => Some(IndexOperator::Like(None)),
             FilterPredicate::Text { .. } => Some(IndexOperator::Text),
             FilterPredicate::Component(restriction) => restriction.0.operator(),
+            _ => None,
         }
     }
 

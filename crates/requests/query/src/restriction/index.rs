@@ -106,7 +106,7 @@ impl Restrictions {
 /// Returns the error for `expr(name, …)`, which none of the index classes supports.
 pub(super) fn custom_expression_error(table: &Table, name: &QualifiedName) -> Error {
     let index = name.name.as_str();
-    let table_name = format!("{}.{}", table.keyspace, table.name);
+    let table_name = table.qualified_name();
     if name.keyspace.as_ref().is_some_and(|keyspace| keyspace.as_str() != table.keyspace) {
         return Error::invalid(format!(
             "Target index {index} cannot be used to query {table_name}"

@@ -26,7 +26,8 @@ pub fn decorate_key(bytes: &[u8]) -> PartitionKey {
 }
 
 /// Validates a single-component key as Cassandra does.
-fn check_single_component_key(bytes: &[u8]) -> Result<()> {
+#[inline]
+pub(crate) fn check_single_component_key(bytes: &[u8]) -> Result<()> {
     if bytes.is_empty() {
         return Err(Error::invalid("Key may not be empty"));
     }
@@ -167,33 +168,27 @@ pub(crate) fn token_range(
 ) -> Result<Option<(PartitionBound, PartitionBound)>> {
     let start = match &bounds.lower {
         None => PartitionBound::Min,
-        Some((term, inclusive)) => {
-            let token = token_value(term, environment)?;
-            match (token, *inclusive) {
-                #[cfg(feature = "fault-injection")]
-                (token, false) if InjectedFault::RangeOmitsEmptyKey.is_active() => {
-                    PartitionBound::After(token)
-                }
-                // As a lower bound, the minimum token means the start of the ring, so that ranges
-                // `(start, end]` can cover the empty key of a view, which has that token.
-                (Token(i64::MIN), _) => PartitionBound::Min,
-                (token, true) => PartitionBound::Before(token),
-                (token, false) => PartitionBound::After(token),
+        Some((term, inclusive)) => match (token_value(term, environment)?, *inclusive) {
+            #[cfg(feature = "fault-injection")]
+            (token, false) if InjectedFault::RangeOmitsEmptyKey.is_active() => {
+                PartitionBound::After(token)
             }
-        }
+            // As a lower bound, the minimum token means the start of the ring, so that ranges
+            // `(start, end]` can cover the empty key of a view, which has that token.
+            (Token(i64::MIN), _) => PartitionBound::Min,
+            (token, true) => PartitionBound::Before(token),
+            (token, false) => PartitionBound::After(token),
+        },
     };
     let end = match &bounds.upper {
         None => PartitionBound::Max,
-        Some((term, inclusive)) => {
-            let token = token_value(term, environment)?;
-            match (token, *inclusive) {
-                // As an upper bound, the minimum token means the end of the ring. Drivers express
-                // the last token range this way.
-                (Token(i64::MIN), _) => PartitionBound::Max,
-                (token, true) => PartitionBound::After(token),
-                (token, false) => PartitionBound::Before(token),
-            }
-        }
+        Some((term, inclusive)) => match (token_value(term, environment)?, *inclusive) {
+            // As an upper bound, the minimum token means the end of the ring. Drivers express
+            // the last token range this way.
+            (Token(i64::MIN), _) => PartitionBound::Max,
+            (token, true) => PartitionBound::After(token),
+            (token, false) => PartitionBound::Before(token),
+        },
     };
     Ok((start < end).then_some((start, end)))
 }

@@ -1,12 +1,13 @@
 //! Merges the relations on one column or one group of clustering columns.
 
 use helenus_request::error::{Error, Result};
-use helenus_schema::IndexTarget;
+use helenus_schema::{Column, IndexTarget};
 
 use super::InTerms;
 use super::filter::FilterPredicate;
 use super::relation::TupleTerm;
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
+use crate::names::column_names;
 use crate::term::Term;
 
 /// The combined relations on one column.
@@ -36,17 +37,12 @@ impl ColumnRestriction {
             && self.in_values.is_none()
             && self.likes.is_empty()
             && !self.is_slice()
-            && !self.has_contains()
+            && self.elements.is_empty()
     }
 
     /// Returns whether there is a bound or an excluded value.
     pub(super) fn is_slice(&self) -> bool {
         self.lower.is_some() || self.upper.is_some() || !self.excluded.is_empty()
-    }
-
-    /// Whether there is a `[NOT] CONTAINS [KEY]` or map entry relation.
-    pub(super) fn has_contains(&self) -> bool {
-        !self.elements.is_empty()
     }
 
     /// Returns whether the relations name the column's values, with `=` or `IN`.
@@ -102,7 +98,7 @@ impl ColumnRestriction {
         if self.in_values.is_some() {
             return Err(multiple_relations_error(name, "a IN"));
         }
-        if !self.has_contains() {
+        if self.elements.is_empty() {
             return match predicate {
                 FilterPredicate::Range(..)
                 | FilterPredicate::NotIn(_)
@@ -169,11 +165,11 @@ pub(super) fn single_column_restriction(
 }
 
 /// Adds `new` to `restrictions`, merging it with an existing restriction on the same columns.
-/// `name` maps a clustering column index to its name.
+/// `columns` are all clustering columns.
 pub(super) fn add_clustering_restriction(
     restrictions: &mut Vec<ClusteringRestriction>,
     new: ClusteringRestriction,
-    name: &dyn Fn(usize) -> String,
+    columns: &[Column],
 ) -> Result<()> {
     let overlapping = restrictions
         .iter_mut()
@@ -183,23 +179,10 @@ pub(super) fn add_clustering_restriction(
         restrictions.insert(index, new);
         return Ok(());
     };
-    let shared_column = name(existing.first_column.max(new.first_column));
-    let names = |part: &ClusteringRestriction| -> String {
-        let names: Vec<String> = (part.first_column..part.end()).map(name).collect();
-        names.join(", ")
-    };
     let first = existing.first_column;
-    let existing_names = names(existing);
+    let shared_column = &columns[first.max(new.first_column)].name;
+    let existing_names = column_names(&columns[first..existing.end()]);
     match (&mut existing.kind, new.kind) {
-        (ClusteringRestrictionKind::Equal { .. }, _) => {
-            Err(multiple_relations_error(&existing_names, "an Equal"))
-        }
-        (
-            ClusteringRestrictionKind::InSingle(_)
-            | ClusteringRestrictionKind::InTuples { .. }
-            | ClusteringRestrictionKind::InMarker { .. },
-            _,
-        ) => Err(multiple_relations_error(&existing_names, "a IN")),
         (
             ClusteringRestrictionKind::Slice { lower, upper, excluded },
             ClusteringRestrictionKind::Slice {
@@ -226,7 +209,11 @@ pub(super) fn add_clustering_restriction(
             Ok(())
         }
         (ClusteringRestrictionKind::Slice { .. }, _) => {
-            Err(equality_and_slice_error(&shared_column))
+            Err(equality_and_slice_error(shared_column))
         }
+        (ClusteringRestrictionKind::Equal { .. }, _) => {
+            Err(multiple_relations_error(&existing_names, "an Equal"))
+        }
+        _ => Err(multiple_relations_error(&existing_names, "a IN")),
     }
 }

@@ -34,7 +34,7 @@ pub(crate) enum RankedBy {
 
 impl RankedOrdering {
     /// Compiles the `ANN OF` or `BM25` ordering among `orderings`, if there is one.
-    pub(super) fn compile(
+    pub(crate) fn compile(
         compiler: &mut TermCompiler<'_>,
         table: &Table,
         orderings: &[ast::Ordering],
@@ -50,8 +50,7 @@ impl RankedOrdering {
         };
         let (column, definition) = find_column(table, name.as_str())?;
         let column_name = definition.name.clone();
-        let vector =
-            compiler.compile(vector, &Receiver::new(&column_name, definition.ty.clone()))?;
+        let vector = compiler.compile(vector, &Receiver::column(definition))?;
         if by_vector.next().is_some() {
             return Err(Error::invalid("Cannot specify more than one ANN ordering"));
         }

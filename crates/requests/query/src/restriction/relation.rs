@@ -13,6 +13,7 @@ use super::filter::{Filter, FilterPredicate};
 use super::index::custom_expression_error;
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind as Kind, TupleBound};
 use super::{ColumnRef, InTerms, TextIndex};
+use crate::names::{duration_subject, table_name};
 use crate::term::{Receiver, Term, TermCompiler};
 
 /// A compiled relation. A range in it has only one bound.
@@ -42,10 +43,9 @@ pub(crate) fn find_column<'t>(table: &'t Table, name: &str) -> Result<(ColumnRef
         return Ok((ColumnRef { kind: column.kind, index }, column));
     }
     Err(Error::invalid(format!(
-        "Undefined column name {} in table {}.{}",
+        "Undefined column name {} in table {}",
         maybe_quote(name),
-        maybe_quote(&table.keyspace),
-        maybe_quote(&table.name)
+        table_name(table)
     )))
 }
 
@@ -172,12 +172,7 @@ fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
         || matches!(predicate, Predicate::Compare { operator, .. }
             if !matches!(operator, CompareOperator::Equal | CompareOperator::NotEqual));
     if is_slice && ty.contains_duration() {
-        let subject = match ty.unfrozen() {
-            CqlType::Duration => "duration columns",
-            CqlType::Tuple(_) => "tuples containing durations",
-            CqlType::Udt(_) => "UDTs containing durations",
-            _ => "collections containing durations",
-        };
+        let subject = duration_subject(ty, "duration columns");
         return Err(Error::invalid(format!("Slice restrictions are not supported on {subject}")));
     }
     Ok(())
@@ -191,7 +186,7 @@ pub(crate) fn element_receiver(column: &Column, is_key: bool) -> Receiver {
         CqlType::List(element) | CqlType::Set(element) | CqlType::Map(_, element) => element,
         other => other,
     };
-    Receiver::new(format!("{subject}({})", column.name), ty.clone())
+    Receiver::part(subject, &column.name, ty)
 }
 
 fn compile_single_column(
@@ -203,7 +198,7 @@ fn compile_single_column(
 ) -> Result<Vec<Relation>> {
     let (column_ref, column) = find_column(table, name.as_str())?;
     check_column(column, predicate)?;
-    let receiver = Receiver::new(column.name.clone(), column.ty.clone());
+    let receiver = Receiver::column(column);
     let target = match predicate {
         Predicate::ContainsKey(_) | Predicate::NotContainsKey(_) => IndexTarget::Keys,
         _ => IndexTarget::Values,
@@ -389,10 +384,8 @@ fn tuple_term(
                 )));
             }
             let pairs = tuple.elements.iter().zip(columns);
-            let components = pairs.map(|(element, column)| {
-                let receiver = Receiver::new(column.name.clone(), column.ty.clone());
-                compiler.compile(element, &receiver)
-            });
+            let components =
+                pairs.map(|(term, column)| compiler.compile(term, &Receiver::column(column)));
             Ok(TupleTerm::Components(components.collect::<Result<_>>()?))
         }
         ast::Term::Marker(marker) => {

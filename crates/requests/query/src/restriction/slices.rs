@@ -14,7 +14,6 @@ use cql_lite::types::cost;
 use cql_lite::types::key::encode_component;
 use cql_lite::types::serialization;
 use helenus_platform::collections::IndirectSort;
-use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, IndexOperator, IndexTarget};
 use helenus_storage::model::position::{AFTER, BEFORE};
@@ -25,6 +24,7 @@ use super::{
     COMBINATIONS_MAX, InTerms, charge_product, check_in_values, null_value_error, required_value,
     too_many_combinations_error,
 };
+use crate::names::column_names;
 use crate::term::{Environment, Term, TermValue};
 
 /// A restriction on consecutive clustering columns.
@@ -129,11 +129,10 @@ impl ClusteringRestriction {
     /// Returns the term if this is a single-column equality.
     pub(crate) fn single_term(&self) -> Option<&Term> {
         match &self.kind {
-            ClusteringRestrictionKind::Equal { term: TupleTerm::Components(terms), .. } => {
-                match terms.as_slice() {
-                    [term] => Some(term),
-                    _ => None,
-                }
+            ClusteringRestrictionKind::Equal { term: TupleTerm::Components(terms), .. }
+                if let [term] = terms.as_slice() =>
+            {
+                Some(term)
             }
             _ => None,
         }
@@ -199,21 +198,13 @@ fn tuple_values(
         }
         TupleTerm::Marker(term, types) => match term.evaluate(environment)? {
             TermValue::Bytes(bytes) => split_tuple(&bytes, types, columns),
-            TermValue::Null => Err(Error::invalid(format!(
-                "Invalid null value for {}",
-                joined_names(columns, types.len())
-            ))),
-            TermValue::Unset => Err(Error::invalid(format!(
-                "Invalid unset value for {}",
-                joined_names(columns, types.len())
-            ))),
+            absent => {
+                let kind = if absent == TermValue::Null { "null" } else { "unset" };
+                let names = column_names(columns.iter().take(types.len()));
+                Err(Error::invalid(format!("Invalid {kind} value for {names}")))
+            }
         },
     }
-}
-
-fn joined_names(columns: &[Column], count: usize) -> String {
-    let names: Vec<&str> = columns.iter().take(count).map(|c| c.name.as_str()).collect();
-    names.join(", ")
 }
 
 fn split_tuple(bytes: &[u8], types: &[CqlType], columns: &[Column]) -> Result<Vec<Vec<u8>>> {
@@ -305,17 +296,16 @@ fn extend_prefixes(
     columns: &[Column],
     environment: &Environment<'_>,
 ) -> Result<Vec<Vec<u8>>> {
-    charge_product(
-        prefixes.iter().map(Vec::len),
-        tuples.iter().map(|tuple| total_len(tuple)),
-        "rows",
-        environment,
-    )?;
+    let tuple_sizes = tuples.iter().map(|tuple| total_len(tuple));
+    charge_product(prefixes.iter().map(Vec::len), tuple_sizes, "rows", environment)?;
     let mut extended_prefixes = Vec::with_capacity(prefixes.len() * tuples.len());
     for prefix in prefixes {
         for tuple in tuples {
             let mut prefix = prefix.clone();
-            push_values(&mut prefix, tuple, columns, environment.meter)?;
+            for (value, column) in tuple.iter().zip(columns) {
+                environment.meter.charge(cost::key(&column.ty, value.len()))?;
+                encode_component(&column.ty, Some(value), column.descending, &mut prefix)?;
+            }
             extended_prefixes.push(prefix);
         }
     }
@@ -376,12 +366,9 @@ pub(crate) fn row_keys(
             row.extend(tuples.swap_remove(0));
             continue;
         }
-        charge_product(
-            rows.iter().map(|row| total_len(row)),
-            tuples.iter().map(|tuple| total_len(tuple)),
-            "rows",
-            environment,
-        )?;
+        let row_sizes = rows.iter().map(|row| total_len(row));
+        let tuple_sizes = tuples.iter().map(|tuple| total_len(tuple));
+        charge_product(row_sizes, tuple_sizes, "rows", environment)?;
         let extended_rows = rows.iter().flat_map(|row| {
             tuples.iter().map(|tuple| row.iter().chain(tuple).cloned().collect::<Vec<_>>())
         });
@@ -392,19 +379,6 @@ pub(crate) fn row_keys(
 
 fn total_len(values: &[Vec<u8>]) -> usize {
     values.iter().map(Vec::len).sum()
-}
-
-fn push_values(
-    prefix: &mut Vec<u8>,
-    values: &[Vec<u8>],
-    columns: &[Column],
-    meter: &Meter,
-) -> Result<()> {
-    for (value, column) in values.iter().zip(columns) {
-        meter.charge(cost::key(&column.ty, value.len()))?;
-        encode_component(&column.ty, Some(value), column.descending, prefix)?;
-    }
-    Ok(())
 }
 
 /// Returns the ranges between two bounds, within each prefix.
@@ -459,30 +433,21 @@ fn half_open_ranges(
         encode_component(&column.ty, Some(value), column.descending, &mut extended_prefix)?;
         let includes_value = inclusive && index + 1 == values.len();
         // In a descending column larger values have smaller positions.
-        let range = if is_lower_bound != column.descending {
+        let (start, end) = if is_lower_bound != column.descending {
             let start_terminator = if includes_value { BEFORE } else { AFTER };
-            PositionRange::new(
-                with_terminator(&extended_prefix, start_terminator),
-                with_terminator(&equal_prefix, AFTER),
-            )
+            (bound(&extended_prefix, start_terminator), bound(&equal_prefix, AFTER))
         } else {
             let end_terminator = if includes_value { AFTER } else { BEFORE };
-            PositionRange::new(
-                with_terminator(&equal_prefix, BEFORE),
-                with_terminator(&extended_prefix, end_terminator),
-            )
+            (bound(&equal_prefix, BEFORE), bound(&extended_prefix, end_terminator))
         };
-        ranges.push(range);
+        ranges.push(PositionRange::new(start, end));
         equal_prefix = extended_prefix;
     }
     Ok(ranges)
 }
 
-fn with_terminator(prefix: &[u8], terminator: u8) -> Slice {
-    let mut bytes = Vec::with_capacity(prefix.len() + 1);
-    bytes.extend_from_slice(prefix);
-    bytes.push(terminator);
-    Slice::from(bytes)
+fn bound(prefix: &[u8], terminator: u8) -> Slice {
+    Slice::from([prefix, &[terminator]].concat())
 }
 
 /// Sorts ranges and merges those that overlap or are adjacent.

@@ -296,7 +296,7 @@ impl<'a> Test<'a> {
             let receiver = match operator {
                 ViewOperator::Contains | ViewOperator::Entry => element_receiver(column, false),
                 ViewOperator::ContainsKey => element_receiver(column, true),
-                _ => Receiver::new(column.name.clone(), column.ty.clone()),
+                _ => Receiver::column(column),
             };
             terms.push((component, receiver));
         }

@@ -33,13 +33,8 @@ pub fn rows(roles: &Roles, table: &str, authenticator: Authenticator) -> Vec<Vir
                     role.password_hash.as_ref().filter(|_| authenticator != Authenticator::None);
                 let login = boolean(role.login);
                 let superuser = boolean(role.superuser);
-                vec![
-                    text(&role.name),
-                    login,
-                    superuser,
-                    texts(&role.member_of),
-                    hash.and_then(text),
-                ]
+                let member_of = texts(&role.member_of);
+                vec![text(&role.name), login, superuser, member_of, hash.and_then(text)]
             })
             .collect(),
         "role_members" => (roles.iter())

@@ -129,12 +129,13 @@ impl Aggregates {
             _ => (Grouping::Hash, hash_groups(compiler, statement)?),
         };
         let mut calls = Vec::new();
-        for output in outputs.iter() {
+        for output in outputs {
             collect_calls(output, &mut calls);
         }
         calls.sort_indirect_by_key(|(index, _)| *index);
         let mut calls: Vec<AggregateCall> = calls.into_iter().map(|(_, call)| call).collect();
-        let having = Having::compile(compiler.terms, compiler.table, statement, &mut calls)?;
+        let table = compiler.table;
+        let having = Having::compile(compiler.terms, table, statement, &mut calls)?;
         if calls.is_empty() && grouping == Grouping::Single {
             return Ok(None);
         }
@@ -144,15 +145,7 @@ impl Aggregates {
             )));
         }
         let key = key.into_iter().map(|selector| KeyPart::new(selector, false)).collect();
-        Ok(Some(Aggregates::new(
-            compiler.table,
-            outputs,
-            restrictions,
-            grouping,
-            key,
-            calls,
-            having,
-        )))
+        Ok(Some(Aggregates::new(table, outputs, restrictions, grouping, key, calls, having)))
     }
 
     /// Plans an `ORDER BY` clause of arbitrary expressions and aliases.
@@ -173,15 +166,8 @@ impl Aggregates {
             }
             key.push(KeyPart::new(selector, ordering.direction == ast::Direction::Descending));
         }
-        Ok(Aggregates::new(
-            compiler.table,
-            outputs,
-            restrictions,
-            Grouping::Top,
-            key,
-            Vec::new(),
-            None,
-        ))
+        let table = compiler.table;
+        Ok(Aggregates::new(table, outputs, restrictions, Grouping::Top, key, Vec::new(), None))
     }
 
     fn new(
@@ -250,25 +236,13 @@ impl Aggregates {
 }
 
 fn collect_calls(selector: &Selector, calls: &mut Vec<(usize, AggregateCall)>) {
-    match selector {
-        Selector::Aggregate { function, argument, index } => {
-            let function = (**function).clone();
-            let argument = argument.as_deref().cloned();
-            calls.push((*index, AggregateCall { function, argument }));
-        }
-        Selector::Call(call) => call.arguments.iter().for_each(|part| collect_calls(part, calls)),
-        Selector::Composite { components: parts, .. } => {
-            for part in parts.iter() {
-                collect_calls(part, calls);
-            }
-        }
-        Selector::Field { base, .. }
-        | Selector::Element { base, .. }
-        | Selector::Slice { base, .. } => collect_calls(base, calls),
-        Selector::Column { .. }
-        | Selector::Term { .. }
-        | Selector::CellMetadata { .. }
-        | Selector::Score { .. } => {}
+    if let Selector::Aggregate { function, argument, index } = selector {
+        let function = (**function).clone();
+        let argument = argument.as_deref().cloned();
+        return calls.push((*index, AggregateCall { function, argument }));
+    }
+    for operand in selector.operands() {
+        collect_calls(operand, calls);
     }
 }
 
@@ -328,10 +302,7 @@ fn primary_key_groups(
         return Ok(None);
     }
     let table = compiler.table;
-    let mut primary_key = [&table.partition_key, &table.clustering]
-        .into_iter()
-        .flat_map(|columns| columns.iter().enumerate())
-        .map(|(index, column)| (ColumnRef { kind: column.kind, index }, &column.ty));
+    let mut primary_key = ColumnRef::all(table).take_while(|(column, _)| column.kind.is_key());
     let mut key = Vec::new();
     for syntax in &statement.group_by {
         if let Some(Selector::Call(_)) = key.last() {
@@ -344,8 +315,8 @@ fn primary_key_groups(
         loop {
             match primary_key.next() {
                 Some((column, _)) if column == grouped_column_ref => break,
-                Some((column, ty)) if restrictions.has_equality(column) => {
-                    key.push(Selector::Column { column, ty: ty.clone() });
+                Some((column, definition)) if restrictions.has_equality(column) => {
+                    key.push(Selector::Column { column, ty: definition.ty.clone() });
                 }
                 _ => {
                     return Err(Error::invalid(

@@ -197,7 +197,7 @@ impl Aggregator {
             key: None,
             static_row: Vec::new(),
             static_matches: StaticMatches::default(),
-            current: PooledRow::take(),
+            current: PooledRow::default(),
             needs_static_row: false,
             partition_groups,
             resumed_partition,
@@ -353,21 +353,14 @@ impl Aggregator {
                 self.begin_group(position, row)?
             }
         };
+        let Aggregator { query, current, meter, .. } = self;
         self.groups.update(index, |group| {
             if grouping == Grouping::PrimaryKey {
                 position.clone_into(&mut group.last_position);
             }
-            self.query.accumulate(
-                &mut group.accumulators,
-                &self.current,
-                row,
-                next_term,
-                &self.meter,
-            )
+            query.accumulate(&mut group.accumulators, current, row, next_term, meter)
         })?;
-        if grouping != Grouping::Single && self.groups.bytes() > self.bytes_max {
-            self.rows_max = 0;
-        }
+        self.limit_bytes();
         Ok(Flow::Continue)
     }
 
@@ -380,10 +373,18 @@ impl Aggregator {
             self.meter.charge(SORTED_ROW_COST * self.groups.len())?;
             self.cutoff = self.groups.keep_top(self.top_limit).map(<[u8]>::to_vec);
         }
-        if self.groups.bytes() > self.bytes_max {
+        self.limit_bytes();
+        Ok(Flow::Continue)
+    }
+
+    /// Makes the read pause at its next opportunity if the groups exceed `bytes_max`.
+    #[inline]
+    fn limit_bytes(&mut self) {
+        if self.query.aggregates.grouping != Grouping::Single
+            && self.groups.bytes() > self.bytes_max
+        {
             self.rows_max = 0;
         }
-        Ok(Flow::Continue)
     }
 
     /// Returns whether a row with `group_key` may be among the top rows. Earlier rows win ties.

@@ -29,58 +29,43 @@ impl<'a> Evaluator<'a> {
         selector: &Selector,
         next_term: &mut usize,
     ) -> Result<CellSelection<'a>> {
+        let meter = self.meter;
         let (base_selection, value, indexes) = match selector {
             Selector::Column { column, ty } => {
-                let infos = self.current.cell_metadata(self.projection, *column).to_vec();
-                let value = self.evaluate(selector, next_term)?;
-                self.charge_search(ty, value.as_deref())?;
-                return Ok(CellSelection {
-                    value,
-                    metadata: infos,
-                    is_multi_cell: ty.is_multi_cell(),
-                });
+                let metadata = self.current.cell_metadata(self.projection, *column).to_vec();
+                let value = self.container(selector, ty, next_term)?;
+                return Ok(CellSelection { value, metadata, is_multi_cell: ty.is_multi_cell() });
             }
             Selector::Field { base, index, .. } => {
-                let mut base_selection = self.select_cells(base, next_term)?;
-                let value = udt_field(&base.ty(), base_selection.value.take(), *index)?;
+                let mut cells = self.select_cells(base, next_term)?;
+                let value = udt_field(&base.ty(), cells.value.take(), *index)?;
                 let indexes = if value.is_some() { vec![*index] } else { Vec::new() };
-                (base_selection, value, indexes)
+                (cells, value, indexes)
             }
             Selector::Element { base, .. } => {
-                let mut base_selection = self.select_cells(base, next_term)?;
+                let mut cells = self.select_cells(base, next_term)?;
                 let ty = base.ty();
                 let key = self.next_term_value(next_term);
                 let mut indexes =
-                    matching_indexes(&ty, base_selection.value.as_deref(), &|key_type, other| {
+                    matching_indexes(&ty, cells.value.as_deref(), &|key_type, other| {
                         let Some(key) = key.as_deref() else { return Ok(false) };
-                        Ok(try_equal(key_type, other, key, self.meter)?)
+                        Ok(try_equal(key_type, other, key, meter)?)
                     })?;
-                let value = collection_element(
-                    &ty,
-                    base_selection.value.take(),
-                    key.as_deref(),
-                    self.meter,
-                )?;
+                let value = collection_element(&ty, cells.value.take(), key.as_deref(), meter)?;
                 if matches!(ty.unfrozen(), CqlType::List(_)) && value.is_some() {
                     indexes.extend(key.as_deref().and_then(list_index));
                 }
-                (base_selection, value, indexes)
+                (cells, value, indexes)
             }
-            Selector::Slice { base, from, to, ty, is_multi_cell: has_cell_per_element } => {
-                let mut base_selection = self.select_cells(base, next_term)?;
+            Selector::Slice { base, from, to, ty, is_multi_cell } => {
+                let mut cells = self.select_cells(base, next_term)?;
                 let bounds = self.bounds(from.is_some(), to.is_some(), next_term);
-                let indexes =
-                    matching_indexes(ty, base_selection.value.as_deref(), &|key_type, key| {
-                        bounds.contains(key_type, key, self.meter)
-                    })?;
-                let value = collection_slice(
-                    ty,
-                    base_selection.value.take(),
-                    &bounds,
-                    *has_cell_per_element,
-                    self.meter,
-                )?;
-                (base_selection, value, indexes)
+                let indexes = matching_indexes(ty, cells.value.as_deref(), &|key_type, key| {
+                    bounds.contains(key_type, key, meter)
+                })?;
+                let value =
+                    collection_slice(ty, cells.value.take(), &bounds, *is_multi_cell, meter)?;
+                (cells, value, indexes)
             }
             _ => {
                 return Err(Error::server(
@@ -108,20 +93,14 @@ impl<'a> Evaluator<'a> {
         infos: &[CellMetadata],
         as_list: bool,
     ) -> Option<Vec<u8>> {
-        let encode = |info: &CellMetadata| -> Option<Vec<u8>> {
-            let mut bytes = Vec::with_capacity(8);
-            match kind {
-                _ if *info == CellMetadata::NONE => return None,
-                CellInfoKind::Ttl if info.expiry == i64::MAX => return None,
-                CellInfoKind::Ttl => {
-                    let remaining = info.expiry.saturating_sub(self.now_seconds);
-                    bytes.put_i32_be(i32::try_from(remaining).unwrap_or(i32::MAX));
-                }
-                CellInfoKind::WriteTime | CellInfoKind::MaxWriteTime => {
-                    bytes.put_i64_be(info.timestamp);
-                }
+        let encode = |info: &CellMetadata| match kind {
+            _ if *info == CellMetadata::NONE => None,
+            CellInfoKind::Ttl if info.expiry == i64::MAX => None,
+            CellInfoKind::Ttl => {
+                let remaining = info.expiry.saturating_sub(self.now_seconds);
+                Some(i32::try_from(remaining).unwrap_or(i32::MAX).to_be_bytes().to_vec())
             }
-            Some(bytes)
+            _ => Some(info.timestamp.to_be_bytes().to_vec()),
         };
         if !as_list {
             return infos.iter().max_by_key(|info| info.timestamp).and_then(encode);

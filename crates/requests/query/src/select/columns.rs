@@ -54,21 +54,8 @@ impl NeededColumns {
                 self.add(*column);
                 self.scored_columns.push(*column);
             }
-            Selector::Term { .. } => {}
-            Selector::Call(call) => call.arguments.iter().for_each(|a| self.add_selector(a)),
-            Selector::Composite { components: parts, .. } => {
-                for part in parts.iter() {
-                    self.add_selector(part);
-                }
-            }
-            Selector::Field { base, .. }
-            | Selector::Element { base, .. }
-            | Selector::Slice { base, .. } => self.add_selector(base),
-            Selector::Aggregate { argument, .. } => {
-                if let Some(argument) = argument.as_ref().filter(|_| !self.skips_aggregates) {
-                    self.add_selector(argument);
-                }
-            }
+            Selector::Aggregate { .. } if self.skips_aggregates => {}
+            _ => selector.operands().iter().for_each(|operand| self.add_selector(operand)),
         }
     }
 }

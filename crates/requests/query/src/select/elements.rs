@@ -83,35 +83,21 @@ impl ColumnUses {
     /// Visits terms in the same order as [`BoundTerms`].
     fn add(&mut self, selector: &Selector) {
         match selector {
-            Selector::CellMetadata { sub_selector: Some(base), .. }
-            | Selector::Field { base, .. }
-            | Selector::Aggregate { argument: Some(base), .. } => self.add(base),
-            Selector::Column { column, .. } | Selector::CellMetadata { column, .. } => {
+            Selector::Column { column, .. }
+            | Selector::CellMetadata { column, sub_selector: None, .. } => {
                 self.whole.insert(*column);
-            }
-            Selector::Term { .. } | Selector::Score { .. } => self.next_term += 1,
-            Selector::Aggregate { argument: None, .. } => {}
-            Selector::Call(call) => {
-                for argument in &call.arguments {
-                    self.add(argument);
-                }
-            }
-            Selector::Composite { components, .. } => {
-                for component in components {
-                    self.add(component);
-                }
             }
             Selector::Element { base, .. } => {
                 self.add_collection(base, Some(self.next_term), Some(self.next_term));
-                self.next_term += 1;
             }
             Selector::Slice { base, from, to, .. } => {
                 let first = from.is_some().then_some(self.next_term);
                 let last = to.is_some().then_some(self.next_term + usize::from(from.is_some()));
                 self.add_collection(base, first, last);
-                self.next_term += usize::from(from.is_some()) + usize::from(to.is_some());
             }
+            _ => selector.operands().iter().for_each(|operand| self.add(operand)),
         }
+        self.next_term += selector.term_count();
     }
 
     /// Adds the operand of an element or slice selector. The bounds apply if it is a column, which

@@ -70,23 +70,19 @@ impl BoundTerms {
         environment: &Environment<'_>,
     ) -> Result<Self> {
         let mut terms = BoundTerms::default();
-        selectors
-            .into_iter()
-            .try_for_each(|selector| terms.bind_selector(selector, environment))?;
+        for selector in selectors {
+            terms.bind_selector(selector, environment)?;
+        }
         Ok(terms)
     }
 
     fn push(&mut self, term: &Term, environment: &Environment<'_>) -> Result<()> {
-        match term.evaluate(environment)? {
-            TermValue::Unset => {
-                Err(Error::invalid("Invalid unset value for a term in the selection clause"))
-            }
-            value => {
-                environment.meter.allocate(value.bytes().map_or(0, <[u8]>::len))?;
-                self.values.push(value.bytes().map(<[u8]>::to_vec));
-                Ok(())
-            }
+        let value = term.evaluate(environment)?;
+        if value == TermValue::Unset {
+            return Err(Error::invalid("Invalid unset value for a term in the selection clause"));
         }
+        self.values.push(value.copy(environment.meter)?);
+        Ok(())
     }
 
     /// Binds an element key or a slice bound. An unset bound leaves the slice open.
@@ -112,11 +108,10 @@ impl BoundTerms {
     }
 
     fn bind_selector(&mut self, selector: &Selector, environment: &Environment<'_>) -> Result<()> {
+        for operand in selector.operands() {
+            self.bind_selector(operand, environment)?;
+        }
         match selector {
-            Selector::CellMetadata { sub_selector: Some(part), .. } => {
-                self.bind_selector(part, environment)
-            }
-            Selector::Column { .. } | Selector::CellMetadata { .. } => Ok(()),
             Selector::Term { term, .. } => self.push(term, environment),
             Selector::Score { index, query, .. } => {
                 let text = evaluate_operand(query, "BM25", environment)?;
@@ -124,25 +119,11 @@ impl BoundTerms {
                 self.values.push(Some(text));
                 Ok(())
             }
-            Selector::Call(call) => {
-                call.arguments.iter().try_for_each(|a| self.bind_selector(a, environment))
-            }
-            Selector::Composite { components: parts, .. } => {
-                parts.iter().try_for_each(|part| self.bind_selector(part, environment))
-            }
-            Selector::Field { base, .. } => self.bind_selector(base, environment),
-            Selector::Element { base, key, .. } => {
-                self.bind_selector(base, environment)?;
-                self.push_key(key, false, environment)
-            }
-            Selector::Slice { base, from, to, .. } => {
-                self.bind_selector(base, environment)?;
+            Selector::Element { key, .. } => self.push_key(key, false, environment),
+            Selector::Slice { from, to, .. } => {
                 from.iter().chain(to).try_for_each(|term| self.push_key(term, true, environment))
             }
-            Selector::Aggregate { argument, .. } => match argument {
-                Some(argument) => self.bind_selector(argument, environment),
-                None => Ok(()),
-            },
+            _ => Ok(()),
         }
     }
 }
@@ -176,20 +157,6 @@ const CELL_METADATA_BYTES: usize = 64;
 pub(super) type SelectorValue<'a> = Option<Cow<'a, [u8]>>;
 
 impl<'a> Evaluator<'a> {
-    /// Evaluates each selector in order. Terms are visited in the same order as in `BoundTerms`.
-    pub(super) fn evaluate_all(
-        &self,
-        selectors: &[Selector],
-        visit: &mut dyn FnMut(&Selector, SelectorValue<'_>) -> Result<()>,
-    ) -> Result<()> {
-        let mut next_term = 0;
-        for selector in selectors {
-            let value = self.evaluate(selector, &mut next_term)?;
-            visit(selector, value)?;
-        }
-        Ok(())
-    }
-
     pub(super) fn next_term_value(&self, next_term: &mut usize) -> SelectorValue<'a> {
         let value = self.terms.values.get(*next_term);
         *next_term += 1;
@@ -205,24 +172,21 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Evaluates a collection or UDT, and charges for searching it and copying a part of it.
-    fn container(
+    pub(super) fn container(
         &self,
         selector: &Selector,
         ty: &CqlType,
         next_term: &mut usize,
     ) -> Result<SelectorValue<'a>> {
         let value = self.evaluate(selector, next_term)?;
-        self.charge_search(ty, value.as_deref())?;
+        let bytes = value.as_deref().map_or(0, <[u8]>::len);
+        self.meter.charge(cost::scan(ty, bytes))?;
+        self.meter.allocate(4 * bytes)?;
         Ok(value)
     }
 
-    pub(super) fn charge_search(&self, ty: &CqlType, value: Option<&[u8]>) -> Result<()> {
-        let bytes = value.map_or(0, <[u8]>::len);
-        self.meter.charge(cost::scan(ty, bytes))?;
-        Ok(self.meter.allocate(4 * bytes)?)
-    }
-
     /// Evaluates `selector`. Of the memory that this takes, only the result remains allocated.
+    /// Terms are visited in the same order as in `BoundTerms`.
     pub(super) fn evaluate(
         &self,
         selector: &Selector,
@@ -262,14 +226,11 @@ impl<'a> Evaluator<'a> {
                 let cells = self.current.cell_metadata(self.projection, *column);
                 self.meter.charge(CELL_METADATA_COST * cells.len())?;
                 self.meter.allocate(CELL_METADATA_BYTES * cells.len())?;
-                let value = match part {
-                    None => self.cell_metadata(*kind, cells, *list),
-                    Some(part) => self.cell_metadata(
-                        *kind,
-                        &self.select_cells(part, next_term)?.metadata,
-                        *list,
-                    ),
+                let cells = match part {
+                    None => cells,
+                    Some(part) => &self.select_cells(part, next_term)?.metadata,
                 };
+                let value = self.cell_metadata(*kind, cells, *list);
                 Ok(value.map(Cow::Owned))
             }
             Selector::Call(call) => {
@@ -301,11 +262,9 @@ impl<'a> Evaluator<'a> {
                 let bounds = self.bounds(from.is_some(), to.is_some(), next_term);
                 collection_slice(ty, value, &bounds, *is_multi_cell, self.meter)
             }
-            Selector::Aggregate { argument, index, .. } => {
+            Selector::Aggregate { index, .. } => {
                 // Skip the argument's terms, which were evaluated per row.
-                if let Some(argument) = argument {
-                    skip_terms(argument, next_term);
-                }
+                skip_terms(selector, next_term);
                 match self.aggregates.get(*index) {
                     Some(accumulator) => Ok(accumulator.result()?.map(Cow::Owned)),
                     None => Ok(None),
@@ -358,29 +317,10 @@ fn serialize_composite(
 }
 
 fn skip_terms(selector: &Selector, next_term: &mut usize) {
-    match selector {
-        Selector::CellMetadata { sub_selector: Some(part), .. } => skip_terms(part, next_term),
-        Selector::Column { .. } | Selector::CellMetadata { .. } => {}
-        Selector::Term { .. } | Selector::Score { .. } => *next_term += 1,
-        Selector::Call(call) => call.arguments.iter().for_each(|a| skip_terms(a, next_term)),
-        Selector::Composite { components: parts, .. } => {
-            parts.iter().for_each(|part| skip_terms(part, next_term))
-        }
-        Selector::Field { base, .. } => skip_terms(base, next_term),
-        Selector::Element { base, .. } => {
-            skip_terms(base, next_term);
-            *next_term += 1;
-        }
-        Selector::Slice { base, from, to, .. } => {
-            skip_terms(base, next_term);
-            *next_term += usize::from(from.is_some()) + usize::from(to.is_some());
-        }
-        Selector::Aggregate { argument, .. } => {
-            if let Some(argument) = argument {
-                skip_terms(argument, next_term);
-            }
-        }
+    for operand in selector.operands() {
+        skip_terms(operand, next_term);
     }
+    *next_term += selector.term_count();
 }
 
 pub(crate) fn udt_field<'a>(

@@ -17,7 +17,7 @@ use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_request::guardrails::GuardrailConfig;
 use helenus_request::workload::{PartitionAccess, RowCounts};
-use helenus_schema::{BoundFilter, StaticMatches, TableSource};
+use helenus_schema::{BoundFilter, TableSource};
 use helenus_storage::model::{
     KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionKey, PositionRange, Slice,
     Token,
@@ -35,7 +35,7 @@ use super::groups::{TopLimit, groups_too_large};
 use super::paging::PagingState;
 use super::read_stats::{AGGREGATE_PAGE_ROWS, InternalPages, ReadStats, SinkProgress};
 use super::scan::{RangeScan, ScanLimit};
-use super::sink::{BoundRanking, RowSink, SelectLimits, SelectProgress, uncharged_bytes};
+use super::sink::{BoundRanking, RowSink, SelectLimits, SelectProgress};
 use super::sort::Sorter;
 use super::statistics;
 use super::step::AggregateStep;
@@ -54,7 +54,6 @@ use crate::restriction::{
     Filter, IndexUsage, PartitionRestriction, RankedBy, RankedOrdering, decorate_key,
     read_partition_keys, retain_within, slices, token_range, vector_components,
 };
-use crate::row::PooledRow;
 use crate::services::Services;
 use crate::source::{VirtualTableRead, virtual_rows};
 use crate::term::{Environment, Term, TermValue};
@@ -99,7 +98,7 @@ impl BoundSelect {
         writer: &mut ResponseWriter<'_>,
     ) -> Result<BoundSelect> {
         let Request { services, options, .. } = *request;
-        let mut limits = evaluate_limits(plan, services, request, environment)?;
+        let mut limits = evaluate_limits(plan, request, environment)?;
         let is_top_k = plan.restrictions.ranking.is_some();
         let consistency = if !plan.adjusts_consistency {
             options.consistency
@@ -151,7 +150,7 @@ impl BoundSelect {
                 "SERIAL/LOCAL_SERIAL consistency may only be requested for one partition at a time",
             ));
         }
-        let mut progress = new_progress(plan, limits, sort_limit, masks, environment)?;
+        let mut progress = new_progress(plan, limits, sort_limit, masks, now_seconds, environment)?;
         if plan.table.source == TableSource::Stored {
             push_down_filter(&mut command, &mut progress);
             // A mask is a function of the whole collection.
@@ -192,19 +191,14 @@ impl SelectPlan {
         command: ReadCommand,
         params: ReadParams<'_>,
     ) -> Result<Read> {
+        let Services { coordinator, paxos, .. } = services;
         if self.table.is_view() {
-            return services.coordinator.read_view(
-                context,
-                keyspace,
-                command,
-                params,
-                &services.paxos,
-            );
+            return coordinator.read_view(context, keyspace, command, params, paxos);
         }
         if params.consistency.is_serial() {
-            return services.paxos.read(context, keyspace, command, params);
+            return paxos.read(context, keyspace, command, params);
         }
-        services.coordinator.read(context, keyspace, command, params)
+        coordinator.read(context, keyspace, command, params)
     }
 }
 
@@ -223,8 +217,6 @@ pub(crate) struct SelectExecution {
     deadline: Option<Deadline>,
     /// The rows of the result, once it is complete.
     rows_returned: u64,
-    now: i64,
-    now_seconds: i64,
 }
 
 impl SelectExecution {
@@ -245,13 +237,11 @@ impl SelectExecution {
         let BoundSelect { mut command, mut progress, consistency, page_size } =
             BoundSelect::new(request, plan, &environment, masks, writer)?;
         let guardrails = &services.guardrails.limits;
-        let now_seconds = command.now;
         context.trace_event(|| describe_read(plan, &command));
         if let (RowSelection::Filter(_), Some(account)) = (&command.selection, &context.account) {
             account.record_sent_filter();
         }
-        let mut aggregation =
-            bind_aggregates(request, plan, &command, &mut progress, &environment)?;
+        let mut aggregation = bind_aggregates(request, plan, &mut progress, &environment)?;
         let groups_max = match progress.having {
             // Any number of groups may be needed to fill the page, so the row sink ends the read.
             Some(_) => u64::MAX,
@@ -313,8 +303,6 @@ impl SelectExecution {
             pages: InternalPages::default(),
             deadline: None,
             rows_returned: 0,
-            now: context.timestamp_micros,
-            now_seconds,
         };
         begin_rows(request, prepared, writer);
         let mark = meter.allocated();
@@ -430,7 +418,7 @@ impl SelectExecution {
         if let Some(aggregator) = &mut self.aggregator {
             aggregator.meter = context.meter();
         }
-        let weight = self.plan.row_weight + self.progress.filter_cost.weight();
+        let weight = self.plan.row_weight + self.progress.filter_cost.weight;
         let status = budget.with_weight(weight, |budget| {
             self.write_slice(services, context, meter, budget, writer)
         });
@@ -449,16 +437,8 @@ impl SelectExecution {
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Poll<ReadStatus>> {
         let coordinator = &services.coordinator;
-        let mut rows = RowSink {
-            meter,
-            charged_bytes: uncharged_bytes(writer),
-            plan: &self.plan,
-            progress: &mut self.progress,
-            writer,
-            now: self.now,
-            now_seconds: self.now_seconds,
-            random: &*services.random,
-        };
+        let random = &*services.random;
+        let mut rows = RowSink::new(&self.plan, &mut self.progress, writer, random, meter);
         let aggregator = &mut self.aggregator;
         let status = match &mut self.source {
             RowSource::Virtual(read, _) => Poll::Ready(read.read(sink(&mut rows, aggregator))?),
@@ -505,9 +485,7 @@ impl SelectExecution {
         if let Some(error) = self.progress.failure.take() {
             return Err(error);
         }
-        if let Some(bytes_max) = self.progress.exceeded_bytes_max {
-            return Err(self.result_too_large_error(services, bytes_max));
-        }
+        self.check_result_size(services)?;
         if let RowSource::Stored(read) = &mut self.source {
             let aggregator = self.aggregator.as_ref();
             let sink = SinkProgress {
@@ -612,8 +590,9 @@ impl SelectExecution {
         self.read_stats().token
     }
 
-    fn result_too_large_error(&self, services: &Services, bytes_max: u64) -> Error {
-        result_too_large(services, self.consistency, &self.plan.table, bytes_max, self.token())
+    fn check_result_size(&self, services: &Services) -> Result<()> {
+        let Some(bytes_max) = self.progress.exceeded_bytes_max else { return Ok(()) };
+        Err(result_too_large(services, self.consistency, &self.plan.table, bytes_max, self.token()))
     }
 
     fn finish(
@@ -634,20 +613,10 @@ impl SelectExecution {
                 fraction * 100.0
             ));
         }
-        let mut sink = RowSink {
-            meter,
-            charged_bytes: uncharged_bytes(writer),
-            plan: &self.plan,
-            progress: &mut self.progress,
-            writer,
-            now: self.now,
-            now_seconds: self.now_seconds,
-            random: &*services.random,
-        };
+        let random = &*services.random;
+        let mut sink = RowSink::new(&self.plan, &mut self.progress, writer, random, meter);
         let rows = sink.finish(fraction)?;
-        if let Some(bytes_max) = self.progress.exceeded_bytes_max {
-            return Err(self.result_too_large_error(services, bytes_max));
-        }
+        self.check_result_size(services)?;
         let guardrails = &services.guardrails.limits;
         let tombstones = self.read_stats().max_page_tombstones;
         if tombstones > guardrails.tombstone.warn() {
@@ -898,7 +867,6 @@ pub(super) fn aggregates_in_parts(plan: &SelectPlan, command: &ReadCommand) -> b
 fn bind_aggregates(
     request: &Request<'_>,
     plan: &Arc<SelectPlan>,
-    command: &ReadCommand,
     progress: &mut SelectProgress,
     environment: &Environment<'_>,
 ) -> Result<Option<(Arc<AggregateQuery>, Option<Checkpoint>)>> {
@@ -914,7 +882,7 @@ fn bind_aggregates(
         terms: BoundTerms::new(aggregates.inputs(), environment)?,
         masks: progress.masks.clone(),
         now: environment.now,
-        now_seconds: command.now,
+        now_seconds: progress.now_seconds,
         random: Arc::clone(&request.services.random),
         // The aggregator applies this limit instead of the row sink.
         per_partition: std::mem::replace(&mut progress.limits.per_partition, u64::MAX),
@@ -1024,11 +992,8 @@ fn open_virtual_table(
     progress: &SelectProgress,
 ) -> Result<RowSource> {
     let virtual_tables = &request.services.virtual_tables;
-    let keys = match &command.partitions {
-        Partitions::Single(key) => Some(std::slice::from_ref(key)),
-        Partitions::Many(keys) => Some(keys.as_slice()),
-        Partitions::Range { .. } => None,
-    };
+    let is_range_read = matches!(command.partitions, Partitions::Range { .. });
+    let keys = (!is_range_read).then(|| command.partitions.keys());
     let visibility = RowVisibility::new(request, &plan.table)?;
     let keys: Option<Vec<_>> = keys.map(|keys| {
         keys.iter().filter(|key| visibility.includes_partition(&key.key)).cloned().collect()
@@ -1046,7 +1011,7 @@ fn open_virtual_table(
 
 /// Returns the trace event for the start of a read.
 fn describe_read(plan: &SelectPlan, command: &ReadCommand) -> String {
-    let name = format!("{}.{}", plan.table.keyspace, plan.table.name);
+    let name = plan.table.qualified_name();
     let restrictions = &plan.restrictions;
     let indexes: SortedSet<&str> = (restrictions.filters.iter().filter_map(Filter::index_name))
         .chain(restrictions.ranking.iter().map(|ordering| ordering.index_name.as_str()))
@@ -1098,7 +1063,6 @@ pub(super) fn limit_value(
 #[inline(always)]
 fn evaluate_limits(
     plan: &SelectPlan,
-    services: &Services,
     request: &Request<'_>,
     environment: &Environment<'_>,
 ) -> Result<SelectLimits> {
@@ -1128,13 +1092,12 @@ fn evaluate_limits(
     if plan.is_single_page() {
         page_size = u64::MAX;
     }
-    let bytes = services.guardrails.limits.coordinator_read_size.fail();
     Ok(SelectLimits {
         rows,
         per_partition,
         page_rows: page_size,
-        response_bytes: bytes,
-        page_bytes: services.page_bytes_max,
+        response_bytes: request.services.guardrails.limits.coordinator_read_size.fail(),
+        page_bytes: request.services.page_bytes_max,
     })
 }
 
@@ -1200,6 +1163,7 @@ pub(super) fn new_progress(
     limits: SelectLimits,
     sort_limit: u64,
     masks: Option<Arc<ColumnMasks>>,
+    now_seconds: i64,
     environment: &Environment<'_>,
 ) -> Result<SelectProgress> {
     let mut filter = None;
@@ -1228,29 +1192,17 @@ pub(super) fn new_progress(
             Some(bind_ranking(ordering, limit, Arc::make_mut(filter), &mut terms, environment)?);
     }
     Ok(SelectProgress {
-        current: PooledRow::take(),
+        now: environment.now,
+        now_seconds,
         filter_cost: filter.as_deref().map(FilterCost::new).unwrap_or_default(),
         filter,
         partition_matches: true,
-        static_matches: StaticMatches::default(),
-        having: None,
-        has_group: false,
         ranking,
         masks,
         terms,
         limits,
         sorter: Sorter::new(sort_limit),
-        rows_emitted: 0,
-        rows_read: 0,
-        partition_rows: 0,
-        has_reached_limit: false,
-        partition_has_rows: false,
-        key: None,
-        last_emitted: None,
-        last_partition_rows: 0,
-        is_page_full: false,
-        exceeded_bytes_max: None,
-        failure: None,
+        ..SelectProgress::default()
     })
 }
 
@@ -1295,10 +1247,7 @@ pub(super) fn check_in_guardrails(
     }
     let mut warnings = Vec::new();
     if plan.restrictions.partition.has_in() {
-        let count = match &command.partitions {
-            Partitions::Many(keys) => keys.len() as u64,
-            Partitions::Single(_) | Partitions::Range { .. } => 1,
-        };
+        let count = command.partitions.keys().len() as u64;
         warnings.push(check_combinations(guardrails, "partition key", count)?);
         warnings.push(check_partitions(guardrails, &plan.table, count)?);
     }
@@ -1365,7 +1314,7 @@ pub(super) fn read_command(
         partitions,
         slices,
         reversed: plan.reversed,
-        columns: plan.projection.column_set(),
+        columns: plan.projection.column_set.clone(),
         now: now_seconds,
         rows_per_partition_max: u32::try_from(per_partition).unwrap_or(u32::MAX),
         distinct: plan.distinct,

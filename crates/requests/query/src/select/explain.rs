@@ -130,18 +130,12 @@ impl SelectExplainer<'_> {
         if self.plan.table.source == TableSource::Virtual {
             return "virtual table, computed from live state".to_owned();
         }
-        let method = if let Some(ordering) = &self.plan.restrictions.ranking {
-            if matches!(ordering.by, RankedBy::Text(_)) {
-                "text search in"
-            } else {
-                "vector search in"
-            }
-        } else if !self.indexed.is_empty() {
-            "index search in"
-        } else if self.is_range_read() {
-            "scan of"
-        } else {
-            "read of"
+        let method = match self.plan.restrictions.ranking.as_ref().map(|ordering| &ordering.by) {
+            Some(RankedBy::Text(_)) => "text search in",
+            Some(RankedBy::Vector(..)) => "vector search in",
+            None if !self.indexed.is_empty() => "index search in",
+            None if self.is_range_read() => "scan of",
+            None => "read of",
         };
         if self.is_whole_table() {
             return format!("{method} the whole table");
@@ -207,12 +201,9 @@ impl SelectExplainer<'_> {
             let replicas = ranges.iter().flat_map(|range| range.replicas.iter());
             let nodes: SortedSet<_> = replicas.map(|replica| replica.host_id).collect();
             let splits = count(ranges.len(), "split");
-            if nodes.is_empty() {
-                out.push("route", format!("{splits}, aggregated in parallel steps on this node"));
-            } else {
-                let nodes = count(nodes.len(), "node");
-                out.push("route", format!("{splits}, aggregated in parallel steps on {nodes}"));
-            }
+            let nodes =
+                if nodes.is_empty() { "this node".to_owned() } else { count(nodes.len(), "node") };
+            out.push("route", format!("{splits}, aggregated in parallel steps on {nodes}"));
             return Ok(());
         }
         let params = read_params(self.plan, progress, consistency, *page_size);
@@ -276,14 +267,8 @@ impl SelectExplainer<'_> {
             out.push("columns", "only the primary key");
         } else {
             let total = table.statics.len() + table.regulars.len();
-            out.push(
-                "columns",
-                format!(
-                    "{} ({} of {total} outside the primary key)",
-                    names.join(", "),
-                    names.len()
-                ),
-            );
+            let share = format!("{} of {total} outside the primary key", names.len());
+            out.push("columns", format!("{} ({share})", names.join(", ")));
         }
     }
 

@@ -11,18 +11,14 @@ const REPLICA_COMPARISONS_MAX: usize = 256;
 /// The size of a bound filter. The default is that of no filter.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct FilterCost {
-    weight: u64,
+    /// The addition to [`SelectPlan::row_weight`](super::SelectPlan::row_weight).
+    pub(super) weight: u64,
     comparisons: usize,
 }
 
 impl FilterCost {
     pub(super) fn new(filter: &BoundFilter) -> FilterCost {
         FilterCost { weight: filter.weight(), comparisons: filter.comparisons() }
-    }
-
-    /// Returns the addition to [`SelectPlan::row_weight`](super::SelectPlan::row_weight).
-    pub(super) fn weight(self) -> u64 {
-        self.weight
     }
 
     /// Returns whether the filter is cheap enough for replicas.

@@ -154,10 +154,7 @@ fn assign_calls(selector: &mut Selector, calls: &mut Vec<AggregateCall>) {
         Selector::Field { base, .. }
         | Selector::Element { base, .. }
         | Selector::Slice { base, .. } => std::slice::from_mut(&mut **base),
-        Selector::Column { .. }
-        | Selector::Term { .. }
-        | Selector::CellMetadata { .. }
-        | Selector::Score { .. } => return,
+        _ => return,
     };
     for operand in operands {
         assign_calls(operand, calls);

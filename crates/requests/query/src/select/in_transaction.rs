@@ -8,7 +8,6 @@ use helenus_coordinator::{ReadSelection, SelectedRows};
 use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
 use helenus_request::workload::RowCounts;
-use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{PartitionKey, RowRef, position};
 use helenus_storage::{Flow, Partitions, ReadCommand, Sink};
 
@@ -17,8 +16,7 @@ use super::columns::NeededColumns;
 use super::execute::{
     check_in_guardrails, limit_value, new_progress, read_command, sample_partitions,
 };
-use super::filter_cost::metered_error;
-use super::sink::{RowSink, SelectLimits, SelectProgress, uncharged_bytes};
+use super::sink::{RowSink, SelectLimits, SelectProgress};
 use crate::guardrails::read::{result_size_warning, result_too_large};
 use crate::masks::ColumnMasks;
 use crate::number::to_i64;
@@ -191,7 +189,8 @@ impl TransactionRead {
     }
 
     fn progress(&self, environment: &Environment<'_>) -> Result<SelectProgress> {
-        new_progress(&self.plan, self.limits, u64::MAX, self.masks.clone(), environment)
+        let masks = self.masks.clone();
+        new_progress(&self.plan, self.limits, u64::MAX, masks, self.command.now, environment)
     }
 
     /// Passes the query's part of `rows` to `sink`, until that stops.
@@ -239,18 +238,9 @@ impl TransactionRead {
         environment: &Environment<'_>,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<RowCounts> {
-        let Environment { now, random, meter, .. } = *environment;
+        let Environment { random, meter, .. } = *environment;
         let mut progress = self.progress(environment)?;
-        let mut sink = RowSink {
-            meter,
-            charged_bytes: uncharged_bytes(writer),
-            plan: &self.plan,
-            progress: &mut progress,
-            writer,
-            now,
-            now_seconds: self.command.now,
-            random,
-        };
+        let mut sink = RowSink::new(&self.plan, &mut progress, writer, random, meter);
         self.emit(rows, meter, &mut sink)?;
         if let Some(error) = progress.failure.take() {
             return Err(error);
@@ -304,29 +294,15 @@ impl FirstRowSink<'_, '_> {
         self.meter.charge(ROW_BYTE_COST * static_bytes.len())?;
         progress.current.enter_partition(&plan.projection, key, static_row, self.meter)?;
         progress.key = Some(key.clone());
-        if let Some(filter) = &progress.filter {
-            let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
-            if !filter
-                .accepts_partition(partition, &mut progress.static_matches, self.meter)
-                .map_err(|error| metered_error(error, self.meter))?
-            {
-                return Ok(Flow::Stop);
-            }
-        }
-        Ok(Flow::Continue)
+        progress.filter_partition(key, static_row, self.meter)?;
+        Ok(if progress.partition_matches { Flow::Continue } else { Flow::Stop })
     }
 
     fn process_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
         let VariableRow { plan, progress, row: encoded } = &mut self.variable;
         progress.partition_has_rows = true;
-        if let (Some(filter), Some(key)) = (&progress.filter, &progress.key) {
-            let candidate = IndexedRow { key: &key.key, position, row: Some(row) };
-            if !filter
-                .accepts_row(candidate, &progress.static_matches, self.meter)
-                .map_err(|error| metered_error(error, self.meter))?
-            {
-                return Ok(Flow::Continue);
-            }
+        if !progress.accepts(position, row, self.meter)? {
+            return Ok(Flow::Continue);
         }
         self.meter.allocate(row.bytes().len())?;
         progress.current.load_row(&plan.projection, position, row, self.meter)?;
@@ -334,24 +310,17 @@ impl FirstRowSink<'_, '_> {
         self.is_found = true;
         Ok(Flow::Stop)
     }
-
-    fn stop_on_error(&mut self, result: Result<Flow>) -> Flow {
-        result.unwrap_or_else(|error| {
-            self.variable.progress.failure = Some(error);
-            Flow::Stop
-        })
-    }
 }
 
 impl Sink for FirstRowSink<'_, '_> {
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
         let result = self.enter_partition(key, static_row);
-        self.stop_on_error(result)
+        self.variable.progress.stop_on_error(result)
     }
 
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
         let result = self.process_row(position, row);
-        self.stop_on_error(result)
+        self.variable.progress.stop_on_error(result)
     }
 
     fn end_partition(&mut self) -> Flow {

@@ -23,10 +23,8 @@ impl SelectorCompiler<'_, '_> {
             (elements, Some(ty @ CqlType::Tuple(types))) if elements.len() <= types.len() => {
                 let components =
                     elements.iter().zip(types).map(|(element, ty)| self.compile_as(element, ty));
-                Ok(Selector::Composite {
-                    ty: ty.clone(),
-                    components: components.collect::<Result<_>>()?,
-                })
+                let components = components.collect::<Result<_>>()?;
+                Ok(Selector::Composite { ty: ty.clone(), components })
             }
             ([single], _) => self.compile(single, expected),
             (_, Some(other)) => Err(type_mismatch(syntax, other)),
@@ -81,10 +79,8 @@ impl SelectorCompiler<'_, '_> {
             None => (None, None),
             Some((_, CqlType::Map(key, value))) => (Some(&**key), Some(&**value)),
             Some((ty, CqlType::Udt(udt))) => {
-                return Ok(Selector::Composite {
-                    ty: ty.clone(),
-                    components: self.compile_udt_fields(map, udt)?,
-                });
+                let components = self.compile_udt_fields(map, udt)?;
+                return Ok(Selector::Composite { ty: ty.clone(), components });
             }
             Some((ty, CqlType::Set(_))) if map.entries.is_empty() => {
                 return Ok(Selector::Composite { ty: ty.clone(), components: Vec::new() });

@@ -6,7 +6,7 @@ use cql_lite::ast::{self, Direction, Selection};
 use cql_lite::types::CqlType;
 use cql_lite::wire::ColumnSpec;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{ColumnKind, KeyspaceKind, Table, TableSource};
+use helenus_schema::{Column, ColumnKind, KeyspaceKind, Table, TableSource};
 
 use super::aggregate::{Aggregates, Grouping};
 use super::columns::NeededColumns;
@@ -14,9 +14,10 @@ use super::elements::element_selectors;
 use super::selector::{Selector, SelectorCompiler, has_alias};
 use super::sort::{SortColumn, SortKey};
 use super::{ScanLimitTerm, SelectPlan};
+use crate::names::column_spec;
 use crate::restriction::{
-    ColumnRef, IndexUsage, Restrictions, RestrictionsBuilder, StatementKind, find_column,
-    without_excluded_indexes,
+    ColumnRef, IndexUsage, RankedOrdering, Restrictions, RestrictionsBuilder, StatementKind,
+    find_column, without_excluded_indexes,
 };
 use crate::row::RowProjection;
 use crate::term::{Receiver, Term, TermCompiler};
@@ -41,7 +42,7 @@ pub(crate) fn prepare(
     // Relations and the elements of GROUP BY and ORDER BY are matched by linear searches.
     let clauses = statement.relations.len() + statement.group_by.len() + statement.order_by.len();
     compiler.meter.charge(2 * clauses * (clauses + outputs.len()))?;
-    let only_static = selects_only_static(table, &outputs);
+    let only_static = selects_only_static(&outputs);
     let restrictions = compile_restrictions(compiler, table, statement, only_static)?;
     if statement.distinct {
         check_distinct(table, statement, &outputs, &restrictions)?;
@@ -186,11 +187,10 @@ fn compile_restrictions(
     for relation in &statement.relations {
         builder.add(compiler, relation)?;
     }
-    builder.add_orderings(compiler, &statement.order_by)?;
-    let implicit_filtering = compiler
-        .schema
-        .keyspace(&table.keyspace)
-        .is_some_and(|keyspace| keyspace.kind == KeyspaceKind::Virtual);
+    builder.ranking = RankedOrdering::compile(compiler, &table, &statement.order_by)?;
+    let keyspace = compiler.schema.keyspace(&table.keyspace);
+    let implicit_filtering =
+        keyspace.is_some_and(|keyspace| keyspace.kind == KeyspaceKind::Virtual);
     let mut restrictions = builder.finish(only_static, implicit_filtering)?;
     restrictions.dialect = compiler.dialect;
     restrictions.include_indexes(statement.included_indexes.as_deref().unwrap_or_default())?;
@@ -212,14 +212,10 @@ fn compile_selection(
             for column in table.columns() {
                 compiler.charge_node(&column.name, &column.ty)?;
             }
-            let lists = [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
-            let columns = lists.into_iter().flat_map(|list| list.iter().enumerate());
-            let (outputs, names) = columns
-                .filter(|(_, column)| !table.is_hidden(column))
-                .map(|(index, column)| {
-                    let column_ref = ColumnRef { kind: column.kind, index };
-                    let output = Selector::Column { column: column_ref, ty: column.ty.clone() };
-                    (output, column.name.clone())
+            let (outputs, names) = ColumnRef::all(table)
+                .filter(|(_, definition)| !table.is_hidden(definition))
+                .map(|(column, Column { name, ty, .. })| {
+                    (Selector::Column { column, ty: ty.clone() }, name.clone())
                 })
                 .unzip();
             return Ok((outputs, names));
@@ -246,26 +242,16 @@ fn result_columns(
     outputs: &[Selector],
     names: &[String],
 ) -> Vec<ColumnSpec> {
-    let spec = |name: &str, ty: CqlType| ColumnSpec {
-        keyspace: table.keyspace.clone(),
-        table: table.name.clone(),
-        name: name.to_owned(),
-        ty,
-    };
     if json {
-        return vec![spec("[json]", CqlType::Text)];
+        return vec![column_spec(table, "[json]", CqlType::Text)];
     }
-    outputs.iter().zip(names).map(|(output, name)| spec(name, output.ty())).collect()
+    outputs.iter().zip(names).map(|(output, name)| column_spec(table, name, output.ty())).collect()
 }
 
-fn selects_only_static(table: &Table, outputs: &[Selector]) -> bool {
-    let needed_columns = NeededColumns::of(outputs);
-    !table.statics.is_empty()
-        && needed_columns.columns.iter().any(|column| column.kind == ColumnKind::Static)
-        && needed_columns
-            .columns
-            .iter()
-            .all(|column| matches!(column.kind, ColumnKind::Static | ColumnKind::PartitionKey))
+fn selects_only_static(outputs: &[Selector]) -> bool {
+    let columns = NeededColumns::of(outputs).columns;
+    let selects = |kind| columns.iter().any(|column| column.kind == kind);
+    selects(ColumnKind::Static) && !selects(ColumnKind::Clustering) && !selects(ColumnKind::Regular)
 }
 
 fn check_distinct(
@@ -375,12 +361,8 @@ fn compile_ordering(
         return Ok((false, None));
     }
     if let Some(ordering) = &restrictions.ranking {
-        let score = SortColumn {
-            key: SortKey::Column(ordering.column),
-            ty: CqlType::Float,
-            descending: true,
-        };
-        return Ok((false, Some(vec![score])));
+        let key = SortKey::Column(ordering.column);
+        return Ok((false, Some(vec![SortColumn { key, ty: CqlType::Float, descending: true }])));
     }
     if restrictions.index_usage != IndexUsage::None {
         return Err(Error::invalid(

@@ -21,7 +21,7 @@ use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
 use helenus_gossip::HostId;
 use helenus_internode::Encoded;
-use helenus_platform::collections::IndirectSort;
+use helenus_platform::collections::{IndirectSort, SortedSet};
 use helenus_platform::random::Random;
 use helenus_platform::runtime::BoxFuture;
 use helenus_request::context::RequestContext;
@@ -161,9 +161,7 @@ impl RangeScan {
             &template.command,
         )?;
         let replicas = ranges.iter().flat_map(|range| range.replicas.iter());
-        let nodes = replicas
-            .map(|node| node.host_id)
-            .collect::<helenus_platform::collections::SortedSet<_>>();
+        let nodes: SortedSet<_> = replicas.map(|node| node.host_id).collect();
         let steps_per_node = services.workers.compute().stats().workers;
         let grouping = template.query.aggregates.grouping;
         // A range with too few tokens for its slices is read completely.
@@ -612,10 +610,8 @@ impl Attempts {
                 None => {
                     self.context.trace_event(|| "Partial aggregate is slow, retrying".into());
                     if let Some(Some(peer)) = latest {
-                        self.services
-                            .coordinator
-                            .read_planner()
-                            .record_slow_replica(peer, SPECULATION_DELAY);
+                        let planner = self.services.coordinator.read_planner();
+                        planner.record_slow_replica(peer, SPECULATION_DELAY);
                     }
                 }
             }

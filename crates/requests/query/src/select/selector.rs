@@ -128,6 +128,29 @@ impl Selector {
             }
         }
     }
+
+    /// Returns the nested selectors. Their terms precede [those of this one](Self::term_count).
+    pub(super) fn operands(&self) -> &[Selector] {
+        match self {
+            Selector::CellMetadata { sub_selector: Some(base), .. }
+            | Selector::Aggregate { argument: Some(base), .. }
+            | Selector::Field { base, .. }
+            | Selector::Element { base, .. }
+            | Selector::Slice { base, .. } => slice::from_ref(base),
+            Selector::Call(call) => &call.arguments,
+            Selector::Composite { components, .. } => components,
+            _ => &[],
+        }
+    }
+
+    /// Returns the number of terms, apart from those of the operands.
+    pub(super) fn term_count(&self) -> usize {
+        match self {
+            Selector::Term { .. } | Selector::Score { .. } | Selector::Element { .. } => 1,
+            Selector::Slice { from, to, .. } => from.iter().chain(to).count(),
+            _ => 0,
+        }
+    }
 }
 
 /// Compiles the selectors of one SELECT.
@@ -249,13 +272,9 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                 "Invalid call to function {name}, none of its type signatures match (given: {ty})"
             )));
         };
-        let index = self.aggregate_count;
+        let (function, index) = (Box::new(function), self.aggregate_count);
         self.aggregate_count += 1;
-        Ok(Selector::Aggregate {
-            function: Box::new(function),
-            argument: argument.map(Box::new),
-            index,
-        })
+        Ok(Selector::Aggregate { function, argument: argument.map(Box::new), index })
     }
 
     fn compile_cell_metadata(&mut self, cell_info: &ast::CellInfo) -> Result<Selector> {
@@ -513,7 +532,7 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
                 }
                 let (receiver, result) = match ty.unfrozen() {
                     CqlType::List(element) => {
-                        (Receiver::new(format!("idx({syntax})"), CqlType::Int), (**element).clone())
+                        (Receiver::part("idx", syntax, &CqlType::Int), (**element).clone())
                     }
                     _ => key_receiver_and_element_type(&ty, "Element", syntax)?,
                 };
@@ -547,18 +566,19 @@ fn key_receiver_and_element_type(
     selection: &str,
     syntax: &str,
 ) -> Result<(Receiver, CqlType)> {
-    let receiver =
-        |role: &str, ty: &CqlType| Receiver::new(format!("{role}({syntax})"), ty.clone());
-    match ty.unfrozen() {
-        CqlType::Map(key, value) => Ok((receiver("key", key), (**value).clone())),
-        CqlType::Set(element) => Ok((receiver("value", element), (**element).clone())),
-        CqlType::List(_) => Err(Error::invalid(format!(
-            "{selection} selection is only allowed on sets and maps, but {syntax} is a list"
-        ))),
-        _ => Err(Error::invalid(format!(
-            "{selection} selection is only allowed on sets and maps, but {syntax} is a {ty}"
-        ))),
-    }
+    let kind = match ty.unfrozen() {
+        CqlType::Map(key, value) => {
+            return Ok((Receiver::part("key", syntax, key), (**value).clone()));
+        }
+        CqlType::Set(element) => {
+            return Ok((Receiver::part("value", syntax, element), (**element).clone()));
+        }
+        CqlType::List(_) => "list".to_owned(),
+        _ => ty.to_string(),
+    };
+    Err(Error::invalid(format!(
+        "{selection} selection is only allowed on sets and maps, but {syntax} is a {kind}"
+    )))
 }
 
 pub(super) fn type_inference_error(syntax: &str) -> Error {

@@ -27,7 +27,7 @@ use crate::restriction::{decorate_key, vector_components};
 use crate::row::{CurrentRow, PooledRow};
 
 /// The limits of an executing `SELECT`. `u64::MAX` means unlimited.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct SelectLimits {
     /// The remaining `LIMIT`, in rows or groups.
     pub(super) rows: u64,
@@ -61,8 +61,12 @@ pub(super) enum BoundRanking {
 }
 
 /// The state of an executing `SELECT` that persists while its read waits or yields.
+#[derive(Default)]
 pub(super) struct SelectProgress {
     pub(super) current: PooledRow,
+    /// The request time, in microseconds since the Unix epoch.
+    pub(super) now: i64,
+    pub(super) now_seconds: i64,
     /// The post-filter. A read may return rows that do not match.
     pub(super) filter: Option<Arc<BoundFilter>>,
     pub(super) filter_cost: FilterCost,
@@ -106,6 +110,38 @@ impl SelectProgress {
     fn exceed_threshold(&mut self) {
         self.exceeded_bytes_max.get_or_insert(self.limits.response_bytes);
     }
+
+    pub(super) fn stop_on_error(&mut self, result: Result<Flow>) -> Flow {
+        result.unwrap_or_else(|error| {
+            self.failure = Some(error);
+            Flow::Stop
+        })
+    }
+
+    /// Tests the partition `key` and its static row, and sets `partition_matches`.
+    #[inline]
+    pub(super) fn filter_partition(
+        &mut self,
+        key: &PartitionKey,
+        static_row: Option<RowRef<'_>>,
+        meter: &Meter,
+    ) -> Result<()> {
+        if let Some(filter) = &self.filter {
+            let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
+            let result = filter.accepts_partition(partition, &mut self.static_matches, meter);
+            self.partition_matches = result.map_err(|error| metered_error(error, meter))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a row of the current partition satisfies the filter.
+    #[inline]
+    pub(super) fn accepts(&self, position: &[u8], row: RowRef<'_>, meter: &Meter) -> Result<bool> {
+        let (Some(filter), Some(key)) = (&self.filter, &self.key) else { return Ok(true) };
+        let row = IndexedRow { key: &key.key, position, row: Some(row) };
+        let result = filter.accepts_row(row, &self.static_matches, meter);
+        result.map_err(|error| metered_error(error, meter))
+    }
 }
 
 /// Writes the rows of a read to the response.
@@ -113,12 +149,10 @@ pub(super) struct RowSink<'a, 'w> {
     pub(super) plan: &'a SelectPlan,
     pub(super) progress: &'a mut SelectProgress,
     pub(super) writer: &'a mut ResponseWriter<'w>,
-    pub(super) now: i64,
-    pub(super) now_seconds: i64,
-    pub(super) random: &'a dyn Random,
-    pub(super) meter: &'a Meter,
+    random: &'a dyn Random,
+    meter: &'a Meter,
     /// The size up to which the response may grow before more is charged to `meter`.
-    pub(super) charged_bytes: usize,
+    charged_bytes: usize,
 }
 
 /// A response is charged for in steps of this size.
@@ -127,29 +161,31 @@ const RESPONSE_STEP_BYTES: usize = 16 << 10;
 impl Sink for RowSink<'_, '_> {
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
         let result = self.enter_partition(key, static_row);
-        self.stop_on_error(result)
+        self.progress.stop_on_error(result)
     }
 
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
         let result = self.process_row(position, row);
-        self.stop_on_error(result)
+        self.progress.stop_on_error(result)
     }
 
     fn end_partition(&mut self) -> Flow {
         let result = self.leave_partition();
-        self.stop_on_error(result)
+        self.progress.stop_on_error(result)
     }
 }
 
-impl RowSink<'_, '_> {
-    fn stop_on_error(&mut self, result: Result<Flow>) -> Flow {
-        match result {
-            Ok(flow) => flow,
-            Err(error) => {
-                self.progress.failure = Some(error);
-                Flow::Stop
-            }
-        }
+impl<'a, 'w> RowSink<'a, 'w> {
+    #[inline]
+    pub(super) fn new(
+        plan: &'a SelectPlan,
+        progress: &'a mut SelectProgress,
+        writer: &'a mut ResponseWriter<'w>,
+        random: &'a dyn Random,
+        meter: &'a Meter,
+    ) -> Self {
+        let charged_bytes = writer.body_bytes() + RESPONSE_STEP_BYTES;
+        RowSink { plan, progress, writer, random, meter, charged_bytes }
     }
 
     fn enter_partition(
@@ -167,14 +203,9 @@ impl RowSink<'_, '_> {
         progress.rows_read += u64::from(static_row.is_some());
         // A short page can end in a partition that has returned nothing yet.
         progress.partition_has_rows = progress.partition_rows > 0;
-        if let Some(filter) = &progress.filter {
-            let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
-            progress.partition_matches = filter
-                .accepts_partition(partition, &mut progress.static_matches, self.meter)
-                .map_err(|error| metered_error(error, self.meter))?;
-            if !progress.partition_matches {
-                return Ok(Flow::NextPartition);
-            }
+        progress.filter_partition(key, static_row, self.meter)?;
+        if !progress.partition_matches {
+            return Ok(Flow::NextPartition);
         }
         if !self.plan.distinct {
             return Ok(Flow::Continue);
@@ -186,14 +217,8 @@ impl RowSink<'_, '_> {
     fn process_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
         self.progress.partition_has_rows = true;
         self.progress.rows_read += 1;
-        if let (Some(filter), Some(key)) = (&self.progress.filter, &self.progress.key) {
-            let candidate = IndexedRow { key: &key.key, position, row: Some(row) };
-            if !filter
-                .accepts_row(candidate, &self.progress.static_matches, self.meter)
-                .map_err(|error| metered_error(error, self.meter))?
-            {
-                return Ok(Flow::Continue);
-            }
+        if !self.progress.accepts(position, row, self.meter)? {
+            return Ok(Flow::Continue);
         }
         self.progress.current.load_row(&self.plan.projection, position, row, self.meter)?;
         self.try_emit(Some(position), row.bytes())
@@ -297,21 +322,13 @@ impl RowSink<'_, '_> {
             let first = FirstRow::decode(&group.first_row)?;
             let key = decorate_key(first.partition_key);
             let projection = &self.plan.projection;
+            let parse = |row| RowRef::parse(row).map_err(storage_error);
             let static_row = Some(first.static_row).filter(|row| !row.is_empty());
+            let static_row = static_row.map(parse).transpose()?;
             let current = &mut self.progress.current;
-            current.enter_partition(
-                projection,
-                &key,
-                static_row.map(RowRef::parse).transpose().map_err(storage_error)?,
-                self.meter,
-            )?;
+            current.enter_partition(projection, &key, static_row, self.meter)?;
             if !first.position.is_empty() {
-                current.load_row(
-                    projection,
-                    first.position,
-                    RowRef::parse(first.row).map_err(storage_error)?,
-                    self.meter,
-                )?;
+                current.load_row(projection, first.position, parse(first.row)?, self.meter)?;
             }
             self.emit_group(Some(first.row), &mut group.accumulators, fraction)?;
             if self.progress.exceeded_bytes_max.is_some() {
@@ -386,15 +403,15 @@ impl RowSink<'_, '_> {
         Ok(())
     }
 
-    fn evaluator<'a>(&'a self, row: &'a [u8], aggregates: &'a [Accumulator]) -> Evaluator<'a> {
+    fn evaluator<'e>(&'e self, row: &'e [u8], aggregates: &'e [Accumulator]) -> Evaluator<'e> {
         Evaluator {
             projection: &self.plan.projection,
             current: &self.progress.current,
             row,
             terms: &self.progress.terms,
             masks: self.progress.masks.as_deref(),
-            now_seconds: self.now_seconds,
-            now: self.now,
+            now_seconds: self.progress.now_seconds,
+            now: self.progress.now,
             random: self.random,
             aggregates,
             meter: self.meter,
@@ -491,11 +508,6 @@ impl RowSink<'_, '_> {
     }
 }
 
-/// Returns the size up to which the response of `writer` may grow without a charge.
-pub(super) fn uncharged_bytes(writer: &ResponseWriter<'_>) -> usize {
-    writer.body_bytes() + RESPONSE_STEP_BYTES
-}
-
 /// Charges for growing a response to `end` bytes, and raises `charged_bytes` above that. Returns
 /// `false` if no client accepts such a response.
 #[cold]
@@ -538,13 +550,14 @@ fn evaluate_outputs(plan: &SelectPlan, evaluator: &Evaluator<'_>) -> Result<Outp
     let meter = evaluator.meter;
     let mark = meter.allocated();
     let mut cells = Vec::with_capacity(plan.selectors.len());
-    evaluator.evaluate_all(&plan.selectors, &mut |_, value| {
+    let mut next_term = 0;
+    for selector in &plan.selectors {
+        let value = evaluator.evaluate(selector, &mut next_term)?;
         if let Some(Cow::Borrowed(bytes)) = value {
             meter.allocate(bytes.len())?;
         }
         cells.push(value.map(Cow::into_owned));
-        Ok(())
-    })?;
+    }
     Ok(Outputs { cells, allocated_bytes: meter.allocated() - mark })
 }
 

@@ -69,13 +69,8 @@ impl TextStatisticsRequest {
         let engine = services.replica.engine().clone();
         let terms: Arc<[Vec<u8>]> = terms.into_iter().map(Vec::from).collect();
         let attempt = move |may_block, units| {
-            engine.text_statistics(
-                table,
-                IndexId(index),
-                &terms,
-                may_block,
-                &mut Budget::new(units),
-            )
+            let budget = &mut Budget::new(units);
+            engine.text_statistics(table, IndexId(index), &terms, may_block, budget)
         };
         let mut result = attempt(false, INLINE_UNITS);
         while matches!(result, Ok(None)) && services.clock.monotonic() < deadline {

@@ -180,10 +180,8 @@ impl AggregateStep {
                 step.aggregate(services, context, read, false).await
                 && check.confirm(coordinator, context, &read, is_complete, work).await
             {
-                return Ok((
-                    Partial { is_confirmed: Some(true), ..partial },
-                    read.newest_position(),
-                ));
+                let partial = Partial { is_confirmed: Some(true), ..partial };
+                return Ok((partial, read.newest_position()));
             }
             is_confirmed = Some(false);
             // After the smallest piece, the replicas are likely to differ further on too.
@@ -225,7 +223,7 @@ impl AggregateStep {
         // The permit covers the groups.
         let sink =
             (aggregator, InternalPages::default(), services.memory.empty_permit(), (false, 0u64));
-        let weight = self.query.plan.row_weight + self.query.filter_cost.weight();
+        let weight = self.query.plan.row_weight + self.query.filter_cost.weight;
         let tombstones_max = services.guardrails.limits.tombstone.fail();
         let mut pause_at = None;
         let status = Poll::Ready(ReadStatus::Yield);
@@ -392,13 +390,9 @@ impl Partial {
     fn encode(&self) -> Result<Encoded<AggregateResponse<'static>>> {
         let mut groups = Vec::new();
         self.groups.encode(&mut groups)?;
+        let Partial { stats, is_confirmed, .. } = *self;
         let checkpoint = self.checkpoint.as_ref().map(Into::into);
-        let response = AggregateResponse {
-            stats: self.stats,
-            checkpoint,
-            groups: &groups,
-            is_confirmed: self.is_confirmed,
-        };
+        let response = AggregateResponse { stats, checkpoint, groups: &groups, is_confirmed };
         Ok(Encoded::from_bytes(encoding::encode(&response)))
     }
 

@@ -62,6 +62,16 @@ impl Receiver {
     pub(crate) fn new(name: impl Into<String>, ty: CqlType) -> Receiver {
         Receiver { name: name.into(), ty }
     }
+
+    /// Returns the receiver of a whole value of `column`.
+    pub(crate) fn column(column: &Column) -> Receiver {
+        Receiver::new(&column.name, column.ty.clone())
+    }
+
+    /// Returns the receiver of a part of the collection `name`, such as `key(m)` or `idx(l)`.
+    pub(crate) fn part(role: &str, name: &str, ty: &CqlType) -> Receiver {
+        Receiver::new(format!("{role}({name})"), ty.clone())
+    }
 }
 
 /// Collects the metadata of a statement's bind markers during compilation.
@@ -78,9 +88,7 @@ impl Markers {
         if self.specs.len() <= index {
             self.specs.resize(index + 1, None);
         }
-        if let Some(slot) = self.specs.get_mut(index) {
-            *slot = Some(spec);
-        }
+        self.specs[index] = Some(spec);
     }
 
     /// Records that `term` is a value of `column`, for [`Markers::key_indexes`].
@@ -88,11 +96,6 @@ impl Markers {
         if let (ColumnKind::PartitionKey, Some(marker)) = (column.kind, term.marker()) {
             self.partition_key.insert(column.position, marker);
         }
-    }
-
-    /// Forgets the partition key of the statements so far.
-    pub(crate) fn clear_partition_key(&mut self) {
-        self.partition_key.clear();
     }
 
     /// Returns the markers from which drivers compute the routing key (`pk_index` in the protocol
@@ -194,9 +197,9 @@ impl<'a> TermCompiler<'a> {
             ast::Term::Null(_) => Ok(Term::Constant(None)),
             ast::Term::Marker(marker) => Ok(self.compile_marker(marker, receiver)),
             ast::Term::Literal(literal) => self.compile_literal(literal, receiver),
-            ast::Term::List(list) => self.compile_list(list, term, receiver),
-            ast::Term::Set(set) => self.compile_set(set, term, receiver),
-            ast::Term::Map(map) => self.compile_map(map, term, receiver),
+            ast::Term::List(list) => self.compile_list(list, receiver),
+            ast::Term::Set(set) => self.compile_set(set, receiver),
+            ast::Term::Map(map) => self.compile_map(map, receiver),
             ast::Term::Tuple(tuple) => self.compile_tuple(tuple, receiver),
             ast::Term::Udt(udt) => self.compile_udt(udt, receiver),
             ast::Term::TypeHint(hint) => self.compile_type_hint(hint, receiver),
@@ -237,7 +240,7 @@ impl<'a> TermCompiler<'a> {
             return Err(Error::invalid(format!(
                 "Invalid {} constant ({}) for \"{}\" of type {}",
                 literal.kind.name(),
-                literal_text(literal),
+                literal.text,
                 receiver.name,
                 receiver.ty
             )));
@@ -296,12 +299,7 @@ impl<'a> TermCompiler<'a> {
         )))
     }
 
-    fn compile_list(
-        &mut self,
-        list: &ast::Sequence,
-        term: &ast::Term,
-        receiver: &Receiver,
-    ) -> Result<Term> {
+    fn compile_list(&mut self, list: &ast::Sequence, receiver: &Receiver) -> Result<Term> {
         let (literal, element) = match receiver.ty.unfrozen() {
             CqlType::List(element) => ("list", element),
             CqlType::Vector(element, dimensions) => {
@@ -316,56 +314,48 @@ impl<'a> TermCompiler<'a> {
                 }
                 ("vector", element)
             }
-            _ => return Err(invalid_literal_error("list", term, receiver)),
+            _ => return Err(invalid_literal_error("list", receiver)),
         };
-        for value in &list.elements {
+        self.compile_elements(literal, list, element, receiver)
+    }
+
+    fn compile_set(&mut self, set: &ast::Sequence, receiver: &Receiver) -> Result<Term> {
+        match receiver.ty.unfrozen() {
+            CqlType::Set(element) => self.compile_elements("set", set, element, receiver),
+            CqlType::Map(..) if set.elements.is_empty() => {
+                self.build_composite(&receiver.ty, Vec::new())
+            }
+            _ => Err(invalid_literal_error("set", receiver)),
+        }
+    }
+
+    /// Compiles a list, vector or set `literal` whose elements must be of type `element`.
+    fn compile_elements(
+        &mut self,
+        literal: &str,
+        sequence: &ast::Sequence,
+        element: &CqlType,
+        receiver: &Receiver,
+    ) -> Result<Term> {
+        for value in &sequence.elements {
             self.check_element(literal, "value", receiver, value, element)?;
         }
-        let element_receiver =
-            Receiver::new(format!("value({})", receiver.name), (**element).clone());
-        let components = list.elements.iter().map(|value| self.compile(value, &element_receiver));
+        let element = Receiver::part("value", &receiver.name, element);
+        let components = sequence.elements.iter().map(|value| self.compile(value, &element));
         let components = components.collect::<Result<_>>()?;
         self.build_composite(&receiver.ty, components)
     }
 
-    fn compile_set(
-        &mut self,
-        set: &ast::Sequence,
-        term: &ast::Term,
-        receiver: &Receiver,
-    ) -> Result<Term> {
-        let element = match receiver.ty.unfrozen() {
-            CqlType::Set(element) => element,
-            CqlType::Map(..) if set.elements.is_empty() => {
-                return self.build_composite(&receiver.ty, Vec::new());
-            }
-            _ => return Err(invalid_literal_error("set", term, receiver)),
-        };
-        for value in &set.elements {
-            self.check_element("set", "value", receiver, value, element)?;
-        }
-        let element_receiver =
-            Receiver::new(format!("value({})", receiver.name), (**element).clone());
-        let components = set.elements.iter().map(|value| self.compile(value, &element_receiver));
-        let components = components.collect::<Result<_>>()?;
-        self.build_composite(&receiver.ty, components)
-    }
-
-    fn compile_map(
-        &mut self,
-        map: &ast::MapLiteral,
-        term: &ast::Term,
-        receiver: &Receiver,
-    ) -> Result<Term> {
+    fn compile_map(&mut self, map: &ast::MapLiteral, receiver: &Receiver) -> Result<Term> {
         let CqlType::Map(key, value) = receiver.ty.unfrozen() else {
-            return Err(invalid_literal_error("map", term, receiver));
+            return Err(invalid_literal_error("map", receiver));
         };
         for (k, v) in &map.entries {
             self.check_element("map", "key", receiver, k, key)?;
             self.check_element("map", "value", receiver, v, value)?;
         }
-        let key = Receiver::new(format!("key({})", receiver.name), (**key).clone());
-        let value = Receiver::new(format!("value({})", receiver.name), (**value).clone());
+        let key = Receiver::part("key", &receiver.name, key);
+        let value = Receiver::part("value", &receiver.name, value);
         let mut components = Vec::with_capacity(2 * map.entries.len());
         for (k, v) in &map.entries {
             components.push(self.compile(k, &key)?);
@@ -379,10 +369,7 @@ impl<'a> TermCompiler<'a> {
             if let [single] = tuple.elements.as_slice() {
                 return self.compile(single, receiver);
             }
-            return Err(Error::invalid(format!(
-                "Invalid tuple type literal for {} of type {}",
-                receiver.name, receiver.ty
-            )));
+            return Err(invalid_literal_error("tuple type", receiver));
         };
         if tuple.elements.len() > types.len() {
             return Err(Error::invalid(format!(
@@ -410,10 +397,7 @@ impl<'a> TermCompiler<'a> {
 
     fn compile_udt(&mut self, literal: &ast::UdtLiteral, receiver: &Receiver) -> Result<Term> {
         let CqlType::Udt(udt) = receiver.ty.unfrozen() else {
-            return Err(Error::invalid(format!(
-                "Invalid user type literal for {} of type {}",
-                receiver.name, receiver.ty
-            )));
+            return Err(invalid_literal_error("user type", receiver));
         };
         // Fields are matched by linear searches.
         self.meter.charge(4 * udt.fields.len() * literal.fields.len())?;
@@ -464,11 +448,6 @@ impl<'a> TermCompiler<'a> {
     }
 }
 
-/// Returns the literal as Cassandra prints it in messages, with strings unquoted.
-fn literal_text(literal: &ast::Literal) -> &str {
-    &literal.text
-}
-
-fn invalid_literal_error(kind: &str, _term: &ast::Term, receiver: &Receiver) -> Error {
+fn invalid_literal_error(kind: &str, receiver: &Receiver) -> Error {
     Error::invalid(format!("Invalid {kind} literal for {} of type {}", receiver.name, receiver.ty))
 }

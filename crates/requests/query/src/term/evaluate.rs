@@ -71,13 +71,10 @@ impl<'a> TermValue<'a> {
         }
     }
 
-    /// Converts to an owned value.
-    pub(crate) fn into_owned(self) -> TermValue<'static> {
-        match self {
-            TermValue::Null => TermValue::Null,
-            TermValue::Unset => TermValue::Unset,
-            TermValue::Bytes(bytes) => TermValue::Bytes(Cow::Owned(bytes.into_owned())),
-        }
+    /// Returns a copy of the bytes, which remains allocated in `meter`.
+    pub(crate) fn copy(&self, meter: &Meter) -> Result<Option<Vec<u8>>> {
+        meter.allocate(self.bytes().map_or(0, <[u8]>::len))?;
+        Ok(self.bytes().map(<[u8]>::to_vec))
     }
 }
 
@@ -137,7 +134,8 @@ impl Term {
                 TermValue::Bytes(bytes) => {
                     environment.meter.charge(cost::scan(ty, bytes.len()))?;
                     validate(ty, &bytes)?;
-                    Ok(TermValue::Bytes(try_normalize(ty, &bytes, environment.meter)?).into_owned())
+                    let normalized = try_normalize(ty, &bytes, environment.meter)?;
+                    Ok(TermValue::Bytes(Cow::Owned(normalized.into_owned())))
                 }
                 null_or_unset => Ok(null_or_unset),
             },
@@ -145,15 +143,14 @@ impl Term {
             Term::Call(call) => {
                 let mut arguments = Vec::with_capacity(call.arguments.len());
                 for argument in &call.arguments {
-                    arguments.push(match argument.evaluate(environment)? {
-                        TermValue::Unset => {
-                            return Err(Error::invalid(format!(
-                                "Invalid unset value for argument in call to function {}",
-                                call.function.name()
-                            )));
-                        }
-                        other => other,
-                    });
+                    let value = argument.evaluate(environment)?;
+                    if value == TermValue::Unset {
+                        let name = call.function.name();
+                        return Err(Error::invalid(format!(
+                            "Invalid unset value for argument in call to function {name}"
+                        )));
+                    }
+                    arguments.push(value);
                 }
                 let values: Vec<Option<&[u8]>> = arguments.iter().map(TermValue::bytes).collect();
                 let Environment { now, random, meter, .. } = *environment;

@@ -14,13 +14,11 @@ use crate::function::format_argument;
 use crate::modify::{check_durations, evaluate_comparison, is_empty_collection};
 use crate::term::{Environment, Receiver, Term, TermCompiler, TermValue};
 
-/// A compiled condition.
+/// A compiled test, of which a condition combines several.
 #[derive(Debug)]
 pub(super) enum Condition {
     Compare { operator: CompareOperator, ty: CqlType, operands: Box<[Operand; 2]> },
     IsNull { term: Term, ty: CqlType, is_negated: bool },
-    And(Vec<Condition>),
-    Or(Vec<Condition>),
 }
 
 /// One side of a comparison.
@@ -153,29 +151,18 @@ fn check_ordered_operands(
 impl Condition {
     /// Checks the operands that do not depend on stored rows.
     pub(super) fn validate(&self, environment: &Environment<'_>) -> Result<()> {
-        match self {
-            Condition::Compare { operator, operands, .. } => {
-                for operand in operands.iter().filter(|operand| !operand.has_references) {
-                    if operand.term.evaluate(environment)? == TermValue::Null {
-                        return Err(Error::invalid(format!(
-                            "Invalid comparison with null for operator \"{}\"; use IS NULL or IS \
-                             NOT NULL",
-                            operator.symbol()
-                        )));
-                    }
-                }
-            }
-            Condition::IsNull { .. } => {}
-            Condition::And(conditions) | Condition::Or(conditions) => {
-                for condition in conditions {
-                    condition.validate(environment)?;
-                }
+        let Condition::Compare { operator, operands, .. } = self else { return Ok(()) };
+        for operand in operands.iter().filter(|operand| !operand.has_references) {
+            if operand.term.evaluate(environment)? == TermValue::Null {
+                return Err(Error::invalid(format!(
+                    "Invalid comparison with null for operator \"{}\"; use IS NULL or IS NOT NULL",
+                    operator.symbol()
+                )));
             }
         }
         Ok(())
     }
 
-    /// Evaluates the condition from left to right, and only as far as necessary.
     pub(super) fn holds(&self, environment: &Environment<'_>) -> Result<bool> {
         match self {
             Condition::Compare { operator, ty, operands } => {
@@ -187,33 +174,12 @@ impl Condition {
                 if operands.iter().any(|operand| operand.is_multi_cell) {
                     check_ordered_operands(*operator, ty, [left, right])?;
                 }
-                evaluate_comparison(
-                    *operator,
-                    ty.unfrozen(),
-                    Some(left),
-                    Some(right),
-                    environment.meter,
-                )
+                let meter = environment.meter;
+                evaluate_comparison(*operator, ty.unfrozen(), Some(left), Some(right), meter)
             }
             Condition::IsNull { term, ty, is_negated } => {
                 let is_null = present_bytes(&term.evaluate(environment)?, ty).is_none();
                 Ok(is_null != *is_negated)
-            }
-            Condition::And(conditions) => {
-                for condition in conditions {
-                    if !condition.holds(environment)? {
-                        return Ok(false);
-                    }
-                }
-                Ok(true)
-            }
-            Condition::Or(conditions) => {
-                for condition in conditions {
-                    if condition.holds(environment)? {
-                        return Ok(true);
-                    }
-                }
-                Ok(false)
             }
         }
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use cql_lite::ast::BooleanExpression;
 use cql_lite::wire::{
     BoundValue, EncodedColumns, ProtocolVersion, RESPONSE_BYTES_MAX, ResponseWriter, WriteType,
 };
@@ -153,7 +154,7 @@ fn check_guardrails(
     plan: &TransactionPlan,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<()> {
-    let Request { services, context, options, meter, .. } = *request;
+    let Request { services, options, .. } = *request;
     let guardrails = &services.guardrails;
     if guardrails.checks_reads {
         for read in &plan.reads {
@@ -164,8 +165,7 @@ fn check_guardrails(
         // Only `USING TIMESTAMP` would need the bound values.
         let to_statement = |plan| WriteStatement { plan, bindings: Bindings::EMPTY };
         let statements: Vec<_> = plan.writes().map(to_statement).collect();
-        let now = context.timestamp_micros;
-        check_modifications(services, &statements, None, options, now, meter, writer)?;
+        check_modifications(request, &statements, None, writer)?;
     }
     Ok(())
 }
@@ -195,8 +195,8 @@ impl BoundTransaction {
 
         let mut branches = Vec::with_capacity(plan.branches.len());
         for branch in &plan.branches {
-            if let Some(condition) = &branch.condition {
-                condition.validate(&environment)?;
+            for test in branch.condition.iter().flat_map(BooleanExpression::leaves) {
+                test.validate(&environment)?;
             }
             branches.push(WriteSequence::new(request, &branch.writes, bindings, &mut selection)?);
         }
@@ -281,7 +281,8 @@ impl BoundTransaction {
     fn choose_branch(&self, environment: &Environment<'_>) -> Result<Option<usize>> {
         for (index, branch) in self.plan.branches.iter().enumerate() {
             let Some(condition) = &branch.condition else { return Ok(Some(index)) };
-            if condition.holds(environment)? {
+            // It is evaluated from left to right, and only as far as necessary.
+            if condition.evaluate(&mut |test| test.holds(environment))? {
                 return Ok(Some(index));
             }
         }

@@ -3,52 +3,41 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use cql_lite::ast::{self, InsertSource, Modification, Selection, TransactionCondition};
+use cql_lite::ast::{
+    self, BooleanExpression, InsertSource, Modification, Selection, TransactionCondition,
+};
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::CqlType;
 use cql_lite::wire::ColumnSpec;
 use helenus_platform::collections::SortedMap;
-use helenus_platform::meter::Meter;
-use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Schema, Table, TableSource};
+use helenus_schema::{Table, TableSource};
 
 use super::condition::{Condition, compile_comparison, compile_null_test};
 use super::reference::{Access, Reference, Variables, first_reference};
 use super::{Branch, Output, OutputValue, ReadPlan, TransactionPlan, WritePlan};
 use crate::names::table_name as qualified_name;
-use crate::prepared::{
-    Signature, find_selected_table, find_table, has_udt, new_compiler, plan_modification,
-    table_name,
-};
+use crate::names::{column_spec, system_column_spec};
+use crate::prepared::{Planner, has_udt, plan_modification, table_name};
 use crate::select;
 use crate::term::{Markers, Term, TermCompiler};
 
 /// Maximum number of statements in a transaction. That is four for each partition that it may use.
 const STATEMENTS_MAX: usize = 4096;
 
-/// Plans a transaction whose text has `marker_count` bind markers. `keyspace` is the connection's
-/// current keyspace.
+/// Plans a transaction whose text has `marker_count` bind markers, and sets its signature.
+#[inline(never)]
 pub(crate) fn prepare(
-    schema: &Schema,
-    keyspace: Option<&str>,
-    text: &Arc<str>,
-    dialect: Dialect,
-    meter: &Meter,
+    statement: &mut Planner<'_>,
     transaction: &ast::Transaction,
     marker_count: usize,
-) -> Result<(TransactionPlan, Signature)> {
+) -> Result<TransactionPlan> {
     check_statement_count(transaction)?;
-    let mut planner = Planner {
-        schema,
-        keyspace,
-        text,
-        dialect,
-        meter,
+    let mut planner = TransactionPlanner {
+        statement,
         markers: Markers::default(),
         variables: Box::new(Variables::new(marker_count)),
         reads: Vec::new(),
-        signature: Signature::default(),
     };
     for variable in &transaction.variables {
         check_variable_syntax(variable)?;
@@ -151,28 +140,23 @@ fn check_inserted_key(table: &Table, statement: &Modification) -> Result<()> {
     Ok(())
 }
 
-struct Planner<'a> {
-    schema: &'a Schema,
-    keyspace: Option<&'a str>,
-    text: &'a Arc<str>,
-    dialect: Dialect,
-    meter: &'a Meter,
+struct TransactionPlanner<'p, 'a> {
+    statement: &'p mut Planner<'a>,
     markers: Markers,
     variables: Box<Variables>,
     reads: Vec<ReadPlan>,
-    signature: Signature,
 }
 
-impl Planner<'_> {
+impl TransactionPlanner<'_, '_> {
     /// Runs `compile` with a compiler for a statement or comparison on `table`.
     fn compile<T>(
         &mut self,
         table: &Table,
         compile: impl FnOnce(&mut TermCompiler<'_>) -> Result<T>,
     ) -> Result<T> {
-        let mut compiler = new_compiler(self.schema, table, self.dialect, self.meter)?;
+        let mut compiler = self.statement.compiler(table)?;
         compiler.markers = std::mem::take(&mut self.markers);
-        compiler.markers.clear_partition_key();
+        compiler.markers.partition_key.clear();
         compiler.variables = Some(std::mem::take(&mut self.variables));
         let result = compile(&mut compiler)?;
         if compiler.timeout.is_some() {
@@ -185,18 +169,13 @@ impl Planner<'_> {
 
     /// Plans the query of the variable `name`, or else the transaction's `SELECT`.
     fn plan_read(&mut self, statement: &ast::Select, name: Option<&str>) -> Result<()> {
-        for (is_present, clause) in [
-            (!statement.order_by.is_empty(), "ORDER BY"),
-            (!statement.group_by.is_empty(), "GROUP BY"),
-        ] {
-            if is_present {
-                let message = format!("No {clause} clause allowed within a transaction");
-                return Err(Error::invalid(message));
-            }
+        if !statement.order_by.is_empty() || !statement.group_by.is_empty() {
+            let clause = if statement.order_by.is_empty() { "GROUP BY" } else { "ORDER BY" };
+            return Err(Error::invalid(format!("No {clause} clause allowed within a transaction")));
         }
-        let table = find_selected_table(self.schema, self.keyspace, statement, self.dialect)?;
+        let table = self.statement.find_selected_table(statement)?;
         check_table(&table)?;
-        let text = self.text;
+        let text = self.statement.text;
         let select =
             self.compile(&table, |compiler| select::prepare(compiler, &table, statement, text))?;
         select.check_in_transaction(name)?;
@@ -211,25 +190,23 @@ impl Planner<'_> {
 
     fn plan_select(&mut self, statement: &ast::Select) -> Result<Output> {
         self.plan_read(statement, None)?;
-        self.signature.columns = self.reads.last().map(|read| read.select.columns.clone());
-        self.signature.has_changeable_columns = statement.selection == Selection::All;
+        let signature = &mut self.statement.signature;
+        signature.columns = self.reads.last().map(|read| read.select.columns.clone());
+        signature.has_changeable_columns = statement.selection == Selection::All;
         Ok(Output::Select)
     }
 
     fn plan_values(&mut self, values: &[ast::OutputValue]) -> Result<Output> {
-        let spellings = variable_spellings(self.text);
+        let spellings = variable_spellings(self.statement.text);
         let mut outputs = Vec::with_capacity(values.len());
         let mut columns = Vec::with_capacity(values.len());
         for value in values {
             let ast::OutputValue::Reference(syntax) = value else {
-                self.meter.allocate(size_of::<ColumnSpec>() + size_of::<OutputValue>())?;
+                self.statement
+                    .meter
+                    .allocate(size_of::<ColumnSpec>() + size_of::<OutputValue>())?;
                 outputs.push(OutputValue::Applied);
-                columns.push(ColumnSpec {
-                    keyspace: "system".to_owned(),
-                    table: "transaction".to_owned(),
-                    name: "[applied]".to_owned(),
-                    ty: CqlType::Boolean,
-                });
+                columns.push(system_column_spec("transaction", "[applied]", CqlType::Boolean));
                 continue;
             };
             let table = self.variables.table(syntax)?;
@@ -248,19 +225,16 @@ impl Planner<'_> {
             let variable = syntax.variable.as_str();
             let variable = spellings.get(variable).copied().unwrap_or(variable);
             let name = format!("{variable}.{}{}", column.name, path_name(&reference));
-            let keyspace = table.keyspace.clone();
-            columns.push(ColumnSpec { keyspace, table: table.name.clone(), name, ty });
+            columns.push(column_spec(&table, &name, ty));
             outputs.push(OutputValue::Reference(reference));
         }
-        self.signature.columns = Some(columns);
+        self.statement.signature.columns = Some(columns);
         Ok(Output::Values(outputs))
     }
 
     fn plan_branch(&mut self, branch: &ast::Branch) -> Result<Branch> {
-        let mut condition = None;
-        if let Some(syntax) = &branch.condition {
-            condition = Some(self.plan_condition(syntax)?);
-        }
+        let condition = branch.condition.as_ref().map(|syntax| self.plan_condition(syntax));
+        let condition = condition.transpose()?;
         let mut writes = Vec::with_capacity(branch.statements.len());
         for statement in &branch.statements {
             writes.push(self.plan_write(statement)?);
@@ -268,16 +242,25 @@ impl Planner<'_> {
         Ok(Branch { condition, writes })
     }
 
-    fn plan_condition(&mut self, condition: &TransactionCondition) -> Result<Condition> {
-        match condition {
+    fn plan_condition(
+        &mut self,
+        condition: &TransactionCondition,
+    ) -> Result<BooleanExpression<Condition>> {
+        let mut plan_all = |operands: &[TransactionCondition]| -> Result<Vec<_>> {
+            operands.iter().map(|operand| self.plan_condition(operand)).collect()
+        };
+        let test = match condition {
+            TransactionCondition::And(operands) => {
+                return plan_all(operands).map(BooleanExpression::And);
+            }
+            TransactionCondition::Or(operands) => {
+                return plan_all(operands).map(BooleanExpression::Or);
+            }
             TransactionCondition::Compare { left, operator, right } => {
-                let Some(reference) = first_reference(left).or_else(|| first_reference(right))
-                else {
-                    let position = left.position();
-                    return Err(Error::syntax(format!(
-                        "{position} a comparison needs a reference"
-                    )));
-                };
+                let reference = first_reference(left).or_else(|| first_reference(right));
+                let reference = reference.ok_or_else(|| {
+                    Error::syntax(format!("{} a comparison needs a reference", left.position()))
+                })?;
                 let table = self.variables.table(reference)?;
                 self.compile(&table, |compiler| {
                     compile_comparison(compiler, left, *operator, right)
@@ -289,17 +272,12 @@ impl Planner<'_> {
                 let table = self.variables.table(reference)?;
                 self.compile(&table, |compiler| compile_null_test(compiler, reference, is_negated))
             }
-            TransactionCondition::And(operands) => self.plan_operands(operands).map(Condition::And),
-            TransactionCondition::Or(operands) => self.plan_operands(operands).map(Condition::Or),
-        }
-    }
-
-    fn plan_operands(&mut self, operands: &[TransactionCondition]) -> Result<Vec<Condition>> {
-        operands.iter().map(|operand| self.plan_condition(operand)).collect()
+        };
+        test.map(BooleanExpression::Leaf)
     }
 
     fn plan_write(&mut self, statement: &Modification) -> Result<WritePlan> {
-        let table = find_table(self.schema, self.keyspace, table_name(statement), self.dialect)?;
+        let table = self.statement.find_table(table_name(statement))?;
         check_table(&table)?;
         check_inserted_key(&table, statement)?;
         let reference_count = self.variables.references.len();
@@ -314,21 +292,21 @@ impl Planner<'_> {
     /// Takes the routing key from the statement just compiled, unless there is one already. As in
     /// Cassandra, it is that of the first `SELECT` or write whose whole partition key is bound.
     fn offer_routing_key(&mut self, table: &Table) {
-        if self.signature.key_indexes.is_empty() {
-            self.signature.key_indexes = self.markers.key_indexes(table);
+        if self.statement.signature.key_indexes.is_empty() {
+            self.statement.signature.key_indexes = self.markers.key_indexes(table);
         }
     }
 
-    fn finish(self, output: Output, branches: Vec<Branch>) -> Result<(TransactionPlan, Signature)> {
-        let Planner { mut reads, mut signature, variables, .. } = self;
+    fn finish(self, output: Output, branches: Vec<Branch>) -> Result<TransactionPlan> {
+        let TransactionPlanner {
+            statement: Planner { signature, .. }, mut reads, variables, ..
+        } = self;
         let references = variables.references;
         for reference in &references {
             if let Some(read) = reads.get_mut(reference.variable) {
                 read.used_columns.extend(reference.column);
             }
         }
-        let stats = Default::default();
-        let plan = TransactionPlan { reads, output, references, branches, stats };
         signature.has_changeable_columns |=
             signature.columns.iter().flatten().any(|column| has_udt(&column.ty));
         signature.markers = self.markers.finish()?;
@@ -338,7 +316,7 @@ impl Planner<'_> {
         if tables.any(|table| Some(table) != first_table) {
             signature.key_indexes.clear();
         }
-        Ok((plan, signature))
+        Ok(TransactionPlan { reads, output, references, branches, stats: Default::default() })
     }
 }
 

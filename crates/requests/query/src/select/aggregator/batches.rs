@@ -201,9 +201,7 @@ impl Aggregator {
             }
             Ok(())
         })?;
-        if grouping != Grouping::Single && self.groups.bytes() > self.bytes_max {
-            self.rows_max = 0;
-        }
+        self.limit_bytes();
         Ok(())
     }
 

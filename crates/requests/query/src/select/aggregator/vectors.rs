@@ -136,11 +136,8 @@ impl<'a> BatchEvaluator<'a, '_> {
                 clustering_values(&prefix, batch.columns(), rows).map_err(storage_error)?
             }
             _ if !batch.has_whole_partitions() => {
-                return Ok(Values::constant(context.current.value(
-                    context.projection,
-                    &[],
-                    column,
-                )));
+                let value = context.current.value(context.projection, &[], column);
+                return Ok(Values::constant(value));
             }
             ColumnKind::Static => return Ok(Values::constant(None)),
             ColumnKind::PartitionKey => self.key_component(column.index)?,
