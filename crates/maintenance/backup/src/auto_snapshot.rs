@@ -260,7 +260,7 @@ mod tests {
             held(2, "lagging", 3, 0, 5),
             held(1, "next", 14, 10, 7),
         ];
-        let candidates = candidates(&held, &ClusterState::empty().unwrap(), Some("t"));
+        let candidates = candidates(&held, &ClusterState::empty(), Some("t"));
         let describe = |candidate: &Candidate<'_>| -> Vec<(String, usize)> {
             let parts = candidate.parts().into_iter();
             parts.map(|part| (part.tag, part.tables.unwrap().len())).collect()

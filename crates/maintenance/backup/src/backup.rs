@@ -163,27 +163,21 @@ pub(crate) async fn run(
     purpose: &Purpose,
     task: &Task,
 ) -> Result<BackupSummary> {
-    runner.context.with_cancellation(task, Box::pin(coordinate(runner, url, purpose, task))).await
+    let context = &runner.context;
+    let work = async {
+        purpose.check_selection(&context.metadata.state())?;
+        let store = store::open(context, url)?;
+        let clock = context.clock.clone();
+        let id = context.random.next_u64();
+        let mut lease = Lease::create(&*store, clock, id, Holder::Backup).await?;
+        let result = coordinate(runner, url, purpose, &*store, &mut lease, task).await;
+        lease.release().await;
+        result
+    };
+    context.with_cancellation(task, work).await
 }
 
 async fn coordinate(
-    runner: &Arc<StepRunner>,
-    url: &str,
-    purpose: &Purpose,
-    task: &Task,
-) -> Result<BackupSummary> {
-    let context = &runner.context;
-    purpose.check_selection(&context.metadata.state())?;
-    let store = store::open(context, url)?;
-    let clock = context.clock.clone();
-    let id = context.random.next_u64();
-    let mut lease = Lease::create(&*store, clock, id, Holder::Backup).await?;
-    let result = coordinate_with_lease(runner, url, purpose, &*store, &mut lease, task).await;
-    lease.release().await;
-    result
-}
-
-async fn coordinate_with_lease(
     runner: &Arc<StepRunner>,
     url: &str,
     purpose: &Purpose,
@@ -626,7 +620,7 @@ async fn snapshot(
 
 /// Returns whether the ring and the definitions of `tables` are the same, and none was truncated.
 pub(crate) fn is_unchanged(old: &ClusterState, new: &ClusterState, tables: &[Arc<Table>]) -> bool {
-    (old.ring_epoch, old.ownership_epoch) == (new.ring_epoch, new.ownership_epoch)
+    old.has_same_ring(new)
         && tables.iter().all(|table| {
             new.schema.table_by_id(table.id) == Some(table)
                 && new.truncated_at(table.id) == old.truncated_at(table.id)

@@ -68,9 +68,8 @@ impl BackupContext {
 
     /// Sleeps, or fails as soon as `task` is cancelled.
     pub(crate) async fn sleep(&self, duration: Duration, task: &Task) -> Result<()> {
-        task.unless_cancelled(self.tasks.runtime().sleep(duration))
-            .await
-            .ok_or(BackupError::Cancelled)
+        let sleep = self.tasks.runtime().sleep(duration);
+        task.unless_cancelled(sleep).await.ok_or(BackupError::Cancelled)
     }
 
     /// Charges a step to the I/O budget and pauses. Fails as soon as `task` is cancelled.
@@ -88,19 +87,22 @@ impl BackupContext {
 
     /// Awaits `work`, which should clean up and fail when `task` is cancelled. It is dropped if it
     /// takes too long to do so, for example while retrying a request to S3.
-    pub(crate) async fn with_cancellation<T>(
-        &self,
-        task: &Task,
-        work: impl Future<Output = Result<T>>,
-    ) -> Result<T> {
-        let grace_elapsed = async {
-            task.cancelled().await;
-            self.tasks.runtime().sleep(CANCELLATION_GRACE).await;
-        };
-        match select(pin!(work), pin!(grace_elapsed)).await {
-            Either::Left((result, _)) => result,
-            Either::Right(_) => Err(BackupError::Cancelled),
-        }
+    pub(crate) fn with_cancellation<'a, T: 'a>(
+        &'a self,
+        task: &'a Task,
+        work: impl Future<Output = Result<T>> + Send + 'a,
+    ) -> BoxFuture<'a, Result<T>> {
+        let work: BoxFuture<'a, Result<T>> = Box::pin(work);
+        Box::pin(async move {
+            let grace_elapsed = async {
+                task.cancelled().await;
+                self.tasks.runtime().sleep(CANCELLATION_GRACE).await;
+            };
+            match select(work, pin!(grace_elapsed)).await {
+                Either::Left((result, _)) => result,
+                Either::Right(_) => Err(BackupError::Cancelled),
+            }
+        })
     }
 
     /// Creates a directory among the snapshots. It has no manifest, so if the node crashes, the

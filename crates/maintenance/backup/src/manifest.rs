@@ -21,7 +21,7 @@ use helenus_auth::{RoleChange, Roles};
 use helenus_cluster::feature_level::RequiredLevel;
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_cluster::operation::OperationKind;
-use helenus_cluster::placement::{PlacedRange, Placement, Replicas, ReplicationFactors};
+use helenus_cluster::placement::{Placement, ReplicationFactors};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
@@ -50,7 +50,7 @@ pub const SNAPSHOT_FILE_NAME: &str = "manifest.json";
 pub(crate) const BYTES_MAX: u64 = 256 << 20;
 
 /// The contents and origin of a backup or snapshot.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     version: u32,
     /// The backup's name or the snapshot's tag.
@@ -116,7 +116,7 @@ pub struct NodeEntry {
 }
 
 /// One node's SSTables of a table.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct TableEntry {
     /// The keyspace name.
     #[n(0)]
@@ -134,6 +134,13 @@ pub struct TableEntry {
     /// The SSTables.
     #[n(4)]
     pub files: Vec<FileEntry>,
+}
+
+impl TableEntry {
+    fn new(table: &Table) -> TableEntry {
+        let keyspace = table.keyspace.clone();
+        TableEntry { keyspace, table: table.name.clone(), id: table.id.0, ..TableEntry::default() }
+    }
 }
 
 /// One SSTable.
@@ -173,12 +180,7 @@ impl Manifest {
             required_release: written.release,
             cluster_id: hex(&cluster.0),
             ring_epoch: state.ring_epoch,
-            keyspaces: SortedMap::new(),
-            roles: Vec::new(),
-            removal: None,
-            archive: None,
-            absent: Vec::new(),
-            nodes: Vec::new(),
+            ..Manifest::default()
         }
     }
 
@@ -189,13 +191,8 @@ impl Manifest {
         keyspace: &Keyspace,
         tables: &[Arc<Table>],
     ) {
-        let Keyspace { id, name, kind, options, .. } = keyspace;
-        let definition = KeyspaceDefinition {
-            id: *id,
-            name: name.clone(),
-            kind: *kind,
-            options: options.clone(),
-        };
+        let name = &keyspace.name;
+        let definition = definition_of(keyspace);
         let tables = tables.iter().filter(|table| table.keyspace == *name);
         let changes = std::iter::once(Change::PutKeyspace(definition))
             .chain(keyspace.types.values().cloned().map(Change::PutType))
@@ -432,11 +429,15 @@ impl Manifest {
     /// As for [`Manifest::load_snapshot`].
     pub fn load(disk: &dyn Disk, path: &Path) -> Result<Manifest> {
         let location = path.display().to_string();
-        let bytes = disk
-            .read_file(path, BYTES_MAX)
-            .map_err(|error| BackupError::store("read", &location, error))?;
-        Manifest::decode(&bytes, &location)
+        let failed = |error| BackupError::store("read", &location, error);
+        Manifest::decode(&disk.read_file(path, BYTES_MAX).map_err(failed)?, &location)
     }
+}
+
+/// Returns what the change that creates `keyspace` holds.
+pub(crate) fn definition_of(keyspace: &Keyspace) -> KeyspaceDefinition {
+    let Keyspace { id, name, kind, options, .. } = keyspace;
+    KeyspaceDefinition { id: *id, name: name.clone(), kind: *kind, options: options.clone() }
 }
 
 /// Returns the tables to back up. A restored table starts a new change log, and rebuilds its views.
@@ -502,16 +503,6 @@ pub(crate) fn from_stored(ranges: &[(i64, i64)]) -> TokenRanges {
     ranges.iter().map(|(first, last)| (Token(*first), Token(*last))).collect()
 }
 
-/// Returns the ranges of `placement` whose replicas satisfy `is_selected`.
-pub(crate) fn select_ranges(
-    placement: &Placement,
-    is_selected: impl Fn(&Replicas) -> bool,
-) -> TokenRanges {
-    let mut ranges = placement.ranges();
-    ranges.retain(|range| is_selected(&range.replicas));
-    ranges.iter().filter_map(PlacedRange::tokens).collect()
-}
-
 /// Returns the smallest number of sets that contain any one token.
 fn minimum_depth(sets: impl Iterator<Item = TokenRanges>) -> usize {
     let (mut starts, mut ends): (Vec<i64>, Vec<i64>) = sets.flat_map(|set| to_stored(&set)).unzip();
@@ -531,10 +522,7 @@ impl NodeEntry {
         let mut replicated = SortedMap::new();
         for keyspace in tables.iter().filter_map(|table| state.schema.keyspace(&table.keyspace)) {
             replicated.entry(keyspace.name.clone()).or_insert_with(|| {
-                let placement = Placement::new(state, keyspace, &host);
-                let index = placement.local_index();
-                let is_natural = |r: &Replicas| index.is_some_and(|i| r.natural.contains(&i));
-                to_stored(&select_ranges(&placement, is_natural))
+                to_stored(&Placement::new(state, keyspace, &host).natural_ranges(&host))
             });
         }
         // An operator rebuilds a node because it lacks data.
@@ -546,11 +534,8 @@ impl NodeEntry {
             })
         };
         let entry = |table: &Arc<Table>| TableEntry {
-            keyspace: table.keyspace.clone(),
-            table: table.name.clone(),
-            id: table.id.0,
             incomplete: Vec::from_iter(is_rebuilding(table.as_ref()).then_some(WHOLE_RING)),
-            files: Vec::new(),
+            ..TableEntry::new(table)
         };
         let member = state.members.get(&host);
         NodeEntry {
@@ -564,18 +549,11 @@ impl NodeEntry {
     /// Describes a copy of every range of `tables` that `host` holds, without any files.
     pub fn for_whole_ring(host: HostId, tables: &[Arc<Table>]) -> NodeEntry {
         let whole_ring = |table: &Arc<Table>| (table.keyspace.clone(), vec![WHOLE_RING]);
-        let entry = |table: &Arc<Table>| TableEntry {
-            keyspace: table.keyspace.clone(),
-            table: table.name.clone(),
-            id: table.id.0,
-            incomplete: Vec::new(),
-            files: Vec::new(),
-        };
         NodeEntry {
             host_id: host.to_string(),
             data_center: String::new(),
             ranges: tables.iter().map(whole_ring).collect(),
-            tables: tables.iter().map(entry).collect(),
+            tables: tables.iter().map(|table| TableEntry::new(table)).collect(),
         }
     }
 
@@ -623,7 +601,7 @@ pub(crate) mod tests {
     pub(crate) fn manifest(name: &str, cluster: u8, paths: &[&str]) -> Manifest {
         let file =
             |path: &&str| FileEntry { path: path.to_string(), bytes: 1, crc32: None, tokens: None };
-        let state = ClusterState::empty().unwrap();
+        let state = ClusterState::empty();
         let mut node = NodeEntry::new(&state, HostId::NIL, &[]);
         node.tables.push(TableEntry {
             keyspace: "k".into(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_lock::Semaphore;
 use bytes::{Bytes, BytesMut};
 use helenus_cluster::members::Member;
-use helenus_internode::{BASE_LEVEL, Failure, RequestError, Rpc, Target, Verb, VerbRegistry};
+use helenus_internode::{BASE_LEVEL, Failure, RequestError, Rpc, Verb, VerbRegistry};
 use helenus_platform::BoxError;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel;
@@ -225,15 +225,15 @@ impl MemberStore {
         }
         let ClusterContext { internode, clock, tasks, .. } = &self.cluster;
         let internode = internode.as_ref().ok_or("internode messaging is disabled")?;
-        let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
         let retry_until = clock.monotonic() + RETRY_TIMEOUT;
         let mut backoff = Backoff::up_to(BACKOFF_MAX);
         while self.cluster.is_up(&member.host_id) {
             let deadline = internode.deadline(REQUEST_TIMEOUT);
-            let error = match internode.call(&target, request.clone(), deadline, None).await {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
+            let error =
+                match internode.call(&member.target(), request.clone(), deadline, None).await {
+                    Ok(response) => return Ok(response),
+                    Err(error) => error,
+                };
             let is_permanent = match &error {
                 RequestError::Failed(failure) => failure.code == FAILED,
                 other => matches!(other, RequestError::Unsupported { .. }),

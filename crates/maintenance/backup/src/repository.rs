@@ -16,7 +16,7 @@ use helenus_storage::Downtime;
 use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::timeline::{self, Timeline};
+use crate::archive::timeline::{self, Detail, Timeline};
 use crate::archive::window::{Window, Windows};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
@@ -257,6 +257,16 @@ pub(crate) async fn names(store: &dyn Store) -> Result<Vec<String>> {
     Ok(store.list(BACKUPS).await?.into_keys().filter_map(name).collect())
 }
 
+/// Returns the names of this cluster's backups, oldest first, except those dated in the future.
+pub(crate) async fn own_names(context: &BackupContext, store: &dyn Store) -> Result<Vec<String>> {
+    let mut names = names(store).await?;
+    let now_micros = context.clock.wall_micros();
+    let cluster = context.metadata.cluster_id();
+    let tag = cluster_tag(cluster);
+    names.retain(|name| cluster_of(name) == tag && !is_in_future(name, now_micros, cluster));
+    Ok(names)
+}
+
 pub(crate) async fn load(store: &dyn Store, name: &str) -> Result<Manifest> {
     let key = manifest_key(name);
     let bytes = store.get_all(&key, manifest::BYTES_MAX).await?;
@@ -294,7 +304,8 @@ async fn describe(
     }
     let cluster = cluster_of(name);
     if !timelines.contains_key(cluster) {
-        timelines.insert(cluster.to_owned(), Timeline::load_rounds(store, cluster).await?);
+        timelines
+            .insert(cluster.to_owned(), Timeline::load(store, cluster, &[], Detail::Rounds).await?);
     }
     if let Some(windows) = timelines[cluster].windows(&manifest)? {
         backup.set_windows(&windows);
@@ -304,12 +315,12 @@ async fn describe(
 
 /// Prunes the repository at `url` under a lease, unless `task` is cancelled. While it watches a lease
 /// that is dated in the future, it calls `meanwhile` repeatedly.
-pub(crate) async fn prune_cluster<F: Future<Output = Result<()>>>(
+pub(crate) async fn prune_cluster<F: Future<Output = Result<()>> + Send>(
     context: &BackupContext,
     url: &str,
     keep: usize,
     cluster: Option<&str>,
-    meanwhile: impl Fn() -> F,
+    meanwhile: impl Fn() -> F + Sync,
     task: &Task,
 ) -> Result<PruneSummary> {
     let work = async {
@@ -335,7 +346,7 @@ pub(crate) async fn prune_cluster<F: Future<Output = Result<()>>>(
         lease.release().await;
         result
     };
-    context.with_cancellation(task, Box::pin(work)).await
+    context.with_cancellation(task, work).await
 }
 
 /// The backups of one cluster that a prune has kept so far, and that count toward `backup.keep`.

@@ -29,7 +29,7 @@ use crate::context::{BackupContext, catch_up, check_cancelled, micros};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
 use crate::manifest::absent::list_names;
-use crate::manifest::{FileEntry, Manifest, select_ranges};
+use crate::manifest::{FileEntry, Manifest};
 use crate::message::{BackupStep, CorruptCopy, LoadStep, StepOutput, VerifyStep};
 use crate::purge_check::{self, MergedCopy, PurgeCheck};
 use crate::replay::{self, TableLoad};
@@ -182,9 +182,8 @@ async fn restore_to_moment(
             Err(error) => return Err(error),
             Ok(mut summary) => {
                 summary.restored_to = Some(format_time(at_micros));
-                summary
-                    .warnings
-                    .extend(warnings.iter().map(|error| format!("{error}; skipped it")));
+                let skipped = warnings.iter().map(|error| format!("{error}; skipped it"));
+                summary.warnings.extend(skipped);
                 return Ok(summary);
             }
         }
@@ -219,18 +218,15 @@ async fn archive_recent_writes(
 /// Returns the changes that restore the permissions on the tables that `changes` recreate.
 fn retained_grants(state: &ClusterState, changes: &[helenus_schema::Change]) -> Vec<Change> {
     let mut dropped = SortedSet::new();
+    let mut recreated = SortedSet::new();
     for change in changes {
         if let helenus_schema::Change::DropTable { keyspace, name, .. } = change {
             dropped.insert(Resource::Table(keyspace.clone(), name.clone()));
-        }
-    }
-    // A grant on a name that stays free would apply to the next table that takes it.
-    let mut recreated = SortedSet::new();
-    for change in changes {
-        if let helenus_schema::Change::PutTable(table) = change {
+        } else if let helenus_schema::Change::PutTable(table) = change {
             recreated.insert(Resource::Table(table.keyspace.clone(), table.name.clone()));
         }
     }
+    // A grant on a name that stays free would apply to the next table that takes it.
     dropped.retain(|resource| recreated.contains(resource));
     let mut grants = state.roles.as_changes();
     grants.retain(|change| {
@@ -347,15 +343,8 @@ impl Restore<'_> {
             let absent = list_names(&absent);
             warnings.push(format!("did not restore {absent}, which the backup does not contain"));
         }
-        Ok(RestoreSummary {
-            name,
-            created_at,
-            restored_to: None,
-            tables,
-            roles: roles.roles.iter().len(),
-            bytes,
-            warnings,
-        })
+        let roles = roles.roles.iter().len();
+        Ok(RestoreSummary { name, created_at, restored_to: None, tables, roles, bytes, warnings })
     }
 
     fn is_import(&self) -> bool {
@@ -478,10 +467,10 @@ impl Restore<'_> {
         };
         context.tasks.runtime().timeout(VIEW_BUILD_WAIT, built).await;
         let warning = |view: &Arc<Table>| {
+            let name = view.qualified_name();
             format!(
-                "materialized view {}.{} cannot be read until it is built; see `helenus \
-                 viewbuildstatus`",
-                view.keyspace, view.name
+                "materialized view {name} cannot be read until it is built; see `helenus \
+                 viewbuildstatus`"
             )
         };
         unbuilt().iter().map(warning).collect()
@@ -674,7 +663,7 @@ impl Restore<'_> {
             let reset = self.reset_repair_history(&plan.targets).await;
             let results = results?;
             let current = metadata.state();
-            if !is_unchanged(&state, &current, &[]) {
+            if !state.has_same_ring(&current) {
                 tracing::info!("ring changed during the restore, loading again");
                 continue;
             }
@@ -786,11 +775,8 @@ fn local_ranges(context: &BackupContext, state: &ClusterState, table: &Table) ->
     let Some(keyspace) = state.schema.keyspace(&table.keyspace) else {
         return TokenRanges::default();
     };
-    let placement = Placement::new(state, keyspace, &context.metadata.host_id());
-    let local = placement.local_index();
-    select_ranges(&placement, |replicas| {
-        replicas.natural.iter().chain(&replicas.pending).any(|index| Some(*index) == local)
-    })
+    let host = context.metadata.host_id();
+    Placement::new(state, keyspace, &host).written_ranges(&host)
 }
 
 struct Importer<'a> {

@@ -10,14 +10,14 @@ use helenus_cluster::state::ClusterState;
 use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use helenus_schema::{
-    Change, Column, Index, Keyspace, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Schema,
-    Table, ViewMapping,
+    Change, Column, Index, Keyspace, KeyspaceKind, KeyspaceOptions, Schema, Table, ViewMapping,
 };
 use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, Result};
+use crate::manifest::definition_of;
 use crate::restore_access::{ForeignTargets, MaskSources, Origin, can_read, describe_readers};
 
 const KEYSPACE_NAME_CHARS_MAX: usize = 48;
@@ -124,10 +124,8 @@ impl RestorePlan {
         options: &RestoreOptions,
         random: &dyn Random,
     ) -> Result<RestorePlan> {
-        let only = options.only.as_deref();
-        let rename = options.rename.as_deref();
-        let only = only.map(split_name);
-        let rename = rename.map(split_name);
+        let only = options.only.as_deref().map(split_name);
+        let rename = options.rename.as_deref().map(split_name);
         if rename.is_some_and(|new| only.is_none_or(|old| old.1.is_some() != new.1.is_some())) {
             return rejected("--as needs --only, and both must be keyspaces or both tables".into());
         }
@@ -253,11 +251,8 @@ impl Planner<'_> {
                 let options = KeyspaceOptions { replication, ..source.options.clone() };
                 let id = KeyspaceId(self.next_keyspace_id);
                 self.next_keyspace_id += 1;
-                let name = name.to_owned();
-                let kind = KeyspaceKind::User;
-                let keyspace = Keyspace::new(id, name.clone(), kind, options.clone());
-                let definition = KeyspaceDefinition { id, name, kind, options };
-                self.plan.changes.push(Change::PutKeyspace(definition));
+                let keyspace = Keyspace::new(id, name.to_owned(), KeyspaceKind::User, options);
+                self.plan.changes.push(Change::PutKeyspace(definition_of(&keyspace)));
                 keyspace
             }
         };
@@ -371,9 +366,8 @@ impl Planner<'_> {
         for (name, ty) in &source.fields {
             fields.push((name.clone(), self.resolve_type(ty, keyspace)?));
         }
-        let keyspace_name = keyspace.name.clone();
         let name = source.name.clone();
-        let udt = Arc::new(UdtType { keyspace: keyspace_name, name, fields });
+        let udt = Arc::new(UdtType { keyspace: keyspace.name.clone(), name, fields });
         keyspace.types.insert(udt.name.clone(), udt.clone());
         self.plan.changes.push(Change::PutType(udt.clone()));
         Ok(udt)

@@ -11,7 +11,7 @@ use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
 
-use crate::archive::timeline::{Chunk, Timeline, apply_event, format_time};
+use crate::archive::timeline::{Chunk, Detail, Timeline, apply_event, format_time};
 use crate::archive::window::{TableWindow, Window, Windows};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
@@ -60,7 +60,7 @@ pub(crate) async fn open(
             )));
         }
     };
-    let mut timeline = Timeline::load(&*store, cluster, excluded).await?;
+    let mut timeline = Timeline::load(&*store, cluster, excluded, Detail::Chunks).await?;
     let mut windows = Vec::new();
     let mut obstacle = None;
     let mut write_timeout = None;
@@ -178,15 +178,13 @@ fn describe_missing_batchlog(
     at_micros: i64,
 ) -> String {
     let state = context.metadata.state();
-    let (archived, lacking): (Vec<_>, Vec<_>) = state
-        .members
-        .active()
-        .partition(|member| timeline.has_archived(&member.host_id, at_micros));
+    let (archived, lacking): (Vec<_>, Vec<_>) =
+        state.members.hosts().partition(|host| timeline.has_archived(host, at_micros));
     // The archive of another cluster has none of the members.
     let nodes = if archived.is_empty() || lacking.is_empty() {
         "them".to_owned()
     } else {
-        list_names(&Vec::from_iter(lacking.iter().map(|member| state.label_of(&member.host_id))))
+        list_names(&Vec::from_iter(lacking.iter().map(|host| state.label_of(host))))
     };
     format!(
         "The archive has every acknowledged write up to that moment, but the nodes that have not \
@@ -254,7 +252,8 @@ impl RestoreSource {
     /// Advances a backup to the point that the coordinator has chosen.
     pub(crate) async fn reopen_archive(&mut self, point: &RestorePoint) -> Result<()> {
         let cluster = cluster_of(&self.manifest.name);
-        let timeline = Timeline::load(&*self.store, cluster, &point.excluded).await?;
+        let timeline =
+            Timeline::load(&*self.store, cluster, &point.excluded, Detail::Chunks).await?;
         self.advance(&timeline, point)?;
         if self.chunk_fingerprint() != point.fingerprint {
             return Err(archive_changed());
@@ -266,15 +265,15 @@ impl RestoreSource {
     pub(crate) async fn verify_archive(&self, task: &Task) -> Result<()> {
         let Some(base) = &self.manifest.archive else { return Ok(()) };
         task.set_activity("verifying the commit log archive");
-        let timeline = Timeline::load(&*self.store, cluster_of(&self.manifest.name), &[]).await?;
+        let timeline =
+            Timeline::load(&*self.store, cluster_of(&self.manifest.name), &[], Detail::Chunks)
+                .await?;
         let rounds = timeline.rounds.values().flatten();
         let rounds = rounds.filter(|round| round.until >= base.replay_from_micros());
         let mut chunks: Vec<&Chunk> = rounds.flat_map(|round| &round.chunks).collect();
         chunks.retain(|chunk| chunk.oldest.is_some());
-        task.set_total(
-            chunks.iter().map(|chunk| chunk.bytes).fold(0, u64::saturating_add),
-            "bytes",
-        );
+        let sizes = chunks.iter().map(|chunk| chunk.bytes);
+        task.set_total(sizes.fold(0, u64::saturating_add), "bytes");
         task.set_completed(0);
         let lost = replay::verify(self, &chunks, task).await?.lost;
         let Some((_, error)) = lost.first() else { return Ok(()) };

@@ -20,12 +20,13 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::archive::Archiver;
-use crate::archive::timeline::Timeline;
+use crate::archive::timeline::{Detail, Timeline};
 use crate::backup::{self, Purpose};
+use crate::config::BackupConfig;
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::manifest::{Manifest, cluster_tag, has_required_replicas, user_tables};
-use crate::repository::{self, BackupKind, CLOCK_SKEW_MICROS, cluster_of};
+use crate::repository::{self, BackupKind, CLOCK_SKEW_MICROS};
 use crate::steps::{RESTORE_STEP, StepRunner};
 use crate::store;
 
@@ -96,7 +97,7 @@ impl Schedule {
     async fn back_up_if_due(&mut self) -> Result<Duration> {
         let interval = self.runner.context.config.interval;
         let cluster = cluster_tag(self.runner.context.metadata.cluster_id());
-        if let Some(age) = self.refresh_latest(&cluster).await?.filter(|age| *age < interval) {
+        if let Some(age) = self.refresh_latest().await?.filter(|age| *age < interval) {
             return Ok(interval - age);
         }
         let BackupContext { config, task_registry, .. } = &self.runner.context;
@@ -104,7 +105,7 @@ impl Schedule {
         let result = self.back_up_and_prune(&cluster, &task).await;
         task.finish(result.as_ref().cloned().map_err(ToString::to_string));
         result?;
-        self.refresh_latest(&cluster).await?;
+        self.refresh_latest().await?;
         Ok(interval)
     }
 
@@ -122,31 +123,19 @@ impl Schedule {
                 self.back_up_if_needed().await.map(drop)
             })
         };
-        let cluster = Some(cluster);
-        repository::prune_cluster(
-            context,
-            &config.url,
-            config.keep,
-            cluster,
-            keep_window_open,
-            task,
-        )
-        .await?;
+        let BackupConfig { url, keep, .. } = config;
+        repository::prune_cluster(context, url, *keep, Some(cluster), keep_window_open, task)
+            .await?;
         Ok(serde_json::to_value(summary)?)
     }
 
     /// Updates `latest` and the metric, and returns the age of the latest backup.
-    async fn refresh_latest(&mut self, cluster: &str) -> Result<Option<Duration>> {
+    async fn refresh_latest(&mut self) -> Result<Option<Duration>> {
         let context = &self.runner.context;
         let store = store::open(context, &context.config.url)?;
-        let names = repository::names(&*store).await?;
-        let now_micros = context.clock.wall_micros();
-        let is_counted = |name: &String| {
-            cluster_of(name) == cluster
-                && BackupKind::of(name) == BackupKind::Regular
-                && !repository::is_in_future(name, now_micros, context.metadata.cluster_id())
-        };
-        let Some(name) = names.into_iter().rfind(is_counted) else { return Ok(None) };
+        let mut names = repository::own_names(context, &*store).await?;
+        names.retain(|name| BackupKind::of(name) == BackupKind::Regular);
+        let Some(name) = names.pop() else { return Ok(None) };
         let started_at = match &self.latest {
             Some((cached, started_at)) if *cached == name => *started_at,
             _ => match repository::load(&*store, &name).await {
@@ -180,14 +169,9 @@ impl Schedule {
             if config.is_archiving() { config.archive_interval } else { CHECK_INTERVAL };
         let cluster = cluster_tag(context.metadata.cluster_id());
         let store = store::open(context, &config.url)?;
-        let names = repository::names(&*store).await?;
         // What was archived while the clocks were ahead says nothing about the present.
-        let now_micros = context.clock.wall_micros();
-        let is_counted = |name: &&String| {
-            cluster_of(name) == cluster
-                && BackupKind::of(name) != BackupKind::Selective
-                && !repository::is_in_future(name, now_micros, context.metadata.cluster_id())
-        };
+        let names = repository::own_names(context, &*store).await?;
+        let is_counted = |name: &&String| BackupKind::of(name) != BackupKind::Selective;
         let Some(name) = names.iter().rfind(is_counted) else { return Ok(delay) };
         let manifest = match repository::load(&*store, name).await {
             Ok(manifest) => Some(manifest),
@@ -200,7 +184,7 @@ impl Schedule {
             self.report_missing_tables(manifest);
             needed = manifest.absent_ids();
             if config.is_archiving() {
-                let mut timeline = Timeline::load_rounds(&*store, &cluster).await?;
+                let mut timeline = Timeline::load(&*store, &cluster, &[], Detail::Rounds).await?;
                 let now_micros = context.clock.wall_micros();
                 timeline.discard_rounds_after(now_micros.saturating_add(CLOCK_SKEW_MICROS));
                 windows = timeline.windows(manifest)?;
@@ -304,8 +288,8 @@ fn has_all_nodes(context: &BackupContext, manifest: &Manifest) -> bool {
 /// Returns the tables of which too few replicas are up for a backup.
 fn tables_without_quorums(context: &BackupContext) -> TableSet {
     let state = context.metadata.state();
-    let hosts = state.members.active().map(|member| member.host_id);
-    let live: SortedSet<HostId> = hosts.filter(|host| context.is_up(host)).collect();
+    let live: SortedSet<HostId> =
+        state.members.hosts().filter(|host| context.is_up(host)).collect();
     let mut placements = SharedPlacements::new(&state, HostId::NIL);
     let mut tables = TableSet::default();
     for keyspace in state.user_keyspaces() {

@@ -145,10 +145,7 @@ impl BackupService {
         options: &'a RestoreOptions,
         task: &'a Task,
     ) -> BoxFuture<'a, Result<RestoreSummary>> {
-        Box::pin(async move {
-            let restore = Box::pin(restore::coordinate(&self.runner, options, task));
-            self.runner.context.with_cancellation(task, restore).await
-        })
+        self.context().with_cancellation(task, restore::coordinate(&self.runner, options, task))
     }
 
     /// Like [`BackupService::restore`], but reads `snapshots` from the members that hold them.
@@ -165,12 +162,9 @@ impl BackupService {
         options: &'a RestoreOptions,
         task: &'a Task,
     ) -> BoxFuture<'a, Result<RestoreSummary>> {
-        Box::pin(async move {
-            let restore = Box::pin(async {
-                let source = member_source::open(&self.runner.context, snapshots).await?;
-                restore::restore_source(&self.runner, &source, options, task).await
-            });
-            self.runner.context.with_cancellation(task, restore).await
+        self.context().with_cancellation(task, async move {
+            let source = member_source::open(self.context(), snapshots).await?;
+            restore::restore_source(&self.runner, &source, options, task).await
         })
     }
 
@@ -184,10 +178,7 @@ impl BackupService {
         options: &'a UndropOptions,
         task: &'a Task,
     ) -> BoxFuture<'a, Result<UndropSummary>> {
-        Box::pin(async move {
-            let undrop = Box::pin(undrop::run(&self.runner, options, task));
-            self.runner.context.with_cancellation(task, undrop).await
-        })
+        self.context().with_cancellation(task, undrop::run(&self.runner, options, task))
     }
 
     /// Lists the statements that [`BackupService::undrop`] can undo, optionally only those in the
@@ -201,10 +192,7 @@ impl BackupService {
         name: Option<&'a str>,
         task: &'a Task,
     ) -> BoxFuture<'a, Result<RemovalList>> {
-        Box::pin(async move {
-            let list = Box::pin(undrop::list(&self.runner.context, name));
-            self.runner.context.with_cancellation(task, list).await
-        })
+        self.context().with_cancellation(task, undrop::list(self.context(), name))
     }
 
     /// Returns the last known state of the repository at `backup.url`, without blocking. A call
@@ -241,10 +229,7 @@ impl BackupService {
         name: Option<String>,
         task: &'a Task,
     ) -> BoxFuture<'a, Result<ListedBackup>> {
-        Box::pin(async move {
-            let verify = Box::pin(verify::verify_backup(&self.runner, url, name, task));
-            self.runner.context.with_cancellation(task, verify).await
-        })
+        self.context().with_cancellation(task, verify::verify_backup(&self.runner, url, name, task))
     }
 
     /// Wraps this cluster's data keys at `url` with its current master key. Returns `false` if there

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use helenus_cluster::members::Member;
-use helenus_cluster::placement::{NodeIndex, Placement};
+use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_config::units::format_rounded_size;
 use helenus_gossip::HostId;
@@ -17,7 +17,7 @@ use helenus_storage::model::{TableId, TokenRanges};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
-use crate::manifest::{from_stored, select_ranges, to_stored};
+use crate::manifest::{from_stored, to_stored};
 use crate::message::{BackupStep, MeasureStep, SourceId, StepOutput};
 use crate::restore_plan::RestorePlan;
 use crate::steps::{self, StepRunner};
@@ -38,13 +38,7 @@ pub(crate) fn plan_steps(
     for (name, keyspace) in &plan.keyspaces {
         let placement = Placement::new(state, keyspace, &HostId::NIL);
         for (member, step) in &mut steps {
-            let is_member = |index: &NodeIndex| {
-                placement.node(*index).is_some_and(|node| node.host_id == member.host_id)
-            };
-            let ranges = select_ranges(&placement, |replicas| {
-                replicas.natural.iter().chain(&replicas.pending).any(is_member)
-            });
-            step.ranges.insert(name.clone(), to_stored(&ranges));
+            step.ranges.insert(name.clone(), to_stored(&placement.written_ranges(&member.host_id)));
         }
     }
     steps

@@ -60,9 +60,8 @@ impl StatusCache {
             state.is_refreshing = true;
             let cache = cache.clone();
             let runner = runner.clone();
-            context.spawn_worker(Box::pin(
-                async move { Self::refresh(&cache, &runner.context).await },
-            ));
+            let refresh = async move { Self::refresh(&cache, &runner.context).await };
+            context.spawn_worker(Box::pin(refresh));
         }
         RepositoryStatus { is_configured: true, ..state.status.clone() }
     }

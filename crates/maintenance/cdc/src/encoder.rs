@@ -112,10 +112,10 @@ impl LogSchema {
 
 /// Encodes the events of one batch.
 pub(crate) struct Encoder<'a> {
-    schema: &'a LogSchema,
+    pub(crate) schema: &'a LogSchema,
     /// The time at which the rows expire, in seconds since the Unix epoch.
     pub(crate) expiry: i64,
-    row_bytes_max: usize,
+    pub(crate) row_bytes_max: usize,
     /// The encoded log rows, in offset order. One buffer costs fewer cache misses than one per row.
     pub(crate) bytes: Vec<u8>,
     /// The range of each row in `bytes`.
@@ -336,8 +336,8 @@ fn split_row<'a>(
 ) -> Result<()> {
     let position = position.map(|position| (position, row.original_key()));
     if !row.deletion().is_none() {
-        events
-            .push(Event { position, ..Event::new(Operation::RowDelete, row.deletion().timestamp) });
+        let event = Event::new(Operation::RowDelete, row.deletion().timestamp);
+        events.push(Event { position, ..event });
     }
     let lifetime = |ttl, expiry| (ttl > 0).then_some((ttl, expiry));
     let live_group = |entry: &Entry<'_>| match entry {

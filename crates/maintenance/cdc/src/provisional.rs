@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
-use helenus_coordinator::Peers;
+use helenus_coordinator::{LocalServices, Peers};
 use helenus_gossip::HostId;
-use helenus_internode::Target;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence};
 use helenus_storage::Flow;
 
@@ -34,8 +33,8 @@ pub(crate) async fn run(
     source: HostId,
     origin_max: &mut i64,
 ) -> Result<()> {
-    let CdcService { metadata, locator, clock, runtime, .. } = &**service;
-    let outbox = &service.outbox;
+    let CdcService { metadata, outbox, .. } = &**service;
+    let LocalServices { locator, clock, runtime, .. } = &service.local;
     let mut backoff = BACKOFF;
     let clock_origin = || clock.wall_micros() - clock.monotonic().as_micros() as i64;
     loop {
@@ -54,7 +53,7 @@ pub(crate) async fn run(
         match member.zip(service.coordinator.peers()) {
             _ if !has_log => outbox.trim(queue, pending.end),
             Some((member, Peers { internode, .. })) if is_up => {
-                let target = Target { address: member.internode_address, host_id: Some(source) };
+                let target = member.target();
                 let deadline = internode.deadline(DRAIN_TIMEOUT);
                 let response =
                     internode.call(&target, Drain { table: queue.table }, deadline, None);

@@ -13,7 +13,7 @@ use cql_lite::wire::{Consistency, WriteType};
 use futures_util::future::try_join_all;
 use helenus_cluster::placement::{NodeIndex, Placement};
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::WriteOptions;
+use helenus_coordinator::{LocalServices, WriteOptions};
 use helenus_platform::collections::SortedMap;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
@@ -122,7 +122,7 @@ impl Publisher<'_> {
         loop {
             #[cfg(feature = "fault-injection")]
             while InjectedFault::StallChangePublisher.is_active() {
-                service.runtime.sleep(BATCH_INTERVAL).await;
+                service.local.runtime.sleep(BATCH_INTERVAL).await;
             }
             let changed = any_notified([outbox.signal(), service.metadata.signal()]);
             let pending = outbox.pending(self.queue);
@@ -139,7 +139,7 @@ impl Publisher<'_> {
             let may_read = has_work && deferred_count < DEFERRED_IDS_MAX;
             if may_read {
                 let start = self.next;
-                let read_at = service.clock.monotonic();
+                let read_at = service.local.clock.monotonic();
                 let (end, ids) = self.publish(&state, &schema, start..pending.end, true).await?;
                 if !ids.is_empty() {
                     self.deferred.push_back(DeferredBatch { range: start..end, ids, read_at });
@@ -157,7 +157,7 @@ impl Publisher<'_> {
             service.set_backlog(self.queue.table, None);
             service.stalls.clear(self.queue);
             if has_work || !self.deferred.is_empty() {
-                service.runtime.sleep(BATCH_INTERVAL).await
+                service.local.runtime.sleep(BATCH_INTERVAL).await
             } else {
                 changed.await
             }
@@ -179,7 +179,7 @@ impl Publisher<'_> {
         schema: &Arc<LogSchema>,
     ) -> Result<()> {
         while let Some(batch) = self.deferred.front_mut() {
-            let now = self.service.clock.monotonic();
+            let now = self.service.local.clock.monotonic();
             let backlogged_at = {
                 let published = self.service.published.lock();
                 batch.ids.retain(|id| !published.contains(*id));
@@ -229,13 +229,11 @@ impl Publisher<'_> {
     ) -> Result<Batch> {
         let service = self.service;
         let table = self.queue.table;
-        let placement = service.locator.placement(state, schema.keyspace)?;
-        let stream = self
-            .stream
-            .filter(|stream| stream.log == schema.log.id && stream.ttl == schema.ttl())
-            .unwrap_or_else(|| {
-                Stream::new(schema, service.clock.wall_micros(), service.random.next_u64())
-            });
+        let placement = service.local.locator.placement(state, schema.keyspace)?;
+        let LocalServices { clock, random, .. } = &service.local;
+        let stream = self.stream.filter(|old| old.log == schema.log.id && old.ttl == schema.ttl());
+        let stream =
+            stream.unwrap_or_else(|| Stream::new(schema, clock.wall_micros(), random.next_u64()));
         let reader = BatchReader {
             service: service.clone(),
             schema: schema.clone(),
@@ -250,7 +248,7 @@ impl Publisher<'_> {
         let mut batch = service.on_worker(move |_| reader.read(range)).await?;
         service.set_backlog(table, batch.first_captured_micros);
         // An event must not describe a write that a power loss could revert.
-        service.replica.wait_until_logged(batch.position).await?;
+        service.local.replica.wait_until_logged(batch.position).await?;
         let is_last = batch.end == range_end && batch.remainder.is_none();
         self.write(schema, std::mem::take(&mut batch.mutations), is_last).await?;
         service.events_published.add(batch.event_count as u64);
@@ -281,7 +279,7 @@ impl Publisher<'_> {
     async fn write(&self, schema: &LogSchema, mutations: Append, is_last: bool) -> Result<()> {
         let service = &self.service;
         let retry_time = RETRY_TIME_MAX.min(Duration::from_secs(schema.ttl().into()) / 4);
-        let deadline = service.clock.monotonic() + retry_time;
+        let deadline = service.local.clock.monotonic() + retry_time;
         let mut backoff = BACKOFF;
         for group in [mutations.rows, mutations.end_offset] {
             while let Err(error) =
@@ -289,11 +287,11 @@ impl Publisher<'_> {
             {
                 let is_dropped = service.metadata.schema().table_by_id(schema.log.id).is_none();
                 let delay = backoff.next_delay();
-                if is_dropped || service.clock.monotonic() + delay >= deadline {
+                if is_dropped || service.local.clock.monotonic() + delay >= deadline {
                     return Err(error);
                 }
                 self.service.report_failure(self.queue, &error);
-                self.service.runtime.sleep(delay).await;
+                self.service.local.runtime.sleep(delay).await;
             }
         }
         Ok(())
@@ -301,7 +299,7 @@ impl Publisher<'_> {
 
     async fn write_once(&self, mutation: &[u8], is_last: bool) -> Result<()> {
         let service = &self.service;
-        let context = RequestContext::new(service.clock.wall_micros());
+        let context = RequestContext::new(service.local.clock.wall_micros());
         let space =
             if is_last { service.coordinator.space_for_backlog() } else { WriteSpace::Free };
         let options = WriteOptions::new(Consistency::Quorum, WriteType::Simple, 1);
@@ -309,7 +307,7 @@ impl Publisher<'_> {
         let epoch = service.metadata.state().required_epoch();
         let write = service.coordinator.write(&context, &[mutation], epoch, options)?;
         let position = write.outcome().await?;
-        Ok(service.replica.wait_until_logged(position.unwrap_or(LogPosition::START)).await?)
+        Ok(service.local.replica.wait_until_logged(position.unwrap_or(LogPosition::START)).await?)
     }
 }
 
@@ -317,7 +315,7 @@ impl BatchReader {
     fn read(mut self, range: Range<Sequence>) -> Result<Batch> {
         let service = self.service.clone();
         let schema = self.schema.clone();
-        let now_micros = service.clock.wall_micros();
+        let now_micros = service.local.clock.wall_micros();
         let row_bytes_max =
             service.coordinator.write_bytes_max().saturating_sub(MUTATION_OVERHEAD_BYTES);
         let mut encoder = Encoder::new(&schema, now_micros, row_bytes_max);
@@ -356,23 +354,14 @@ impl BatchReader {
         }
         #[cfg(feature = "fault-injection")]
         if InjectedFault::SkipChangeEvent.is_active()
-            && service.random.next_u64().is_multiple_of(16)
+            && service.local.random.next_u64().is_multiple_of(16)
         {
             encoder.rows.pop();
         }
         (batch.generation, batch.event_count) = (self.generation, encoder.rows.len());
         if !encoder.rows.is_empty() {
             let host = service.metadata.host_id();
-            let rows = encoder.rows.iter().filter_map(|range| encoder.bytes.get(range.clone()));
-            let rows: Vec<&[u8]> = rows.collect();
-            batch.mutations = batch.stream.append(
-                &schema,
-                &rows,
-                self.generation,
-                host,
-                encoder.expiry,
-                row_bytes_max,
-            )?;
+            batch.mutations = batch.stream.append(&encoder, self.generation, host)?;
         }
         Ok(batch)
     }
@@ -409,11 +398,10 @@ impl BatchReader {
             let origin = [service.metadata.host_id().0, sequence.to_be_bytes()].concat();
             let id = self.schema.change_id(entry.generation, &origin);
             // A deferred batch is read twice, and its signals were published the first time.
-            return if self.may_defer {
-                encoder.add_signal(Operation::Resync, id, entry)
-            } else {
-                Ok(())
-            };
+            if self.may_defer {
+                encoder.add_signal(Operation::Resync, id, entry)?;
+            }
+            return Ok(());
         }
         let id = self.schema.change_id(entry.generation, entry.mutation);
         let mutation = MutationRef::parse(entry.mutation)?;
@@ -421,14 +409,14 @@ impl BatchReader {
         let remainder = self.remainder.filter(|remainder| remainder.sequence == sequence);
         let first_event = remainder.map_or(0, |remainder| remainder.first_event);
         let local = self.placement.local_index();
-        let is_shared = replicas.natural.iter().chain(&replicas.pending).any(|n| Some(*n) != local);
+        let is_shared = replicas.write_targets().any(|n| Some(*n) != local);
         if is_shared && self.service.published.lock().contains(id) {
             return Ok(());
         }
         let mut is_up = |index: &NodeIndex| {
             *is_up.entry(*index).or_insert_with(|| {
                 let node = self.placement.node(*index);
-                node.is_some_and(|node| service.locator.is_member_up(&node.host_id))
+                node.is_some_and(|node| service.local.locator.is_member_up(&node.host_id))
             })
         };
         let first_live = replicas.natural.iter().copied().find(&mut is_up);
@@ -441,7 +429,7 @@ impl BatchReader {
             Ok(Some(first_event)) => batch.remainder = Some(Remainder { sequence, first_event }),
             Err(error) => {
                 tracing::error!(
-                    table = format!("{}.{}", self.schema.base.keyspace, self.schema.base.name),
+                    table = self.schema.base.qualified_name(),
                     token = mutation.key().token.0,
                     %error,
                     "cannot represent a change in the log; signalling consumers to resync"
@@ -450,7 +438,7 @@ impl BatchReader {
             }
         }
         if is_shared {
-            for node in replicas.natural.iter().chain(&replicas.pending).copied().filter(is_up) {
+            for node in replicas.write_targets().copied().filter(is_up) {
                 // Until the last part, the report has no id. It tells the peer to keep deferring.
                 let ids = batch.published.entry(node).or_default();
                 if batch.remainder.is_none() {

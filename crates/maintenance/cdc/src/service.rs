@@ -7,19 +7,16 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{Either, join, select};
 use futures_util::stream::FuturesUnordered;
-use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_coordinator::{Coordinator, LocalServices};
 use helenus_internode::{Failure, VerbRegistry};
 use helenus_jobs::task::TaskRegistry;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::clock::Clock;
 use helenus_platform::collections::{SortedMap, SortedSet};
-use helenus_platform::random::Random;
-use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::{Outbox, QueueId, Watermark};
-use helenus_replica::{LocalReplica, ReplicaError, Workers, failure};
+use helenus_replica::{ReplicaError, failure};
 use helenus_storage::model::TableId;
 use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
@@ -37,13 +34,8 @@ const NAMED_NODES_MAX: usize = 8;
 /// Publishes this node's captured changes.
 pub struct CdcService {
     pub(crate) coordinator: Arc<Coordinator>,
-    pub(crate) replica: LocalReplica,
+    pub(crate) local: LocalServices,
     pub(crate) metadata: Arc<Metadata>,
-    pub(crate) locator: Arc<ReplicaLocator>,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) random: Arc<dyn Random>,
-    pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) workers: Arc<Workers>,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) published: Mutex<PublishedIds>,
     pub(crate) events_published: Arc<Counter>,
@@ -54,12 +46,6 @@ pub struct CdcService {
     /// The outcome of this node's last shutdown.
     recovery: Recovery,
     started_at: Duration,
-}
-
-impl std::fmt::Debug for CdcService {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("CdcService")
-    }
 }
 
 impl CdcService {
@@ -87,13 +73,8 @@ impl CdcService {
             recovery,
             started_at: local.clock.monotonic(),
             coordinator,
-            replica: local.replica.clone(),
+            local: local.clone(),
             metadata: local.replica.metadata().clone(),
-            locator: local.locator.clone(),
-            clock: local.clock.clone(),
-            random: local.random.clone(),
-            runtime: local.runtime.clone(),
-            workers: local.workers.clone(),
             outbox,
             published: Mutex::default(),
             events_published: counter(
@@ -117,7 +98,7 @@ impl CdcService {
             let mut published = service.published.lock();
             published.extend(&report.ids);
             if report.is_backlogged {
-                published.peer_backlogged_at = Some(service.clock.monotonic());
+                published.peer_backlogged_at = Some(service.local.clock.monotonic());
             }
             responder.no_response()
         });
@@ -127,9 +108,9 @@ impl CdcService {
             // Without a log on this node, nothing was captured, and an unknown id must not add a
             // queue.
             let queue = service.table_name(table).map(|_| QueueId::changes(table));
-            let timeout = caller.deadline.saturating_sub(service.clock.monotonic());
+            let timeout = caller.deadline.saturating_sub(service.local.clock.monotonic());
             responder.defer(async move {
-                match service.runtime.timeout(timeout, service.drain(queue)).await {
+                match service.local.runtime.timeout(timeout, service.drain(queue)).await {
                     Some(Ok(drained)) => Ok(drained),
                     Some(Err(error)) => Err(Failure::new(failure::ENGINE, error.to_string())),
                     None => Err(ReplicaError::DeadlineExceeded.into()),
@@ -142,7 +123,7 @@ impl CdcService {
     /// published after the next start.
     pub fn run(self: Arc<Self>, task_registry: Arc<TaskRegistry>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let report = self.stalls.report(&task_registry, &*self.runtime);
+            let report = self.stalls.report(&task_registry, &*self.local.runtime);
             join(self.process_queues(), report).await;
         })
     }
@@ -153,7 +134,7 @@ impl CdcService {
         for table in metadata.schema().tables().values() {
             if table.options.cdc && !table.has_change_log() {
                 tracing::warn!(
-                    table = format!("{}.{}", table.keyspace, table.name),
+                    table = table.qualified_name(),
                     "cdc was set by a version that ignored it; once all nodes are upgraded, \
                      repeat ALTER TABLE ... WITH cdc = true to start capturing"
                 );
@@ -182,7 +163,7 @@ impl CdcService {
             let changed = if is_recovered {
                 Either::Left(changed)
             } else {
-                Either::Right(self.runtime.sleep(backoff.next_delay()))
+                Either::Right(self.local.runtime.sleep(backoff.next_delay()))
             };
             if tasks.is_empty() {
                 changed.await;
@@ -226,7 +207,7 @@ impl CdcService {
                 Err(CdcError::Log(_)) if self.table_name(queue.table).is_none() => {}
                 Err(error) => self.report_failure(queue, &error),
             }
-            self.runtime.sleep(backoff.next_delay()).await;
+            self.local.runtime.sleep(backoff.next_delay()).await;
         }
         self.stalls.clear(queue);
         if queue.source.is_none() {
@@ -242,7 +223,7 @@ impl CdcService {
             let stored = self.on_worker(|s| Ok(s.outbox.watermark(Watermark::Recovery)?)).await?;
             recovery = recovery.max(Recovery::from_code(stored));
         }
-        let uptime = self.clock.monotonic().saturating_sub(self.started_at);
+        let uptime = self.local.clock.monotonic().saturating_sub(self.started_at);
         Ok(Drained { recovery, uptime_micros: uptime.as_micros() as u64 })
     }
 
@@ -252,7 +233,7 @@ impl CdcService {
         job: impl FnOnce(&CdcService) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let service = self.clone();
-        let job = self.workers.disk().run(move || job(&service));
+        let job = self.local.workers.disk().run(move || job(&service));
         job.await.map_err(ReplicaError::Pool)?
     }
 
@@ -284,7 +265,7 @@ impl CdcService {
 
     fn down_nodes(&self) -> Option<String> {
         let state = self.metadata.state();
-        let locator = &self.locator;
+        let locator = &self.local.locator;
         let down = state.members.active().filter(|member| !locator.is_member_up(&member.host_id));
         let down = down.take(NAMED_NODES_MAX).map(|member| member.internode_address.to_string());
         let down: Vec<String> = down.collect();
@@ -295,6 +276,6 @@ impl CdcService {
     fn table_name(&self, table: TableId) -> Option<String> {
         let schema = self.metadata.schema();
         let table = schema.table_by_id(table).filter(|table| table.has_change_log())?;
-        Some(format!("{}.{}", table.keyspace, table.name))
+        Some(table.qualified_name())
     }
 }

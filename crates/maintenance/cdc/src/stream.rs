@@ -17,7 +17,7 @@ use helenus_storage::model::{
     Cell, ColumnId, MutationBuilder, PartitionKeyRef, RowBuilder, TableId, Token,
 };
 
-use crate::encoder::LogSchema;
+use crate::encoder::{Encoder, LogSchema};
 use crate::error::Result;
 
 /// Rows are packed into mutations that fit in the CPU cache. A larger row has one of its own.
@@ -55,20 +55,19 @@ impl Stream {
         Stream { log: schema.log.id, ttl: schema.ttl(), id, end_offset: 0 }
     }
 
-    /// Assigns offsets to `rows`, which expire at the Unix second `expiry`. The rows of one mutation
-    /// take at most `bytes_max`.
+    /// Assigns offsets to the rows of `encoder`. Those of one mutation take at most its
+    /// `row_bytes_max`.
     pub(crate) fn append(
         &mut self,
-        schema: &LogSchema,
-        rows: &[&[u8]],
+        encoder: &Encoder<'_>,
         generation: u64,
         host: HostId,
-        expiry: i64,
-        bytes_max: usize,
     ) -> Result<Append> {
-        let bytes_max = bytes_max.min(MUTATION_BYTES);
+        let Encoder { schema, expiry, row_bytes_max, .. } = *encoder;
+        let bytes_max = row_bytes_max.min(MUTATION_BYTES);
         let mut append = Append::default();
-        let mut rows = rows.iter().peekable();
+        let rows = encoder.rows.iter().filter_map(|range| encoder.bytes.get(range.clone()));
+        let mut rows = rows.peekable();
         while rows.peek().is_some() {
             let segment = self.end_offset / SEGMENT_OFFSETS;
             let key = partition_key::compose(&[&self.id, &segment.to_be_bytes()])?;

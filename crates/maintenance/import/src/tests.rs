@@ -79,7 +79,7 @@ impl Setup {
     }
 
     fn stage(&self, available_bytes: u64, task: &Task) -> Result<usize> {
-        let state = ClusterState::empty().unwrap();
+        let state = ClusterState::empty();
         let staging = Staging {
             disk: self.disk.clone(),
             random: self.random.clone(),

@@ -76,10 +76,8 @@ impl RepairJob {
     /// must come from [`Self::split_by_history`].
     pub(super) fn repaired_at(&self, state: &ClusterState) -> Option<i64> {
         let table = self.oldest_table();
-        self.tokens
-            .iter()
-            .map(|(first, last)| state.repairs.repaired_at(table, *first, *last))
-            .min()?
+        let repaired_at = |(first, last): &Tokens| state.repairs.repaired_at(table, *first, *last);
+        self.tokens.iter().map(repaired_at).min()?
     }
 
     /// Returns the tables for which an incremental repair among all replicas is not enough.

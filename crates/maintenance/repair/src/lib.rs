@@ -76,7 +76,7 @@ pub use self::report::{KeyspaceRepair, RepairJobReport, RepairReport};
 use self::requested::RequestedRepair;
 use self::scheduler::Scheduler;
 use self::state_file::RepairStateFile;
-use crate::streaming::StreamService;
+use crate::streaming::{Purpose, StreamService};
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
 pub const CODECS: &[helenus_platform::encoding::Codec] = helenus_platform::encoding::codecs![
@@ -400,10 +400,8 @@ impl RepairService {
                     continue;
                 }
                 for group in state.repairs.group(&tables, &[range.tokens]) {
-                    let Some(oldest) = group.first().and_then(|id| state.schema.table_by_id(id))
-                    else {
-                        continue;
-                    };
+                    let oldest = group.first().and_then(|id| state.schema.table_by_id(id));
+                    let Some(oldest) = oldest else { continue };
                     let group_age =
                         self.age(oldest, oldest_repair(&state, oldest.id, &[range.tokens]));
                     for host in &range.natural {
@@ -464,9 +462,10 @@ impl RepairService {
             let local_host = self.host_id();
             let has_data = |state| !matches!(state, MemberState::Registered | MemberState::Left);
             if state.members.get(&local_host).is_some_and(|member| has_data(member.state)) {
-                let peers = state.members.active().filter(|member| member.host_id != local_host);
+                let peers: Vec<HostId> =
+                    state.members.hosts().filter(|host| *host != local_host).collect();
                 // An unreachable peer makes the same exchange when it starts.
-                join_all(peers.map(|peer| self.exchange_sequences_with(&peer.host_id))).await;
+                join_all(peers.iter().map(|peer| self.exchange_sequences_with(peer))).await;
             }
             self.verify_directory()
         })
@@ -530,8 +529,7 @@ impl RepairService {
     }
 
     fn target(&self, host: &HostId) -> Option<Target> {
-        let address = self.metadata().state().members.get(host)?.internode_address;
-        Some(Target { address, host_id: Some(*host) })
+        Some(self.metadata().state().members.get(host)?.target())
     }
 
     async fn request(&self, host: &HostId, body: Request) -> Result<(Response, u64)> {
@@ -571,15 +569,13 @@ impl RepairService {
             self.target(host).ok_or_else(|| RepairError::ReplicaDown(self.describe(host)))?;
         let request = Encoded::new(request);
         let request_bytes = request.len();
+        let failed = |source| RepairError::Request { peer: self.describe(host), source };
+        let malformed = |source| RepairError::Malformed { peer: self.describe(host), source };
+        let deadline = self.internode.deadline(timeout);
         let response =
-            self.internode.call(&target, request, self.internode.deadline(timeout), None);
-        let response = response
-            .await
-            .map_err(|source| RepairError::Request { peer: self.describe(host), source })?;
+            self.internode.call(&target, request, deadline, None).await.map_err(failed)?;
         let message_bytes = (request_bytes + response.len()) as u64;
-        let response = response
-            .decode()
-            .map_err(|source| RepairError::Malformed { peer: self.describe(host), source })?;
+        let response = response.decode().map_err(malformed)?;
         self.metrics.digest_bytes.add(message_bytes);
         Ok((response, message_bytes))
     }
@@ -597,7 +593,7 @@ impl RepairService {
         let bytes = if will_record {
             // A fetch waits for disk space, while the comparison suspends the purging that
             // could free it.
-            let fetch = self.streams.fetch_for_recorded_repair(source, table, spans, task);
+            let fetch = self.streams.fetch_for(source, table, spans, Purpose::RecordedRepair, task);
             let Some(result) = self.cluster.tasks.runtime().timeout(FETCH_TIMEOUT, fetch).await
             else {
                 task.set_waiting(None);
@@ -605,7 +601,7 @@ impl RepairService {
             };
             result?
         } else {
-            self.streams.fetch_for_repair(source, table, spans, task).await?
+            self.streams.fetch_for(source, table, spans, Purpose::Repair, task).await?
         };
         self.metrics.received_bytes.add(bytes);
         Ok(bytes)
@@ -645,6 +641,20 @@ impl RepairService {
         *first_seen
     }
 
+    /// Estimates the local data of `table` between two tokens. Returns `None` if it was dropped.
+    async fn estimate_bytes(
+        self: &Arc<Self>,
+        table: TableId,
+        tokens: Tokens,
+    ) -> Result<Option<f64>> {
+        let estimates = self.run_blocking(move |service| {
+            Ok(service.engine().statistics().size_estimates_blocking(table, &[tokens.0, tokens.1]))
+        });
+        let estimates = estimates.await?;
+        let Some([low, high]) = estimates.as_deref() else { return Ok(None) };
+        Ok(Some(high.bytes - low.bytes))
+    }
+
     fn table_bytes(&self, table: TableId) -> u64 {
         self.engine().statistics().table_files(table).iter().map(|(_, bytes)| bytes).sum()
     }
@@ -660,11 +670,8 @@ impl RepairService {
         task: &Task,
         step: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        self.cluster
-            .tasks
-            .unless_stopped(task.unless_cancelled(step))
-            .await?
-            .ok_or(RepairError::Cancelled)?
+        let outcome = self.cluster.tasks.unless_stopped(task.unless_cancelled(step)).await?;
+        outcome.ok_or(RepairError::Cancelled)?
     }
 
     /// Returns a member's address, or its host id if it is unknown.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
-use helenus_cluster::members::MemberState;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
@@ -15,6 +14,7 @@ use helenus_platform::collections::SortedSet;
 
 use super::RepairService;
 use super::error::{RepairError, Result};
+use super::scheduler::departed_members;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits the metadata log entries of a node that loses hints continuously.
@@ -64,8 +64,7 @@ fn reportable(service: &RepairService, mut hosts: SortedSet<HostId>) -> SortedSe
         raft.leader.is_some() && (service.cluster.is_up(host) || state.members.has_left(host))
     });
     if raft.role == Role::Leader {
-        let departed = state.members.all().filter(|member| member.state == MemberState::Left);
-        let departed = departed.map(|member| member.host_id);
+        let departed = departed_members(&state).into_iter();
         hosts.extend(departed.filter(|host| state.replica_repairs.needed_at(host).is_none()));
     }
     hosts

@@ -224,10 +224,8 @@ impl RepairService {
         if is_full
             && request.will_record
             && unrepaired.since.is_some()
-            && engine
-                .statistics()
-                .table_stats(table)
-                .is_some_and(|stats| stats.memtable_bytes >= FLUSH_BYTES_MIN)
+            && let Some(stats) = engine.statistics().table_stats(table)
+            && stats.memtable_bytes >= FLUSH_BYTES_MIN
         {
             engine.flush(Some(table))?;
         }
@@ -307,10 +305,8 @@ impl RepairService {
             keyspace.map(|keyspace| self.cluster.locator.placement(&state, keyspace.id));
         let Some(Ok(placement)) = placement else { return Err(RepairError::TableDropped) };
         let local = placement.local_index();
-        let is_foreign = |range: &&PlacedRange| {
-            let mut replicas = range.replicas.natural.iter().chain(&range.replicas.pending);
-            !replicas.any(|replica| Some(*replica) == local)
-        };
+        let is_foreign =
+            |range: &&PlacedRange| !range.replicas.write_targets().any(|i| Some(*i) == local);
         let placed = placement.ranges();
         let mut foreign = placed.iter().filter(is_foreign).filter_map(PlacedRange::tokens);
         if foreign.any(|range| ranges.overlaps(range)) {

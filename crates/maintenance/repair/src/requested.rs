@@ -132,9 +132,9 @@ impl<'a> RequestedRepair<'a> {
             let ranges = self.select_ranges(job::replicated_ranges(service, state, keyspace));
             let tables: TableSet = keyspace.stored_tables().map(|table| table.id).collect();
             let tables = tables.intersection(&self.tables);
-            for (tables, finished) in self.session.finished().group(&tables) {
+            for (tables, finished) in self.session.finished.group(&tables) {
                 let unfinished = all_tokens.difference(&finished);
-                for (tables, compared) in self.session.full_progress().group(&tables) {
+                for (tables, compared) in self.session.full_progress.group(&tables) {
                     // What an earlier attempt has compared in full may have changed since.
                     for (tokens, kind) in [
                         (unfinished.difference(&compared), kind),
@@ -221,7 +221,7 @@ impl<'a> RequestedRepair<'a> {
             }
             return Err(RepairError::ReplicaRequired { table, faults: faults.join(", and ") });
         }
-        if !self.session.full_progress().is_empty() {
+        if !self.session.full_progress.is_empty() {
             service.store_checkpoint(None).await?;
         }
         Ok(Next::Done)

@@ -56,7 +56,7 @@ fn job_key(job: &RepairJob) -> JobKey {
     (job.tables.clone(), job.tokens.clone(), job.replicas.clone())
 }
 
-fn departed_members(state: &ClusterState) -> Vec<HostId> {
+pub(super) fn departed_members(state: &ClusterState) -> Vec<HostId> {
     let departed = state.members.all().filter(|member| member.state == MemberState::Left);
     departed.map(|member| member.host_id).collect()
 }
@@ -164,7 +164,7 @@ impl<'a> Scheduler<'a> {
     fn inputs(&self) -> PlanInputs {
         let service = self.service;
         let state = self.service.metadata().state();
-        let hosts = state.members.active().map(|member| member.host_id);
+        let hosts = state.members.hosts();
         let liveness =
             hosts.map(|host| (service.is_available(&host), service.can_take_part(&host)));
         (state.epoch, service.metadata().raft_status().leader.is_some(), liveness.collect())
@@ -174,7 +174,7 @@ impl<'a> Scheduler<'a> {
         let service = self.service;
         #[cfg(feature = "fault-injection")]
         if helenus_platform::fault_injection::InjectedFault::JobsWaitForAllNodes.is_active()
-            && !state.members.active().all(|member| service.can_take_part(&member.host_id))
+            && !state.members.hosts().all(|host| service.can_take_part(&host))
         {
             return Plan::default();
         }
@@ -244,8 +244,8 @@ impl<'a> Scheduler<'a> {
             }
             for (period, tables) in by_period {
                 for job in jobs(service, &tables, &ranges) {
-                    coordinated
-                        .extend(job.split_by_history(state).into_iter().map(|job| (job, period)));
+                    let parts = job.split_by_history(state);
+                    coordinated.extend(parts.into_iter().map(|job| (job, period)));
                 }
             }
         }
@@ -363,10 +363,7 @@ impl<'a> Scheduler<'a> {
     /// Runs jobs for about [`SESSION_TIME`], and always finishes the one that it has begun.
     async fn run_session(&mut self, state: &Arc<ClusterState>, jobs: &[RepairJob]) {
         let service = self.service;
-        let mut tables = TableSet::default();
-        for job in jobs {
-            tables.insert_all(&job.tables);
-        }
+        let tables: TableSet = jobs.iter().flat_map(|job| job.tables.iter()).collect();
         let noun = if tables.len() == 1 { "table" } else { "tables" };
         let task = service.task_registry.start(Self::KIND, format!("{} {noun}", tables.len()));
         let throughput = Some(service.config.throughput).filter(|rate| *rate > 0);
@@ -374,7 +371,7 @@ impl<'a> Scheduler<'a> {
         let mut session =
             RepairSession::new(service, state.clone(), &task, Self::KIND, scope, throughput);
         session.set_plan(state.clone(), jobs);
-        session.stop_for_returning_replicas();
+        session.stops_for_returning_replicas = true;
         let started_at = self.now();
         let mut runs = Vec::new();
         let mut failure = None;
@@ -416,7 +413,7 @@ impl<'a> Scheduler<'a> {
         for (job, live, times, is_success) in runs {
             let now = self.now();
             let history = self.history.entry(job_key(job)).or_default();
-            if is_success && !session.has_lost_jobs() {
+            if is_success && !session.has_lost_jobs {
                 history.backoff.reset();
                 // On a busy cluster, a job takes days and consists mostly of pauses already.
                 let idle_max = service.config.interval.max(RETRY_DELAY_MAX);

@@ -81,15 +81,18 @@ pub(super) struct RepairSession<'a> {
     task: &'a Task,
     mode: Mode,
     throughput: Option<u64>,
-    stops_for_returning_replicas: bool,
+    /// Makes a large job that omits replicas stop once all are available. It compares all data and
+    /// records nothing, so it would only delay a repair that does better.
+    pub(super) stops_for_returning_replicas: bool,
     completed: Vec<CompletedJob>,
     /// The monotonic time of the last commit or the start, and the `work_bytes` until then.
     last_commit: (Duration, u64),
-    has_lost_jobs: bool,
+    /// Whether a commit has failed, or has left out ranges that had moved.
+    pub(super) has_lost_jobs: bool,
     /// The ranges that are recorded, or that were compared and cannot be recorded.
-    finished: TableRanges,
+    pub(super) finished: TableRanges,
     /// The ranges that a requested full repair has recorded, also in earlier attempts.
-    full_progress: TableRanges,
+    pub(super) full_progress: TableRanges,
     tables: TableSet,
     summary: Mutex<RepairSummary>,
     /// Separates the reports of scheduled repairs from those of requested ones.
@@ -165,12 +168,6 @@ impl<'a> RepairSession<'a> {
         self.service.job_reports.start(self.report_kind, report)
     }
 
-    /// Makes a large job that omits replicas stop once all are available. It compares all data and
-    /// records nothing, so it would only delay a repair that does better.
-    pub(super) fn stop_for_returning_replicas(&mut self) {
-        self.stops_for_returning_replicas = true;
-    }
-
     /// Takes over the ranges that an earlier attempt at a full repair has recorded.
     pub(super) fn resume_full_repair(&mut self, progress: TableRanges) {
         if !progress.is_empty() {
@@ -179,19 +176,6 @@ impl<'a> RepairSession<'a> {
             self.warn(warning.to_owned());
         }
         self.full_progress = progress;
-    }
-
-    pub(super) fn finished(&self) -> &TableRanges {
-        &self.finished
-    }
-
-    pub(super) fn full_progress(&self) -> &TableRanges {
-        &self.full_progress
-    }
-
-    /// Returns whether a commit has failed, or has left out ranges that had moved.
-    pub(super) fn has_lost_jobs(&self) -> bool {
-        self.has_lost_jobs
     }
 
     /// Returns whether the ring has changed since the jobs were planned.
@@ -284,12 +268,11 @@ impl<'a> RepairSession<'a> {
         if job.tables.len() > 1 || service.table_bytes(table) <= service.part_bytes {
             return Ok(None);
         }
-        let estimates = service.run_blocking(move |service| {
-            Ok(service.engine().statistics().size_estimates_blocking(table, &[first, last]))
-        });
-        let estimates = service.unless_cancelled(self.task, estimates).await?;
-        let Some([low, high]) = estimates.as_deref() else { return Ok(None) };
-        let count = ((high.bytes - low.bytes) / service.part_bytes as f64).ceil() as u64;
+        let estimate = service.estimate_bytes(table, (first, last));
+        let Some(bytes) = service.unless_cancelled(self.task, estimate).await? else {
+            return Ok(None);
+        };
+        let count = (bytes / service.part_bytes as f64).ceil() as u64;
         Ok((count > 1).then(|| last.0.abs_diff(first.0) / count + 1))
     }
 
@@ -342,10 +325,10 @@ impl<'a> RepairSession<'a> {
         participants: &SortedSet<HostId>,
         kind: RepairKind,
     ) -> Result<PreparedJob> {
-        let full_tables = if kind == RepairKind::Incremental {
-            job.tables_needing_full_repair(self.service, &self.state)
-        } else {
-            job.tables.clone()
+        let service = self.service;
+        let full_tables = match kind {
+            RepairKind::Incremental => job.tables_needing_full_repair(service, &self.state),
+            RepairKind::Full => job.tables.clone(),
         };
         let request = Prepare {
             tables: job.tables.clone(),
@@ -353,7 +336,17 @@ impl<'a> RepairSession<'a> {
             tokens: job.tokens.clone(),
             will_record: *participants == job.replicas && self.mode == Mode::Synchronize,
         };
-        let replicas = self.prepare_replicas(&request, participants).await;
+        let prepare = |host: HostId| {
+            let request = Request::Prepare(request.clone());
+            async move {
+                match service.call(&host, request).await?.0 {
+                    Response::Prepared(prepared) => Ok((host, prepared)),
+                    _ => Err(RepairError::UnexpectedResponse(service.describe(&host))),
+                }
+            }
+        };
+        let responses = try_join_all(participants.iter().copied().map(prepare));
+        let replicas = service.unless_cancelled(self.task, responses).await;
         let replicas = replicas.map_err(|error| self.in_table(job.describe(&self.state), error))?;
         let started_at = replicas.iter().map(|(_, replica)| replica.started_at).min();
         let started_at = started_at.unwrap_or(i64::MIN);
@@ -365,21 +358,6 @@ impl<'a> RepairSession<'a> {
             kind,
             has_parts: false,
         })
-    }
-
-    async fn prepare_replicas(
-        &self,
-        request: &Prepare,
-        hosts: &SortedSet<HostId>,
-    ) -> Result<Vec<(HostId, Prepared)>> {
-        let service = self.service;
-        let prepare = |host: HostId| async move {
-            match service.call(&host, Request::Prepare(request.clone())).await?.0 {
-                Response::Prepared(prepared) => Ok((host, prepared)),
-                _ => Err(RepairError::UnexpectedResponse(service.describe(&host))),
-            }
-        };
-        service.unless_cancelled(self.task, try_join_all(hosts.iter().copied().map(prepare))).await
     }
 
     /// Compares the unrepaired data of one table. Returns the ranges that it did not skip.
@@ -618,15 +596,10 @@ impl<'a> RepairSession<'a> {
     pub(super) fn finish(self, outcome: Result<()>) -> Result<RepairSummary> {
         let summary =
             RepairSummary { tables: self.tables.len() as u64, ..self.summary.into_inner() };
-        match &outcome {
-            Ok(()) => {
-                self.report.finish(ActivityState::Succeeded, Some(&success_message(&summary)))
-            }
-            Err(error) => self.report.fail(error),
-        }
         let metrics = &self.service.metrics;
         match &outcome {
             Ok(()) => {
+                self.report.finish(ActivityState::Succeeded, Some(&success_message(&summary)));
                 metrics.sessions_completed.add(1);
                 tracing::info!(
                     tables = summary.tables,
@@ -639,8 +612,11 @@ impl<'a> RepairSession<'a> {
                     "repair session complete"
                 );
             }
-            Err(RepairError::Cancelled | RepairError::Stopping) => {}
+            Err(error @ (RepairError::Cancelled | RepairError::Stopping)) => {
+                self.report.fail(error)
+            }
             Err(error) => {
+                self.report.fail(error);
                 metrics.sessions_failed.add(1);
                 tracing::warn!(%error, "repair session failed");
             }

@@ -53,7 +53,7 @@ pub(super) struct FullRepairCheckpoint {
 
 pub(super) struct RepairStateFile {
     disk: Arc<dyn Disk>,
-    dir: PathBuf,
+    path: PathBuf,
     // Lock order: `write_lock`, then `state`, which is never held during disk I/O.
     write_lock: Mutex<()>,
     state: Mutex<LocalRepairState>,
@@ -63,14 +63,10 @@ impl RepairStateFile {
     /// Loads the file of the data directory `dir`. Blocks on disk I/O.
     pub(super) fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<RepairStateFile> {
         let path = dir.join(FILE_NAME);
-        let state = read(disk.as_ref(), &path).map_err(|source| RepairError::StateFile {
-            operation: "read",
-            path,
-            source,
-        })?;
-        let write_lock = Mutex::new(());
-        let state = Mutex::new(state);
-        Ok(RepairStateFile { disk, dir: dir.to_owned(), write_lock, state })
+        match read(disk.as_ref(), &path) {
+            Ok(state) => Ok(Self { disk, path, write_lock: Mutex::new(()), state: state.into() }),
+            Err(source) => Err(RepairError::StateFile { operation: "read", path, source }),
+        }
     }
 
     pub(super) fn sequence(&self) -> u64 {
@@ -90,7 +86,7 @@ impl RepairStateFile {
         let mut state = self.state.lock().clone();
         change(&mut state);
         if state != *self.state.lock() {
-            let path = self.dir.join(FILE_NAME);
+            let path = self.path.clone();
             self.disk
                 .replace_file(&path, &encode(&state))
                 .map_err(|source| RepairError::StateFile { operation: "write", path, source })?;

@@ -14,7 +14,6 @@ use helenus_cluster::checkpoint::split_tokens;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::Coordinator;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next};
@@ -23,31 +22,23 @@ use helenus_platform::signal::any_notified;
 use helenus_replica::{ClusterContext, ReplicaError};
 use helenus_schema::{Table, TableSource};
 use helenus_storage::model::{TableId, TokenRanges};
-use parking_lot::Mutex;
 
 use crate::error::{Result, TopologyError};
+use crate::range_movement::RangeMovementDriver;
 
 /// Detecting or quarantining a corrupt SSTable affects cleanup, but notifies no signal.
 const CORRUPTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A value that changes whenever this node may have stopped replicating a range.
-type PlacementVersion = (u64, bool);
+pub(crate) type PlacementVersion = (u64, bool);
 
 fn placement_version(state: &ClusterState) -> PlacementVersion {
     (state.ring_epoch, state.transition.is_some())
 }
 
-/// Removes the data that this node no longer replicates.
-pub(crate) struct Cleanup {
-    context: Arc<ClusterContext>,
-    coordinator: Arc<Coordinator>,
-    /// The latest placement, and the monotonic time at which it was first observed.
-    observed: Mutex<Option<(PlacementVersion, Duration)>>,
-}
-
 /// Cleans up all tables at startup and after each change of placement. Blocks on disk I/O.
 pub(crate) struct AutomaticCleanup<'a> {
-    pub(crate) cleanup: &'a Cleanup,
+    pub(crate) driver: &'a RangeMovementDriver,
     pub(crate) cleaned: Option<PlacementVersion>,
     /// The version of the metadata's signal at the start of the last step.
     pub(crate) version: u64,
@@ -58,7 +49,7 @@ impl Job for AutomaticCleanup<'_> {
     const KIND: &'static str = "cleanup";
 
     async fn step(&mut self, task: &Task) -> Result<Next> {
-        let metadata = self.cleanup.context.metadata();
+        let metadata = self.driver.context.metadata();
         self.version = metadata.signal().version();
         let state = metadata.state();
         let placement = placement_version(&state);
@@ -67,20 +58,20 @@ impl Job for AutomaticCleanup<'_> {
         }
         // A transition usually ends before the drain time does. A transition that waits for a dead
         // node holds back only its own ranges, whose former replicas are still pending.
-        let wait = self.cleanup.drain_time(placement);
+        let wait = self.driver.drain_time(placement);
         if state.transition.is_some() && !wait.is_zero() {
             return Ok(Next::After(wait));
         }
         let tables = state.schema.tables().values();
         let tables: Vec<_> =
             tables.filter(|table| table.source == TableSource::Stored).cloned().collect();
-        self.cleanup.clean_tables(&tables, task).await?;
+        self.driver.cleanup(&tables, task).await?;
         self.cleaned = Some(placement);
         Ok(Next::Idle)
     }
 
     async fn changed(&self) {
-        self.cleanup.context.metadata().signal().changed_since(self.version).await;
+        self.driver.context.metadata().signal().changed_since(self.version).await;
     }
 
     fn backoff(&self) -> Backoff {
@@ -88,14 +79,14 @@ impl Job for AutomaticCleanup<'_> {
     }
 }
 
-impl Cleanup {
-    pub(crate) fn new(context: Arc<ClusterContext>, coordinator: Arc<Coordinator>) -> Cleanup {
-        Cleanup { context, coordinator, observed: Mutex::new(None) }
-    }
-
-    /// Cleans up `tables` and returns the number of bytes freed. A table that fails does not stop the
-    /// others. Blocks on disk I/O.
-    pub(crate) async fn clean_tables(&self, tables: &[Arc<Table>], task: &Task) -> Result<u64> {
+impl RangeMovementDriver {
+    /// Removes the data of `tables` that this node no longer replicates, and returns the number of
+    /// bytes freed. A table that fails does not stop the others. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node is stopping or an affected SSTable is corrupt.
+    pub async fn cleanup(&self, tables: &[Arc<Table>], task: &Task) -> Result<u64> {
         let mut bytes_freed = 0;
         let mut outcome = Ok(());
         task.set_total(tables.len() as u64, "tables");
@@ -163,7 +154,7 @@ impl Cleanup {
     fn drain_time(&self, version: PlacementVersion) -> Duration {
         let now = self.context.clock.monotonic();
         let timeouts = self.coordinator.longest_timeouts();
-        let mut observed = self.observed.lock();
+        let mut observed = self.observed_placement.lock();
         observed.take_if(|(observed, _)| *observed != version);
         let (_, since) = observed.get_or_insert((version, now));
         (*since + timeouts.read.max(timeouts.range).max(timeouts.counter_write)).saturating_sub(now)

@@ -6,7 +6,6 @@
 //! order. Nothing completes during an ownership transition.
 
 use helenus_cluster::change::Change;
-use helenus_cluster::change::ProposalId;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperation};
@@ -43,9 +42,7 @@ pub(crate) fn completion_changes(
     for group in groups {
         let mut changes: Vec<Change> =
             group.iter().flat_map(|(_, changes)| changes).cloned().collect();
-        let next_state = state
-            .with_changes(state.epoch + 1, ProposalId([0; 16]), &changes)
-            .map_err(MetadataError::State)?;
+        let next_state = state.preview(&changes).map_err(MetadataError::State)?;
         let is_forced = group.iter().any(|(operation, _)| operation.is_forced);
         let skipped = if is_forced { down_receivers(state, is_up) } else { SortedSet::new() };
         if next_state.ring.members().is_empty()
@@ -61,11 +58,10 @@ pub(crate) fn completion_changes(
             next_state.transition.is_some() || state.ring.members().is_empty(),
             "the previous replicas keep receiving writes after a completion"
         );
+        let mut records =
+            group.iter().map(|(operation, _)| next_state.operations.get(operation.id));
         debug_assert!(
-            group.iter().all(|(operation, _)| next_state
-                .operations
-                .get(operation.id)
-                .is_some_and(|next| next.phase != OperationPhase::Aborted)),
+            records.all(|next| next.is_some_and(|next| next.phase != OperationPhase::Aborted)),
             "an ownership change is not recorded as an abort"
         );
         for host in skipped {
@@ -165,6 +161,7 @@ fn down_receivers(state: &ClusterState, is_up: &impl Fn(&HostId) -> bool) -> Sor
 #[cfg(test)]
 mod tests {
     use super::*;
+    use helenus_cluster::change::ProposalId;
     use helenus_cluster::fixtures::{
         altered_state, member, network_topology_strategy, simple_strategy, state,
     };

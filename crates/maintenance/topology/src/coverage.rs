@@ -20,11 +20,10 @@ pub(crate) fn new_replicas_have_data(
     skipped: &SortedSet<HostId>,
 ) -> bool {
     debug_assert!(before.transition.is_none(), "ownership does not change during a transition");
-    let local_host = HostId::NIL;
     after.user_keyspaces().all(|keyspace| {
         let Some(old_keyspace) = before.schema.keyspace(&keyspace.name) else { return true };
-        let old = Placement::new(before, old_keyspace, &local_host);
-        let new = Placement::new(after, keyspace, &local_host);
+        let old = Placement::new(before, old_keyspace, &HostId::NIL);
+        let new = Placement::new(after, keyspace, &HostId::NIL);
         old.end_tokens().chain(new.end_tokens()).all(|token| {
             let replicas = old.replicas(token);
             let old_nodes = old.resolve_nodes(&replicas.natural);
@@ -49,11 +48,8 @@ pub(crate) fn new_replicas_have_data(
                         .skipped_since(node.host_id, 0)
                         .any(|ranges| ranges.keyspace == keyspace.id)
             };
-            let mut givers = replicas
-                .natural
-                .iter()
-                .filter(|index| !remains(index))
-                .filter_map(|index| old.node(*index));
+            let giver_indexes = replicas.natural.iter().filter(|index| !remains(index));
+            let mut givers = giver_indexes.filter_map(|index| old.node(*index));
             if givers.any(|giver| !before.members.is_being_removed(&giver.host_id))
                 && new_nodes.iter().filter(lacks_data).count() >= quorum(new_nodes.len())
             {
@@ -103,11 +99,10 @@ pub(crate) fn is_transition_complete(
     if before.ring.members().iter().all(|member| has_acknowledged(&member.host_id)) {
         return true;
     }
-    let local_host = HostId::NIL;
     // A keyspace without tables is never read.
     state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty()).all(|keyspace| {
-        let old = Placement::new(&before, keyspace, &local_host);
-        let new = Placement::new(state, keyspace, &local_host);
+        let old = Placement::new(&before, keyspace, &HostId::NIL);
+        let new = Placement::new(state, keyspace, &HostId::NIL);
         let nodes = |numbers: &[NodeIndex]| old.resolve_nodes(numbers);
         let enough_acknowledged = |nodes: &[&ReplicaNode], factor: usize| {
             let acknowledged = nodes.iter().filter(|node| has_acknowledged(&node.host_id));
@@ -134,22 +129,22 @@ pub(crate) fn is_transition_complete(
             let changed_replicas: Vec<NodeIndex> =
                 old_set.symmetric_difference(&new_set).copied().collect();
             let changed_replicas = nodes(&changed_replicas);
-            let mut data_centers = match &old.factors {
-                ReplicationFactors::Global(_) => Vec::new(),
-                ReplicationFactors::PerDataCenter(factors) => Vec::from_iter(factors),
+            let is_data_center_covered = |(name, factor): (&String, &usize)| {
+                let mut local = old_nodes.clone();
+                local.retain(|node| node.data_center == *name);
+                !changed_replicas.iter().any(|node| node.data_center == *name)
+                    || enough_acknowledged(&local, *factor)
             };
-            data_centers
-                .retain(|(name, _)| changed_replicas.iter().any(|n| n.data_center == **name));
-            let in_data_center = |data_center: &str| -> Vec<&ReplicaNode> {
-                old_nodes.iter().copied().filter(|node| node.data_center == data_center).collect()
-            };
+            let is_settled =
+                |node: &ReplicaNode| has_acknowledged(&node.host_id) || !is_up(&node.host_id);
             enough_acknowledged(&old_nodes, old.factors.total())
-                && data_centers
-                    .into_iter()
-                    .all(|(name, factor)| enough_acknowledged(&in_data_center(name), *factor))
-                && nodes(&new_replicas.former)
-                    .iter()
-                    .all(|node| has_acknowledged(&node.host_id) || !is_up(&node.host_id))
+                && match &old.factors {
+                    ReplicationFactors::Global(_) => true,
+                    ReplicationFactors::PerDataCenter(factors) => {
+                        factors.iter().all(is_data_center_covered)
+                    }
+                }
+                && nodes(&new_replicas.former).into_iter().all(is_settled)
         })
     })
 }

@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use helenus_cluster::checkpoint::{CheckpointKey, split_tokens};
 use helenus_cluster::error::{MetadataError, StateError};
 use helenus_cluster::placement::Placement;
-use helenus_cluster::ring::Ring;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
@@ -46,10 +45,8 @@ impl NodeUsage {
         let engine = context.replica.engine();
         let mut keyspace_bytes = SortedMap::new();
         for keyspace in state.user_keyspaces() {
-            let stats = keyspace
-                .tables
-                .values()
-                .filter_map(|table| engine.statistics().table_stats(table.id));
+            let tables = keyspace.tables.values();
+            let stats = tables.filter_map(|table| engine.statistics().table_stats(table.id));
             let bytes = stats.map(|stats| stats.disk_bytes() + stats.memtable_bytes).sum();
             if bytes > 0 {
                 keyspace_bytes.insert(keyspace.id, bytes);
@@ -111,7 +108,7 @@ impl ClusterUsage {
         &self,
         state: &ClusterState,
     ) -> Result<SortedMap<HostId, u64>, MetadataError> {
-        let target_ring: Ring = state.members.target_ring().map_err(StateError::from)?;
+        let target_ring = state.members.target_ring().map_err(StateError::from)?;
         let mut in_one_step = state.clone();
         in_one_step.pending_ring = Arc::new(target_ring);
         in_one_step.suspended = Arc::default();

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_cluster::members::MemberState;
 use helenus_cluster::operation::Operations;
 use helenus_cluster::operation_plan::abort_member_operation;
 use helenus_cluster::raft::Role;
@@ -17,7 +16,6 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next};
 use helenus_platform::collections::SortedMap;
-use helenus_replica::ClusterContext;
 
 use crate::completion::completion_changes;
 use crate::error::{Result, TopologyError};
@@ -25,7 +23,6 @@ use crate::progress_barrier;
 
 /// Drives all operations while this node is the metadata leader.
 pub(crate) struct Leader<'a> {
-    context: &'a ClusterContext,
     paxos: &'a PaxosRepair,
     bootstrap_timeout: Duration,
     /// The time since which each joining member has been down, as observed by this leader.
@@ -41,7 +38,7 @@ impl Job for Leader<'_> {
     const QUIET_PERIOD: Duration = Duration::from_secs(300);
 
     async fn step(&mut self, _: &Task) -> Result<Next> {
-        let metadata = self.context.metadata();
+        let metadata = self.paxos.cluster.metadata();
         self.version = metadata.signal().version();
         let state = metadata.state();
         let previous = std::mem::replace(&mut self.state, state.clone());
@@ -62,7 +59,7 @@ impl Job for Leader<'_> {
 
     async fn changed(&self) {
         // Also notified when the leadership changes.
-        self.context.metadata().signal().changed_since(self.version).await;
+        self.paxos.cluster.metadata().signal().changed_since(self.version).await;
     }
 }
 
@@ -81,39 +78,30 @@ fn log_phase_changes(previous: &Operations, state: &ClusterState) {
 
 impl<'a> Leader<'a> {
     pub(crate) fn new(paxos: &'a PaxosRepair, bootstrap_timeout: Duration) -> Leader<'a> {
-        let context = &paxos.cluster;
-        let state = context.metadata().state();
-        Leader {
-            context,
-            paxos,
-            bootstrap_timeout,
-            down_since: SortedMap::new(),
-            state,
-            version: 0,
-        }
+        let state = paxos.cluster.metadata().state();
+        Leader { paxos, bootstrap_timeout, down_since: SortedMap::new(), state, version: 0 }
     }
 
     async fn advance(&mut self, state: &Arc<ClusterState>) -> Result<()> {
         self.abort_dead_joins(state).await?;
-        let context = self.context;
+        let context = &self.paxos.cluster;
         if let Some(transition) = &state.transition {
-            let start_epoch = transition.start_epoch;
-            return progress_barrier::try_complete(self.paxos, state, start_epoch).await;
+            return progress_barrier::try_complete(self.paxos, state, transition.start_epoch).await;
         }
         let is_up = |host: &HostId| context.locator.is_member_writable(host);
         context.metadata().commit(|current| completion_changes(current, &is_up)).await
     }
 
     async fn abort_dead_joins(&mut self, state: &ClusterState) -> Result<()> {
+        let context = &self.paxos.cluster;
         let is_joining = |state: &ClusterState, host: &HostId| {
             let Some(member) = state.members.get(host) else { return false };
             // Its remaining steps could keep other operations from completing.
-            member.is_growing()
-                || matches!(member.state, MemberState::Registered | MemberState::Joining)
+            member.is_growing() || member.is_joining()
         };
-        let now = self.context.clock.monotonic();
-        let hosts = state.members.active().map(|member| member.host_id);
-        let down = hosts.filter(|host| is_joining(state, host) && !self.context.is_up(host));
+        let now = context.clock.monotonic();
+        let down =
+            state.members.hosts().filter(|host| is_joining(state, host) && !context.is_up(host));
         self.down_since =
             down.map(|host| (host, self.down_since.get(&host).copied().unwrap_or(now))).collect();
         let timeout = self.bootstrap_timeout;
@@ -127,6 +115,6 @@ impl<'a> Leader<'a> {
                 Ok(Vec::new())
             }
         };
-        self.context.metadata().commit(plan).await
+        context.metadata().commit(plan).await
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helenus_cluster::change::{Change, ProposalId};
+use helenus_cluster::change::Change;
 use helenus_cluster::checkpoint::CheckpointKey;
 use helenus_cluster::error::{MembershipError, MetadataError};
 use helenus_cluster::locator::ReplicaLocator;
@@ -66,9 +66,7 @@ pub fn plan_removal(
                 TopologyOperation { is_forced: force, ..state.operations.new_record(kind) };
             let changes = vec![Change::PutMember(removing), Change::PutOperation(operation)];
             if !force {
-                let next_state =
-                    state.with_changes(state.epoch + 1, ProposalId([0; 16]), &changes)?;
-                check_removal(&next_state, member, is_up)?;
+                check_removal(&state.preview(&changes)?, member, is_up)?;
             }
             Ok(changes)
         }
@@ -278,7 +276,8 @@ impl OperationProgress {
         operation: &TopologyOperation,
         locator: &ReplicaLocator,
     ) {
-        let rebuild = Some(operation).filter(|op| matches!(op.kind, OperationKind::Rebuild { .. }));
+        let rebuild = Some(operation).filter(|op| op.kind.is_rebuild());
+        let rebuild_id = rebuild.map(|op| op.id);
         let is_up = |host: &HostId| locator.is_member_up(host);
         for keyspace in state.user_keyspaces() {
             let Ok(placement) = &locator.placement(state, keyspace.id) else { continue };
@@ -287,11 +286,7 @@ impl OperationProgress {
                 let range = RangeReplicas { state, keyspace, placement, replicas };
                 for receiver in range.receivers(operation) {
                     let host = receiver.host_id;
-                    let key = CheckpointKey {
-                        keyspace: keyspace.id,
-                        host,
-                        rebuild: rebuild.map(|op| op.id),
-                    };
+                    let key = CheckpointKey { keyspace: keyspace.id, host, rebuild: rebuild_id };
                     self.ranges_total += 1;
                     if state.checkpoints.contains(&key, Token(token))
                         || rebuild.is_none() && state.has_finished_streaming(&host)

@@ -36,7 +36,7 @@ use helenus_cluster::change::Change;
 use helenus_cluster::config::RangeMovementConfig;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
-use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperation};
+use helenus_cluster::operation::{OperationPhase, TopologyOperation};
 use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
@@ -52,11 +52,11 @@ use helenus_platform::collections::SortedSet;
 use helenus_repair::RepairService;
 use helenus_repair::streaming::StreamService;
 use helenus_replica::{ClusterContext, failure};
-use helenus_schema::{Keyspace, Table};
+use helenus_schema::Keyspace;
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
-use crate::cleanup::{AutomaticCleanup, Cleanup};
+use crate::cleanup::{AutomaticCleanup, PlacementVersion};
 use crate::disk_usage::{ClusterUsage, GetDiskUsage, NodeUsage};
 use crate::driver::Leader;
 use crate::error::{Result, TopologyError};
@@ -116,14 +116,15 @@ pub struct RangeMovementDriver {
     pub(crate) config: RangeMovementConfig,
     pub(crate) context: Arc<ClusterContext>,
     /// Closed and drained before this node leaves.
-    coordinator: Arc<Coordinator>,
+    pub(crate) coordinator: Arc<Coordinator>,
     hints: Arc<Hints>,
     paxos_repair: Arc<PaxosRepair>,
     receiver: RangeReceiver,
     estimate: Mutex<Option<Estimate>>,
     /// How much more this node can store before it rejects writes.
     available_bytes: Arc<AtomicU64>,
-    cleanup: Cleanup,
+    /// The latest placement, and the monotonic time at which cleanup first observed it.
+    pub(crate) observed_placement: Mutex<Option<(PlacementVersion, Duration)>>,
 }
 
 /// This node's part of all operations. Blocks on disk I/O.
@@ -196,15 +197,11 @@ impl RangeMovementDriver {
         available_bytes: Arc<AtomicU64>,
     ) -> RangeMovementDriver {
         let context = Arc::new(paxos_repair.cluster.clone());
+        let giver_timeout = config.bootstrap_timeout;
         RangeMovementDriver {
             estimate: Mutex::new(None),
-            receiver: RangeReceiver::new(
-                context.clone(),
-                streams,
-                repair,
-                config.bootstrap_timeout,
-            ),
-            cleanup: Cleanup::new(context.clone(), coordinator.clone()),
+            receiver: RangeReceiver::new(context.clone(), streams, repair, giver_timeout),
+            observed_placement: Mutex::new(None),
             config,
             context,
             coordinator,
@@ -257,7 +254,7 @@ impl RangeMovementDriver {
         });
         let driver = self.clone();
         tasks.spawn_worker("helenus-cleanup", async move {
-            let job = AutomaticCleanup { cleanup: &driver.cleanup, cleaned: None, version: 0 };
+            let job = AutomaticCleanup { driver: &driver, cleaned: None, version: 0 };
             driver.context.run_job(job).await;
         });
         let driver = self.clone();
@@ -292,10 +289,7 @@ impl RangeMovementDriver {
     /// Returns the combined status of `hosts`. Those that do not respond promptly are omitted.
     pub async fn query_receivers(&self, hosts: &SortedSet<HostId>) -> StreamStatus {
         let state = self.context.metadata().state();
-        let mut queries = Vec::new();
-        for host in hosts {
-            queries.push(self.query_receiver(&state, *host));
-        }
+        let queries = hosts.iter().map(|host| self.query_receiver(&state, *host));
         let mut total = StreamStatus::default();
         for status in join_all(queries).await.into_iter().flatten() {
             total.bytes_received = total.bytes_received.saturating_add(status.bytes_received);
@@ -348,16 +342,6 @@ impl RangeMovementDriver {
         *estimate = Some(Estimate { started_at, bytes_total });
     }
 
-    /// Removes the data of `tables` that this node no longer replicates, and returns the number of
-    /// bytes freed. Blocks on disk I/O.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the node is stopping or an affected SSTable is corrupt.
-    pub async fn cleanup(&self, tables: &[Arc<Table>], task: &Task) -> Result<u64> {
-        self.cleanup.clean_tables(tables, task).await
-    }
-
     async fn wait_until(&self, condition: impl Fn(&ClusterState) -> bool) {
         let metadata = self.context.metadata();
         metadata.signal().wait_until(move || condition(&metadata.state())).await;
@@ -388,17 +372,15 @@ impl RangeMovementDriver {
             return Ok(Next::Step);
         }
         let is_own_rebuild = |operation: &&TopologyOperation| {
-            matches!(operation.kind, OperationKind::Rebuild { .. })
-                && operation.kind.host() == Some(host)
+            operation.kind.is_rebuild() && operation.kind.host() == Some(host)
         };
         if let Some(rebuild) = state.operations.active().find(is_own_rebuild) {
             if self.receive(state, Some(rebuild)).await? {
+                let phase = OperationPhase::Completed;
                 let complete = |current: &ClusterState| {
                     let active = current.operations.active().filter(|op| op.id == rebuild.id);
-                    let phase = OperationPhase::Completed;
-                    active
-                        .map(|op| Change::PutOperation(TopologyOperation { phase, ..op.clone() }))
-                        .collect()
+                    let completed = active.map(|op| TopologyOperation { phase, ..op.clone() });
+                    completed.map(Change::PutOperation).collect()
                 };
                 context.commit_if_ring_unchanged(ring_epoch, complete).await?;
             }
@@ -451,18 +433,16 @@ impl RangeMovementDriver {
         state: &Arc<ClusterState>,
         rebuild: Option<&TopologyOperation>,
     ) -> Result<bool> {
-        let superseded = self.wait_until(|current| {
+        let is_superseded = |current: &ClusterState| {
             current.ring_epoch != state.ring_epoch
-                || rebuild
-                    .is_some_and(|rebuild| current.operations.get(rebuild.id) != Some(rebuild))
+                || rebuild.is_some_and(|op| current.operations.get(op.id) != Some(op))
+        };
+        let superseded = pin!(self.wait_until(is_superseded));
+        let estimate = pin!(async {
+            self.update_estimate(state).await;
+            std::future::pending::<()>().await;
         });
-        let superseded = pin!(async {
-            let estimate = async {
-                self.update_estimate(state).await;
-                std::future::pending::<()>().await;
-            };
-            select(pin!(superseded), pin!(estimate)).await;
-        });
+        let superseded = select(superseded, estimate);
         let received = pin!(self.receiver.receive(state, rebuild));
         match self.context.tasks.unless_stopped(select(superseded, received)).await? {
             Either::Left(_) => Ok(false),

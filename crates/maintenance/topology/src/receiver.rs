@@ -28,7 +28,7 @@ use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::signal::wait_for;
 use helenus_repair::RepairService;
-use helenus_repair::streaming::StreamService;
+use helenus_repair::streaming::{Purpose, StreamService};
 use helenus_replica::ClusterContext;
 use helenus_schema::{Keyspace, Table};
 use helenus_storage::model::{TableId, Token, TokenRanges};
@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 
 use crate::cleanup::wait_for_cleanup;
 use crate::error::{Result, TopologyError};
-use crate::sources::RangeReplicas;
+use crate::sources::{RangeReplicas, Sources};
 
 /// Larger batches yield fewer SSTables, but more is repeated after a failure.
 const BATCH_RANGES_MAX: usize = 8;
@@ -264,41 +264,36 @@ impl RangeReceiver {
                     continue;
                 }
                 let sources = range.select_sources(receiver, rebuild, &is_up, incomplete);
-                match sources
-                    .and_then(|sources| self.check_givers(range, rebuild).map(|()| sources))
+                let sources = match sources
+                    .and_then(|found| self.check_givers(range, rebuild).map(|()| found))
                 {
-                    Ok(sources) => {
-                        debug_assert!(
-                            !sources.required.contains(&host),
-                            "a receiver is not its own source"
-                        );
-                        debug_assert!(
-                            sources
-                                .stream_candidates
-                                .iter()
-                                .all(|source| sources.required.contains(source)),
-                            "a range is streamed from one of its required sources"
-                        );
-                        let candidates = sources.stream_candidates.into_iter();
-                        let is_near = |host: &HostId| {
-                            placement.nodes.iter().any(|node| node.host_id == *host && node.is_near)
-                        };
-                        let stream_from = candidates.min_by_key(|host| {
-                            (!is_near(host), assigned_widths.get(host).copied())
-                        });
-                        let mut repair_from = sources.required;
-                        if let Some(source) = stream_from {
-                            *assigned_widths.entry(source).or_default() +=
-                                u128::from(last.0.abs_diff(first.0));
-                            repair_from.retain(|host| *host != source);
-                        }
-                        routes
-                            .entry(Route { stream_from, repair_from, is_forced: sources.is_forced })
-                            .or_default()
-                            .push((first, last));
+                    Ok(sources) => sources,
+                    Err(error) => {
+                        plan.error = Some(error);
+                        continue;
                     }
-                    Err(error) => plan.error = Some(error),
+                };
+                debug_assert!(
+                    !sources.required.contains(&host),
+                    "a receiver is not its own source"
+                );
+                let Sources { stream_candidates, required: mut repair_from, is_forced } = sources;
+                debug_assert!(
+                    stream_candidates.iter().all(|source| repair_from.contains(source)),
+                    "a range is streamed from one of its required sources"
+                );
+                let is_near = |host: &HostId| {
+                    placement.nodes.iter().any(|node| node.host_id == *host && node.is_near)
+                };
+                let rank = |host: &HostId| (!is_near(host), assigned_widths.get(host).copied());
+                let stream_from = stream_candidates.into_iter().min_by_key(rank);
+                if let Some(source) = stream_from {
+                    *assigned_widths.entry(source).or_default() +=
+                        u128::from(last.0.abs_diff(first.0));
+                    repair_from.retain(|host| *host != source);
                 }
+                let route = Route { stream_from, repair_from, is_forced };
+                routes.entry(route).or_default().push((first, last));
             }
             for (route, tokens) in routes {
                 let source = route.hosts().next().copied();
@@ -307,15 +302,11 @@ impl RangeReceiver {
                 plan.groups.entry(source).or_default().push(group);
             }
         }
+        let grouped =
+            plan.groups.values().flatten().map(|group| group.checkpoint.tokens.len() as u64);
         debug_assert!(
             plan.error.is_some()
-                || plan
-                    .groups
-                    .values()
-                    .flatten()
-                    .map(|group| group.checkpoint.tokens.len() as u64)
-                    .sum::<u64>()
-                    == plan.ranges_total - plan.ranges_completed,
+                || grouped.sum::<u64>() == plan.ranges_total - plan.ranges_completed,
             "every range without a checkpoint is in exactly one group"
         );
         plan
@@ -375,25 +366,16 @@ impl RangeReceiver {
             || unrecorded.changes.len() >= ENTRY_CHECKPOINTS_MAX
     }
 
+    /// Waits for a metadata majority, and records nothing if the ring has changed.
     async fn record_checkpoints(&self, attempt: &Attempt<'_>) -> Result<()> {
         let Attempt { ring_epoch, task, unrecorded } = attempt;
         let changes = std::mem::replace(&mut *unrecorded.lock(), self.no_checkpoints(task)).changes;
         if changes.is_empty() {
             return Ok(());
         }
-        self.commit_with_retry(*ring_epoch, task, |_| changes.clone()).await
-    }
-
-    /// Like [`ClusterContext::commit_if_ring_unchanged`], but waits for a metadata majority.
-    async fn commit_with_retry(
-        &self,
-        ring_epoch: u64,
-        task: &Task,
-        changes: impl Fn(&ClusterState) -> Vec<Change> + Send + Sync,
-    ) -> Result<()> {
         let mut backoff = Backoff::default();
         loop {
-            match self.context.commit_if_ring_unchanged(ring_epoch, &changes).await {
+            match self.context.commit_if_ring_unchanged(*ring_epoch, |_| changes.clone()).await {
                 Err(error) if error.is_retryable() => task.set_waiting(Some(error.to_string())),
                 outcome => {
                     task.set_waiting(None);
@@ -505,13 +487,12 @@ impl RangeReceiver {
         }
         let spans = tokens.spans();
         if let Some(host) = route.stream_from {
-            self.streams.fetch(host, table.id, &spans, task).await.map_err(|source| {
-                if source.is_incomplete() {
-                    TopologyError::IncompleteSource { host, source }
-                } else {
-                    source.into()
+            match self.streams.fetch(host, table.id, &spans, task).await {
+                Err(source) if source.is_incomplete() => {
+                    return Err(TopologyError::IncompleteSource { host, source });
                 }
-            })?;
+                outcome => outcome?,
+            };
             #[cfg(feature = "fault-injection")]
             if InjectedFault::ReplaceFromSingleReplica.is_active() {
                 return Ok(());
@@ -523,7 +504,7 @@ impl RangeReceiver {
                 // The source may be incomplete. Take whatever it has.
                 Err(error) if route.is_forced => {
                     tracing::warn!(%error, "cannot compare with a replica, streaming all its data");
-                    self.streams.fetch_for_repair(*host, table.id, &spans, task).await?;
+                    self.streams.fetch_for(*host, table.id, &spans, Purpose::Repair, task).await?;
                 }
                 outcome => drop(outcome?),
             }

@@ -70,7 +70,7 @@ impl<'a> RangeReplicas<'a> {
     fn movements(&self) -> impl Iterator<Item = &'a TopologyOperation> + '_ {
         self.state.operations.active().filter(|operation| {
             operation.phase == OperationPhase::Streaming
-                && !matches!(operation.kind, OperationKind::Rebuild { .. })
+                && !operation.kind.is_rebuild()
                 && !self.receivers(operation).is_empty()
         })
     }
@@ -117,7 +117,7 @@ impl<'a> RangeReplicas<'a> {
         // A member that is being rebuilt may lack writes that it has acknowledged.
         let is_rebuilding = |host: &HostId| {
             self.state.operations.active().any(|operation| {
-                matches!(operation.kind, OperationKind::Rebuild { .. })
+                operation.kind.is_rebuild()
                     && self.receivers(operation).iter().any(|node| node.host_id == *host)
             })
         };
@@ -134,12 +134,9 @@ impl<'a> RangeReplicas<'a> {
             }
             (_, Some(giver)) if is_current(&giver.host_id) && !is_rebuilding(&giver.host_id) => {
                 debug_assert!(!has_range, "the receiver of a handoff is a new replica");
-                let giver = vec![giver.host_id];
-                return Ok(Sources {
-                    stream_candidates: giver.clone(),
-                    required: giver,
-                    is_forced: false,
-                });
+                let stream_candidates = vec![giver.host_id];
+                let required = vec![giver.host_id];
+                return Ok(Sources { stream_candidates, required, is_forced: false });
             }
             _ => self.check_coverage(&receiver.data_center, &is_complete),
         };
@@ -150,9 +147,7 @@ impl<'a> RangeReplicas<'a> {
         let is_forced = operations.iter().any(|operation| operation.is_forced);
         match coverage {
             Ok(()) => peers.retain(|node| is_complete(&node.host_id)),
-            Err(_) if is_forced => {
-                peers.retain(|node| is_up(&node.host_id));
-            }
+            Err(_) if is_forced => peers.retain(|node| is_up(&node.host_id)),
             Err(mut replicas) => {
                 let total = replicas.len();
                 replicas.retain(|node| !is_complete(&node.host_id));
@@ -173,11 +168,8 @@ impl<'a> RangeReplicas<'a> {
         if peers.iter().any(|node| node.data_center == receiver.data_center) {
             peers.retain(|node| node.data_center == receiver.data_center);
         }
-        Ok(Sources {
-            stream_candidates: peers.iter().map(|node| node.host_id).collect(),
-            required,
-            is_forced,
-        })
+        let stream_candidates = peers.iter().map(|node| node.host_id).collect();
+        Ok(Sources { stream_candidates, required, is_forced })
     }
 
     /// Checks that the live replicas hold every write that a quorum acknowledged, or else returns the

@@ -1,7 +1,7 @@
 //! Starts the operations in which this node gains or gives up tokens: its join, and weight changes.
 //! Each is divided into [steps](token_steps).
 
-use helenus_cluster::change::{Change, ProposalId};
+use helenus_cluster::change::Change;
 use helenus_cluster::config::TokenConfig;
 use helenus_cluster::error::{MembershipError, MetadataError, StateError};
 use helenus_cluster::members::{Member, MemberState};
@@ -163,8 +163,7 @@ fn added_bytes(
     member: &Member,
     usage: &ClusterUsage,
 ) -> Result<SortedMap<HostId, u64>, MetadataError> {
-    let changes = [Change::PutMember(member.clone())];
-    let next_state = state.with_changes(state.epoch + 1, ProposalId::default(), &changes)?;
+    let next_state = state.preview(&[Change::PutMember(member.clone())])?;
     let before = usage.incoming_bytes(state)?;
     let mut after = usage.incoming_bytes(&next_state)?;
     after.retain(|host, bytes| *bytes > before.get(host).copied().unwrap_or(0));

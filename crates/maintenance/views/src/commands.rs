@@ -67,6 +67,7 @@ impl ViewService {
     pub fn status(&self, view: &Table) -> ViewStatus {
         let state = self.context.metadata.state();
         let build = state.view_build(view.id);
+        let obstacle = |kind| self.obstacle(&state, view.id, kind);
         ViewStatus {
             keyspace: view.keyspace.clone(),
             view: view.name.clone(),
@@ -74,9 +75,7 @@ impl ViewService {
             build: build.fill().into(),
             sweep: build.scan(ScanKind::Sweep).map(ScanStatus::from),
             awaits_refill: !build.awaiting_refill().is_empty(),
-            waiting: ScanKind::ALL
-                .into_iter()
-                .find_map(|kind| self.obstacle(&state, view.id, kind)),
+            waiting: ScanKind::ALL.into_iter().find_map(obstacle),
         }
     }
 

@@ -18,7 +18,6 @@ use serde_json::Value;
 
 use crate::error::{Result, ViewError};
 use crate::service::ViewService;
-use crate::step::has_same_ring;
 
 /// The most work that a restart repeats.
 const RECORD_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,12 +50,11 @@ impl ViewService {
         };
         let task = context.task_registry.start(task_kind, name);
         task.set_total(PERCENT, "percent");
-        let state = context.metadata.state();
         let mut scan = LocalScan {
             service: self,
             view,
             kind,
-            state,
+            state: context.metadata.state(),
             from: None,
             unrecorded: ViewScan::new(start_epoch),
             steps_done: 0,
@@ -100,7 +98,7 @@ impl Job for LocalScan<'_> {
         let finished = recorded.finished().union(&self.unrecorded.finished());
         let has_unrecorded = finished != recorded.finished();
         let replicas = self.service.replicas(&state, self.view)?;
-        if !has_same_ring(&self.state, &state) {
+        if !self.state.has_same_ring(&state) {
             self.state = state;
             self.from = None;
         }

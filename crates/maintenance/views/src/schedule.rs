@@ -10,8 +10,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_cluster::locator::ReplicaLocator;
-use helenus_cluster::placement::PlacedRange;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewBuild, ViewScan};
 use helenus_coordinator::Coordinator;
@@ -20,7 +18,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::collections::SortedMap;
 use helenus_schema::ViewMapping;
 use helenus_storage::Engine;
-use helenus_storage::model::{TableId, TokenRanges};
+use helenus_storage::model::TableId;
 
 use crate::config::ViewConfig;
 use crate::service::ViewContext;
@@ -84,12 +82,10 @@ struct Share {
 }
 
 impl Share {
-    fn new(locator: &ReplicaLocator, state: &Arc<ClusterState>, keyspace: &str) -> Option<Share> {
-        let placement = locator.placement(state, state.schema.keyspace(keyspace)?.id).ok()?;
-        let local = placement.local_index();
-        let mut ranges = placement.ranges();
-        ranges.retain(|range| local.is_some_and(|local| range.replicas.natural.contains(&local)));
-        let tokens: TokenRanges = ranges.iter().filter_map(PlacedRange::tokens).collect();
+    fn new(context: &ViewContext, state: &Arc<ClusterState>, keyspace: &str) -> Option<Share> {
+        let placement =
+            context.locator.placement(state, state.schema.keyspace(keyspace)?.id).ok()?;
+        let tokens = placement.natural_ranges(&context.metadata.host_id());
         let fraction = tokens.width() as f64 / (1_u128 << 64) as f64;
         Some(Share {
             ring_epoch: state.ring_epoch,
@@ -412,7 +408,6 @@ impl Schedule {
         now: Duration,
     ) {
         let engine = context.replica.engine();
-        let locator = &context.locator;
         self.trackers.retain(|view, _| state.schema.view_mapping(*view).is_some());
         for mapping in state.schema.views().filter_map(|view| state.schema.view_mapping(view.id)) {
             let view = mapping.view.id;
@@ -421,13 +416,11 @@ impl Schedule {
             let Some(sample) = Sample::take(engine, mapping) else { continue };
             let share = self.trackers.get(&view).map(|tracker| tracker.share);
             let share = share.filter(|share| share.ring_epoch == state.ring_epoch);
-            let share = share.or_else(|| Share::new(locator, state, &mapping.view.keyspace));
+            let share = share.or_else(|| Share::new(context, state, &mapping.view.keyspace));
             let Some(share) = share else { continue };
             let build = state.view_build(view);
-            let tracker = self
-                .trackers
-                .entry(view)
-                .or_insert_with(|| Tracker::new(sample, share, build, now));
+            let new_tracker = || Tracker::new(sample, share, build, now);
+            let tracker = self.trackers.entry(view).or_insert_with(new_tracker);
             // The node that knew when the rows expire may have left.
             let may_expire = build.scan(ScanKind::Sweep).is_some_and(|sweep| sweep.needs_another);
             if may_expire && share.members < tracker.share.members {

@@ -125,19 +125,14 @@ impl ViewScanStep<'_> {
         if InjectedFault::SweepByUnguardedClock.is_active() {
             return self.request.timestamp_micros.div_euclid(1_000_000) - margin;
         }
-        context
-            .replica
-            .engine()
-            .purge_clock()
-            .guarded_micros(Downtime::Doubted)
-            .div_euclid(1_000_000)
-            - margin
+        let now_micros = context.replica.engine().purge_clock().guarded_micros(Downtime::Doubted);
+        now_micros.div_euclid(1_000_000) - margin
     }
 
     /// Fails if the replicas have changed since the step was planned, so that its reads may have
     /// missed one.
     pub(crate) fn check_ring(&self) -> Result<()> {
-        if !has_same_ring(&self.state, &self.service.context.metadata.state()) {
+        if !self.state.has_same_ring(&self.service.context.metadata.state()) {
             return Err(ViewError::RingChanged);
         }
         Ok(())
@@ -175,20 +170,13 @@ impl ViewScanStep<'_> {
 
     /// Names the nodes because of which a write has failed. Pointers can be in any range.
     fn explain(&self, error: Error) -> ViewError {
+        use ErrorKind::{Unavailable, WriteFailure, WriteTimeout};
         let ring = TokenRanges::new(&[TokenRanges::WHOLE_RING]);
-        match (&*error.kind, self.replicas.obstacle(ScanKind::Fill, &ring)) {
-            (
-                ErrorKind::Unavailable { .. }
-                | ErrorKind::WriteTimeout { .. }
-                | ErrorKind::WriteFailure { .. },
-                Some(reason),
-            ) => ViewError::Blocked(reason),
+        let lacks_replicas =
+            matches!(*error.kind, Unavailable { .. } | WriteTimeout { .. } | WriteFailure { .. });
+        match self.replicas.obstacle(ScanKind::Fill, &ring) {
+            Some(reason) if lacks_replicas => ViewError::Blocked(reason),
             _ => error.into(),
         }
     }
-}
-
-/// Returns whether no replica placement has changed between the states.
-pub(crate) fn has_same_ring(old: &ClusterState, new: &ClusterState) -> bool {
-    (old.ring_epoch, old.ownership_epoch) == (new.ring_epoch, new.ownership_epoch)
 }

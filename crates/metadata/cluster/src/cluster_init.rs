@@ -38,31 +38,79 @@ pub enum InitDecision {
 }
 
 /// The reason a node can neither initialize nor join a cluster yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WaitReason {
     /// These seeds have not responded, so they may belong to a cluster.
+    #[error(
+        "no response from seed {}, which may hold an existing cluster: start it, or \
+         make it reachable. If this node does not list it, another seed does. \
+         {SEED_REMEDY}",
+        .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and seed ")
+    )]
     SilentSeeds(Vec<SocketAddr>),
     /// The seed lists do not lead from this empty seed to this node, so it would not wait for it.
+    #[error(
+        "seed {0} belongs to no cluster yet, and its seeds do not lead to this node; \
+         waiting for it to initialize or join one"
+    )]
     NotListedBy(SocketAddr),
     /// This empty seed does not know the addresses of all its own seeds.
+    #[error(
+        "seed {0} has not resolved all of its own seeds, which may hold an existing \
+         cluster: its log names them"
+    )]
     IncompleteList(SocketAddr),
     /// This node, which only other nodes list, belongs to a cluster.
+    #[error(
+        "{0}, which another seed lists, belongs to a cluster; waiting for a seed of \
+         this node to join it"
+    )]
     IndirectMember(SocketAddr),
     /// The seed lists lead to more than [`CLOSURE_NODES_MAX`] nodes.
+    #[error(
+        "the seed lists lead to more than {CLOSURE_NODES_MAX} nodes: give every node the \
+         same few cluster.seeds"
+    )]
     TooManySeeds,
     /// Only the seed at this address may initialize the cluster.
+    #[error(
+        "no seed belongs to a cluster yet; waiting for {0}, the seed with the \
+         lowest address, to initialize one"
+    )]
     Initializer(SocketAddr),
     /// With `cluster.seed_timeout`: another node is to initialize the cluster.
+    #[error("no reachable seed belongs to a cluster yet; waiting for a seed to initialize one")]
     NoCluster,
     /// With `cluster.seed_timeout`: this node initializes the cluster after this time.
+    #[error(
+        "no reachable seed belongs to a cluster; initializing one unless that changes \
+         within {0:?} (cluster.seed_timeout)"
+    )]
     SeedTimeout(std::time::Duration),
     /// A starting seed belongs to a different cluster than the other seeds.
+    #[error(
+        "a starting seed belongs to a different cluster than the other seeds: \
+         list the seeds of one cluster only"
+    )]
     ConflictingClusters,
     /// Some seed names do not resolve, so those seeds cannot be asked.
+    #[error(
+        "a seed whose name does not resolve may hold an existing cluster: start it, or \
+         correct its name. {SEED_REMEDY}"
+    )]
     UnresolvedSeeds,
     /// Two seed names have this address, so the DNS record of one may be outdated.
+    #[error(
+        "two names in cluster.seeds resolve to {0}, so one of those seeds may not \
+         have been asked: wait for DNS to catch up, or list each seed only once"
+    )]
     SharedAddress(SocketAddr),
     /// This node answers at the address of a seed, but advertises another.
+    #[error(
+        "seed {seed} leads to this node, which advertises {local}. A virtual address may \
+         also lead to other nodes, which may hold an existing cluster: list the address \
+         that each seed advertises in cluster.seeds"
+    )]
     LeadsToThisNode {
         /// The address of the seed.
         seed: SocketAddr,
@@ -70,97 +118,26 @@ pub enum WaitReason {
         local: SocketAddr,
     },
     /// This node advertises an address that no interface has, and at which it does not answer.
+    #[error(
+        "this node advertises {0}, but no interface has that address and the node \
+         does not answer there, so it may be that of another seed: set \
+         cluster.broadcast_address and the listen address to this node's own. Only if it \
+         is right, as behind NAT, and no cluster has existed yet, start this node once \
+         without cluster.seeds"
+    )]
     ForeignAddress(SocketAddr),
     /// `cluster.allow_initialization` is false.
+    #[error(
+        "this node has no data, no reachable seed belongs to a cluster, and \
+         cluster.allow_initialization is false. Start a node that has its data, and list \
+         it in cluster.seeds. Only if the data of every node is lost, allow initialization \
+         and restore a backup"
+    )]
     Forbidden,
 }
 
 const SEED_REMEDY: &str = "Only if no cluster has existed yet, you can instead remove the missing \
     seeds from cluster.seeds on every node, or set cluster.seed_timeout";
-
-impl std::fmt::Display for WaitReason {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            WaitReason::SilentSeeds(seeds) => {
-                let seeds: Vec<String> = seeds.iter().map(ToString::to_string).collect();
-                write!(
-                    formatter,
-                    "no response from seed {}, which may hold an existing cluster: start it, or \
-                     make it reachable. If this node does not list it, another seed does. \
-                     {SEED_REMEDY}",
-                    seeds.join(" and seed ")
-                )
-            }
-            WaitReason::NotListedBy(seed) => write!(
-                formatter,
-                "seed {seed} belongs to no cluster yet, and its seeds do not lead to this node; \
-                 waiting for it to initialize or join one"
-            ),
-            WaitReason::IncompleteList(seed) => write!(
-                formatter,
-                "seed {seed} has not resolved all of its own seeds, which may hold an existing \
-                 cluster: its log names them"
-            ),
-            WaitReason::IndirectMember(member) => write!(
-                formatter,
-                "{member}, which another seed lists, belongs to a cluster; waiting for a seed of \
-                 this node to join it"
-            ),
-            WaitReason::TooManySeeds => write!(
-                formatter,
-                "the seed lists lead to more than {CLOSURE_NODES_MAX} nodes: give every node the \
-                 same few cluster.seeds"
-            ),
-            WaitReason::Initializer(seed) => write!(
-                formatter,
-                "no seed belongs to a cluster yet; waiting for {seed}, the seed with the \
-                 lowest address, to initialize one"
-            ),
-            WaitReason::Forbidden => formatter.write_str(
-                "this node has no data, no reachable seed belongs to a cluster, and \
-                 cluster.allow_initialization is false. Start a node that has its data, and list \
-                 it in cluster.seeds. Only if the data of every node is lost, allow initialization \
-                 and restore a backup",
-            ),
-            WaitReason::NoCluster => formatter.write_str(
-                "no reachable seed belongs to a cluster yet; waiting for a seed to initialize one",
-            ),
-            WaitReason::SeedTimeout(timeout) => write!(
-                formatter,
-                "no reachable seed belongs to a cluster; initializing one unless that changes \
-                 within {timeout:?} (cluster.seed_timeout)"
-            ),
-            WaitReason::ConflictingClusters => formatter.write_str(
-                "a starting seed belongs to a different cluster than the other seeds: \
-                 list the seeds of one cluster only",
-            ),
-            WaitReason::UnresolvedSeeds => write!(
-                formatter,
-                "a seed whose name does not resolve may hold an existing cluster: start it, or \
-                 correct its name. {SEED_REMEDY}"
-            ),
-            WaitReason::LeadsToThisNode { seed, local } => write!(
-                formatter,
-                "seed {seed} leads to this node, which advertises {local}. A virtual address may \
-                 also lead to other nodes, which may hold an existing cluster: list the address \
-                 that each seed advertises in cluster.seeds"
-            ),
-            WaitReason::ForeignAddress(address) => write!(
-                formatter,
-                "this node advertises {address}, but no interface has that address and the node \
-                 does not answer there, so it may be that of another seed: set \
-                 cluster.broadcast_address and the listen address to this node's own. Only if it \
-                 is right, as behind NAT, and no cluster has existed yet, start this node once \
-                 without cluster.seeds"
-            ),
-            WaitReason::SharedAddress(address) => write!(
-                formatter,
-                "two names in cluster.seeds resolve to {address}, so one of those seeds may not \
-                 have been asked: wait for DNS to catch up, or list each seed only once"
-            ),
-        }
-    }
-}
 
 /// Decides the startup action if a seed belongs to a cluster. Returns `None` otherwise.
 #[must_use]
@@ -170,7 +147,7 @@ pub fn decide_join(report: &ShadowReport) -> Option<InitDecision> {
         responses.filter_map(|response| response.cluster_id).collect()
     };
     let serving_ids = cluster_ids(false);
-    let all_ids = &cluster_ids(true) | &cluster_ids(false);
+    let all_ids = &cluster_ids(true) | &serving_ids;
     let mut clusters = all_ids.iter().copied();
     let decision = match (clusters.next(), clusters.next()) {
         (Some(first), Some(second)) if serving_ids.len() > 1 => InitDecision::Abort(format!(

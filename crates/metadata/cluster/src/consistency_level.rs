@@ -56,16 +56,12 @@ impl Placement {
             Consistency::Quorum | Consistency::Serial => BlockFor::Any(quorum(factor)),
             Consistency::All => BlockFor::Any(factor),
             Consistency::LocalOne => BlockFor::LocalDc(1),
-            Consistency::LocalQuorum | Consistency::LocalSerial => {
-                match factors {
-                    ReplicationFactors::PerDataCenter(factors) => {
-                        let local_factor = factors.get(&self.local_data_center).copied();
-                        BlockFor::LocalDc(quorum(local_factor.unwrap_or(0)))
-                    }
-                    // `SimpleStrategy` ignores data centers.
-                    ReplicationFactors::Global(_) => BlockFor::Any(quorum(factor)),
-                }
-            }
+            Consistency::LocalQuorum | Consistency::LocalSerial => match self.local_factor(factors)
+            {
+                Some(local_factor) => BlockFor::LocalDc(quorum(local_factor)),
+                // `SimpleStrategy` ignores data centers.
+                None => BlockFor::Any(quorum(factor)),
+            },
             Consistency::EachQuorum => match factors {
                 ReplicationFactors::Global(factor) => BlockFor::Any(quorum(*factor)),
                 ReplicationFactors::PerDataCenter(factors) => {
@@ -124,12 +120,8 @@ impl Placement {
         if is_quorum && is_changing && is_readable(&next_factors) {
             // An acknowledgement from an outgoing replica does not count toward the new quorum, so
             // require one more for each that is contacted.
-            let outgoing = replicas
-                .outgoing
-                .iter()
-                .copied()
-                .filter(|node_index| contacted.contains(node_index));
-            let outgoing: Vec<NodeIndex> = outgoing.collect();
+            let outgoing = replicas.outgoing.iter().filter(|index| contacted.contains(index));
+            let outgoing: Vec<NodeIndex> = outgoing.copied().collect();
             let mut next_block_for = self
                 .add_pending_replicas(self.block_for_with(next_factors, consistency), &outgoing);
             // A suspended replica will stream the write from a quorum of the current replicas, so
@@ -172,10 +164,7 @@ impl Placement {
 
     /// Caps the requirement at the number of natural and pending replicas.
     pub fn cap_to_replicas(&self, block_for: BlockFor, replicas: &Replicas) -> BlockFor {
-        let write_targets = || {
-            let targets = replicas.natural.iter().chain(&replicas.pending);
-            targets.filter_map(|node_index| self.node(*node_index))
-        };
+        let write_targets = || replicas.write_targets().filter_map(|index| self.node(*index));
         match block_for {
             BlockFor::Any(count) => BlockFor::Any(count.min(write_targets().count())),
             BlockFor::LocalDc(count) => BlockFor::LocalDc(
@@ -194,22 +183,16 @@ impl Placement {
 
     /// Returns whether this data center can serve reads at `consistency` under `factors`.
     fn is_readable_locally(&self, factors: &ReplicationFactors, consistency: Consistency) -> bool {
-        match (factors, consistency) {
-            (
-                ReplicationFactors::PerDataCenter(factors),
-                Consistency::LocalQuorum | Consistency::LocalOne,
-            ) => factors.get(&self.local_data_center).is_some_and(|factor| *factor > 0),
-            _ => true,
-        }
+        let is_local = matches!(consistency, Consistency::LocalQuorum | Consistency::LocalOne);
+        !is_local || self.local_factor(factors).is_none_or(|factor| factor > 0)
     }
 
     /// Returns a requirement that implies both `first` and `second`.
     fn combine(&self, first: BlockFor, second: BlockFor, replicas: &Replicas) -> BlockFor {
-        let write_targets = || replicas.natural.iter().chain(&replicas.pending);
         let is_local =
             |node_index: &&NodeIndex| self.node(**node_index).is_some_and(|node| node.is_local_dc);
-        let local_count = write_targets().filter(is_local).count();
-        let total_count = write_targets().count();
+        let local_count = replicas.write_targets().filter(is_local).count();
+        let total_count = replicas.write_targets().count();
         match (first, second) {
             (BlockFor::Any(first), BlockFor::Any(second)) => BlockFor::Any(first.max(second)),
             (BlockFor::LocalDc(first), BlockFor::LocalDc(second)) => {
@@ -242,7 +225,7 @@ impl Placement {
                     return BlockFor::EachDc(per_dc);
                 }
                 let available = |name: &str| {
-                    let nodes = write_targets().filter_map(|node_index| self.node(*node_index));
+                    let nodes = replicas.write_targets().filter_map(|index| self.node(*index));
                     nodes.filter(|node| node.data_center == name).count()
                 };
                 let required_totals =
@@ -332,9 +315,8 @@ impl Placement {
         let Some((required, alive, data_center)) = self.shortfall(block_for, alive) else {
             return Ok(());
         };
-        let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
-        let required = to_i32(required);
-        let alive = to_i32(alive);
+        let required = i32::try_from(required).unwrap_or(i32::MAX);
+        let alive = i32::try_from(alive).unwrap_or(i32::MAX);
         let kind = ErrorKind::Unavailable { consistency, required, alive };
         let name = consistency.name();
         let location =

@@ -46,7 +46,7 @@ pub fn member(number: u8, data_center: &str, state: MemberState) -> Member {
 
 /// Returns a state with the given members and one keyspace, `ks`.
 pub fn state(options: &SortedMap<String, String>, members: Vec<Member>) -> ClusterState {
-    let empty = ClusterState::empty().unwrap();
+    let empty = ClusterState::empty();
     let definition = KeyspaceDefinition {
         id: empty.schema.next_keyspace_id(),
         name: "ks".to_owned(),

@@ -148,12 +148,6 @@ pub struct GossipService {
     internode: Arc<Internode>,
 }
 
-impl std::fmt::Debug for GossipService {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("GossipService").field("local_id", &self.shared.local_id).finish()
-    }
-}
-
 impl Liveness for GossipReader {
     fn is_up(&self, host_id: &HostId) -> bool {
         *host_id == self.0.local_id || self.0.view.load().get(*host_id).is_some_and(|node| node.up)
@@ -171,12 +165,6 @@ impl Liveness for GossipReader {
 /// Lock-free read access to gossip state, for readers that outlive the service.
 #[derive(Clone)]
 pub struct GossipReader(Arc<Shared>);
-
-impl std::fmt::Debug for GossipReader {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_tuple("GossipReader").field(&self.0.local_id).finish()
-    }
-}
 
 impl GossipReader {
     /// Returns this node's view of the cluster.
@@ -228,12 +216,11 @@ impl GossipService {
         });
         let runtime = options.runtime.clone();
         let internode = options.internode.clone();
-        let machine_and_interval =
-            new_state_machine(&options, options.config.clone(), 1, Vec::new(), &[])?;
+        let machine = new_state_machine(&options, options.config.clone(), 1, Vec::new(), &[])?;
         let task = GossipTask {
             shared: shared.clone(),
-            interval: machine_and_interval.1,
-            machine: machine_and_interval.0,
+            machine,
+            interval: options.config.interval,
             next_tick: Duration::ZERO,
             is_announced: false,
             shadow_reply: None,
@@ -384,24 +371,21 @@ impl GossipService {
     }
 }
 
-/// Creates a state machine in shadow mode and returns it with its tick interval.
+/// Creates a state machine in shadow mode.
 fn new_state_machine(
     options: &GossipOptions,
     config: Config,
     generation: u64,
     values: Vec<(StateKey, Value)>,
     seeds: &[SocketAddr],
-) -> Result<(Gossiper, Duration), helenus_gossip::Error> {
+) -> Result<Gossiper, helenus_gossip::Error> {
     let local = LocalNode {
         host: options.host_id,
         generation: Generation(generation),
         address: options.address,
         values,
     };
-    let interval = config.interval;
-    let now = options.clock.monotonic();
-    let machine = Gossiper::new(config, local, seeds, options.random.clone(), now)?;
-    Ok((machine, interval))
+    Gossiper::new(config, local, seeds, options.random.clone(), options.clock.monotonic())
 }
 
 /// Encodes a seed as a digest of a shadow ACK. Release 0.9.0 ignores those digests, but would
@@ -515,7 +499,7 @@ impl GossipTask {
                 };
                 match new_state_machine(&self.options, config, generation, Vec::new(), &seeds) {
                     Ok(machine) => {
-                        self.replace_state_machine(machine);
+                        self.replace_state_machine(machine, SHADOW_INTERVAL);
                         self.shadow_reply = Some(reply);
                         self.shadow_requests.clear();
                         self.seed_lists.clear();
@@ -530,8 +514,7 @@ impl GossipTask {
                 if self.is_announced {
                     self.apply_pending_states();
                 }
-                let now = self.now();
-                self.machine.gossip_with(now, &peers);
+                self.machine.gossip_with(self.now(), &peers);
             }
             Input::Wake => {}
             Input::Stop(reply) => self.stop(&reply),
@@ -564,7 +547,7 @@ impl GossipTask {
         }
     }
 
-    fn replace_state_machine(&mut self, (machine, interval): (Gossiper, Duration)) {
+    fn replace_state_machine(&mut self, machine: Gossiper, interval: Duration) {
         (self.machine, self.interval) = (machine, interval);
         self.next_tick = self.now();
     }
@@ -573,10 +556,9 @@ impl GossipTask {
     fn announce(&mut self, announcement: Announcement) -> Result<(), helenus_gossip::Error> {
         let Announcement { cluster_id, generation, seeds, values } = announcement;
         let config = Config { cluster_id: Some(cluster_id), ..self.options.config.clone() };
-        let mut machine_and_interval =
-            new_state_machine(&self.options, config, generation, values, &seeds)?;
-        machine_and_interval.0.announce(cluster_id, Generation(generation))?;
-        self.replace_state_machine(machine_and_interval);
+        let mut machine = new_state_machine(&self.options, config, generation, values, &seeds)?;
+        machine.announce(cluster_id, Generation(generation))?;
+        self.replace_state_machine(machine, self.options.config.interval);
         self.is_announced = true;
         self.tick();
         self.machine.gossip_with(self.now(), &seeds);
@@ -687,10 +669,8 @@ impl GossipTask {
 
     fn log_name_mismatch(&mut self, address: SocketAddr, name: &str) {
         let now = self.now();
-        if self
-            .last_name_mismatch_log
-            .is_some_and(|logged_at| now.saturating_sub(logged_at) < NAME_MISMATCH_LOG_INTERVAL)
-        {
+        let is_recent = |logged_at| now.saturating_sub(logged_at) < NAME_MISMATCH_LOG_INTERVAL;
+        if self.last_name_mismatch_log.is_some_and(is_recent) {
             return;
         }
         self.last_name_mismatch_log = Some(now);

@@ -111,16 +111,14 @@ pub enum IdentityError {
     },
     /// The file was written by a newer release.
     #[error(
-        "{path} has format version {version}, but this build supports up to {supported}: use a \
-         newer release"
+        "{path} has format version {version}, but this build supports up to {FORMAT_VERSION}: use \
+         a newer release"
     )]
     UnsupportedVersion {
         /// The file's path.
         path: PathBuf,
         /// The file's format version.
         version: u16,
-        /// The newest supported format version.
-        supported: u16,
     },
 }
 
@@ -132,6 +130,10 @@ impl IdentityError {
         matches!(source.kind(), StorageFull | QuotaExceeded)
             || helenus_platform::open_files::is_descriptor_shortage(source)
     }
+}
+
+fn io_error(operation: &'static str, path: &Path) -> impl Fn(std::io::Error) -> IdentityError {
+    move |source| IdentityError::Io { operation, path: path.to_owned(), source }
 }
 
 impl Identity {
@@ -175,21 +177,17 @@ impl Identity {
     /// never regenerated.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = dir.join(FILE_NAME);
-        let io_error = |operation| {
-            let path = path.clone();
-            move |source| IdentityError::Io { operation, path, source }
-        };
-        if !disk.exists(&path).map_err(io_error("checking for"))? {
+        if !disk.exists(&path).map_err(io_error("checking for", &path))? {
             return Ok(None);
         }
-        let file = disk.open(&path).map_err(io_error("opening"))?;
-        let len = file.len().map_err(io_error("reading the size of"))?;
+        let file = disk.open(&path).map_err(io_error("opening", &path))?;
+        let len = file.len().map_err(io_error("reading the size of", &path))?;
         let corrupt = |reason| IdentityError::Corrupt { path: path.clone(), reason };
         if len > FILE_BYTES_MAX {
             return Err(corrupt("file too large"));
         }
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
-        file.read_exact_at(0, &mut bytes).map_err(io_error("reading"))?;
+        file.read_exact_at(0, &mut bytes).map_err(io_error("reading", &path))?;
         let Some((body, checksum)) = bytes.split_last_chunk::<4>() else {
             return Err(corrupt("file truncated"));
         };
@@ -205,11 +203,7 @@ impl Identity {
             return Err(IdentityError::ObsoleteVersion { dir: dir.to_owned(), version });
         }
         if version > FORMAT_VERSION {
-            return Err(IdentityError::UnsupportedVersion {
-                path,
-                version,
-                supported: FORMAT_VERSION,
-            });
+            return Err(IdentityError::UnsupportedVersion { path, version });
         }
         encoding::decode(reader.rest()).map(Some).map_err(|_| corrupt("malformed identity"))
     }
@@ -222,22 +216,18 @@ impl Identity {
     pub fn store(&self, disk: &dyn Disk, dir: &Path) -> Result<(), IdentityError> {
         let path = dir.join(FILE_NAME);
         let temporary = dir.join(format!("{FILE_NAME}.tmp"));
-        let io_error = |operation| {
-            let path = path.clone();
-            move |source| IdentityError::Io { operation, path, source }
-        };
-        if disk.exists(&temporary).map_err(io_error("checking for the temporary file of"))? {
-            disk.remove(&temporary).map_err(io_error("removing the temporary file of"))?;
+        if disk.exists(&temporary).map_err(io_error("checking for the temporary file of", &path))? {
+            disk.remove(&temporary).map_err(io_error("removing the temporary file of", &path))?;
         }
-        let file = disk.create(&temporary).map_err(io_error("creating"))?;
+        let file = disk.create(&temporary).map_err(io_error("creating", &path))?;
         if let Err(error) = file.write_all_at(0, &self.encode()) {
             // If this fails too, the next attempt removes the file.
             let _ = disk.remove(&temporary);
-            return Err(io_error("writing")(error));
+            return Err(io_error("writing", &path)(error));
         }
-        file.sync_data().map_err(io_error("syncing"))?;
-        disk.rename(&temporary, &path).map_err(io_error("renaming to"))?;
-        disk.sync_dir(dir).map_err(io_error("syncing the directory of"))
+        file.sync_data().map_err(io_error("syncing", &path))?;
+        disk.rename(&temporary, &path).map_err(io_error("renaming to", &path))?;
+        disk.sync_dir(dir).map_err(io_error("syncing the directory of", &path))
     }
 
     fn encode(&self) -> Vec<u8> {

@@ -11,9 +11,11 @@ use helenus_schema::Table;
 use super::change::{Change, decode_payload};
 use super::error::StateError;
 use super::identity::{Identity, IdentityError};
+use super::members::Member;
 use super::metadata_log::{self, MetadataLogError};
-use super::raft::{Config, Snapshot};
-use super::state::{snapshot_changes, snapshot_views};
+use super::operation::TopologyOperation;
+use super::raft::{Config, Entry, Snapshot};
+use super::state::EncodedState;
 
 /// Describes the identity of the data directory `dir`.
 ///
@@ -49,25 +51,22 @@ pub fn metadata(
     path: &Path,
     emit: &mut dyn FnMut(&str),
 ) -> Result<(), MetadataLogError> {
-    let contents = metadata_log::read(disk.as_ref(), path)?;
-    let cluster = contents.cluster_id;
-    emit(&format!("metadata of cluster {cluster}, from epoch {}", contents.base));
+    let (cluster, contents) = metadata_log::read(disk.as_ref(), path)?;
+    let base = contents.log.base_index();
+    emit(&format!("metadata of cluster {cluster}, from epoch {base}"));
     if let Some(Snapshot { state, term, config, .. }) = &contents.snapshot {
-        let base = contents.base;
-        let bytes = state.len();
-        emit(&format!("  state at epoch {base}, term {term}, {bytes} bytes"));
+        emit(&format!("  state at epoch {base}, term {term}, {} bytes", state.len()));
         describe_config(config, emit);
-        describe_changes(snapshot_changes(state), emit);
-        for (view, view_state) in snapshot_views(state).unwrap_or_default() {
+        let mut decoded = EncodedState::read(state);
+        let views = decoded.as_mut().ok().and_then(|state| state.views.take());
+        describe_changes(decoded.map(|state| state.changes), emit);
+        for (view, view_state) in views.unwrap_or_default() {
             emit(&format!("    view {view:?}: {view_state:?}"));
         }
         return Ok(());
     }
-    for entry in &contents.entries {
-        let epoch = entry.index;
-        let term = entry.term;
-        let bytes = entry.payload.len();
-        emit(&format!("  epoch {epoch}, term {term}, {bytes} bytes"));
+    for entry @ Entry { index, term, payload, .. } in contents.log.entries_from(base + 1) {
+        emit(&format!("  epoch {index}, term {term}, {} bytes", payload.len()));
         for config in entry.config.iter() {
             describe_config(config, emit);
         }
@@ -89,12 +88,13 @@ pub fn metadata(
 ///
 /// Fails if the file is corrupt or has an unsupported version.
 pub fn data_keys(disk: &dyn Disk, path: &Path) -> Result<Vec<WrappedKey>, MetadataLogError> {
-    let contents = metadata_log::read(disk, path)?;
+    let (_, contents) = metadata_log::read(disk, path)?;
     let mut changes = Vec::new();
     if let Some(snapshot) = &contents.snapshot {
-        changes = snapshot_changes(&snapshot.state).unwrap_or_default();
+        changes =
+            EncodedState::read(&snapshot.state).map(|state| state.changes).unwrap_or_default();
     }
-    for entry in &contents.entries {
+    for entry in contents.log.entries_from(contents.log.base_index() + 1) {
         changes.extend(decode_payload(&entry.payload).unwrap_or_default().1);
     }
     let mut keys = Vec::new();
@@ -165,12 +165,9 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
         Change::TransitionComplete { start_epoch } => {
             emit(&format!("    ownership transition from epoch {start_epoch} complete"));
         }
-        Change::PutOperation(operation) => {
-            let id = operation.id;
-            let kind = operation.kind.name();
-            let phase = operation.phase;
-            let forced = if operation.is_forced { ", forced" } else { "" };
-            emit(&format!("    operation {id}: {kind}, {phase}{forced}"));
+        Change::PutOperation(TopologyOperation { id, kind, phase, is_forced }) => {
+            let forced = if *is_forced { ", forced" } else { "" };
+            emit(&format!("    operation {id}: {}, {phase}{forced}", kind.name()));
         }
         Change::RangesStreamed(checkpoint) => {
             let key = checkpoint.key;
@@ -203,22 +200,15 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
             emit(&format!("    reset repair history of {table:?}"));
         }
         Change::PutMember(member) => {
-            let host = member.host_id;
-            let state = member.state;
-            let voter = member.voter;
-            let voter = if voter { ", voter" } else { "" };
-            let dc = &member.data_center;
-            let rack = &member.rack;
+            let Member { host_id: host, state, data_center: dc, rack, .. } = member;
+            let voter = if member.voter { ", voter" } else { "" };
             let tokens = member.tokens.len();
             emit(&format!("    member {host} {state}{voter}, {dc} {rack}, {tokens} tokens"));
             if let Some(replaced) = member.replaces {
                 emit(&format!("      replaces {replaced}"));
             }
-            let internode_address = member.internode_address;
-            let cql_address = member.cql_address;
-            emit(&format!(
-                "      internode address {internode_address}, CQL address {cql_address}"
-            ));
+            let Member { internode_address: internode, cql_address: cql, .. } = member;
+            emit(&format!("      internode address {internode}, CQL address {cql}"));
         }
     }
 }

@@ -101,10 +101,6 @@ impl ReplicaLocator {
     /// Returns the live subset of `node_indexes`.
     #[inline]
     pub fn alive(&self, placement: &Placement, node_indexes: &[NodeIndex]) -> NodeIndexes {
-        node_indexes
-            .iter()
-            .copied()
-            .filter(|node_index| self.is_up(placement, *node_index))
-            .collect()
+        node_indexes.iter().copied().filter(|index| self.is_up(placement, *index)).collect()
     }
 }

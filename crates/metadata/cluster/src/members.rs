@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
+use helenus_internode::Target;
 use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::encoding;
 use minicbor::{Decode, Encode};
@@ -128,6 +129,11 @@ impl Member {
         self.name.clone().unwrap_or_else(|| self.internode_address.to_string())
     }
 
+    /// Returns the destination of requests to the member.
+    pub fn target(&self) -> Target {
+        Target { address: self.internode_address, host_id: Some(self.host_id) }
+    }
+
     /// Returns whether the member has yet to own ranges.
     pub fn is_joining(&self) -> bool {
         matches!(self.state, MemberState::Registered | MemberState::Joining)
@@ -243,6 +249,11 @@ impl Members {
     /// Iterates over the members that have not left, in host id order.
     pub fn active(&self) -> impl Iterator<Item = &Arc<Member>> {
         self.by_host.values().filter(|member| member.state != MemberState::Left)
+    }
+
+    /// Iterates over the host ids of the [active](Self::active) members.
+    pub fn hosts(&self) -> impl Iterator<Item = HostId> {
+        self.active().map(|member| member.host_id)
     }
 
     /// Returns the Raft configuration: voters and learners.

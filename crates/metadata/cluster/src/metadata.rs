@@ -57,16 +57,15 @@ use self::batch::Batch;
 use self::propose::{AGREEMENT_TIMEOUT, Agreement, COMMIT_TIMEOUT, Proposer};
 use self::raft_driver::RaftDriver;
 use self::shared::{Inner, Input, Lane, Result};
-use self::turns::Ticket;
 use super::change::{Change, ProposalId, encode_payload};
 use super::error::{MembershipError, MetadataError};
 use super::feature_level::RequiredLevel;
 use super::members::{Member, MemberState, Members};
 use super::metadata_log::MetadataLog;
 use super::operation_plan::transition_member;
-use super::raft::{Entry, HardState, Message, Role, Snapshot, VoteFloor};
+use super::raft::{Entry, HardState, Message, Role, Snapshot};
 use super::state::{ClusterState, schema_changes};
-use super::transport::{Request, RequestBody, Response};
+use super::transport::{Proposal, Request, RequestBody, Response};
 use super::write_barrier::{Generation, WriteBarrier};
 use crate::state::history::History;
 
@@ -179,7 +178,7 @@ impl Metadata {
         let mut state = match &recovered.snapshot {
             Some(snapshot) => ClusterState::decode(&snapshot.state, snapshot.index)
                 .map_err(|error| with_path(&snapshot_path, error))?,
-            None => ClusterState::empty()?,
+            None => ClusterState::empty(),
         };
         let voters = &recovered.log.config().voters;
         if voters.len() == 1 && voters.contains(&host_id) {
@@ -251,10 +250,10 @@ impl Metadata {
         cluster_id: ClusterId,
         host_id: HostId,
     ) -> Result<()> {
-        let local_member = state.members.get(&host_id).map(|member| Member::clone(member));
-        let local_member = local_member.map(|member| Member { voter: true, ..member });
-        let members =
-            local_member.map(|member| Members::default().with_member(member)).unwrap_or_default();
+        let mut members = Members::default();
+        if let Some(member) = state.members.get(&host_id) {
+            members = members.with_member(Member { voter: true, ..Member::clone(member) });
+        }
         let config = Arc::new(members.raft_config());
         let state = state.with_members(members)?;
         let index = state.epoch;
@@ -286,9 +285,10 @@ impl Metadata {
         let tasks = inner.tasks.get_or_init(|| Supervisor::nested(context.runtime.clone()));
         let driver = RaftDriver::new(inner.clone(), context.clone(), log, recovered, inbox, sender);
         tasks.spawn_worker("helenus-metadata", driver.run(tasks.clone()));
-        let applier = ApplyWorker::new(inner.clone(), context.applier.clone());
-        tasks.spawn_worker("helenus-applier", applier.run(tasks.clone()));
-        let maintenance = Box::pin(maintenance::run(inner.clone(), context));
+        let applier = context.applier.clone();
+        let worker = ApplyWorker { inner: inner.clone(), applier, tasks: tasks.clone() };
+        tasks.spawn_worker("helenus-applier", worker.run());
+        let maintenance = Box::pin(maintenance::run(inner.clone()));
         tasks.spawn("metadata maintenance", tasks.cancel_on_stop(maintenance));
     }
 
@@ -315,8 +315,7 @@ impl Metadata {
         &self,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
     ) -> Result<ChangeOutcome, E> {
-        let proposer = Proposer::new(&self.inner)?;
-        proposer.change(plan, COMMIT_TIMEOUT, Agreement::Responsive).await
+        Proposer::new(&self.inner)?.change(plan, COMMIT_TIMEOUT, Agreement::Responsive).await
     }
 
     /// Like [`Metadata::change`], but waits only until this node has applied the changes.
@@ -342,8 +341,7 @@ impl Metadata {
         timeout: Duration,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
     ) -> Result<ChangeOutcome, E> {
-        let proposer = Proposer::new(&self.inner)?;
-        proposer.change(plan, timeout, Agreement::Live(timeout)).await
+        Proposer::new(&self.inner)?.change(plan, timeout, Agreement::Live(timeout)).await
     }
 
     /// Returns the members that confirm having applied `epoch`. This is recorded in their
@@ -353,7 +351,7 @@ impl Metadata {
     ///
     /// Fails if the metadata service is not running.
     pub async fn applied_by(&self, epoch: u64) -> Result<SortedSet<HostId>> {
-        let hosts = self.state().members.active().map(|member| member.host_id).collect();
+        let hosts = self.state().members.hosts().collect();
         self.applied_among(epoch, &hosts).await
     }
 
@@ -367,8 +365,7 @@ impl Metadata {
         epoch: u64,
         hosts: &SortedSet<HostId>,
     ) -> Result<SortedSet<HostId>> {
-        let proposer = Proposer::new(&self.inner)?;
-        Ok(proposer.applied_by(epoch, hosts).await)
+        Ok(Proposer::new(&self.inner)?.applied_by(epoch, hosts).await)
     }
 
     /// Moves a member to the lifecycle state `state`. First checks `precondition` against the state
@@ -398,28 +395,6 @@ impl Metadata {
         .await
     }
 
-    /// Restores a Raft group that has permanently lost its majority. The survivor with the most
-    /// up-to-date log becomes the only voter, and the members in `lost` are fenced.
-    ///
-    /// # Errors
-    ///
-    /// Fails, without any change, if a majority or a member in `lost` is reachable, or if any other
-    /// member is not.
-    pub async fn recover(&self, lost: &[HostId]) -> Result<ChangeOutcome> {
-        recovery::recover(&self.inner, lost).await
-    }
-
-    /// Raises the cluster's feature level to that of its members' binaries, and waits until the live
-    /// members have applied it. From then on, no binary of a lower level starts.
-    ///
-    /// # Errors
-    ///
-    /// Fails, without any change, while a member does not respond or is at a lower level than
-    /// another. Otherwise as [`Metadata::change`].
-    pub async fn finalize_upgrade(&self) -> Result<Finalization> {
-        finalize::finalize(&self.inner).await
-    }
-
     /// Returns the index of the last entry on disk, or after [`Metadata::start`] the applied epoch.
     #[must_use]
     pub fn recovered_index(&self) -> u64 {
@@ -427,21 +402,6 @@ impl Metadata {
             Some((_, recovered)) => recovered.log.last_index(),
             None => self.epoch(),
         }
-    }
-
-    /// Stops voting in elections until [`Metadata::catch_up_after_rollback`] allows it again.
-    pub fn suspend_voting(&self) {
-        *self.inner.vote_floor.lock() = VoteFloor::ABSTAIN;
-    }
-
-    /// Commits a request to repair all members. This node has then applied every entry that it
-    /// lost, and votes again. A peer has seen it reach `seen_epoch`.
-    ///
-    /// # Errors
-    ///
-    /// See [`Metadata::change`].
-    pub async fn catch_up_after_rollback(&self, seen_epoch: u64) -> Result<()> {
-        rollback::catch_up(&self.inner, seen_epoch).await
     }
 
     /// Runs `action` on the latest state while no change can be applied.
@@ -546,8 +506,7 @@ impl Metadata {
     /// Returns whether this node lacks the disk space or descriptors to follow the metadata log.
     #[must_use]
     pub fn is_shortage(&self) -> bool {
-        self.inner.log_disk_full.load(Ordering::Relaxed)
-            || self.inner.apply_disk_full.load(Ordering::Relaxed)
+        self.inner.is_shortage()
     }
 
     /// Returns the error after which this node applies no changes until it restarts, if any.
@@ -636,14 +595,7 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
         return reject("the sender is fenced");
     }
     if !request.is_external()
-        && let Some(required) = &request.required_level
-        && let Err(error) = inner.check_level(required)
-    {
-        return Response::Rejected(error.to_string());
-    }
-    if matches!(request.body, RequestBody::Raft(_))
-        && let Some(required) = &request.required_level
-        && let Err(error) = inner.check_not_legacy(required)
+        && let Err(error) = check_levels(inner, &request)
     {
         return Response::Rejected(error.to_string());
     }
@@ -669,8 +621,7 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
         RequestBody::Probe if inner.is_impaired() => Response::Impaired,
         RequestBody::Probe => Response::Applied(inner.state.load().epoch),
         RequestBody::Propose { base, config, payload } => {
-            let ticket = Ticket::from_payload(&payload);
-            let input = |reply| Input::Propose { base, config, payload, ticket, reply };
+            let input = |reply| Input::forwarded(Proposal { base, config, payload }, reply);
             // A stopped driver is not the leader: make the proposer look for the current one.
             inner.call_driver(input).await.unwrap_or(Response::NotLeader(None))
         }
@@ -678,6 +629,15 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
             Response::Applied(inner.wait_for_epoch(epoch, AGREEMENT_TIMEOUT).await)
         }
     }
+}
+
+fn check_levels(inner: &Inner, request: &Request) -> Result<()> {
+    let Some(required) = &request.required_level else { return Ok(()) };
+    inner.check_level(required)?;
+    if matches!(request.body, RequestBody::Raft(_)) {
+        inner.check_not_legacy(required)?;
+    }
+    Ok(())
 }
 
 async fn handle_raft_message(inner: &Inner, from: HostId, message: Message) -> Response {

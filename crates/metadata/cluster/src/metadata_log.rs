@@ -19,7 +19,7 @@
 
 mod format;
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -29,10 +29,10 @@ use helenus_platform::disk::{Disk, File};
 use helenus_platform::open_files::is_descriptor_shortage;
 
 use self::format::{
-    FileScanner, LOG_MAGIC, SNAPSHOT_MAGIC, ScannedLog, cluster_salt, encode_header, encode_marker,
-    encode_snapshot_file, put_entry, put_vote,
+    FORMAT_VERSION, FileScanner, LOG_MAGIC, SNAPSHOT_MAGIC, ScannedLog, cluster_salt,
+    encode_header, encode_marker, encode_snapshot_file, put_entry, put_vote,
 };
-use super::raft::{Config, Entry, HardState, Log, Snapshot};
+use super::raft::{Entry, HardState, Log, Snapshot};
 
 pub use super::raft::ENTRY_BYTES_MAX;
 
@@ -47,7 +47,7 @@ pub enum MetadataLogError {
         /// The file's path.
         path: PathBuf,
         /// The underlying error.
-        source: std::io::Error,
+        source: io::Error,
     },
     /// A file is corrupt.
     #[error("metadata log: {path} is corrupt at offset {offset}: {reason}")]
@@ -62,15 +62,13 @@ pub enum MetadataLogError {
     /// A file has an unsupported format version.
     #[error(
         "metadata log: {path} has format version {version}, but this build supports up to \
-         {supported}: use the release that wrote it"
+         {FORMAT_VERSION}: use the release that wrote it"
     )]
     UnsupportedVersion {
         /// The file's path.
         path: PathBuf,
         /// The file's format version.
         version: u16,
-        /// The supported format version.
-        supported: u16,
     },
     /// The log ends before a committed entry.
     #[error(
@@ -91,15 +89,13 @@ pub enum MetadataLogError {
         /// The file's path.
         path: PathBuf,
         /// The underlying error.
-        source: std::io::Error,
+        source: io::Error,
     },
     /// An entry was larger than [`ENTRY_BYTES_MAX`].
-    #[error("metadata log: a change of {bytes} bytes exceeds the limit of {max} bytes")]
+    #[error("metadata log: a change of {bytes} bytes exceeds the limit of {ENTRY_BYTES_MAX} bytes")]
     TooLarge {
         /// The entry's size in bytes.
         bytes: usize,
-        /// The limit in bytes.
-        max: usize,
     },
     /// An earlier write or sync failed, so the on-disk state is unknown.
     #[error("metadata log: rejecting changes after a failed write; restart the node")]
@@ -150,9 +146,9 @@ pub(crate) struct UnrecoveredLog {
 }
 
 impl UnrecoveredLog {
-    /// See [`MetadataLog::paths`].
+    /// Returns the paths of the log file and of the snapshot that it follows.
     pub(crate) fn paths(&self) -> (PathBuf, PathBuf) {
-        self.log.paths()
+        (self.log.path.clone(), self.log.dir.join(snapshot_name(self.log.base_index)))
     }
 
     /// Makes what was read durable, and removes a torn record and obsolete files.
@@ -201,12 +197,9 @@ impl SnapshotWriter {
     }
 }
 
-fn io_error(
-    operation: &'static str,
-    path: &Path,
-) -> impl FnOnce(std::io::Error) -> MetadataLogError {
-    let path = path.to_path_buf();
+fn io_error(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> MetadataLogError {
     move |source| {
+        let path = path.to_path_buf();
         if is_descriptor_shortage(&source) {
             return MetadataLogError::Shortage { path, source };
         }
@@ -215,16 +208,12 @@ fn io_error(
 }
 
 /// Like [`io_error`], for operations that have no effect if the disk is full.
-fn io_or_disk_full(
-    operation: &'static str,
-    path: &Path,
-) -> impl FnOnce(std::io::Error) -> MetadataLogError {
-    let path = path.to_path_buf();
+fn io_or_disk_full(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> MetadataLogError {
     move |source| match source.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            MetadataLogError::Shortage { path, source }
+            MetadataLogError::Shortage { path: path.to_path_buf(), source }
         }
-        _ => io_error(operation, &path)(source),
+        _ => io_error(operation, path)(source),
     }
 }
 
@@ -269,28 +258,17 @@ impl MetadataLog {
         }
     }
 
-    /// Opens the log in `dir`, which must extend at least to `committed_index`.
+    /// Reads the log in `dir`, which must extend at least to `committed`, and changes no file.
     ///
     /// # Errors
     ///
     /// Fails if a file is corrupt, has an unsupported format version or belongs to another cluster.
     /// The error names the file, which is left untouched.
-    pub fn open(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        cluster_id: ClusterId,
-        committed_index: u64,
-    ) -> Result<(Self, Recovered)> {
-        let (log, recovered) = Self::read(disk, dir, cluster_id, committed_index)?;
-        Ok((log.recover()?, recovered))
-    }
-
-    /// The part of [`Self::open`] that changes no file.
     pub(crate) fn read(
         disk: Arc<dyn Disk>,
         dir: &Path,
         cluster_id: ClusterId,
-        committed_index: u64,
+        committed: u64,
     ) -> Result<(UnrecoveredLog, Recovered)> {
         let names = list_file_names(disk.as_ref(), dir)?;
         let newest_snapshot = names.iter().filter_map(|name| parse_base(name, "snapshot-")).max();
@@ -304,37 +282,26 @@ impl MetadataLog {
             let path = missing_snapshot.map_or(path, |base| dir.join(snapshot_name(base)));
             return Err(MetadataLogError::Corrupt { path, offset: 0, reason });
         }
-        let snapshot = match newest_snapshot {
-            Some(_) => Some(read_snapshot(disk.as_ref(), dir, &cluster_id, base)?),
-            None => None,
-        };
+        let snapshot = newest_snapshot.map(|index| read_snapshot(&*disk, dir, &cluster_id, index));
+        let snapshot = snapshot.transpose()?;
         let bytes = read_file(disk.as_ref(), &path)?;
         let config =
             snapshot.as_ref().map_or_else(Arc::default, |snapshot| snapshot.config.clone());
         let scanner = FileScanner { path: &path, cluster_id: &cluster_id, index: base };
-        let ScannedLog {
-            log: entries,
-            vote,
-            commit_index: commit,
-            end_offset: end,
-            ends_with_marker: is_marked,
-            durable_end,
-        } = scanner.read_log(&bytes, config)?;
-        let last_index = entries.last_index();
-        if last_index < committed_index {
-            return Err(MetadataLogError::Truncated {
-                path,
-                last_index,
-                committed: committed_index,
-            });
+        let scanned = scanner.read_log(&bytes, config)?;
+        let ScannedLog { vote, end_offset, durable_end, .. } = scanned;
+        let last_index = scanned.log.last_index();
+        if last_index < committed {
+            return Err(MetadataLogError::Truncated { path, last_index, committed });
         }
-        let commit = commit.max(committed_index);
+        let commit = scanned.commit_index.max(committed);
         debug_assert!(
             (base..=last_index).contains(&commit),
             "recovery keeps every committed entry"
         );
         let file = disk.open_write(&path).map_err(io_error("opening", &path))?;
-        let unsynced_tail = bytes.get(durable_end as usize..end as usize).unwrap_or_default();
+        let unsynced_tail =
+            bytes.get(durable_end as usize..end_offset as usize).unwrap_or_default();
         let log = Self {
             disk,
             dir: dir.to_path_buf(),
@@ -344,23 +311,17 @@ impl MetadataLog {
             snapshot_bytes: snapshot.as_ref().map_or(0, |snapshot| snapshot.state.len() as u64),
             file,
             path,
-            end_offset: end,
+            end_offset,
             failed: false,
             is_install_pending: false,
         };
         let log = UnrecoveredLog {
             log,
             unsynced_tail: unsynced_tail.to_vec(),
-            unmarked_commit: (!is_marked).then_some(commit),
+            unmarked_commit: (!scanned.ends_with_marker).then_some(commit),
             file_names: names,
         };
-        Ok((log, Recovered { snapshot, log: entries, vote, commit_index: commit }))
-    }
-
-    /// Returns the paths of the current log file and of the snapshot that it follows.
-    #[must_use]
-    pub fn paths(&self) -> (PathBuf, PathBuf) {
-        (self.path.clone(), self.dir.join(snapshot_name(self.base_index)))
+        Ok((log, Recovered { snapshot, log: scanned.log, vote, commit_index: commit }))
     }
 
     /// Returns whether the log exceeds both `bytes_min` and half of its snapshot. Compaction then
@@ -399,10 +360,8 @@ impl MetadataLog {
             put_vote(&mut bytes, vote, self.salt);
         }
         for entry in entries {
-            let length = entry.payload.len();
-            if length > ENTRY_BYTES_MAX {
-                let max = ENTRY_BYTES_MAX;
-                return Err(MetadataLogError::TooLarge { bytes: length, max });
+            if entry.payload.len() > ENTRY_BYTES_MAX {
+                return Err(MetadataLogError::TooLarge { bytes: entry.payload.len() });
             }
             put_entry(&mut bytes, entry, self.salt);
         }
@@ -634,10 +593,7 @@ fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
     let len = file.len().map_err(io_error("reading the size of", path))?;
     let len = usize::try_from(len).unwrap_or(usize::MAX);
     let mut bytes = Vec::new();
-    bytes
-        .try_reserve_exact(len)
-        .map_err(std::io::Error::from)
-        .map_err(io_error("reading", path))?;
+    bytes.try_reserve_exact(len).map_err(io::Error::from).map_err(io_error("reading", path))?;
     bytes.resize(len, 0);
     file.read_exact_at(0, &mut bytes).map_err(io_error("reading", path))?;
     Ok(bytes)
@@ -653,29 +609,12 @@ fn read_snapshot(
     FileScanner { path: &path, cluster_id, index }.read_snapshot(&read_file(disk, &path)?)
 }
 
-/// The contents of one log or snapshot file.
-#[derive(Debug)]
-pub struct FileContents {
-    /// The cluster that the file belongs to.
-    pub cluster_id: ClusterId,
-    /// The base index: the snapshot's last entry, or the entry preceding the log.
-    pub base: u64,
-    /// The snapshot, for a snapshot file.
-    pub snapshot: Option<Snapshot>,
-    /// The entries, for a log file.
-    pub entries: Vec<Entry>,
-    /// The latest term and vote, for a log file.
-    pub vote: HardState,
-    /// The highest index known to be committed, for a log file.
-    pub commit_index: u64,
-}
-
-/// Reads a log or snapshot file without modifying it.
+/// Reads a log or snapshot file without modifying it. A snapshot comes with an empty log.
 ///
 /// # Errors
 ///
-/// See [`MetadataLog::open`].
-pub fn read(disk: &dyn Disk, path: &Path) -> Result<FileContents> {
+/// Fails if the file is corrupt or has an unsupported format version.
+pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Result<(ClusterId, Recovered)> {
     let bytes = read_file(disk, path)?;
     let truncated_error = |_| {
         let reason = "truncated header";
@@ -688,24 +627,14 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<FileContents> {
     let base = reader.u64_le().map_err(truncated_error)?;
     let scanner = FileScanner { path, cluster_id: &cluster_id, index: base };
     if is_snapshot {
-        let snapshot = Some(scanner.read_snapshot(&bytes)?);
-        let entries = Vec::new();
+        let snapshot = scanner.read_snapshot(&bytes)?;
+        let log = Log::new(base, snapshot.term, snapshot.config.clone());
         let vote = HardState::default();
-        let commit = base;
-        return Ok(FileContents {
-            cluster_id,
-            base,
-            snapshot,
-            entries,
-            vote,
-            commit_index: commit,
-        });
+        let contents = Recovered { snapshot: Some(snapshot), log, vote, commit_index: base };
+        return Ok((cluster_id, contents));
     }
-    let scanned = scanner.read_log(&bytes, Arc::new(Config::default()))?;
-    let entries = scanned.log.entries_from(base + 1).to_vec();
-    let vote = scanned.vote;
-    let commit = scanned.commit_index;
-    Ok(FileContents { cluster_id, base, snapshot: None, entries, vote, commit_index: commit })
+    let ScannedLog { log, vote, commit_index, .. } = scanner.read_log(&bytes, Arc::default())?;
+    Ok((cluster_id, Recovered { snapshot: None, log, vote, commit_index }))
 }
 
 #[cfg(test)]

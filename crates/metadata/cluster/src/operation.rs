@@ -14,6 +14,7 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::fmt;
+use std::iter::zip;
 
 use helenus_gossip::HostId;
 use helenus_platform::collections::SortedMap;
@@ -106,6 +107,11 @@ impl OperationKind {
             Self::ReplicationChange { .. } => "replication change",
             Self::SetWeight { .. } => "setweight",
         }
+    }
+
+    /// Returns whether the operation is a rebuild, which moves no range.
+    pub fn is_rebuild(&self) -> bool {
+        matches!(self, Self::Rebuild { .. })
     }
 
     /// Returns the member that joins, leaves, changes its weight or is rebuilt.
@@ -294,10 +300,7 @@ impl Operations {
             };
         }
         debug_assert!(
-            previous
-                .by_id
-                .values()
-                .zip(self.by_id.values())
+            zip(previous.all(), self.all())
                 .all(|(old, new)| old.phase < Transition || new.phase >= old.phase),
             "an operation that has changed ownership never streams again"
         );

@@ -22,29 +22,23 @@ pub fn transition_member(
     existing: &Member,
     state: MemberState,
 ) -> Result<Member, MembershipError> {
-    let is_valid = matches!(
-        (existing.state, state),
-        (MemberState::Registered, MemberState::Joining | MemberState::Left)
-            | (MemberState::Joining, MemberState::Normal | MemberState::Left)
-            | (MemberState::Normal, MemberState::Leaving | MemberState::Left)
-            | (MemberState::Leaving, MemberState::Normal | MemberState::LeftRing)
-            | (MemberState::Normal | MemberState::Leaving, MemberState::Removing)
-            | (MemberState::Removing, MemberState::Normal)
-            | (
-                MemberState::Leaving | MemberState::LeftRing | MemberState::Removing,
-                MemberState::Left
-            )
-    );
+    use MemberState::{Joining, Leaving, Left, LeftRing, Normal, Registered, Removing};
+    let is_valid = match existing.state {
+        Registered => matches!(state, Joining | Left),
+        Joining | Removing => matches!(state, Normal | Left),
+        Normal => matches!(state, Leaving | Removing | Left),
+        Leaving => matches!(state, Normal | LeftRing | Removing | Left),
+        LeftRing => state == Left,
+        Left => false,
+    };
     if !is_valid {
         return Err(MembershipError::InvalidTransition { from: existing.state, to: state });
     }
     let mut member = Member { state, ..Member::clone(existing) };
-    let is_departure =
-        matches!(state, MemberState::LeftRing | MemberState::Removing | MemberState::Left);
+    let is_departure = matches!(state, LeftRing | Removing | Left);
     if is_departure && !existing.is_joining() {
-        let is_normal_peer = |other: &&Arc<Member>| {
-            other.host_id != existing.host_id && other.state == MemberState::Normal
-        };
+        let is_normal_peer =
+            |other: &&Arc<Member>| other.host_id != existing.host_id && other.state == Normal;
         let mut normal_peers = cluster_state.members.active().filter(is_normal_peer).peekable();
         if normal_peers.peek().is_none() {
             return Err(MembershipError::LastMember);
@@ -53,10 +47,10 @@ pub fn transition_member(
             return Err(MembershipError::LastVoter);
         }
     }
-    if is_departure || state == MemberState::Leaving {
+    if is_departure || state == Leaving {
         member.token_steps.clear();
     }
-    if state == MemberState::Left {
+    if state == Left {
         member.voter = false;
         member.tokens.clear();
     }

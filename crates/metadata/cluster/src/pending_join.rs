@@ -38,13 +38,9 @@ pub fn load(disk: &dyn Disk, dir: &Path) -> io::Result<Option<HostId>> {
         return Ok(None);
     }
     let file = disk.open(&path)?;
-    let corrupt = || {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the file is corrupt or has a newer format version: remove it to join with a \
-             new host id",
-        )
-    };
+    let message = "the file is corrupt or has a newer format version: remove it to join with a \
+                   new host id";
+    let corrupt = || io::Error::new(io::ErrorKind::InvalidData, message);
     if file.len()? != FILE_BYTES {
         return Err(corrupt());
     }

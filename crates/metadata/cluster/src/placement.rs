@@ -13,11 +13,10 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use helenus_gossip::HostId;
-use helenus_internode::Target;
 use helenus_platform::collections::{IndirectSort, PersistentMap, SortedMap, SortedSet};
 use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_schema::{Keyspace, KeyspaceKind};
-use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
+use helenus_storage::model::{KeyspaceId, PartitionBound, Token, TokenRanges};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
@@ -77,6 +76,12 @@ pub struct Handoff {
 }
 
 impl Replicas {
+    /// Iterates over the replicas that receive writes: the natural ones, then the pending ones.
+    #[inline]
+    pub fn write_targets(&self) -> impl Iterator<Item = &NodeIndex> {
+        self.natural.iter().chain(&self.pending)
+    }
+
     /// Returns the replicas that must stream the range.
     pub fn streaming_targets(&self) -> impl Iterator<Item = NodeIndex> + '_ {
         let pending = self.pending.iter().filter(|node_index| !self.former.contains(node_index));
@@ -227,20 +232,18 @@ impl Placement {
             is_single_copy: state.is_single_copy,
             nodes,
         };
-        if strategy == Strategy::Local && next_strategy == Strategy::Local {
-            let local_number = placement.nodes.iter().position(|node| node.is_self);
-            let natural =
-                local_number.and_then(|index| u16::try_from(index).ok()).into_iter().collect();
+        let local_number = placement.local_index();
+        if placement.is_local_only {
+            let natural = Vec::from_iter(local_number);
             placement.end_tokens.push(i64::MAX);
             placement.replicas.push(Arc::new(Replicas { natural, ..Replicas::default() }));
             return placement;
         }
         placement.compute_ranges(state, &strategy, &next_strategy, previous);
-        let local_number = placement.local_index();
         let is_sole_local = |replicas: &Arc<Replicas>| {
             replicas.pending.is_empty() && replicas.natural.iter().copied().eq(local_number)
         };
-        placement.is_local_everywhere = placement.local_index().is_some_and(|local| {
+        placement.is_local_everywhere = local_number.is_some_and(|local| {
             placement.replicas.iter().all(|replicas| replicas.natural.contains(&local))
         });
         placement.is_local_only =
@@ -266,11 +269,7 @@ impl Placement {
         let current = ReplicaMap::new(state.ring.clone(), current, None);
         let next = ReplicaMap::new(state.pending_ring.clone(), next, None);
         let to_node_indexes = |ring: &Ring, members: &[MemberIndex]| -> Vec<NodeIndex> {
-            let node_index = |index: &MemberIndex| {
-                let host_id = ring.member(*index)?.host_id;
-                let index = self.nodes.binary_search_by_key(&host_id, |node| node.host_id).ok()?;
-                NodeIndex::try_from(index).ok()
-            };
+            let node_index = |index: &MemberIndex| self.index_of(&ring.member(*index)?.host_id);
             members.iter().filter_map(node_index).collect()
         };
         let mut ends: Vec<i64> = state.ring.ranges().map(|range| range.end).collect();
@@ -493,10 +492,32 @@ impl Placement {
     pub fn replica_hosts(&self) -> SortedSet<HostId> {
         let mut hosts = SortedSet::new();
         for range in self.ranges() {
-            let indexes = range.replicas.natural.iter().chain(&range.replicas.pending);
-            hosts.extend(indexes.filter_map(|index| self.node(*index)).map(|node| node.host_id));
+            let nodes = range.replicas.write_targets().filter_map(|index| self.node(*index));
+            hosts.extend(nodes.map(|node| node.host_id));
         }
         hosts
+    }
+
+    /// Returns the tokens that `host` is a natural replica of.
+    pub fn natural_ranges(&self, host: &HostId) -> TokenRanges {
+        self.ranges_of(host, |replicas, index| replicas.natural.contains(index))
+    }
+
+    /// Returns the tokens that `host` is a natural or pending replica of.
+    pub fn written_ranges(&self, host: &HostId) -> TokenRanges {
+        self.ranges_of(host, |replicas, index| replicas.write_targets().any(|other| other == index))
+    }
+
+    fn ranges_of(&self, host: &HostId, includes: fn(&Replicas, &NodeIndex) -> bool) -> TokenRanges {
+        let index = self.index_of(host);
+        let mut ranges = self.ranges();
+        ranges.retain(|range| index.is_some_and(|index| includes(&range.replicas, &index)));
+        ranges.iter().filter_map(PlacedRange::tokens).collect()
+    }
+
+    fn index_of(&self, host: &HostId) -> Option<NodeIndex> {
+        let index = self.nodes.binary_search_by_key(host, |node| node.host_id).ok()?;
+        NodeIndex::try_from(index).ok()
     }
 
     /// Returns the last token of each range. Replicas are constant between consecutive tokens.
@@ -554,11 +575,8 @@ impl PlacedRange {
 
     /// Returns the range as partition bounds for a read.
     pub fn bounds(&self) -> (PartitionBound, PartitionBound) {
-        let bound = |token: Option<i64>, unbounded| match token {
-            Some(token) => PartitionBound::After(Token(token)),
-            None => unbounded,
-        };
-        (bound(self.start, PartitionBound::Min), bound(self.end, PartitionBound::Max))
+        let after = |token| PartitionBound::After(Token(token));
+        (self.start.map_or(PartitionBound::Min, after), self.end.map_or(PartitionBound::Max, after))
     }
 }
 
@@ -574,7 +592,7 @@ pub fn nodes(state: &ClusterState, local_host: &HostId) -> Arc<[ReplicaNode]> {
         state.members.active().any(|member| is_local_dc(member) && !is_local_rack(member));
     let node = |member: &Arc<Member>| ReplicaNode {
         host_id: member.host_id,
-        target: Target { address: member.internode_address, host_id: Some(member.host_id) },
+        target: member.target(),
         data_center: member.data_center.clone(),
         is_local_dc: is_local_dc(member),
         is_near: has_racks && is_local_rack(member),
@@ -610,13 +628,11 @@ impl<'a> SharedPlacements<'a> {
     /// Returns the equivalent of [`Placement::new`].
     pub fn get(&mut self, keyspace: &'a Keyspace) -> Arc<Placement> {
         let state = self.state;
+        let transition = state.transition.as_ref();
         let key = [
             (keyspace.kind == KeyspaceKind::User).then_some(&keyspace.options.replication),
             state.previous_replication.get(&keyspace.id),
-            state
-                .transition
-                .as_ref()
-                .and_then(|transition| transition.replications.get(&keyspace.id)),
+            transition.and_then(|transition| transition.replications.get(&keyspace.id)),
         ];
         let compute = || Arc::new(Placement::new(state, keyspace, &self.local_host));
         self.placements.entry(key).or_insert_with(compute).clone()

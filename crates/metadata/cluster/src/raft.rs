@@ -113,13 +113,6 @@ pub struct Unpersisted {
     pub entries: Vec<Entry>,
 }
 
-impl Unpersisted {
-    /// Returns whether there is nothing to persist.
-    pub fn is_empty(&self) -> bool {
-        self.snapshot.is_none() && self.hard_state.is_none() && self.entries.is_empty()
-    }
-}
-
 /// The reason a proposal was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposeError {
@@ -220,17 +213,11 @@ impl Raft {
         };
         raft.reset_election_timer(now);
         if raft.is_sole_voter() {
-            raft.hard_state = HardState { term: raft.hard_state.term + 1, voted_for: Some(id) };
-            raft.hard_state_dirty = true;
+            raft.vote_for_self(raft.term() + 1);
             raft.commit_index = persisted_index;
             raft.become_leader(now);
         }
         raft
-    }
-
-    /// Returns this member's id.
-    pub fn id(&self) -> HostId {
-        self.id
     }
 
     /// Returns the current role.
@@ -271,6 +258,11 @@ impl Raft {
     /// Restricts this member's votes, including those for itself.
     pub fn set_vote_floor(&mut self, floor: VoteFloor) {
         self.vote_floor = floor;
+    }
+
+    fn vote_for_self(&mut self, term: u64) {
+        self.hard_state = HardState { term, voted_for: Some(self.id) };
+        self.hard_state_dirty = true;
     }
 
     fn is_sole_voter(&self) -> bool {
@@ -333,8 +325,7 @@ impl Raft {
     ) -> u64 {
         let index = self.log.last_index() + 1;
         let term = term.max(self.hard_state.term + 1);
-        self.hard_state = HardState { term, voted_for: Some(self.id) };
-        self.hard_state_dirty = true;
+        self.vote_for_self(term);
         self.log.push(Entry { index, term, wall_micros, config: Some(Arc::new(config)), payload });
         debug_assert!(self.is_sole_voter(), "a forced leader is the only voter");
         self.become_leader(now);
@@ -346,30 +337,31 @@ impl Raft {
     pub fn receive(&mut self, from: HostId, message: Message, now: Duration) -> Option<Message> {
         let (old_state, old_commit_index) = (self.hard_state, self.commit_index);
         let response = match message {
-            Message::RequestVote {
-                pre_vote,
-                term,
-                last_log_index: last_index,
-                last_log_term: last_term,
-            } => Some(self.handle_request_vote(from, pre_vote, term, (last_term, last_index), now)),
+            Message::RequestVote { pre_vote, term, last_log_index, last_log_term } => {
+                let last_entry = (last_log_term, last_log_index);
+                Some(self.handle_request_vote(from, pre_vote, term, last_entry, now))
+            }
             Message::RequestVoteResponse { pre_vote, term, granted } => {
                 self.handle_vote_response(from, pre_vote, term, granted, now);
                 None
             }
             Message::AppendEntries {
                 term,
-                prev_log_index: prev_index,
-                prev_log_term: prev_term,
-                leader_commit: commit_index,
+                prev_log_index,
+                prev_log_term,
+                leader_commit,
                 entries,
-            } => Some(self.handle_append_entries(
-                from,
-                term,
-                (prev_index, prev_term),
-                commit_index,
-                entries,
-                now,
-            )),
+            } => {
+                let prev_entry = (prev_log_index, prev_log_term);
+                Some(self.handle_append_entries(
+                    from,
+                    term,
+                    prev_entry,
+                    leader_commit,
+                    entries,
+                    now,
+                ))
+            }
             Message::AppendEntriesResponse { term, success, index } => {
                 self.handle_append_response(from, term, success, index, now);
                 None

@@ -98,7 +98,7 @@ impl TokenRange {
 }
 
 /// The members and their token ranges; see the module documentation.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ring {
     /// Sorted by host id, so that indexes agree on all nodes.
     members: Vec<Member>,
@@ -128,23 +128,11 @@ impl Ring {
             token_owners.extend(member.tokens.iter().map(|token| (*token, index)));
         }
         token_owners.sort_unstable();
-        if let Some([(token, _), _]) = token_owners.windows(2).find_map(|pair| match pair {
-            [a, b] if a.0 == b.0 => Some([*a, *b]),
-            _ => None,
-        }) {
-            return Err(RingError::DuplicateToken(token));
+        if let Some([(token, _), _]) = token_owners.array_windows().find(|[a, b]| a.0 == b.0) {
+            return Err(RingError::DuplicateToken(*token));
         }
         let (tokens, owners) = token_owners.into_iter().unzip();
         Ok(Ring { members, tokens, owners })
-    }
-
-    /// Builds a ring with a single member.
-    pub fn single_node(mut member: Member) -> Ring {
-        member.tokens.sort_unstable();
-        member.tokens.dedup();
-        let tokens = member.tokens.clone();
-        let owners = vec![MemberIndex(0); tokens.len()];
-        Ring { members: vec![member], tokens, owners }
     }
 
     /// Returns the members, sorted by host id.

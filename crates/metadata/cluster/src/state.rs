@@ -35,6 +35,7 @@ use super::ownership_transition::{OPTION_BYTES_MAX, OwnershipTransition, Replica
 use super::raft::Entry;
 use super::range_ballots::RangeBallots;
 use super::ring::Ring;
+use super::table_set::TableSet;
 use super::topology_snapshot::TopologySnapshot;
 use authentication::AuthenticationState;
 use encryption::EncryptionState;
@@ -53,7 +54,7 @@ const RECENT_PROPOSALS_MAX: usize = 256;
 const TABLES_MAX: usize = 1 << 20;
 
 /// The cluster metadata at one epoch.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ClusterState {
     /// The index of the last log entry applied.
     pub epoch: u64,
@@ -129,61 +130,24 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
-    /// Returns the state before the first log entry.
-    ///
-    /// # Errors
-    ///
-    /// Never fails in practice, since an empty ring is valid.
-    pub fn empty() -> Result<ClusterState, StateError> {
-        let no_members = Members::default();
-        let ring = Arc::new(no_members.ring()?);
-        Ok(ClusterState {
-            epoch: 0,
-            schema: Arc::new(Schema::with_system_keyspaces(system::keyspaces())),
-            roles: Arc::default(),
-            members: Arc::new(no_members),
-            lost_members: Arc::default(),
-            is_single_copy: false,
-            pending_ring: ring.clone(),
-            ring,
-            feature_level: 0,
-            feature_release: None,
-            ring_epoch: 0,
-            ownership_epoch: 0,
-            previous_ownership_epoch: 0,
-            transition: None,
-            previous_replication: Arc::default(),
-            streamed_epochs: Arc::default(),
-            suspended: Arc::default(),
-            skipped_ranges: Arc::default(),
-            operations: Arc::default(),
-            checkpoints: Arc::default(),
-            repairs: Arc::default(),
-            repair_reset_epoch: 0,
-            history_epoch: 0,
-            replica_repairs: Arc::default(),
-            encryption: Arc::default(),
-            authentication: Arc::default(),
-            views: ViewStates::default(),
-            view_builds: Arc::default(),
-            transactions: TransactionStates::default(),
-            provenances: Arc::default(),
-            paxos_repairs: Arc::default(),
-            truncation_epochs: Arc::default(),
-            recent_proposals: Arc::default(),
-        })
+    /// Returns the state before the first log entry: the default, with the system keyspaces.
+    pub fn empty() -> ClusterState {
+        let schema = Arc::new(Schema::with_system_keyspaces(system::keyspaces()));
+        ClusterState { schema, ..ClusterState::default() }
     }
 
     /// Returns the epoch that a peer must reach to serve a request based on this state: that of the
     /// last schema change, placement change or fence. Later entries may not reach a peer while
     /// there is no leader, and must not delay requests.
     pub fn required_epoch(&self) -> u64 {
-        self.schema
-            .epoch
-            .max(self.ring_epoch)
-            .max(self.ownership_epoch)
-            .max(self.view_fence_epoch())
-            .max(self.transaction_fence_epoch())
+        let placement_epoch = self.ring_epoch.max(self.ownership_epoch);
+        let fence_epoch = self.view_fence_epoch().max(self.transaction_fence_epoch());
+        self.schema.epoch.max(placement_epoch).max(fence_epoch)
+    }
+
+    /// Returns whether the replicas of every range are the same as in `other`.
+    pub fn has_same_ring(&self, other: &ClusterState) -> bool {
+        (self.ring_epoch, self.ownership_epoch) == (other.ring_epoch, other.ownership_epoch)
     }
 
     /// Returns whether `host` has reported that it finished streaming for the current ring and, if
@@ -322,24 +286,31 @@ impl ClusterState {
             new_state.history_epoch = epoch;
         }
         let mut operations = Operations::clone(&new_state.operations);
-        let completed = completed_replication_changes(changes);
-        operations.advance(&self.members, &new_state.topology(), &completed);
+        operations.advance(&self.members, &new_state.topology(), &completed_keyspaces(changes));
         new_state.operations = Arc::new(operations);
         let mut checkpoints = Checkpoints::clone(&new_state.checkpoints);
         checkpoints.invalidate(&self.topology(), &new_state.topology(), &new_state.operations);
         new_state.checkpoints = Arc::new(checkpoints);
         new_state.prune_receivers();
         new_state.advance_view_builds(self, changes);
-        let mut recent_proposals = VecDeque::clone(&self.recent_proposals);
+        let recent_proposals = Arc::make_mut(&mut new_state.recent_proposals);
         recent_proposals.push_back((epoch, id));
         while recent_proposals.len() > RECENT_PROPOSALS_MAX {
             recent_proposals.pop_front();
         }
-        new_state.recent_proposals = Arc::new(recent_proposals);
         if cfg!(debug_assertions) {
             self.check_successor(&new_state);
         }
         Ok(new_state)
+    }
+
+    /// Returns the state that would follow if `changes` were the next entry.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::with_changes`].
+    pub fn preview(&self, changes: &[Change]) -> Result<ClusterState, StateError> {
+        self.with_changes(self.epoch + 1, ProposalId::default(), changes)
     }
 
     /// Checks what holds between a state and the next, whatever the entry contains.
@@ -436,12 +407,11 @@ impl ClusterState {
                     Arc::make_mut(&mut new_state.streamed_epochs).insert(*host, *ring_epoch);
                 }
                 Change::ReplicationChangeComplete { keyspace } => {
-                    let mut previous_replication = (*new_state.previous_replication).clone();
+                    let previous_replication = Arc::make_mut(&mut new_state.previous_replication);
                     if let Some(old_replication) = previous_replication.remove(keyspace) {
                         completed_keyspaces.insert(*keyspace, old_replication);
                         new_state.ring_epoch = epoch;
                     }
-                    new_state.previous_replication = Arc::new(previous_replication);
                 }
                 Change::PutMember(member) => {
                     let current = members.take().unwrap_or_else(|| Members::clone(&self.members));
@@ -452,9 +422,7 @@ impl ClusterState {
                 }
                 Change::FeatureLevel(level, release) => new_state.raise_level(*level, release),
                 Change::TransitionComplete { start_epoch } => {
-                    new_state
-                        .transition
-                        .take_if(|transition| transition.start_epoch == *start_epoch);
+                    new_state.transition.take_if(|ongoing| ongoing.start_epoch == *start_epoch);
                 }
                 Change::PutOperation(operation) => {
                     Arc::make_mut(&mut new_state.operations).put(operation.clone());
@@ -476,7 +444,7 @@ impl ClusterState {
                     Arc::make_mut(&mut new_state.repairs).record(change, &new_state.schema);
                 }
                 Change::ResetRepairHistory { table } => {
-                    Arc::make_mut(&mut new_state.repairs).reset(*table);
+                    Arc::make_mut(&mut new_state.repairs).remove(&TableSet::from_iter([*table]));
                     new_state.repair_reset_epoch = epoch;
                 }
                 Change::RepairNeeded { host, at } => {
@@ -568,24 +536,21 @@ impl ClusterState {
         let owners_changed =
             !self.ring.members().is_empty() && !self.ring.has_same_owners(&new_state.ring);
         // An unfinished transition keeps its original ring.
-        let ongoing =
-            new_state.transition.take().map(|ongoing| OwnershipTransition::clone(&ongoing));
+        let ongoing = new_state.transition.take().map(Arc::unwrap_or_clone);
+        let has_moved = owners_changed || !completed_keyspaces.is_empty();
         let mut transition = match ongoing {
             Some(ongoing) => ongoing,
-            None if !owners_changed && completed_keyspaces.is_empty() => return,
-            None => {
-                let replications = SortedMap::new();
-                OwnershipTransition {
-                    start_epoch: new_state.epoch,
-                    ring: self.ring.clone(),
-                    replications,
-                }
-            }
+            None if !has_moved => return,
+            None => OwnershipTransition {
+                start_epoch: new_state.epoch,
+                ring: self.ring.clone(),
+                replications: SortedMap::new(),
+            },
         };
-        if owners_changed || !completed_keyspaces.is_empty() {
+        if has_moved {
             new_state.previous_ownership_epoch = self.ownership_epoch;
-            (new_state.ownership_epoch, transition.start_epoch) =
-                (new_state.epoch, new_state.epoch);
+            new_state.ownership_epoch = new_state.epoch;
+            transition.start_epoch = new_state.epoch;
         }
         if self.is_single_copy && !new_state.is_single_copy {
             // Requests that were planned on the old ring use the quorums of factor 1.
@@ -603,18 +568,11 @@ impl ClusterState {
     /// there is no transition.
     pub fn before_transition(&self) -> Option<ClusterState> {
         let transition = self.transition.as_ref()?;
-        let mut previous_replication = SortedMap::clone(&self.previous_replication);
-        previous_replication.extend(transition.replications.clone());
-        let ring = transition.ring.clone();
-        let pending_ring = transition.ring.clone();
-        let previous_replication = Arc::new(previous_replication);
-        Some(ClusterState {
-            ring,
-            pending_ring,
-            previous_replication,
-            transition: None,
-            ..self.clone()
-        })
+        let mut state = ClusterState { transition: None, ..self.clone() };
+        Arc::make_mut(&mut state.previous_replication).extend(transition.replications.clone());
+        state.ring = transition.ring.clone();
+        state.pending_ring = transition.ring.clone();
+        Some(state)
     }
 
     /// Records the previous replication options of altered keyspaces in a multi-node cluster.
@@ -689,24 +647,22 @@ impl ClusterState {
     /// Returns the net table changes from `old_state` to this state, for a node that skipped the
     /// entries in between.
     pub fn schema_changes_since(&self, old_state: &ClusterState) -> Vec<helenus_schema::Change> {
+        use helenus_schema::Change::{DropTable, PutTable, Truncate};
         let is_stored = |table: &&Arc<Table>| table.source == TableSource::Stored;
-        let dropped = old_state.schema.tables().values().filter(is_stored);
-        let dropped = dropped.filter(|table| self.schema.table_by_id(table.id).is_none());
-        let mut changes: Vec<helenus_schema::Change> = dropped
-            .map(|table| helenus_schema::Change::DropTable {
-                keyspace: table.keyspace.clone(),
-                name: table.name.clone(),
-                id: table.id,
-            })
-            .collect();
+        let mut changes = Vec::new();
+        for table in old_state.schema.tables().values().filter(is_stored) {
+            if self.schema.table_by_id(table.id).is_none() {
+                let keyspace = table.keyspace.clone();
+                changes.push(DropTable { keyspace, name: table.name.clone(), id: table.id });
+            }
+        }
         for table in self.schema.tables().values().filter(is_stored) {
             let existing = old_state.schema.table_by_id(table.id);
             if existing.is_none_or(|existing| existing != table) {
-                changes.push(helenus_schema::Change::PutTable(table.clone()));
+                changes.push(PutTable(table.clone()));
             }
-            let truncation_epoch = self.truncated_at(table.id);
-            if existing.is_some() && truncation_epoch > old_state.epoch {
-                changes.push(helenus_schema::Change::Truncate { table: table.id });
+            if existing.is_some() && self.truncated_at(table.id) > old_state.epoch {
+                changes.push(Truncate { table: table.id });
             }
         }
         changes
@@ -740,6 +696,7 @@ impl ClusterState {
         }
         let provenances: SortedMap<TableId, Provenance> =
             self.provenances.iter().map(|(table, entry)| (*table, entry.clone())).collect();
+        let has_view_builds = *self.view_builds != ViewBuilds::default();
         let encoded = EncodedState {
             schema_version: self.schema.epoch,
             next_keyspace_id: self.schema.next_keyspace_id().0,
@@ -753,9 +710,9 @@ impl ClusterState {
             transition: self.transition.as_deref().cloned(),
             changes,
             history_epoch: (self.history_epoch > 0).then_some(self.history_epoch),
-            views: self.views.encoded(),
-            view_builds: self.view_builds.encoded(),
-            transactions: self.transactions.encoded(),
+            views: encoded_states(&self.views.states),
+            view_builds: has_view_builds.then(|| ViewBuilds::clone(&self.view_builds)),
+            transactions: encoded_states(&self.transactions.states),
             provenances: (!provenances.is_empty()).then_some(provenances),
         };
         let mut bytes = vec![STATE_VERSION];
@@ -772,7 +729,7 @@ impl ClusterState {
     pub fn decode(bytes: &[u8], epoch: u64) -> Result<ClusterState, StateError> {
         let encoded = EncodedState::read(bytes)?;
         let mut state =
-            ClusterState::empty()?.apply_changes(encoded.schema_version, &encoded.changes)?;
+            ClusterState::empty().apply_changes(encoded.schema_version, &encoded.changes)?;
         let schema = Schema::clone(&state.schema);
         let mut schema = schema.with_next_ids(encoded.next_keyspace_id, encoded.next_table_id);
         schema.epoch = encoded.schema_version;
@@ -805,7 +762,7 @@ pub fn schema_changes(changes: &[Change]) -> Vec<helenus_schema::Change> {
     changes.iter().filter_map(as_schema_change).collect()
 }
 
-fn completed_replication_changes(changes: &[Change]) -> Vec<KeyspaceId> {
+fn completed_keyspaces(changes: &[Change]) -> Vec<KeyspaceId> {
     let keyspace = |change: &Change| match change {
         Change::ReplicationChangeComplete { keyspace } => Some(*keyspace),
         _ => None,
@@ -813,19 +770,14 @@ fn completed_replication_changes(changes: &[Change]) -> Vec<KeyspaceId> {
     changes.iter().filter_map(keyspace).collect()
 }
 
-/// Returns the changes that rebuild an encoded state from empty.
-pub(super) fn snapshot_changes(bytes: &[u8]) -> Result<Vec<Change>, StateError> {
-    EncodedState::read(bytes).map(|encoded| encoded.changes)
-}
-
-/// Returns the views of an encoded state.
-pub(super) fn snapshot_views(bytes: &[u8]) -> Result<SortedMap<TableId, ViewState>, StateError> {
-    EncodedState::read(bytes).map(|encoded| encoded.views.unwrap_or_default())
+/// Returns `states` for a snapshot, which omits them if there are none.
+fn encoded_states<T: Clone>(states: &SortedMap<TableId, T>) -> Option<SortedMap<TableId, T>> {
+    (!states.is_empty()).then(|| states.clone())
 }
 
 /// The serialized fields of a [`ClusterState`].
 #[derive(Encode, Decode)]
-struct EncodedState {
+pub(crate) struct EncodedState {
     #[n(0)]
     schema_version: u64,
     #[n(1)]
@@ -846,12 +798,13 @@ struct EncodedState {
     ownership_epoch: u64,
     #[cbor(n(9), decode_with = "encoding::strict")]
     transition: Option<OwnershipTransition>,
+    /// The changes that rebuild the state from empty.
     #[n(10)]
-    changes: Vec<Change>,
+    pub(crate) changes: Vec<Change>,
     #[n(11)]
     history_epoch: Option<u64>,
     #[n(12)]
-    views: Option<SortedMap<TableId, ViewState>>,
+    pub(crate) views: Option<SortedMap<TableId, ViewState>>,
     #[n(13)]
     view_builds: Option<ViewBuilds>,
     #[n(14)]
@@ -861,7 +814,7 @@ struct EncodedState {
 }
 
 impl EncodedState {
-    fn read(bytes: &[u8]) -> Result<EncodedState, StateError> {
+    pub(crate) fn read(bytes: &[u8]) -> Result<EncodedState, StateError> {
         Ok(encoding::decode(strip_version(bytes, "snapshot state", STATE_VERSION)?)?)
     }
 }

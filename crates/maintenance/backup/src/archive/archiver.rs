@@ -108,9 +108,8 @@ impl Archiver {
     /// Creates the archiver and registers its metrics. The node must not have served writes yet.
     pub(crate) fn new(context: &BackupContext, registry: &Registry) -> Archiver {
         let started_micros = context.clock.wall_micros();
-        let next_table_id = |state: &ClusterState| state.schema.next_table_id();
-        let has_had_tables = !ClusterState::empty()
-            .is_ok_and(|empty| next_table_id(&empty) == next_table_id(&context.metadata.state()));
+        let has_had_tables = context.metadata.schema().next_table_id()
+            != ClusterState::empty().schema.next_table_id();
         let first_point = ArchivedPoint {
             position: context.engine.commit_log().run_start().0,
             micros: if has_had_tables { started_micros } else { 0 },
@@ -121,6 +120,7 @@ impl Archiver {
         if !context.engine.is_archiving() {
             context.metadata.history().discard_through(u64::MAX);
         }
+        let counter = |name, help| registry.counter(name, help, Vec::new());
         Archiver {
             first_point,
             started_micros,
@@ -136,15 +136,13 @@ impl Archiver {
                 "Time since the point up to which this node has archived its commit log.",
                 Vec::new(),
             ),
-            bytes: registry.counter(
+            bytes: counter(
                 "helenus_backup_archive_bytes_total",
                 "Bytes that this node has added to the commit log archive.",
-                Vec::new(),
             ),
-            gaps: registry.counter(
+            gaps: counter(
                 "helenus_backup_archive_gaps_total",
                 "Times that this node lost commit log records before it had archived them.",
-                Vec::new(),
             ),
         }
     }
@@ -250,7 +248,9 @@ impl Archiver {
         if self.has_clock_gone_back.load(Ordering::SeqCst) {
             point.gap_until = Some(UNTIL_NEXT_ROUND);
         }
-        if let Err(error) = store_point(context, &point).await {
+        let bytes = object::encode(ARCHIVE_FILE, &encoding::encode(&point));
+        let directory = store::directory(context, &context.data_dir);
+        if let Err(error) = directory.put_all(ARCHIVE_FILE, bytes).await {
             tracing::warn!(%error, "cannot write {ARCHIVE_FILE}; a restart may leave a gap");
         }
     }
@@ -304,12 +304,8 @@ impl Worker<'_> {
             let remaining = next_round_at.saturating_sub(context.clock.monotonic());
             let requested = archiver.changed.wait_until(is_requested);
             context.tasks.runtime().timeout(remaining.min(POLL_INTERVAL), requested).await;
-            let backlog = context
-                .engine
-                .commit_log()
-                .durable_position()
-                .0
-                .saturating_sub(self.point.position);
+            let durable = context.engine.commit_log().durable_position();
+            let backlog = durable.0.saturating_sub(self.point.position);
             if is_requested() || remaining <= POLL_INTERVAL || backlog > backlog_max {
                 return;
             }
@@ -326,12 +322,18 @@ impl Worker<'_> {
         let until = if was_set_back { now } else { now.max(earliest) };
         let tail = context.engine.sync_log_tail()?;
         let state = context.metadata.state();
-        let mut builder = ChunkBuilder::new(
-            state.schema.clone(),
-            context.clock.wall_micros(),
-            context.clock_skew_max,
-            std::mem::take(&mut self.body_buffer),
-        );
+        let mut builder = ChunkBuilder {
+            schema: state.schema.clone(),
+            mutations: RecordBuffer::new(
+                ChunkKind::Mutations,
+                std::mem::take(&mut self.body_buffer),
+            ),
+            proposals: RecordBuffer::new(ChunkKind::Proposals, Vec::new()),
+            gap_cause: None,
+            tail_micros: context.clock.wall_micros(),
+            clock_skew_max: context.clock_skew_max,
+            future_write_at: None,
+        };
         if self.archiver.has_clock_gone_back.swap(false, Ordering::SeqCst)
             || self.point.gap_until == Some(UNTIL_NEXT_ROUND)
             || was_set_back
@@ -395,7 +397,8 @@ impl Worker<'_> {
             end.from = until;
         }
         self.upload_chunks(&mut builder, &mut round, Some(end)).await;
-        self.body_buffer = recycle(builder.mutations.body);
+        self.body_buffer = builder.mutations.body;
+        self.body_buffer.shrink_to(IDLE_BUFFER_BYTES_MAX);
 
         self.point = next;
         self.archiver.save(context, Some(self.point)).await;
@@ -509,12 +512,6 @@ fn is_in_future(context: &BackupContext, time: i64) -> bool {
     time.saturating_sub(context.clock.wall_micros()) > micros((context.write_timeout)())
 }
 
-fn recycle(mut buffer: Vec<u8>) -> Vec<u8> {
-    buffer.clear();
-    buffer.shrink_to(IDLE_BUFFER_BYTES_MAX);
-    buffer
-}
-
 /// Collects the records that a restore needs.
 struct ChunkBuilder {
     schema: Arc<Schema>,
@@ -530,25 +527,6 @@ struct ChunkBuilder {
 }
 
 impl ChunkBuilder {
-    fn new(
-        schema: Arc<Schema>,
-        tail_micros: i64,
-        clock_skew_max: Duration,
-        body: Vec<u8>,
-    ) -> ChunkBuilder {
-        let mutations = RecordBuffer::new(ChunkKind::Mutations, body);
-        let proposals = RecordBuffer::new(ChunkKind::Proposals, Vec::new());
-        ChunkBuilder {
-            schema,
-            mutations,
-            proposals,
-            gap_cause: None,
-            tail_micros,
-            clock_skew_max,
-            future_write_at: None,
-        }
-    }
-
     fn is_full(&self) -> bool {
         self.mutations.memory_bytes() + self.proposals.memory_bytes() >= BUFFER_BYTES_MAX
     }
@@ -638,11 +616,6 @@ fn load_point(disk: &dyn Disk, data_dir: &Path) -> Result<Option<ArchivedPoint>>
     encoding::decode(&body).map(Some).map_err(|error| BackupError::corrupt(location, error))
 }
 
-async fn store_point(context: &BackupContext, point: &ArchivedPoint) -> Result<()> {
-    let bytes = object::encode(ARCHIVE_FILE, &encoding::encode(point));
-    store::directory(context, &context.data_dir).put_all(ARCHIVE_FILE, bytes).await
-}
-
 #[cfg(test)]
 mod tests {
     use helenus_platform::disk::FaultyDisk;
@@ -666,7 +639,15 @@ mod tests {
 
     #[test]
     fn chunk_body_is_pinned() {
-        let mut chunk = ChunkBuilder::new(Arc::new(Schema::new()), 5, Duration::ZERO, Vec::new());
+        let mut chunk = ChunkBuilder {
+            schema: Arc::new(Schema::new()),
+            mutations: RecordBuffer::new(ChunkKind::Mutations, Vec::new()),
+            proposals: RecordBuffer::new(ChunkKind::Proposals, Vec::new()),
+            gap_cause: None,
+            tail_micros: 5,
+            clock_skew_max: Duration::ZERO,
+            future_write_at: None,
+        };
         let stamp = RequestStamp { micros: 5, epoch: 2 };
         chunk.add_stamped(stamp, &stamp.add_to(b"mutation"));
         assert_eq!(chunk.mutations.body, b"\x12\x80\x05\0\0\0\0\0\0\0\x02mutation");

@@ -68,20 +68,6 @@ impl Timeline {
         store: &dyn Store,
         cluster: &str,
         excluded: &[String],
-    ) -> Result<Timeline> {
-        Timeline::read(store, cluster, excluded, Detail::Chunks).await
-    }
-
-    /// Like [`Timeline::load`], but the rounds have no chunks, so that the memory does not grow
-    /// with the rate of writes. That suffices to compute windows.
-    pub(crate) async fn load_rounds(store: &dyn Store, cluster: &str) -> Result<Timeline> {
-        Timeline::read(store, cluster, &[], Detail::Rounds).await
-    }
-
-    async fn read(
-        store: &dyn Store,
-        cluster: &str,
-        excluded: &[String],
         detail: Detail,
     ) -> Result<Timeline> {
         let mut listed = SortedMap::<(String, i64), ListedRound>::new();
@@ -220,7 +206,9 @@ pub(crate) fn apply_event(state: &ClusterState, event: &HistoryEvent) -> Result<
 
 /// What a [`Timeline`] keeps.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Detail {
+pub(crate) enum Detail {
+    /// The rounds have no chunks, so that the memory does not grow with the rate of writes. That
+    /// suffices to compute windows.
     Rounds,
     Chunks,
 }

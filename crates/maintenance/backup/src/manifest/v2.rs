@@ -125,12 +125,17 @@ fn read_i32(reader: &mut Reader<'_>) -> DecodeResult<i32> {
 }
 
 fn read_bool(reader: &mut Reader<'_>) -> DecodeResult<bool> {
-    let error = reader.error("boolean");
-    match reader.u8()? {
-        0 => Ok(false),
-        1 => Ok(true),
-        _ => Err(error),
-    }
+    read_choice(reader, "boolean", &[false, true])
+}
+
+/// Reads a byte that is an index into `choices`.
+fn read_choice<T: Copy>(
+    reader: &mut Reader<'_>,
+    expected: &'static str,
+    choices: &[T],
+) -> DecodeResult<T> {
+    let error = reader.error(expected);
+    choices.get(usize::from(reader.u8()?)).copied().ok_or(error)
 }
 
 fn read_map(reader: &mut Reader<'_>) -> DecodeResult<SortedMap<String, String>> {
@@ -141,13 +146,8 @@ fn read_map(reader: &mut Reader<'_>) -> DecodeResult<SortedMap<String, String>> 
 fn read_keyspace(reader: &mut Reader<'_>) -> DecodeResult<KeyspaceDefinition> {
     let id = KeyspaceId(read_id(reader)?);
     let name = read_text(reader)?;
-    let error = reader.error("keyspace kind");
-    let kind = match reader.u8()? {
-        0 => KeyspaceKind::User,
-        1 => KeyspaceKind::System,
-        2 => KeyspaceKind::Virtual,
-        _ => return Err(error),
-    };
+    let kinds = [KeyspaceKind::User, KeyspaceKind::System, KeyspaceKind::Virtual];
+    let kind = read_choice(reader, "keyspace kind", &kinds)?;
     let durable_writes = read_bool(reader)?;
     let options = KeyspaceOptions::new(read_map(reader)?, durable_writes);
     Ok(KeyspaceDefinition { id, name, kind, options })
@@ -221,50 +221,30 @@ fn read_mask(reader: &mut Reader<'_>, table: &Table) -> DecodeResult<(ColumnId, 
     let function = read_text(reader)?;
     let mut arguments = Vec::new();
     for _ in 0..read_count(reader)? {
-        arguments.push(if read_bool(reader)? {
-            Some(reader.bytes_varint(ColumnMask::ARGUMENT_BYTES_MAX)?.to_vec())
-        } else {
-            None
-        });
+        let read =
+            |r: &mut Reader<'_>| Ok(r.bytes_varint(ColumnMask::ARGUMENT_BYTES_MAX)?.to_vec());
+        arguments.push(read_optional(reader, read)?);
     }
     Ok((column, ColumnMask { function, arguments }))
 }
 
 fn read_index(reader: &mut Reader<'_>, table: &Table) -> DecodeResult<Index> {
+    use IndexTarget::{Entries, Full, Keys, Simple, Values};
     let name = read_text(reader)?;
     let error = reader.error("id of an existing column");
     let column = table.column_by_id(ColumnId(read_id(reader)?)).ok_or(error)?.id;
-    let error = reader.error("index target");
-    let target = match reader.u8()? {
-        0 => IndexTarget::Simple,
-        1 => IndexTarget::Full,
-        2 => IndexTarget::Values,
-        3 => IndexTarget::Keys,
-        4 => IndexTarget::Entries,
-        _ => return Err(error),
-    };
-    let error = reader.error("index class");
-    let class = match reader.u8()? {
-        0 => IndexClass::Legacy,
-        1 => IndexClass::Sai,
-        2 => IndexClass::Sasi,
-        _ => return Err(error),
-    };
+    let target = read_choice(reader, "index target", &[Simple, Full, Values, Keys, Entries])?;
+    let classes = [IndexClass::Legacy, IndexClass::Sai, IndexClass::Sasi];
+    let class = read_choice(reader, "index class", &classes)?;
     Ok(Index { name, column, target, class, options: read_map(reader)? })
 }
 
 fn read_column(reader: &mut Reader<'_>) -> DecodeResult<Column> {
+    use ColumnKind::{Clustering, PartitionKey, Regular, Static};
     let id = ColumnId(read_id(reader)?);
     let name = read_text(reader)?;
     let ty = read_type(reader)?;
-    let error = reader.error("column kind");
-    let kind = match reader.u8()? {
-        0 => ColumnKind::PartitionKey,
-        1 => ColumnKind::Clustering,
-        2 => ColumnKind::Static,
-        3 => ColumnKind::Regular,
-        _ => return Err(error),
-    };
+    let kind = read_choice(reader, "column kind", &[PartitionKey, Clustering, Static, Regular])?;
     let position = read_id(reader)? as usize;
     Ok(Column { id, name, ty, kind, position, descending: read_bool(reader)? })
 }

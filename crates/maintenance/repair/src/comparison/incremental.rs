@@ -127,14 +127,10 @@ impl Comparison<'_> {
     /// Joins ranges that have little local data between them.
     async fn join_neighbors(&self, ranges: TokenRanges) -> Result<TokenRanges> {
         let [(first, _), .., (_, last)] = ranges[..] else { return Ok(ranges) };
-        let table = self.table.id;
-        let estimates = self.service.run_blocking(move |service| {
-            Ok(service.engine().statistics().size_estimates_blocking(table, &[first, last]))
-        });
-        let estimates = self.guard(estimates).await?;
-        let Some([low, high]) = estimates.as_deref() else { return Err(RepairError::TableDropped) };
+        let estimate = self.service.estimate_bytes(self.table.id, (first, last));
+        let bytes = self.guard(estimate).await?.ok_or(RepairError::TableDropped)?;
         let distance = |from: Token, to: Token| to.0.abs_diff(from.0) as f64;
-        let bytes_per_token = (high.bytes - low.bytes) / distance(first, last);
+        let bytes_per_token = bytes / distance(first, last);
         let mut joined = ranges.to_vec();
         joined.dedup_by(|next, previous| {
             let is_near = distance(previous.1, next.0) * bytes_per_token < SEEK_BYTES;

@@ -21,13 +21,16 @@ const TABLES_MAX: usize = 1 << 20;
 /// Determines which replicas may serve a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub(super) enum Purpose {
+pub enum Purpose {
     /// The receiver relies on getting all of the spans' data.
     #[n(0)]
     RangeMovement,
+    /// Accepts a source that may lack data: a pending or former replica, or one whose ranges are
+    /// incomplete after corruption.
     #[n(1)]
     Repair,
-    /// A repair among all replicas, which does not postpone purging on the receiver.
+    /// A repair among all replicas, which does not postpone purging on the receiver; see
+    /// [`helenus_storage::Ingest::mark_as_repair`].
     #[n(2)]
     RecordedRepair,
 }

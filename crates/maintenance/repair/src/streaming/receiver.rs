@@ -204,7 +204,29 @@ impl StreamService {
         self.engine().io_budget().cap(Work::Streaming).rate()
     }
 
-    pub(super) fn fetch_with_purpose<'a>(
+    /// Copies the union of `spans` from `source`, tombstones included, and returns the number of
+    /// bytes ingested. On return, this node durably has every write that `source` had applied when
+    /// it reached this node's current metadata epoch.
+    ///
+    /// Transient failures are retried from the last committed session. The fetch pauses while the
+    /// disk is nearly full or the source is busy. It reports bytes and pauses to `task`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `source` is not a natural replica of all spans, has lost some of their data to
+    /// corruption, or stays unreachable, and if `task` is cancelled. Committed files are kept.
+    pub async fn fetch(
+        &self,
+        source: HostId,
+        table: TableId,
+        spans: &[TableSpan],
+        task: &Task,
+    ) -> Result<u64> {
+        self.fetch_for(source, table, spans, Purpose::RangeMovement, task).await
+    }
+
+    /// Like [`StreamService::fetch`], but `purpose` decides which sources are accepted.
+    pub fn fetch_for<'a>(
         &'a self,
         source: HostId,
         table: TableId,
@@ -213,31 +235,18 @@ impl StreamService {
         task: &'a Task,
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let spans = TableSpan::normalize(spans.iter().cloned());
-            let disk_headroom_bytes = AtomicU64::new(0);
-            let report = StreamReport::start(
-                &self.reports,
-                &self.context,
-                source,
-                purpose,
-                Direction::Inbound,
-            );
             let fetch = Fetch {
                 receiver: self,
                 source,
                 table,
                 purpose,
-                spans,
+                spans: TableSpan::normalize(spans.iter().cloned()),
                 task,
-                report,
-                disk_headroom_bytes,
+                report: self.start_report(source, purpose, Direction::Inbound),
+                disk_headroom_bytes: AtomicU64::new(0),
             };
-            let outcome = self
-                .context
-                .tasks
-                .unless_stopped(task.unless_cancelled(Box::pin(fetch.run())))
-                .await;
-            let result = match outcome {
+            let transfer = task.unless_cancelled(Box::pin(fetch.run()));
+            let result = match self.context.tasks.unless_stopped(transfer).await {
                 Ok(Some(result)) => result,
                 Ok(None) => Err(StreamError::Cancelled),
                 Err(_) => Err(StreamError::Stopping),
@@ -293,10 +302,10 @@ impl StreamService {
         let (Some(member), Some(internode)) = (member, &self.context.internode) else {
             return Err(StreamError::UnknownSource(source));
         };
-        Ok((internode, Target { address: member.internode_address, host_id: Some(source) }))
+        Ok((internode, member.target()))
     }
 
-    fn engine(&self) -> &Engine {
+    pub(super) fn engine(&self) -> &Engine {
         self.context.replica.engine()
     }
 
@@ -324,8 +333,7 @@ impl Fetch<'_> {
     async fn run(&self) -> Result<u64> {
         let context = &self.receiver.context;
         let source = self.source;
-        let table = context.metadata().state().schema.table_by_id(self.table).cloned();
-        let table = table.map(|table| format!("{}.{}", table.keyspace, table.name));
+        let table = context.metadata().schema().table_by_id(self.table).map(|t| t.qualified_name());
         let started_at = context.clock.monotonic();
         let mut checkpoint = Checkpoint { bound: TableSpan::ALL.start, bytes: 0 };
         let mut failures = 0;
@@ -405,14 +413,13 @@ impl Fetch<'_> {
         let headroom_bytes = self.disk_headroom_bytes.load(Ordering::Relaxed);
         let workers = receiver.workers.clone();
         let purpose = self.purpose;
-        let (mut ingest, file) = receiver
-            .on_worker(move || {
-                check_disk_space(&engine, purpose, 0, headroom_bytes)?;
-                let mut ingest = engine.begin_ingest(table)?;
-                let file = ingest.begin_file()?;
-                Ok((IngestGuard::new(ingest, &workers), file))
-            })
-            .await?;
+        let begin = move || {
+            check_disk_space(&engine, purpose, 0, headroom_bytes)?;
+            let mut ingest = engine.begin_ingest(table)?;
+            let file = ingest.begin_file()?;
+            Ok((IngestGuard::new(ingest, &workers), file))
+        };
+        let (mut ingest, file) = receiver.on_worker(begin).await?;
         let epoch = context.metadata().state().epoch;
         let (internode, target) = receiver.resolve(self.source)?;
         let peer = target.address;

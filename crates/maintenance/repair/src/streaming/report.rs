@@ -1,14 +1,13 @@
 //! What `system_views.streaming` shows of a transfer.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use helenus_cluster::operation::OperationKind;
 use helenus_gossip::HostId;
 use helenus_internode::Direction;
-use helenus_jobs::activity::{ActivityGuard, ActivityLog};
-use helenus_replica::ClusterContext;
+use helenus_jobs::activity::ActivityGuard;
 
+use super::StreamService;
 use super::message::Purpose;
 
 /// One fetch of a receiver, or one session of a sender.
@@ -26,16 +25,15 @@ pub struct StreamReport {
     pub files: u64,
 }
 
-impl StreamReport {
+impl StreamService {
     /// Logs the start of a transfer whose data flows in `direction`.
-    pub(super) fn start(
-        log: &Arc<ActivityLog<StreamReport>>,
-        context: &ClusterContext,
+    pub(super) fn start_report(
+        &self,
         peer: HostId,
         purpose: Purpose,
         direction: Direction,
     ) -> ActivityGuard<StreamReport> {
-        let state = context.metadata().state();
+        let state = self.context.metadata().state();
         let operation = match state.operations.active().next().map(|operation| &operation.kind) {
             _ if purpose != Purpose::RangeMovement => "Repair",
             Some(OperationKind::Bootstrap { .. } | OperationKind::Replace { .. }) => "Bootstrap",
@@ -49,9 +47,12 @@ impl StreamReport {
         };
         let peer = state.members.get(&peer).map(|member| member.internode_address);
         let is_sender = direction == Direction::Outbound;
-        log.start(operation, StreamReport { operation, is_sender, peer, bytes: 0, files: 0 })
+        let report = StreamReport { operation, is_sender, peer, bytes: 0, files: 0 };
+        self.reports.start(operation, report)
     }
+}
 
+impl StreamReport {
     pub(super) fn add_chunk(&mut self, bytes: u64, ends_file: bool) {
         self.bytes += bytes;
         self.files += u64::from(ends_file);

@@ -5,24 +5,19 @@ use std::time::Duration;
 
 use helenus_gossip::HostId;
 use helenus_internode::{Caller, Direction, Encoded, Failure, Responder, Served};
-use helenus_jobs::activity::{ActivityGuard, ActivityLog, ActivityState};
+use helenus_jobs::activity::{ActivityGuard, ActivityState};
 use helenus_platform::collections::SortedMap;
 use helenus_platform::io_budget::Work;
-use helenus_platform::pool::BlockingPool;
-use helenus_platform::runtime::Runtime;
-use helenus_platform::signal::{Signal, any_notified, wait_for};
-use helenus_replica::{ClusterContext, Outdated, ReplicaError, failure};
-use helenus_schema::TableSource;
+use helenus_platform::signal::{any_notified, wait_for};
+use helenus_replica::{Outdated, ReplicaError, failure};
 use helenus_storage::model::{SsTableId, TableId, Token};
 use helenus_storage::{ErrorKind, ExportMode, RangeExport, TableSpan};
-use helenus_telemetry::{Counter, Registry};
-use parking_lot::Mutex;
 
-use super::StreamReport;
 use super::message::{
     ChunkBuilder, EstimateRequest, Estimates, Purpose, RequestKind, SessionOptions, SessionStatus,
     StreamChunk, StreamRequest, WINDOW,
 };
+use super::{StreamReport, StreamService};
 
 /// Each session holds its memtables, a block of each overlapping SSTable and a window of chunks.
 const SESSIONS_MAX: usize = 32;
@@ -35,23 +30,10 @@ const NOT_A_SOURCE: u16 = Failure::FIRST_VERB_CODE + 20;
 pub(super) const UNKNOWN_SESSION: u16 = Failure::FIRST_VERB_CODE + 21;
 
 /// The receiver, and the id that it chose for the first file.
-type SessionId = (HostId, SsTableId);
+pub(super) type SessionId = (HostId, SsTableId);
 type EncodedChunk = Encoded<StreamChunk<'static>>;
 
-pub(super) struct StreamSender {
-    context: Arc<ClusterContext>,
-    runtime: Arc<dyn Runtime>,
-    workers: Arc<BlockingPool>,
-    reports: Arc<ActivityLog<StreamReport>>,
-    sessions: Mutex<SortedMap<SessionId, SessionSlot>>,
-    /// Notified when a session starts, ends or becomes ready for its next chunk.
-    sessions_changed: Signal,
-    bytes_sent: Arc<Counter>,
-    /// A ring epoch, and the bytes sent to each peer during it.
-    bytes_by_peer: Mutex<(u64, SortedMap<HostId, u64>)>,
-}
-
-struct SessionSlot {
+pub(super) struct SessionSlot {
     next_sequence: u64,
     /// Absent while a request is producing a chunk.
     session: Option<Box<Session>>,
@@ -70,7 +52,7 @@ struct Session {
 /// A request's exclusive use of a session. Dropping it ends the session, since a lost chunk cannot
 /// be produced again.
 struct Turn {
-    sender: Arc<StreamSender>,
+    sender: Arc<StreamService>,
     id: SessionId,
     keeps_session: bool,
 }
@@ -96,38 +78,12 @@ impl Drop for Turn {
     }
 }
 
-impl StreamSender {
-    pub(super) fn new(
-        context: Arc<ClusterContext>,
-        runtime: Arc<dyn Runtime>,
-        workers: Arc<BlockingPool>,
-        reports: Arc<ActivityLog<StreamReport>>,
-        registry: &Registry,
-    ) -> StreamSender {
-        let bytes_sent = registry.counter(
-            "helenus_stream_sessions_sent_bytes_total",
-            "Bytes streamed to other nodes.",
-            Vec::new(),
-        );
-        let (sessions, bytes_by_peer) = Default::default();
-        let sessions_changed = Signal::new();
-        StreamSender {
-            context,
-            runtime,
-            workers,
-            reports,
-            sessions,
-            sessions_changed,
-            bytes_sent,
-            bytes_by_peer,
-        }
-    }
-
+impl StreamService {
     fn now(&self) -> Duration {
         self.context.clock.monotonic()
     }
 
-    pub(super) fn receive(
+    pub(super) fn serve(
         self: &Arc<Self>,
         request: StreamRequest,
         caller: &Caller<'_>,
@@ -157,7 +113,7 @@ impl StreamSender {
             }
             RequestKind::Corrupt(table) => {
                 // Verification finds the file, unless it was damaged on its way, and starts its recovery.
-                if self.context.replica.engine().integrity().verify(table).is_ok() {
+                if self.engine().integrity().verify(table).is_ok() {
                     tracing::warn!(peer = %id.0, "a streamed file was corrupt, verifying its table");
                 }
                 responder.no_response()
@@ -166,7 +122,7 @@ impl StreamSender {
     }
 
     /// A table is omitted only if a session would have succeeded without sending any data.
-    pub(super) async fn estimate(
+    pub(super) async fn serve_estimate(
         self: Arc<Self>,
         request: EstimateRequest,
         deadline: Duration,
@@ -178,13 +134,10 @@ impl StreamSender {
         self.context.replica.catch_up(epoch, deadline.saturating_sub(self.now()) / 2).await?;
         let state = self.context.metadata().state();
         let keyspace = state.schema.keyspaces().values().find(|other| other.id == keyspace);
-        let tables = keyspace.into_iter().flat_map(|keyspace| keyspace.tables.values());
-        let tables: Vec<TableId> = tables
-            .filter(|table| table.source == TableSource::Stored)
-            .map(|table| table.id)
-            .collect();
+        let tables = keyspace.into_iter().flat_map(|keyspace| keyspace.stored_tables());
+        let tables: Vec<TableId> = tables.map(|table| table.id).collect();
         let Some(&any_table) = tables.first() else { return Ok(Estimates::default()) };
-        let engine = self.context.replica.engine().clone();
+        let engine = self.engine().clone();
         let estimate = move || {
             let mut estimates = Estimates::default();
             for table in tables {
@@ -198,7 +151,7 @@ impl StreamSender {
             }
             Ok(estimates)
         };
-        let estimates = self.run(estimate).await?;
+        let estimates = self.read(estimate).await?;
         if !self.check_source(any_table, &spans, Purpose::Repair)? {
             return Err(Failure::new(NOT_A_SOURCE, "the source is only a pending replica"));
         }
@@ -220,10 +173,9 @@ impl StreamSender {
         timeout: Duration,
         chunk: impl Future<Output = Result<EncodedChunk, Failure>> + Send + 'static,
     ) -> Served {
-        let context = self.context.clone();
-        let runtime = self.runtime.clone();
+        let tasks = self.context.tasks.clone();
         responder.defer(async move {
-            match context.tasks.unless_stopped(runtime.timeout(timeout, chunk)).await {
+            match tasks.unless_stopped(tasks.runtime().timeout(timeout, chunk)).await {
                 Ok(Some(result)) => result,
                 Ok(None) => Err(Failure::new(UNKNOWN_SESSION, "the stream session timed out")),
                 Err(_) => Err(Failure::new(failure::STOPPING, "this node is stopping")),
@@ -257,7 +209,7 @@ impl StreamSender {
         if !self.check_source(table, spans, options.purpose)? {
             // A pending replica may still hold stale data from an earlier ownership.
             let engine = replica.engine().clone();
-            if self.run(move || engine.has_pending_cleanup(table)).await? {
+            if self.read(move || engine.has_pending_cleanup(table)).await? {
                 let message = "the source is still cleaning up ranges that it has regained";
                 return Err(Failure::new(NOT_A_SOURCE, message));
             }
@@ -268,14 +220,9 @@ impl StreamSender {
             Purpose::Repair | Purpose::RecordedRepair => ExportMode::Repair,
         };
         let spans = spans.clone();
-        let export = self.run(move || engine.export(table, &spans, mode, file, file_bytes)).await?;
-        let report = StreamReport::start(
-            &self.reports,
-            &self.context,
-            peer,
-            options.purpose,
-            Direction::Outbound,
-        );
+        let export =
+            self.read(move || engine.export(table, &spans, mode, file, file_bytes)).await?;
+        let report = self.start_report(peer, options.purpose, Direction::Outbound);
         Ok(Box::new(Session { options, ring_epoch, export, report }))
     }
 
@@ -287,21 +234,20 @@ impl StreamSender {
         spans: &[TableSpan],
         purpose: Purpose,
     ) -> Result<bool, Failure> {
-        let context = &self.context;
         let state = self.context.metadata().state();
         let unknown_table = || Failure::new(failure::UNKNOWN_TABLE, "the table does not exist");
         let table = state.schema.table_by_id(table).ok_or_else(unknown_table)?;
         let keyspace = state.schema.keyspace(&table.keyspace).ok_or_else(unknown_table)?;
         let placement =
-            context.locator.placement(&state, keyspace.id).map_err(|_| unknown_table())?;
+            self.context.locator.placement(&state, keyspace.id).map_err(|_| unknown_table())?;
         let local_index = placement.local_index();
         let end_tokens = Vec::from_iter(placement.end_tokens());
         let is_repair = purpose != Purpose::RangeMovement;
-        let incomplete = context.replica.engine().integrity().incomplete_ranges(table.id);
+        let incomplete = self.engine().integrity().incomplete_ranges(table.id);
         let mut is_natural = true;
         for (Token(first), Token(last)) in spans.iter().filter_map(TableSpan::token_range) {
             let reject = |code, reason: &str| {
-                let name = format!("{}.{}", table.keyspace, table.name);
+                let name = table.qualified_name();
                 let epoch = state.epoch;
                 let message = format!(
                     "the source {reason} tokens {first} to {last} of {name} at epoch {epoch}"
@@ -349,21 +295,20 @@ impl StreamSender {
         turn: Turn,
         mut session: Box<Session>,
     ) -> Result<EncodedChunk, Failure> {
-        let budget = self.context.replica.engine().io_budget();
+        let budget = self.engine().io_budget();
         let started_at = self.now();
         let mut bytes_max = session.options.chunk_bytes;
         if !session.options.has_fixed_rate {
             bytes_max = budget.step_bytes().min(bytes_max as u64) as usize;
         }
-        let (session, response, bytes) = self
-            .run(move || {
-                let (data, file_end) = session.export.next_chunk(bytes_max)?;
-                let response = ChunkBuilder::new(data, file_end);
-                let bytes = data.len() as u64;
-                session.report.update(|report| report.add_chunk(bytes, file_end.is_some()));
-                Ok((session, response, bytes))
-            })
-            .await?;
+        let read_chunk = move || {
+            let (data, file_end) = session.export.next_chunk(bytes_max)?;
+            let response = ChunkBuilder::new(data, file_end);
+            let bytes = data.len() as u64;
+            session.report.update(|report| report.add_chunk(bytes, file_end.is_some()));
+            Ok((session, response, bytes))
+        };
+        let (session, response, bytes) = self.read(read_chunk).await?;
         self.record_sent(turn.id.0, bytes);
         if session.options.has_fixed_rate {
             budget.charge(Work::Streaming, started_at, bytes);
@@ -386,7 +331,8 @@ impl StreamSender {
         Ok(response.finish(&resume_from.map_or(SessionStatus::Complete, SessionStatus::Split)))
     }
 
-    async fn run<T: Send + 'static>(
+    /// Runs `job` on a worker.
+    async fn read<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> helenus_storage::Result<T> + Send + 'static,
     ) -> Result<T, ReplicaError> {
@@ -394,7 +340,7 @@ impl StreamSender {
     }
 
     /// Discards the sessions of receivers that have failed. Returns once the node is stopping.
-    pub(super) async fn expire_idle_sessions(&self) {
+    pub async fn run(self: Arc<Self>) {
         loop {
             let changed = any_notified([&self.sessions_changed]);
             let now = self.now();
@@ -431,7 +377,8 @@ impl StreamSender {
         *by_peer.1.entry(peer).or_default() += bytes;
     }
 
-    pub(super) fn bytes_by_peer(&self) -> Vec<(HostId, u64)> {
+    /// Returns the bytes sent to each peer since the last ring change, including retries.
+    pub fn bytes_sent_by_peer(&self) -> Vec<(HostId, u64)> {
         let ring_epoch = self.context.metadata().ring_epoch();
         let by_peer = self.bytes_by_peer.lock();
         let entries = by_peer.1.iter().filter(|_| by_peer.0 == ring_epoch);

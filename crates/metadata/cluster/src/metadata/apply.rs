@@ -8,6 +8,7 @@ use helenus_platform::backoff::{Backoff, retry_delay};
 use helenus_platform::runtime::{Supervisor, block_on};
 use helenus_platform::signal::wait_for;
 use helenus_request::error::Error as ClientError;
+use helenus_schema::Change;
 
 use super::shared::{Applier, ApplyTask, Inner, Input, Result};
 use crate::change::decode_payload;
@@ -47,20 +48,17 @@ pub(super) fn is_decodable(snapshot: &Snapshot) -> bool {
 }
 
 pub(super) struct ApplyWorker {
-    inner: Arc<Inner>,
-    applier: Arc<dyn Applier>,
+    pub(super) inner: Arc<Inner>,
+    pub(super) applier: Arc<dyn Applier>,
+    pub(super) tasks: Supervisor,
 }
 
 impl ApplyWorker {
-    pub(super) fn new(inner: Arc<Inner>, applier: Arc<dyn Applier>) -> ApplyWorker {
-        ApplyWorker { inner, applier }
-    }
-
-    pub(super) async fn run(self, tasks: Supervisor) {
+    pub(super) async fn run(self) {
         loop {
             let next =
                 wait_for([&self.inner.apply_signal], || self.inner.apply_queue.lock().pop_front());
-            let Ok(next) = tasks.unless_stopped(next).await else { return };
+            let Ok(next) = self.tasks.unless_stopped(next).await else { return };
             let result = match next {
                 ApplyTask::Prepare { old_state, changes, reply } => {
                     let result = self.applier.prepare(&old_state, &changes).await;
@@ -78,17 +76,17 @@ impl ApplyWorker {
                     let input = Input::SnapshotStaged(writer.stage(snapshot));
                     if let Ok((_, inbox)) = self.inner.context() {
                         // This fails only if the driver has stopped.
-                        drop(tasks.unless_stopped(inbox.send(input)).await);
+                        drop(self.tasks.unless_stopped(inbox.send(input)).await);
                     }
                     continue;
                 }
-                ApplyTask::Entry(entry) => self.apply_entry(&tasks, &entry).await,
+                ApplyTask::Entry(entry) => self.apply_entry(&entry).await,
                 ApplyTask::BeforeSnapshot { snapshot, is_deferred } => {
-                    let result = self.defer_snapshot(&tasks, &snapshot).await;
+                    let result = self.defer_snapshot(&snapshot).await;
                     is_deferred.store(result.is_ok(), Ordering::SeqCst);
                     result
                 }
-                ApplyTask::Snapshot(snapshot) => self.apply_snapshot(&tasks, &snapshot).await,
+                ApplyTask::Snapshot(snapshot) => self.apply_snapshot(&snapshot).await,
             };
             if let Err(error) = result {
                 // The entry is committed but not applied, so further changes would be planned
@@ -107,7 +105,6 @@ impl ApplyWorker {
     /// Calls `attempt` until it succeeds, the node stops or `is_temporary` returns `false`.
     async fn retry(
         &self,
-        tasks: &Supervisor,
         is_temporary: impl Fn() -> bool,
         attempt: impl Fn() -> Result<()>,
     ) -> Result<()> {
@@ -124,24 +121,23 @@ impl ApplyWorker {
                 backoff,
                 warn!(%error, "a schema change is waiting for disk space or descriptors")
             );
-            if tasks.sleep(delay).await.is_err() {
+            if self.tasks.sleep(delay).await.is_err() {
                 // The next start applies the change.
                 return result;
             }
         }
     }
 
-    async fn apply_entry(&self, tasks: &Supervisor, entry: &Entry) -> Result<()> {
+    async fn apply_entry(&self, entry: &Entry) -> Result<()> {
         let old_state = self.inner.state.load_full();
         if entry.index != old_state.epoch + 1 {
-            return Err(
-                StateError::OutOfOrder { index: entry.index, epoch: old_state.epoch }.into()
-            );
+            let error = StateError::OutOfOrder { index: entry.index, epoch: old_state.epoch };
+            return Err(error.into());
         }
         let (new_state, changes) = old_state.apply_entry(entry)?;
         self.inner.check_level(&new_state.required_level())?;
         let schema_delta = schema_changes(&changes);
-        self.prepare_committed(tasks, &old_state, &schema_delta).await?;
+        self.prepare_committed(&old_state, &schema_delta).await?;
         let apply = || {
             let _apply_guard = self.inner.apply_lock.lock();
             if !changes.is_empty() {
@@ -153,53 +149,43 @@ impl ApplyWorker {
             self.publish(&old_state, new_state.clone());
             Ok(())
         };
-        self.retry(tasks, || self.applier.is_shortage(), apply).await
+        self.retry(|| self.applier.is_shortage(), apply).await
     }
 
-    async fn prepare_committed(
-        &self,
-        tasks: &Supervisor,
-        old_state: &ClusterState,
-        changes: &[helenus_schema::Change],
-    ) -> Result<()> {
+    async fn prepare_committed(&self, old_state: &ClusterState, changes: &[Change]) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
         let Err(error) = self.applier.prepare(old_state, changes).await else { return Ok(()) };
         tracing::warn!(%error, "deferring the preparation of a committed change");
-        self.defer(tasks, old_state, changes).await
+        self.defer(old_state, changes).await
     }
 
-    async fn defer(
-        &self,
-        tasks: &Supervisor,
-        old_state: &ClusterState,
-        changes: &[helenus_schema::Change],
-    ) -> Result<()> {
+    async fn defer(&self, old_state: &ClusterState, changes: &[Change]) -> Result<()> {
         let defer =
             || self.applier.defer_preparation(old_state, changes).map_err(MetadataError::Applier);
-        self.retry(tasks, || true, defer).await
+        self.retry(|| true, defer).await
     }
 
-    async fn defer_snapshot(&self, tasks: &Supervisor, snapshot: &Snapshot) -> Result<()> {
+    async fn defer_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
         let old_state = self.inner.state.load_full();
         let new_state = ClusterState::decode(&snapshot.state, snapshot.index)?;
-        self.defer(tasks, &old_state, &new_state.schema_changes_since(&old_state)).await
+        self.defer(&old_state, &new_state.schema_changes_since(&old_state)).await
     }
 
-    async fn apply_snapshot(&self, tasks: &Supervisor, snapshot: &Snapshot) -> Result<()> {
+    async fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
         let old_state = self.inner.state.load_full();
         let new_state = ClusterState::decode(&snapshot.state, snapshot.index)?;
         self.inner.check_level(&new_state.required_level())?;
         let changes = new_state.schema_changes_since(&old_state);
-        self.prepare_committed(tasks, &old_state, &changes).await?;
+        self.prepare_committed(&old_state, &changes).await?;
         let apply = || {
             let _apply_guard = self.inner.apply_lock.lock();
             self.applier.apply(&old_state, &new_state, &changes).map_err(MetadataError::Applier)?;
             self.publish(&old_state, new_state.clone());
             Ok(())
         };
-        self.retry(tasks, || self.applier.is_shortage(), apply).await
+        self.retry(|| self.applier.is_shortage(), apply).await
     }
 
     fn publish(&self, old_state: &ClusterState, new_state: ClusterState) {

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use helenus_platform::collections::IndirectSort;
 
+use super::Metadata;
 use super::propose::{Agreement, COMMIT_TIMEOUT, Proposer};
-use super::shared::{Inner, Result};
+use super::shared::Result;
 use super::survey::Survey;
 use crate::change::Change;
 use crate::error::MembershipError;
@@ -29,35 +30,46 @@ pub struct Finalization {
     pub level: u32,
 }
 
-pub(super) async fn finalize(inner: &Inner) -> Result<Finalization> {
-    let proposer = Proposer::new(inner)?;
-    let survey = Survey::run(inner, &proposer, &[]).await;
-    let state = inner.state.load_full();
-    let previous_level = state.feature_level;
-    let mut level = previous_level;
-    for member in members_that_may_return(&state) {
-        level = level.max(survey.feature_level(&member.host_id).unwrap_or(member.feature_level));
-    }
-    if level == previous_level {
-        return Ok(Finalization { previous_level, level });
-    }
-    let reported = |member: &Member| survey.feature_level(&member.host_id);
-    check_members(&state, level, reported)?;
-
-    let confirmed = |member: &Member| Some(reported(member)?.min(member.feature_level));
-    let is_recorded = || check_members(&inner.state.load(), level, confirmed).is_ok();
-    proposer.context.runtime.timeout(RECORD_TIMEOUT, inner.changed.wait_until(is_recorded)).await;
-    // This also catches a member that has joined or recorded a rollback since the survey.
-    let plan = |state: &ClusterState| -> Result<Vec<Change>> {
-        if state.feature_level >= level {
-            return Ok(Vec::new());
+impl Metadata {
+    /// Raises the cluster's feature level to that of its members' binaries, and waits until the
+    /// live members have applied it. From then on, no binary of a lower level starts.
+    ///
+    /// # Errors
+    ///
+    /// Fails, without any change, while a member does not respond or is at a lower level than
+    /// another. Otherwise as [`Metadata::change`].
+    pub async fn finalize_upgrade(&self) -> Result<Finalization> {
+        let inner = &*self.inner;
+        let proposer = Proposer::new(inner)?;
+        let survey = Survey::run(&proposer, &[]).await;
+        let state = inner.state.load_full();
+        let previous_level = state.feature_level;
+        let reported = |member: &Member| survey.feature_level(&member.host_id);
+        let mut level = previous_level;
+        for member in members_that_may_return(&state) {
+            level = level.max(reported(member).unwrap_or(member.feature_level));
         }
-        check_members(state, level, confirmed)?;
-        Ok(vec![RequiredLevel::new(level).into()])
-    };
-    proposer.change(plan, COMMIT_TIMEOUT, Agreement::Responsive).await?;
-    tracing::info!(previous_level, level, "finalized the upgrade");
-    Ok(Finalization { previous_level, level })
+        if level == previous_level {
+            return Ok(Finalization { previous_level, level });
+        }
+        check_members(&state, level, reported)?;
+
+        let confirmed = |member: &Member| Some(reported(member)?.min(member.feature_level));
+        let is_recorded = || check_members(&inner.state.load(), level, confirmed).is_ok();
+        let recorded = inner.changed.wait_until(is_recorded);
+        proposer.context.runtime.timeout(RECORD_TIMEOUT, recorded).await;
+        // This also catches a member that has joined or recorded a rollback since the survey.
+        let plan = |state: &ClusterState| -> Result<Vec<Change>> {
+            if state.feature_level >= level {
+                return Ok(Vec::new());
+            }
+            check_members(state, level, confirmed)?;
+            Ok(vec![RequiredLevel::new(level).into()])
+        };
+        proposer.change(plan, COMMIT_TIMEOUT, Agreement::Responsive).await?;
+        tracing::info!(previous_level, level, "finalized the upgrade");
+        Ok(Finalization { previous_level, level })
+    }
 }
 
 /// Iterates over the members, except those that are being replaced or removed, or were lost.

@@ -126,7 +126,7 @@ pub(super) async fn register(
         return Err(MembershipError::ForeignCluster.into());
     }
     let host = request.member.host_id;
-    let dead = match check_predecessor(inner, &proposer, &request).await? {
+    let dead = match check_predecessor(&proposer, &request).await? {
         Predecessor::None => None,
         Predecessor::Dead { host, live } => Some((host, live)),
         Predecessor::Respond(response) => return Ok(response),
@@ -156,10 +156,9 @@ pub(super) async fn register(
         let ring = cluster_state.members.full_ring().map_err(StateError::from)?;
         let tokens =
             allocate_tokens(&ring, &candidate.to_ring_member(), request.tokens, token_seed);
-        let state = MemberState::Registered;
         let member = Member {
             tokens,
-            state,
+            state: MemberState::Registered,
             voter: false,
             replaces: None,
             token_steps: Vec::new(),
@@ -174,12 +173,9 @@ pub(super) async fn register(
         proposer.commit(COMMIT_TIMEOUT, &plan).await?;
     }
     let state = inner.state.load_full();
-    let member = Member::clone(state.members.get(&host).ok_or(MembershipError::UnknownMember)?);
-    Ok(Response::Joined {
-        cluster_id: inner.cluster_id,
-        epoch: state.epoch,
-        member: Box::new(member),
-    })
+    let member = state.members.get(&host).ok_or(MembershipError::UnknownMember)?;
+    let member = Box::new(Member::clone(member));
+    Ok(Response::Joined { cluster_id: inner.cluster_id, epoch: state.epoch, member })
 }
 
 /// The cluster's finding about the member that a joining node would succeed.
@@ -195,11 +191,8 @@ enum Predecessor {
 }
 
 /// Finds the predecessor of the node that sent `request`, and checks that no member can reach it.
-async fn check_predecessor(
-    inner: &Inner,
-    proposer: &Proposer<'_>,
-    request: &JoinRequest,
-) -> Result<Predecessor> {
+async fn check_predecessor(proposer: &Proposer<'_>, request: &JoinRequest) -> Result<Predecessor> {
+    let inner = proposer.inner;
     let invalid = |error: MembershipError| {
         Ok(Predecessor::Respond(Response::InvalidReplacement(error.to_string())))
     };
@@ -207,12 +200,12 @@ async fn check_predecessor(
     let predecessor = match replace::find_predecessor(&state, request) {
         Ok(Some(predecessor)) => predecessor,
         Ok(None) => {
-            check_unnamed_members(inner, proposer, &state, request).await?;
+            check_unnamed_members(proposer, &state, request).await?;
             return Ok(Predecessor::None);
         }
         Err(error @ (MembershipError::NothingToReplace(_) | MembershipError::NameInUse { .. })) => {
             // The node gives up on this response, so it must not rest on outdated metadata.
-            let survey = Survey::run(inner, proposer, &[]).await;
+            let survey = Survey::run(proposer, &[]).await;
             survey.check_majority(inner)?;
             let is_current = |(_, report): (_, &MemberReport)| report.last_entry.1 <= state.epoch;
             return if survey.most_up_to_date().is_some_and(is_current) {
@@ -225,7 +218,7 @@ async fn check_predecessor(
     };
     let host = predecessor.host_id;
     let address = predecessor.internode_address;
-    let survey = Survey::run(inner, proposer, &[host]).await;
+    let survey = Survey::run(proposer, &[host]).await;
     if survey.has_reached(&host) {
         return match (&request.replace_address, request.member.name.clone()) {
             (Some(_), _) => {
@@ -251,7 +244,6 @@ async fn check_predecessor(
 /// Keeps a node with a new name from joining while it may be a member that lost its data before it
 /// could adopt that name.
 async fn check_unnamed_members(
-    inner: &Inner,
     proposer: &Proposer<'_>,
     state: &ClusterState,
     request: &JoinRequest,
@@ -263,8 +255,8 @@ async fn check_unnamed_members(
     if !(request.replaces_by_name() && is_new) || unnamed.is_empty() {
         return Ok(());
     }
-    let survey = Survey::run(inner, proposer, &unnamed).await;
-    survey.check_majority(inner)?;
+    let survey = Survey::run(proposer, &unnamed).await;
+    survey.check_majority(proposer.inner)?;
     match unnamed.into_iter().find(|host| !survey.has_reached(host)) {
         Some(host) => Err(MembershipError::UnnamedMemberIsDown(host)),
         None => Ok(()),

@@ -25,8 +25,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Downtime after which a voter is demoted. Longer than a machine takes to reboot.
 const VOTER_DEMOTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
+pub(super) async fn run(inner: Arc<Inner>) {
     let Ok(proposer) = Proposer::new(&inner) else { return };
+    let context = proposer.context;
     let mut down_voters = DownVoters::default();
     let mut backoff = BACKOFF;
     loop {
@@ -47,9 +48,9 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
             helenus_platform::fault_injection::VOTER_DEMOTION_TIMEOUT.get().unwrap_or(timeout);
         let dead_voter = down_voters.down_longer_than(timeout, now);
         let mut changes = authentication::plan(&state, inner.host_id, &context.auth);
-        let (update, should_retry) = match local_member_update(&state, &context, inner.host_id) {
+        let (update, should_retry) = match local_member_update(&state, context, inner.host_id) {
             None if changes.is_empty() && is_leader && !inner.has_left() => {
-                next_voter_change(&inner, &proposer, &state, dead_voter).await
+                next_voter_change(&proposer, &state, dead_voter).await
             }
             local_update => (local_update, false),
         };
@@ -141,7 +142,6 @@ fn local_member_update(
 /// Returns the record of the member to promote or demote next, and whether to retry later for a
 /// promotion that is not yet possible. `dead_voter` has exceeded the demotion timeout.
 async fn next_voter_change(
-    inner: &Inner,
     proposer: &Proposer<'_>,
     state: &ClusterState,
     dead_voter: Option<HostId>,
@@ -160,7 +160,7 @@ async fn next_voter_change(
     if voter_count < VOTERS_MAX || dead_voter.is_some() {
         for candidate in members.active().filter(is_ready) {
             // A lagging voter would be no more useful than a dead one.
-            let deadline = inner.clock.monotonic() + CATCH_UP_TIMEOUT;
+            let deadline = proposer.inner.clock.monotonic() + CATCH_UP_TIMEOUT;
             let status = proposer.await_member(candidate.host_id, state.epoch, deadline).await;
             match (status == AckStatus::Applied, &dead_voter) {
                 (false, _) => should_retry = true,

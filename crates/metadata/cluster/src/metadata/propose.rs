@@ -14,12 +14,11 @@ use helenus_platform::backoff::Backoff;
 use helenus_platform::collections::SortedSet;
 use helenus_platform::runtime::{BoxFuture, block_in_place};
 
-use super::relay;
 use super::shared::{ApplyTask, Inner, Input, Lane, MetadataContext, Result};
 use super::turns::{Priority, Ticket};
 use crate::change::{Change, ProposalId, decode_payload, encode_payload};
 use crate::error::{CommitObstacle, MetadataError};
-use crate::raft::{Config, ENTRY_BYTES_MAX};
+use crate::raft::ENTRY_BYTES_MAX;
 use crate::state::suspension::suspend_new_receivers;
 use crate::state::{ClusterState, schema_changes};
 use crate::transport::{Proposal, RequestBody, Response};
@@ -82,16 +81,6 @@ pub(super) enum AckStatus {
     Down,
     /// The member is up but did not apply the epoch in time.
     Lagging,
-}
-
-enum ProposalOutcome {
-    /// Appended to the leader's log, but may still be overwritten.
-    Accepted,
-    /// Another entry took the index, or it is the turn of another proposal.
-    Conflict,
-    Rejected(String),
-    /// There is no known leader, or delivery is uncertain.
-    Unknown,
 }
 
 /// Encodes `changes` and verifies that they decode. An undecodable entry would stop every member
@@ -167,7 +156,7 @@ fn validate(
 
 /// Commits changes through the leader and tracks which members have applied them.
 pub(super) struct Proposer<'a> {
-    inner: &'a Inner,
+    pub(super) inner: &'a Inner,
     pub(super) context: &'a MetadataContext,
 }
 
@@ -287,21 +276,21 @@ impl<'a> Proposer<'a> {
                 }
                 let config = new_state.members.raft_config();
                 let config = (config != old_state.members.raft_config()).then_some(config);
-                let outcome = self.propose(base, config, payload, Ticket { id, priority }).await;
-                proposed |= matches!(outcome, ProposalOutcome::Accepted | ProposalOutcome::Unknown);
-                let wait_timeout = match outcome {
-                    // This node never receives the entry that removes it; it learns of it from the
-                    // reply to a retry.
-                    ProposalOutcome::Accepted if new_state.members.has_left(&inner.host_id) => {
-                        remaining.min(backoff.next_delay())
-                    }
-                    ProposalOutcome::Accepted => remaining,
-                    ProposalOutcome::Conflict | ProposalOutcome::Unknown => {
-                        remaining.min(backoff.next_delay())
-                    }
-                    ProposalOutcome::Rejected(reason) => {
+                let proposal = Proposal { base, config, payload };
+                let response = self.propose(proposal, Ticket { id, priority }).await;
+                proposed |= !matches!(response, Some(Response::Conflict(_)));
+                // This node never receives the entry that removes it; it learns of it from the
+                // reply to a retry.
+                let is_leaving = new_state.members.has_left(&inner.host_id);
+                let wait_timeout = match response {
+                    // Appended to the leader's log, but may still be overwritten.
+                    Some(Response::Accepted(_)) if !is_leaving => remaining,
+                    Some(Response::Rejected(reason)) => {
                         return Err(MetadataError::Rejected(reason));
                     }
+                    // Another entry took the index, it is the turn of another proposal, there is no
+                    // known leader, or delivery is uncertain.
+                    _ => remaining.min(backoff.next_delay()),
                 };
                 inner.wait_for_epoch(base + 1, wait_timeout).await;
             }
@@ -328,56 +317,30 @@ impl<'a> Proposer<'a> {
     }
 
     /// Proposes locally if this node is the leader, and forwards to the leader otherwise.
-    async fn propose(
-        &self,
-        base: u64,
-        config: Option<Config>,
-        payload: Bytes,
-        ticket: Ticket,
-    ) -> ProposalOutcome {
-        let local_config = config.clone();
-        let local_payload = payload.clone();
-        let input = |reply| Input::Propose {
-            base,
-            config: local_config,
-            payload: local_payload,
-            ticket,
-            reply,
-        };
-        // The driver does not respond while its disk is full.
-        let local_reply =
-            self.context.runtime.timeout(FORWARD_TIMEOUT, self.inner.call_driver(input)).await;
-        let Some(local_reply) = local_reply else { return ProposalOutcome::Unknown };
-        let local_reply = local_reply.unwrap_or(Response::NotLeader(None));
-        let Response::NotLeader(Some(leader)) = local_reply else {
-            return proposal_outcome(local_reply);
-        };
+    /// Returns `None` if delivery is uncertain.
+    async fn propose(&self, proposal: Proposal, ticket: Ticket) -> Option<Response> {
         let inner = self.inner;
-        let body = RequestBody::Propose { base, config: config.clone(), payload: payload.clone() };
+        let input = |reply| Input::Propose { proposal: proposal.clone(), ticket, reply };
+        // The driver does not respond while its disk is full.
+        let reply = self.context.runtime.timeout(FORWARD_TIMEOUT, inner.call_driver(input)).await?;
+        let Some(Response::NotLeader(Some(leader))) = reply else { return reply };
+
+        let Proposal { base, config, payload } = proposal.clone();
+        let body = RequestBody::Propose { base, config, payload };
         let lane = inner.lane(ticket.priority);
-        *lane.unconfirmed.lock() = Some(Proposal { base, config, payload });
+        *lane.unconfirmed.lock() = Some(proposal);
         let response = pin!(self.call(leader, body, FORWARD_TIMEOUT));
         // A stalled leader never responds, but its successor appends an entry.
         let next_entry = pin!(inner.wait_for_epoch(base + 1, FORWARD_TIMEOUT));
         let Either::Left((Some(response), _)) = select(response, next_entry).await else {
-            return ProposalOutcome::Unknown;
+            return None;
         };
         *lane.unconfirmed.lock() = None;
         match response {
             // The conflicting entry may be a copy of this proposal that took another route.
-            Response::Conflict(last) if last > base => ProposalOutcome::Unknown,
-            response => proposal_outcome(response),
+            Response::Conflict(last) if last > base => None,
+            response => Some(response),
         }
-    }
-
-    /// Sends a request to another member. Returns `None` on failure or timeout.
-    pub(super) async fn call(
-        &self,
-        to: HostId,
-        body: RequestBody,
-        timeout: Duration,
-    ) -> Option<Response> {
-        relay::call(self.inner, to, body, timeout).await
     }
 
     /// Returns whether a peer confirms within `timeout` that it has applied `epoch`.
@@ -400,8 +363,7 @@ impl<'a> Proposer<'a> {
                 };
                 has_applied.then_some(host)
             };
-            let queries = join_all(hosts.iter().copied().map(query));
-            queries.await.into_iter().flatten().collect()
+            join_all(hosts.iter().copied().map(query)).await.into_iter().flatten().collect()
         })
     }
 
@@ -424,9 +386,8 @@ impl<'a> Proposer<'a> {
                 Either::Right(_) => (host, AckStatus::Lagging),
             }
         };
-        let hosts = state.members.active().map(|member| member.host_id);
-        let waits = join_all(hosts.filter(|host| *host != inner.host_id).map(wait));
-        let members = waits.await;
+        let peers = state.members.hosts().filter(|host| *host != inner.host_id);
+        let members = join_all(peers.map(wait)).await;
         for (host, _) in members.iter().filter(|(_, status)| *status == AckStatus::Lagging) {
             let peer = inner.describe_peer(host);
             tracing::warn!(%peer, epoch, "live member did not apply metadata change in time");
@@ -506,14 +467,5 @@ impl<'a> Proposer<'a> {
             Some(leader) => CommitObstacle::SlowLeader(inner.describe_peer(&leader)),
             None => CommitObstacle::NoLeader,
         }
-    }
-}
-
-fn proposal_outcome(reply: Response) -> ProposalOutcome {
-    match reply {
-        Response::Accepted(_) => ProposalOutcome::Accepted,
-        Response::Conflict(_) => ProposalOutcome::Conflict,
-        Response::Rejected(reason) => ProposalOutcome::Rejected(reason),
-        _ => ProposalOutcome::Unknown,
     }
 }

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::{self, Receiver, Sender};
 use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::Supervisor;
 
+use super::propose::Proposer;
 use super::shared::{ApplyTask, Inner, Input, MetadataContext, RaftStatus};
 use super::turns::{Ticket, Turns};
-use super::{apply, recovery, relay};
+use super::{apply, recovery};
 use crate::change::{ProposalId, encode_payload};
 use crate::error::{MembershipError, MetadataError};
 use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered, StagedSnapshot};
@@ -144,15 +144,17 @@ impl RaftDriver {
                 PendingResponse::Proposal(to, reply) => drop(to.try_send(reply)),
                 PendingResponse::Message(to, reply) => drop(to.try_send(reply)),
             }
-            self.send_messages(&tasks);
+            for (peer, message) in self.raft.take_messages() {
+                self.send_rpc(&tasks, peer, message);
+            }
         }
     }
 
     fn handle_input(&mut self, input: Input) -> PendingResponse {
         let now = self.inner.clock.monotonic();
         match input {
-            Input::Propose { base, config, payload, ticket, reply } => {
-                PendingResponse::Proposal(reply, self.propose(base, config, payload, ticket))
+            Input::Propose { proposal, ticket, reply } => {
+                PendingResponse::Proposal(reply, self.propose(proposal, ticket))
             }
             Input::Message { from, message, reply } => {
                 if reply.is_none() {
@@ -166,7 +168,7 @@ impl RaftDriver {
             Input::Report { reached, reply } => {
                 let term = self.raft.term();
                 let config = Config::clone(self.raft.config());
-                let last_entry = self.last_entry();
+                let last_entry = self.raft.log().last_entry();
                 let feature_level = self.context.local_member.feature_level;
                 let is_drained = Some(self.context.applier.is_drained());
                 let report =
@@ -200,13 +202,8 @@ impl RaftDriver {
     }
 
     /// Appends a proposal, if it follows the last entry and it is not the turn of another.
-    fn propose(
-        &mut self,
-        base: u64,
-        config: Option<Config>,
-        payload: Bytes,
-        ticket: Ticket,
-    ) -> Response {
+    fn propose(&mut self, proposal: Proposal, ticket: Ticket) -> Response {
+        let Proposal { base, config, payload } = proposal;
         let now = self.inner.clock.monotonic();
         if self.raft.role() == Role::Leader && !self.turns.request(ticket, now) {
             return Response::Conflict(self.raft.log().last_index());
@@ -234,11 +231,6 @@ impl RaftDriver {
         self.failures.insert(host, reason);
     }
 
-    /// Returns the term and index of the last log entry.
-    fn last_entry(&self) -> (u64, u64) {
-        (self.raft.log().last_term(), self.raft.log().last_index())
-    }
-
     /// Appends the entry that makes this member the only voter, and returns its index.
     fn recover(
         &mut self,
@@ -251,7 +243,7 @@ impl RaftDriver {
         for entry in self.raft.log().entries_from(state.epoch + 1) {
             state = Arc::new(state.apply_entry(entry)?.0);
         }
-        if self.last_entry() != last_entry || state.epoch != last_entry.1 {
+        if self.raft.log().last_entry() != last_entry || state.epoch != last_entry.1 {
             return Err(MembershipError::RecoveryRaced.into());
         }
         let local_id = self.inner.host_id;
@@ -262,15 +254,10 @@ impl RaftDriver {
         let id = ProposalId(self.context.random.uuid_v4());
         let config = state.with_changes(state.epoch + 1, id, &changes)?.members.raft_config();
         let payload = encode_payload(&id, &changes).into();
-        let clock = &self.inner.clock;
         tracing::warn!(term, epoch = state.epoch, "metadata recovery: becoming the only voter");
-        Ok(self.raft.force_leadership(
-            term,
-            payload,
-            config,
-            clock.wall_micros(),
-            clock.monotonic(),
-        ))
+        let wall_micros = self.inner.clock.wall_micros();
+        let now = self.inner.clock.monotonic();
+        Ok(self.raft.force_leadership(term, payload, config, wall_micros, now))
     }
 
     /// Waits until the applier no longer needs the log that `snapshot` replaces. Returns `false` if
@@ -347,7 +334,10 @@ impl RaftDriver {
             self.log.save(unpersisted.hard_state.as_ref(), &unpersisted.entries)?;
             self.raft.on_persisted(now);
             // A skipped marker is covered by the next one.
-            ignore_disk_full(self.log.write_marker(self.raft.commit_index()))?;
+            match self.log.write_marker(self.raft.commit_index()) {
+                Err(MetadataLogError::Shortage { .. }) => {}
+                result => result?,
+            }
         }
         Ok(())
     }
@@ -450,12 +440,6 @@ impl RaftDriver {
         }
     }
 
-    fn send_messages(&mut self, tasks: &Supervisor) {
-        for (peer, message) in self.raft.take_messages() {
-            self.send_rpc(tasks, peer, message);
-        }
-    }
-
     /// Sends a Raft request and posts its outcome to the inbox.
     fn send_rpc(&mut self, tasks: &Supervisor, peer: HostId, message: Message) {
         if self.inner.address_of(&peer).is_none() {
@@ -475,17 +459,18 @@ impl RaftDriver {
         let sender = self.sender.clone();
         let inner = self.inner.clone();
         let rpc = async move {
-            let reply = relay::call(&inner, peer, RequestBody::Raft(message), RPC_TIMEOUT).await;
+            let Some((context, _)) = inner.context.get() else { unreachable!("the driver runs") };
+            let proposer = Proposer { inner: &inner, context };
+            let reply = proposer.call(peer, RequestBody::Raft(message), RPC_TIMEOUT).await;
             let input = match reply {
                 Some(Response::Raft(message)) => {
                     Input::Message { from: peer, message, reply: None }
                 }
-                Some(Response::RaftWithProposal(message, Proposal { base, config, payload })) => {
+                Some(Response::RaftWithProposal(message, proposal)) => {
                     drop(sender.try_send(Input::Message { from: peer, message, reply: None }));
                     // The proposer learns the outcome from the log.
                     let (reply, _) = channel::bounded(1);
-                    let ticket = Ticket::from_payload(&payload);
-                    Input::Propose { base, config, payload, ticket, reply }
+                    Input::forwarded(proposal, reply)
                 }
                 Some(Response::Rejected(reason)) => Input::RpcFailed { peer, reason: Some(reason) },
                 Some(Response::Impaired) => Input::RpcFailed {
@@ -499,13 +484,5 @@ impl RaftDriver {
             drop(sender.try_send(input));
         };
         tasks.spawn_urgent("metadata call", tasks.cancel_on_stop(Box::pin(rpc)));
-    }
-}
-
-/// Ignores a shortage, for writes that can be postponed.
-fn ignore_disk_full(result: Result<(), MetadataLogError>) -> Result<(), MetadataLogError> {
-    match result {
-        Err(MetadataLogError::Shortage { .. }) => Ok(()),
-        result => result,
     }
 }

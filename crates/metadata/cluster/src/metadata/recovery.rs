@@ -11,6 +11,7 @@ use std::time::Duration;
 use helenus_gossip::HostId;
 use helenus_platform::collections::SortedSet;
 
+use super::Metadata;
 use super::propose::{AGREEMENT_TIMEOUT, Agreement, ChangeOutcome, Proposer};
 use super::shared::{Inner, Input, Result};
 use super::survey::Survey;
@@ -25,40 +26,49 @@ use crate::transport::{RequestBody, Response};
 const TERM_GAP: u64 = 1 << 20;
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the recovery on the most up-to-date survivor and waits for the others to follow.
-pub(super) async fn recover(inner: &Inner, lost: &[HostId]) -> Result<ChangeOutcome> {
-    let proposer = Proposer::new(inner)?;
-    let survey = survey_survivors(inner, &proposer, lost).await?;
-    let (leader, _) = survey.most_up_to_date().ok_or(MetadataError::NotRunning)?;
-    let response = if leader == inner.host_id {
-        Some(force_leadership(inner, &survey).await?)
-    } else {
-        proposer.call(leader, RequestBody::Recover { lost: lost.to_vec() }, FORWARD_TIMEOUT).await
-    };
-    let epoch = match response {
-        Some(Response::Accepted(epoch)) => epoch,
-        Some(Response::Rejected(reason)) => return Err(MetadataError::Rejected(reason)),
-        _ => return Err(MembershipError::RecoveryUnconfirmed(inner.describe_peer(&leader)).into()),
-    };
-    if inner.wait_for_epoch(epoch, AGREEMENT_TIMEOUT).await < epoch {
-        return Err(MembershipError::RecoveryUnconfirmed(inner.describe_peer(&leader)).into());
+impl Metadata {
+    /// Restores a Raft group that has permanently lost its majority. The survivor with the most
+    /// up-to-date log becomes the only voter, and the members in `lost` are fenced. Waits for the
+    /// other survivors to follow.
+    ///
+    /// # Errors
+    ///
+    /// Fails, without any change, if a majority or a member in `lost` is reachable, or if any other
+    /// member is not.
+    pub async fn recover(&self, lost: &[HostId]) -> Result<ChangeOutcome> {
+        let inner = &*self.inner;
+        let proposer = Proposer::new(inner)?;
+        let survey = survey_survivors(&proposer, lost).await?;
+        let (leader, _) = survey.most_up_to_date().ok_or(MetadataError::NotRunning)?;
+        let response = if leader == inner.host_id {
+            Some(force_leadership(inner, &survey).await?)
+        } else {
+            let body = RequestBody::Recover { lost: lost.to_vec() };
+            proposer.call(leader, body, FORWARD_TIMEOUT).await
+        };
+        let unconfirmed = || MembershipError::RecoveryUnconfirmed(inner.describe_peer(&leader));
+        let epoch = match response {
+            Some(Response::Accepted(epoch)) => epoch,
+            Some(Response::Rejected(reason)) => return Err(MetadataError::Rejected(reason)),
+            _ => return Err(unconfirmed().into()),
+        };
+        if inner.wait_for_epoch(epoch, AGREEMENT_TIMEOUT).await < epoch {
+            return Err(unconfirmed().into());
+        }
+        Ok(proposer.await_agreement(Some(epoch), Agreement::Live(AGREEMENT_TIMEOUT)).await)
     }
-    Ok(proposer.await_agreement(Some(epoch), Agreement::Live(AGREEMENT_TIMEOUT)).await)
 }
 
 /// Handles a recovery that another survivor forwarded, repeating its checks.
 pub(super) async fn handle_forwarded(inner: &Inner, lost: &[HostId]) -> Result<Response> {
-    let survey = survey_survivors(inner, &Proposer::new(inner)?, lost).await?;
+    let survey = survey_survivors(&Proposer::new(inner)?, lost).await?;
     force_leadership(inner, &survey).await
 }
 
 /// Checks that the majority is gone, that no member in `lost` is reachable, and that all others are.
-async fn survey_survivors(
-    inner: &Inner,
-    proposer: &Proposer<'_>,
-    lost: &[HostId],
-) -> Result<Survey> {
-    let survey = Survey::run(inner, proposer, lost).await;
+async fn survey_survivors(proposer: &Proposer<'_>, lost: &[HostId]) -> Result<Survey> {
+    let inner = proposer.inner;
+    let survey = Survey::run(proposer, lost).await;
     if survey.check_majority(inner).is_ok() {
         return Err(MembershipError::MajorityIsAlive.into());
     }
@@ -67,7 +77,7 @@ async fn survey_survivors(
     }
     let state = inner.state.load_full();
     let responders = survey.responders();
-    let missing: Vec<String> = (state.members.active().map(|member| member.host_id))
+    let missing: Vec<String> = (state.members.hosts())
         .filter(|host| !responders.contains(host) && !lost.contains(host) && !state.is_fenced(host))
         .map(|host| inner.describe_peer(&host))
         .collect();

@@ -54,7 +54,7 @@ pub(super) async fn handle(
 ) -> Result<Response> {
     let proposer = Proposer::new(inner)?;
     // The sender stops the nodes once none is listed, so the list must not be outdated.
-    let survey = Survey::run(inner, &proposer, &[]).await;
+    let survey = Survey::run(&proposer, &[]).await;
     let live = survey.responders();
     if survey.check_majority(inner).is_err() {
         // This is no rejection: the member may be cut off or have left, so the sender asks another.

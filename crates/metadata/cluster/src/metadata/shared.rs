@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use async_lock::{Semaphore, SemaphoreGuard};
-use bytes::Bytes;
 use helenus_auth::audit::AuditSwitch;
 use helenus_auth::config::AuthConfig;
 use helenus_gossip::{ClusterId, HostId};
@@ -37,7 +36,7 @@ use crate::metadata_log::{
 use crate::raft::{Config, Entry, Message, RaftTimeouts, Role, Snapshot, VoteFloor};
 use crate::state::ClusterState;
 use crate::state::history::History;
-use crate::transport::{Liveness, MetadataTransport, Proposal, Request, RequestBody, Response};
+use crate::transport::{Liveness, MetadataTransport, Proposal, Response};
 use crate::write_barrier::WriteBarrier;
 
 pub(super) type Result<T, E = MetadataError> = std::result::Result<T, E>;
@@ -148,14 +147,8 @@ pub struct RaftStatus {
 
 /// An input to the Raft driver.
 pub(super) enum Input {
-    /// A request to append an entry directly after `base`.
-    Propose {
-        base: u64,
-        config: Option<Config>,
-        payload: Bytes,
-        ticket: Ticket,
-        reply: Sender<Response>,
-    },
+    /// A request to append an entry.
+    Propose { proposal: Proposal, ticket: Ticket, reply: Sender<Response> },
     /// A Raft request, or the response to one of ours.
     Message { from: HostId, message: Message, reply: Option<Sender<Message>> },
     /// A request for this member's survey report.
@@ -175,6 +168,13 @@ pub(super) enum Input {
     Applied,
     /// The node is stopping.
     Stop,
+}
+
+impl Input {
+    /// Returns the input for the proposal of another member.
+    pub(super) fn forwarded(proposal: Proposal, reply: Sender<Response>) -> Input {
+        Input::Propose { ticket: Ticket::from_payload(&proposal.payload), proposal, reply }
+    }
 }
 
 /// A work item for the applier.
@@ -304,8 +304,11 @@ impl Inner {
         conditions.contains(Condition::DiskStalled)
             || conditions.contains(Condition::DiskFailed)
             || self.failure.get().is_some()
-            || self.log_disk_full.load(Ordering::Relaxed)
-            || self.apply_disk_full.load(Ordering::Relaxed)
+            || self.is_shortage()
+    }
+
+    pub(super) fn is_shortage(&self) -> bool {
+        self.log_disk_full.load(Ordering::Relaxed) || self.apply_disk_full.load(Ordering::Relaxed)
     }
 
     pub(super) fn fail(&self, error: MetadataError) {
@@ -369,19 +372,6 @@ impl Inner {
         let (sender, mut receiver) = channel::bounded(1);
         inbox.send(input(sender)).await.ok()?;
         receiver.recv().await
-    }
-
-    pub(super) fn request(
-        &self,
-        context: &MetadataContext,
-        to: HostId,
-        body: RequestBody,
-    ) -> Request {
-        let cluster_id = self.cluster_id;
-        let from = self.host_id;
-        let from_address = context.local_member.internode_address;
-        let required_level = Some(self.state.load().written_level());
-        Request { cluster_id, from, from_address, to, body, relay: None, required_level }
     }
 
     /// Stops the node if its binary does not support a feature level that has been committed.

@@ -24,7 +24,8 @@ pub(super) struct Survey(SortedMap<HostId, MemberReport>);
 
 impl Survey {
     /// Requests a report from every member that is not fenced.
-    pub(super) async fn run(inner: &Inner, proposer: &Proposer<'_>, suspects: &[HostId]) -> Survey {
+    pub(super) async fn run(proposer: &Proposer<'_>, suspects: &[HostId]) -> Survey {
+        let inner = proposer.inner;
         let query = |host: HostId| async move {
             let response = if host == inner.host_id {
                 let report = local_report(inner, suspects);
@@ -38,8 +39,8 @@ impl Survey {
         };
         let state = inner.state.load_full();
         let fenced = state.fenced_members();
-        let hosts = state.members.active().map(|member| member.host_id);
-        let queries: Vec<_> = hosts.filter(|host| !fenced.contains_key(host)).map(query).collect();
+        let hosts = state.members.hosts().filter(|host| !fenced.contains_key(host));
+        let queries: Vec<_> = hosts.map(query).collect();
         Survey(join_all(queries).await.into_iter().flatten().collect())
     }
 

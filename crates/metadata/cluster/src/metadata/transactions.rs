@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use helenus_platform::collections::SortedSet;
-use helenus_schema::KeyspaceKind;
 use helenus_storage::model::TableId;
 
 use super::{ChangeOutcome, Metadata};
@@ -97,7 +96,7 @@ impl Metadata {
             self.change::<MetadataError>(|_| Ok(tables.iter().map(reopen).collect())).await?;
             let timed_out = || "the Paxos repair did not finish in time: try again".to_owned();
             return Err(MetadataError::UnresolvedTransactions {
-                table: format!("{}.{}", table.keyspace, table.name),
+                table: table.qualified_name(),
                 reason: blocked_on.unwrap_or_else(timed_out),
             });
         }
@@ -129,9 +128,7 @@ fn unresolved_drops(state: &ClusterState, changes: &[Change]) -> Vec<TableId> {
         return unresolved;
     }
     // Any user table can hold a lock, through a batch that also writes a transactional one.
-    let keyspaces = state.schema.keyspaces().values();
-    let user_keyspaces = keyspaces.filter(|keyspace| keyspace.kind == KeyspaceKind::User);
-    let mut tables = user_keyspaces.flat_map(|keyspace| keyspace.tables.values());
+    let mut tables = state.user_keyspaces().flat_map(|keyspace| keyspace.tables.values());
     if tables.all(|table| dropped.contains(&table.id)) {
         return Vec::new();
     }

@@ -154,11 +154,7 @@ impl FileScanner<'_> {
         if version != FORMAT_VERSION {
             // Checked before the checksum, because version 1 had a shorter header.
             let path = self.path.to_path_buf();
-            return Err(MetadataLogError::UnsupportedVersion {
-                path,
-                version,
-                supported: FORMAT_VERSION,
-            });
+            return Err(MetadataLogError::UnsupportedVersion { path, version });
         }
         let bytes = header_reader.bytes(HEADER_BYTES - 4).map_err(truncated)?;
         if header_reader.u32_le().map_err(truncated)? != crc32(bytes) {

@@ -9,6 +9,7 @@ use helenus_platform::disk::{Disk, FaultyDisk, MemoryDisk, PowerLossOptions};
 
 use super::*;
 use crate::change::{ProposalId, encode_payload};
+use crate::raft::Config;
 use crate::state::ClusterState;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -28,8 +29,18 @@ fn create(disk: &dyn Disk, snapshot: Option<&Snapshot>, vote: &HardState) {
     MetadataLog::create(disk, Path::new(DIR), CLUSTER, snapshot, vote, &[]).unwrap();
 }
 
+fn open_at(
+    disk: Arc<dyn Disk>,
+    dir: &Path,
+    cluster_id: ClusterId,
+    committed: u64,
+) -> Result<(MetadataLog, Recovered)> {
+    let (log, recovered) = MetadataLog::read(disk, dir, cluster_id, committed)?;
+    Ok((log.recover()?, recovered))
+}
+
 fn open(disk: &Arc<dyn Disk>) -> Result<(MetadataLog, Recovered)> {
-    MetadataLog::open(disk.clone(), Path::new(DIR), CLUSTER, 0)
+    open_at(disk.clone(), Path::new(DIR), CLUSTER, 0)
 }
 
 fn entry(index: u64, term: u64, payload: &[u8]) -> Entry {
@@ -191,7 +202,7 @@ fn bit_flips_never_alter_recovered_entries() {
 fn saved_records_survive_power_loss() {
     let workload = |disk: &FaultyDisk, saved: &mut u64| -> Result<()> {
         let handle: Arc<dyn Disk> = Arc::new(disk.for_process());
-        let (mut log, _) = MetadataLog::open(handle, Path::new(DIR), CLUSTER, 0)?;
+        let (mut log, _) = open_at(handle, Path::new(DIR), CLUSTER, 0)?;
         for index in 1..=6 {
             let vote = HardState { term: index, voted_for: Some(HOST) };
             log.save(Some(&vote), &[entry(index, index, &[1; 700])])?;
@@ -225,7 +236,7 @@ fn saved_records_survive_power_loss() {
             disk.power_loss(PowerLossOptions { torn, reorder });
             disk.heal();
             let handle: Arc<dyn Disk> = Arc::new(disk.for_process());
-            let (_, recovered) = MetadataLog::open(handle, Path::new(DIR), CLUSTER, 0).unwrap();
+            let (_, recovered) = open_at(handle, Path::new(DIR), CLUSTER, 0).unwrap();
             let case = format!("crash at sync {crash_sync} {torn} {reorder}");
             assert!(recovered.log.last_index() >= saved, "{case}");
             assert!(recovered.vote.term >= saved, "{case}");
@@ -309,7 +320,7 @@ fn missing_or_foreign_files_are_rejected() {
     append(&mut log, 1, b"one");
     log.replace(&snapshot(1, b"one"), &HardState::default(), &[], 1).unwrap();
     drop(log);
-    let foreign_result = MetadataLog::open(disk.clone(), Path::new(DIR), ClusterId([8; 16]), 0);
+    let foreign_result = open_at(disk.clone(), Path::new(DIR), ClusterId([8; 16]), 0);
     assert!(foreign_result.is_err_and(|e| e.to_string().contains("another cluster")));
     disk.remove(&Path::new(DIR).join("log-0000000000000001")).unwrap();
     assert!(open(&disk).is_err_and(|e| e.to_string().contains("missing")));
@@ -337,7 +348,7 @@ fn truncated_log_is_rejected_and_left_untouched() {
     append(&mut log, 2, b"two");
     drop(log);
     let original = contents(&disk, "log-0000000000000000");
-    let open_with = |committed| MetadataLog::open(disk.clone(), Path::new(DIR), CLUSTER, committed);
+    let open_with = |committed| open_at(disk.clone(), Path::new(DIR), CLUSTER, committed);
     for end in format::HEADER_BYTES..original.len() - MARKER_BYTES {
         overwrite(&disk, "log-0000000000000000", &original[..end]);
         let message = open_with(2).err().unwrap().to_string();
@@ -390,7 +401,7 @@ fn format_document_matches_implementation() {
     let state = [5, 0x8b, 3, 0x18, 65, 0x19, 4, 0, 0xa0, 0x80, 0, 0xa0, 0xa0, 0, 0xf6, 0x80];
     assert_eq!(ClusterState::decode(&state, 4).unwrap().schema.epoch, 3);
     create(disk.as_ref(), Some(&snapshot(4, &state)), &vote);
-    let (mut log, _) = MetadataLog::open(disk.clone(), dir, CLUSTER, 4).unwrap();
+    let (mut log, _) = open_at(disk.clone(), dir, CLUSTER, 4).unwrap();
     let change = helenus_schema::Change::DropKeyspace { name: "k".into() };
     let payload = encode_payload(&ProposalId([5; 16]), &[change.into()]);
     append(&mut log, 5, &payload);
@@ -406,6 +417,6 @@ fn format_document_matches_implementation() {
     let mut line = |line: &str| text.push(line.to_owned());
     crate::inspect::metadata(&disk, &dir.join(names[1]), &mut line).unwrap();
     assert_eq!(code_block("text"), text);
-    let snapshot_file = read(disk.as_ref(), &dir.join(names[0])).unwrap();
+    let (_, snapshot_file) = read(disk.as_ref(), &dir.join(names[0])).unwrap();
     assert_eq!(snapshot_file.snapshot.unwrap().state, &state[..]);
 }

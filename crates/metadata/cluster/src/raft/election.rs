@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_gossip::HostId;
 
-use super::{Entry, HardState, Message, Progress, Raft, Role};
+use super::{Entry, Message, Progress, Raft, Role};
 
 impl Raft {
     /// Starts a pre-vote or an election.
@@ -17,7 +17,7 @@ impl Raft {
             "an election follows a pre-vote"
         );
         self.leader = None;
-        if (self.log.last_term(), self.log.last_index()) < self.vote_floor.last_entry {
+        if self.log.last_entry() < self.vote_floor.last_entry {
             return;
         }
         if self.hard_state.term < self.vote_floor.term {
@@ -25,22 +25,14 @@ impl Raft {
         }
         self.role = if pre_vote { Role::PreCandidate } else { Role::Candidate };
         if !pre_vote {
-            self.hard_state =
-                HardState { term: self.hard_state.term + 1, voted_for: Some(self.id) };
-            self.hard_state_dirty = true;
+            self.vote_for_self(self.term() + 1);
         }
         let term = self.hard_state.term + u64::from(pre_vote);
         debug_assert!(term > self.vote_floor.term, "no campaign in a term whose vote may be lost");
         self.votes_granted.clear();
         self.votes_granted.insert(self.id);
-        let last_index = self.log.last_index();
-        let last_term = self.log.last_term();
-        let request = Message::RequestVote {
-            pre_vote,
-            term,
-            last_log_index: last_index,
-            last_log_term: last_term,
-        };
+        let (last_log_term, last_log_index) = self.log.last_entry();
+        let request = Message::RequestVote { pre_vote, term, last_log_index, last_log_term };
         let other_voters = self.config().voters.iter().filter(|voter| **voter != self.id);
         let requests: Vec<_> = other_voters.map(|voter| (*voter, request.clone())).collect();
         self.outbox.extend(requests);
@@ -122,11 +114,10 @@ impl Raft {
         candidate_last_entry: (u64, u64),
         now: Duration,
     ) -> Message {
-        let recent_contact = self
-            .last_leader_contact
-            .is_some_and(|contact_time| contact_time + self.timeouts.election > now);
+        let is_recent = |contact_time| contact_time + self.timeouts.election > now;
+        let recent_contact = self.last_leader_contact.is_some_and(is_recent);
         let has_leader = recent_contact || (self.role == Role::Leader && !self.is_sole_voter());
-        let is_up_to_date = candidate_last_entry >= (self.log.last_term(), self.log.last_index())
+        let is_up_to_date = candidate_last_entry >= self.log.last_entry()
             && candidate_last_entry >= self.vote_floor.last_entry
             && term > self.vote_floor.term;
         if pre_vote {

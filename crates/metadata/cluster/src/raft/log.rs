@@ -75,6 +75,11 @@ impl Log {
         self.entries.last().map_or(self.base_term, |entry| entry.term)
     }
 
+    /// Returns the term and index of the last entry.
+    pub fn last_entry(&self) -> (u64, u64) {
+        (self.last_term(), self.last_index())
+    }
+
     /// Returns the latest configuration.
     pub fn config(&self) -> &Arc<Config> {
         &self.config
@@ -96,16 +101,13 @@ impl Log {
 
     /// Returns the entry at `index`.
     pub fn get(&self, index: u64) -> Option<&Entry> {
-        let position = index.checked_sub(self.base_index + 1)?;
-        self.entries.get(usize::try_from(position).ok()?)
+        self.entries_from(index).first()
     }
 
     /// Returns the entries from `index` on, or an empty slice if `index` is compacted.
     pub fn entries_from(&self, index: u64) -> &[Entry] {
-        let position = index
-            .checked_sub(self.base_index + 1)
-            .and_then(|position| usize::try_from(position).ok());
-        position.and_then(|position| self.entries.get(position..)).unwrap_or_default()
+        let Some(position) = index.checked_sub(self.base_index + 1) else { return &[] };
+        self.entries.get(usize::try_from(position).unwrap_or(usize::MAX)..).unwrap_or_default()
     }
 
     /// Appends an entry, whose index must be `last_index() + 1`.

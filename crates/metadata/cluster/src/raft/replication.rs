@@ -63,10 +63,9 @@ impl Raft {
             (prev_log_index < self.log.last_index()).then_some(prev_log_index + 1),
             "a peer that is behind is sent its next entry"
         );
-        self.outbox.push((
-            to,
-            Message::AppendEntries { term, prev_log_index, prev_log_term, leader_commit, entries },
-        ));
+        let request =
+            Message::AppendEntries { term, prev_log_index, prev_log_term, leader_commit, entries };
+        self.outbox.push((to, request));
     }
 
     /// Follows `from` as the leader of `term`. Returns `false` if the term is stale.
@@ -90,13 +89,8 @@ impl Raft {
         entries: Vec<Entry>,
         now: Duration,
     ) -> Message {
-        let reject = |raft: &Raft, index| Message::AppendEntriesResponse {
-            term: raft.hard_state.term,
-            success: false,
-            index,
-        };
         let (prev_log_index, prev_log_term) = prev_entry;
-        let mut last_entry = (prev_log_index, prev_log_term);
+        let mut last_entry = prev_entry;
         let in_order = entries.iter().all(|entry| {
             let follows =
                 entry.index == last_entry.0 + 1 && (last_entry.1..=term).contains(&entry.term);
@@ -104,7 +98,7 @@ impl Raft {
             follows
         });
         if !in_order || !self.accept_leader(from, term, now) {
-            return reject(self, self.commit_index);
+            return self.append_response(false, self.commit_index);
         }
         // Committed entries are identical on all members, unless the leader's disk was rolled back.
         let contradicts_commit = |(index, term): (u64, u64)| {
@@ -113,12 +107,12 @@ impl Raft {
         if contradicts_commit(prev_entry)
             || entries.iter().any(|entry| contradicts_commit((entry.index, entry.term)))
         {
-            return reject(self, self.commit_index.min(prev_log_index));
+            return self.append_response(false, self.commit_index.min(prev_log_index));
         }
         let prev_matches = prev_log_index <= self.commit_index
             || self.log.term_at(prev_log_index) == Some(prev_log_term);
         if !prev_matches {
-            return reject(self, self.commit_index.min(prev_log_index));
+            return self.append_response(false, self.commit_index.min(prev_log_index));
         }
         for entry in entries {
             if entry.index <= self.commit_index || self.log.term_at(entry.index) == Some(entry.term)
@@ -136,11 +130,11 @@ impl Raft {
         // The log is only known to match the leader's up to the last entry of this request.
         self.commit_index =
             self.commit_index.max(leader_commit.min(last_entry.0).min(self.log.last_index()));
-        Message::AppendEntriesResponse {
-            term: self.hard_state.term,
-            success: true,
-            index: last_entry.0,
-        }
+        self.append_response(true, last_entry.0)
+    }
+
+    pub(super) fn append_response(&self, success: bool, index: u64) -> Message {
+        Message::AppendEntriesResponse { term: self.hard_state.term, success, index }
     }
 
     pub(super) fn handle_append_response(

@@ -122,12 +122,7 @@ impl Raft {
         now: Duration,
     ) -> Message {
         if !self.accept_leader(from, term, now) {
-            let term = self.hard_state.term;
-            return Message::AppendEntriesResponse {
-                term,
-                success: false,
-                index: self.commit_index,
-            };
+            return self.append_response(false, self.commit_index);
         }
         let index = chunk.index;
         if self.log.term_at(index) == Some(chunk.term) {

@@ -46,7 +46,7 @@ fn deliver_all(members: &mut SortedMap<HostId, Raft>, now: Duration) {
         let mut messages = Vec::new();
         for raft in members.values_mut() {
             persist(raft, now);
-            let from = raft.id();
+            let from = raft.id;
             messages.extend(raft.take_messages().into_iter().map(|(to, m)| (from, to, m)));
         }
         if messages.is_empty() {
@@ -366,7 +366,8 @@ fn snapshot_replaces_log_only_if_not_covered() {
     persist(&mut raft, millis(1));
     raft.receive(id(1), install(6), millis(2)).unwrap();
     assert_eq!((raft.commit_index(), raft.log().last_index()), (6, 7));
-    assert!(persist(&mut raft, millis(2)).is_empty());
+    let Unpersisted { snapshot, hard_state, entries } = persist(&mut raft, millis(2));
+    assert!(snapshot.is_none() && hard_state.is_none() && entries.is_empty());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use helenus_platform::collections::{SortedMap, SortedSet};
 
-use super::{Member, MemberIndex, Ring};
+use super::{MemberIndex, Ring};
 
 /// The Java package prefix of the strategy class names.
 pub const STRATEGY_PACKAGE: &str = "org.apache.cassandra.locator.";
@@ -79,9 +79,8 @@ impl Strategy {
             "LocalStrategy" => Ok(Strategy::Local),
             "EverywhereStrategy" => Ok(Strategy::Everywhere),
             "SimpleStrategy" => {
-                let factor = options
-                    .get(REPLICATION_FACTOR_OPTION)
-                    .ok_or(StrategyError::MissingReplicationFactor)?;
+                let factor = options.get(REPLICATION_FACTOR_OPTION);
+                let factor = factor.ok_or(StrategyError::MissingReplicationFactor)?;
                 Ok(Strategy::Simple { factor: parse_replication_factor(factor)? })
             }
             "NetworkTopologyStrategy" => {
@@ -97,18 +96,13 @@ impl Strategy {
 
     /// Returns the number of replicas per partition on `ring`, capped by the available nodes.
     pub fn replica_count(&self, ring: &Ring) -> usize {
-        let has_tokens = |member: &&Member| !member.tokens.is_empty();
+        let owners = || ring.members().iter().filter(|member| !member.tokens.is_empty());
         match self {
             Strategy::Local => 1,
-            Strategy::Everywhere => ring.members().iter().filter(has_tokens).count(),
-            Strategy::Simple { factor } => {
-                ring.members().iter().filter(has_tokens).count().min(*factor)
-            }
+            Strategy::Everywhere => owners().count(),
+            Strategy::Simple { factor } => owners().count().min(*factor),
             Strategy::NetworkTopology { factors } => {
-                let count = |name: &String| {
-                    let dc_members = ring.members().iter().filter(|m| m.data_center == *name);
-                    dc_members.filter(has_tokens).count()
-                };
+                let count = |name: &String| owners().filter(|m| m.data_center == *name).count();
                 factors.iter().map(|(name, factor)| count(name).min(*factor)).sum()
             }
         }
@@ -159,10 +153,9 @@ impl<'a> Placement<'a> {
                     remaining.values().all(|placement| placement.remaining == 0),
                     "every data center gets all of its replicas"
                 );
+                let mut pairs = data_centers.values().zip(remaining.values());
                 debug_assert!(
-                    data_centers
-                        .values()
-                        .zip(remaining.values())
+                    pairs
                         .all(|(before, after)| before.rack_repeats == 0
                             || after.unused_racks.is_empty()),
                     "replicas share a rack only if every rack has one"

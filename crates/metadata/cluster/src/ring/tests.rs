@@ -94,8 +94,9 @@ fn empty_and_single_node_rings_are_valid() {
         assert_eq!(ReplicaMap::new(empty.clone(), &strategy, None).replicas(7), []);
     }
     let two_token_member = member(0, "dc1", "r1", vec![9, 7]);
-    assert_eq!(Ring::single_node(two_token_member.clone()).ranges().len(), 2);
-    assert_eq!(Ring::single_node(two_token_member).primary_ownership(), [1.0]);
+    let two_token_ring = Ring::new(vec![two_token_member]).unwrap();
+    assert_eq!(two_token_ring.ranges().len(), 2);
+    assert_eq!(two_token_ring.primary_ownership(), [1.0]);
     let only_member = member(0, "dc1", "r1", vec![7]);
     let one_token_ring = Arc::new(Ring::new(vec![only_member]).unwrap());
     let ranges: Vec<TokenRange> = one_token_ring.ranges().collect();

@@ -111,11 +111,10 @@ pub(crate) fn plan(state: &ClusterState, host: HostId, config: &AuthConfig) -> V
     }
     let (mut weakest, mut strongest) = (authenticator, authenticator);
     let fenced = state.fenced_members();
-    for member in state.members.active() {
-        if member.host_id != host && !fenced.contains_key(&member.host_id) {
-            weakest = weakest.min(current.recorded(&member.host_id));
-            strongest = strongest.max(current.recorded(&member.host_id));
-        }
+    for other in state.members.hosts().filter(|other| *other != host && !fenced.contains_key(other))
+    {
+        weakest = weakest.min(current.recorded(&other));
+        strongest = strongest.max(current.recorded(&other));
     }
     let required = current.required.clamp(weakest, strongest);
     if required != current.required {

@@ -95,7 +95,7 @@ pub enum KeyStep {
 impl KeyStep {
     /// Returns the step that is due for `host`, whose current master key is `master`.
     pub fn due(state: &ClusterState, host: HostId, master: Option<KeyId>) -> Option<KeyStep> {
-        let is_member = state.members.active().any(|member| member.host_id == host);
+        let is_member = state.members.hosts().any(|member| member == host);
         if !is_member {
             return None;
         }

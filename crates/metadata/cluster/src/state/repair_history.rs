@@ -209,11 +209,7 @@ impl RepairHistory {
         tables.intersection(&self.tables)
     }
 
-    pub(super) fn reset(&mut self, table: TableId) {
-        self.remove(&TableSet::from_iter([table]));
-    }
-
-    fn remove(&mut self, tables: &TableSet) {
+    pub(super) fn remove(&mut self, tables: &TableSet) {
         self.tables = self.tables.difference(tables);
         self.times.remove(tables);
         self.full_repairs.remove(tables);

@@ -60,7 +60,7 @@ mod tests {
             Change::RepairSequence { host, sequence: 7 },
             Change::RepairSequence { host, sequence: 6 },
         ];
-        let empty = ClusterState::empty().unwrap();
+        let empty = ClusterState::empty();
         let state = empty.with_changes(1, ProposalId::default(), &changes).unwrap();
         let repairs = ClusterState::decode(&state.encode(), 1).unwrap().replica_repairs;
         assert_eq!((repairs.needed_at(&host), repairs.sequence(&host)), (Some(101), 7));

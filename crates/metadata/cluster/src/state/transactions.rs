@@ -174,7 +174,7 @@ impl From<TransactionChange> for Change {
 /// The state of every table that has one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TransactionStates {
-    states: Arc<SortedMap<TableId, TransactionState>>,
+    pub(super) states: Arc<SortedMap<TableId, TransactionState>>,
     /// The highest fence epoch of `states`, or 0.
     fence_epoch: u64,
     /// The highest sealed epoch of `states`, or 0.
@@ -186,11 +186,6 @@ impl TransactionStates {
         let mut all = TransactionStates { states: Arc::new(states), ..Self::default() };
         all.update_epochs();
         all
-    }
-
-    /// Returns the states for a snapshot, which omits them if there is none.
-    pub(crate) fn encoded(&self) -> Option<SortedMap<TableId, TransactionState>> {
-        (!self.states.is_empty()).then(|| SortedMap::clone(&self.states))
     }
 
     fn fence(&mut self, table: TableId, phase: TransactionPhase, epoch: u64) {
@@ -279,13 +274,9 @@ impl ClusterState {
         let state = self.transaction_state(table).filter(|state| state.is_enabling())?;
         let table = self.schema.table_by_id(table)?;
         let reason = state.blocked_on.as_ref().map(|reason| format!(": {reason}"));
-        Some(format!(
-            "Transactions on {}.{} are not enabled yet ({}){}",
-            table.keyspace,
-            table.name,
-            state.phase.name(),
-            reason.unwrap_or_default()
-        ))
+        let reason = reason.unwrap_or_default();
+        let name = table.qualified_name();
+        Some(format!("Transactions on {name} are not enabled yet ({}){reason}", state.phase.name()))
     }
 
     /// Returns whether a table is about to be dropped, and so must not hold a new decision.

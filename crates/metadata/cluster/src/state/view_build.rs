@@ -301,13 +301,6 @@ pub struct ViewBuilds {
     loads: Vec<BulkLoad>,
 }
 
-impl ViewBuilds {
-    /// Returns the state to store in a snapshot, or `None` if there is nothing to store.
-    pub(crate) fn encoded(&self) -> Option<ViewBuilds> {
-        (*self != ViewBuilds::default()).then(|| self.clone())
-    }
-}
-
 impl ClusterState {
     /// Returns the build state of a view. An unknown view is reported as not built.
     #[inline]

@@ -56,15 +56,6 @@ impl ViewStates {
         views
     }
 
-    /// Returns the states for a snapshot, which omits them if there is no view.
-    pub(crate) fn encoded(&self) -> Option<SortedMap<TableId, ViewState>> {
-        (!self.states.is_empty()).then(|| SortedMap::clone(&self.states))
-    }
-
-    pub(crate) fn get_mut(&mut self, view: TableId) -> Option<&mut ViewState> {
-        Arc::make_mut(&mut self.states).get_mut(&view)
-    }
-
     /// Applies the `changes` of the entry at `epoch`, which turn `old_schema` into `schema`.
     pub(crate) fn apply(
         &mut self,
@@ -106,7 +97,7 @@ impl ViewStates {
     }
 
     fn fence(&mut self, view: TableId, epoch: u64, micros: i64) {
-        if let Some(state) = self.get_mut(view) {
+        if let Some(state) = Arc::make_mut(&mut self.states).get_mut(&view) {
             state.fence_epoch = epoch;
             state.fence_micros = state.fence_micros.max(micros);
         }

@@ -146,7 +146,7 @@ mod tests {
         let config = Config::new("c");
         let mut gossip = Gossiper::new(config, local, &[], random, std::time::Duration::ZERO);
         let view = gossip.as_mut().unwrap().view();
-        let state = ClusterState::empty().unwrap();
+        let state = ClusterState::empty();
         let states = application_states(view.get(HostId::from_u128(5)).unwrap(), &state);
         let lookup = |name: &str| {
             let entry = states.iter().find(|entry| entry.name == name);

@@ -15,7 +15,7 @@ use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::runtime::Supervisor;
-use helenus_repair::streaming::StreamService;
+use helenus_repair::streaming::{Purpose, StreamService};
 use helenus_repair::{RepairError, RepairService};
 use helenus_replica::ReplicaError;
 use helenus_replica::local_tables::{self, CorruptionPolicy};
@@ -406,7 +406,8 @@ impl CorruptionRecovery {
                         .map(|(first, last)| TableSpan::tokens(*first, *last))
                         .collect();
                     for source in sources {
-                        let fetch = self.streams.fetch_for_repair(source, table, &spans, task);
+                        let fetch =
+                            self.streams.fetch_for(source, table, &spans, Purpose::Repair, task);
                         fetch.await.map_err(RepairError::from)?;
                     }
                 }

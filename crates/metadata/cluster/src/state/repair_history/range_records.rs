@@ -26,12 +26,6 @@ impl<V> Default for RangeRecords<V> {
     }
 }
 
-impl<V: Eq> PartialEq for RangeRecords<V> {
-    fn eq(&self, other: &RangeRecords<V>) -> bool {
-        self.ranges == other.ranges
-    }
-}
-
 impl<V: Copy + Ord> RangeRecords<V> {
     /// Iterates over the parts of a range, with the table's value in each.
     pub(super) fn values(
@@ -197,7 +191,7 @@ mod tests {
                     rebuilt.set(tables, range, |_| false);
                 }
             }
-            assert_eq!(rebuilt, map);
+            assert_eq!(rebuilt.ranges, map.ranges);
         }
     }
 

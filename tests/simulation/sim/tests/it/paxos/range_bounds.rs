@@ -125,7 +125,7 @@ fn purge_with_a_node_down(replication_factor: usize) {
     // An acceptor reports what it has purged even if its metadata is older.
     script.sleep(Duration::from_secs(1));
     cluster.restart(0);
-    let oldest_state = ClusterState::empty().unwrap();
+    let oldest_state = ClusterState::empty();
     let [purged, kept] = [free[0], blocked].map(|key| {
         let node = cluster.node(0);
         node.paxos().store.bounds_at(&oldest_state, script.keyspace_id(), token(key)).repaired.0
