@@ -208,7 +208,7 @@ pub(crate) fn run(command: &CdcCommand, serve_metrics: MetricsServer) -> Result<
             CdcCommand::Tail(TailArgs { consumer, from, snapshot, skips, .. }) => {
                 let sink = Sink::stdout(runtime.clone());
                 let pipeline = client.pipeline(consumer.as_deref(), *from, *snapshot, skips, sink);
-                pipeline.await?.run(&client.runtime).await
+                pipeline.await?.run().await
             }
             CdcCommand::Kafka(args) => client.bridge(args, serve_metrics).await,
             CdcCommand::Consumers(args) => client.print_consumers(args.json).await,
@@ -249,9 +249,7 @@ impl Client<'_> {
             );
         }
         Ok(Pipeline {
-            name: self.name,
-            nodes: &self.nodes,
-            log: &self.log,
+            client: self,
             stream,
             envelope: Envelope::new(self.name),
             sink,
@@ -275,14 +273,7 @@ impl Client<'_> {
             ("table", self.name.table.clone()),
             ("consumer", consumer.to_owned()),
         ];
-        let producer = Producer::new(
-            &args.kafka,
-            args.mode,
-            self.log.to_string(),
-            runtime.clone(),
-            &registry,
-            &labels,
-        )?;
+        let producer = Producer::new(self, args, &registry, &labels)?;
         let acknowledged = Acknowledged::default();
         if let Some(address) = args.metrics {
             let listener = TokioNetwork.bind(address).await;
@@ -300,7 +291,7 @@ impl Client<'_> {
         }
         let sink = Sink::Kafka(Box::new(producer));
         let pipeline = self.pipeline(Some(consumer), args.from, args.snapshot, skips, sink).await?;
-        Pipeline { acknowledged, ..pipeline }.run(runtime).await
+        Pipeline { acknowledged, ..pipeline }.run().await
     }
 
     async fn print_consumers(&self, json: bool) -> Result<()> {
@@ -350,10 +341,8 @@ impl Client<'_> {
         let log = &self.log;
         let checkpoints = log.consumers().await?;
         if !checkpoints.iter().any(|checkpoint| checkpoint.consumer() == Some(consumer)) {
-            return Err(BridgeError::UnknownConsumer {
-                table: log.to_string(),
-                consumer: consumer.to_owned(),
-            });
+            let consumer = consumer.to_owned();
+            return Err(BridgeError::UnknownConsumer { table: log.to_string(), consumer });
         }
         log.reset(consumer).await?;
         outln!("Deleted the offsets of {consumer}. If it is running, it will store them again.");

@@ -6,10 +6,13 @@ use std::sync::Arc;
 
 use helenus_backup::keys::DirectoryKeys;
 use helenus_node::config::EncryptionConfig;
+use helenus_node::data_dir::encryption::with_keyring;
+use helenus_node::data_dir::snapshots::{SnapshotError, inspect_snapshot};
 use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::encryption::{KeyError, KeyId, WrappedKey};
 use helenus_platform::random::{Random, RealRandom};
+use helenus_storage::manifest;
 use helenus_storage::sstable::inspect::InspectOptions;
 
 use helenus_cluster::inspect as cluster;
@@ -23,15 +26,15 @@ pub(super) enum InspectError {
     #[error("{0}: unrecognized file format")]
     Unrecognized(PathBuf),
     #[error(transparent)]
-    Storage(helenus_storage::Error),
+    Storage(#[from] helenus_storage::Error),
     #[error(transparent)]
-    Snapshot(helenus_node::data_dir::snapshots::SnapshotError),
+    Snapshot(#[from] SnapshotError),
     #[error(transparent)]
-    Hints(hints::HintFileError),
+    Hints(#[from] hints::HintFileError),
     #[error(transparent)]
-    Identity(helenus_cluster::identity::IdentityError),
+    Identity(#[from] helenus_cluster::identity::IdentityError),
     #[error(transparent)]
-    Metadata(helenus_cluster::metadata_log::MetadataLogError),
+    Metadata(#[from] helenus_cluster::metadata_log::MetadataLogError),
     #[error("{0} is encrypted: pass the master key with --key-file")]
     KeyRequired(PathBuf),
     #[error(
@@ -45,6 +48,23 @@ pub(super) enum InspectError {
     Output(io::Error),
 }
 
+/// Options for `helenus inspect`.
+#[derive(Debug, clap::Args)]
+pub(super) struct InspectArgs {
+    /// Files to decode
+    #[arg(required = true)]
+    files: Vec<PathBuf>,
+    /// Also print SSTable rows and log records
+    #[arg(long)]
+    rows: bool,
+    /// Print one JSON object per file, containing the output lines
+    #[arg(long)]
+    json: bool,
+    /// File with the master key, for encrypted files
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
 /// Prints the contents of `files`. `rows` includes rows and records; `json` prints one JSON object
 /// per file.
 ///
@@ -52,31 +72,28 @@ pub(super) enum InspectError {
 ///
 /// Fails at the first unrecognized or corrupt file, after printing the part that could be decoded.
 pub(super) fn run(
-    files: &[PathBuf],
-    rows: bool,
-    json: bool,
-    key_file: Option<PathBuf>,
+    InspectArgs { files, rows, json, key_file }: InspectArgs,
 ) -> Result<(), InspectError> {
-    let disk = open_disk(files, key_file).map_err(InspectError::Keys)?;
+    let disk = open_disk(&files, key_file).map_err(InspectError::Keys)?;
     let mut out = helenus_client::terminal::stdout();
     let mut write_result = Ok(());
-    for file in files {
-        if json {
-            let mut lines = Vec::new();
-            let inspect_result =
-                inspect_file(&disk, file, rows, &mut |line| lines.push(line.to_owned()));
-            let object = serde_json::json!({ "file": file.display().to_string(), "lines": lines });
-            write_result = write_result.and_then(|()| writeln!(out, "{object}"));
-            inspect_result.map_err(|error| explain_missing_key(file, error))?;
-            continue;
+    // Stop writing after the first error, such as a pipe closed by `head`.
+    let mut write_line = |line: &str| {
+        if write_result.is_ok() {
+            write_result = writeln!(out, "{line}");
         }
-        // Stop writing after the first error, such as a pipe closed by `head`.
-        let mut line = |line: &str| {
-            write_result =
-                std::mem::replace(&mut write_result, Ok(())).and_then(|()| writeln!(out, "{line}"))
+    };
+    for file in &files {
+        let result = if json {
+            let mut lines = Vec::new();
+            let result = inspect_file(&disk, file, rows, &mut |line| lines.push(line.to_owned()));
+            let object = serde_json::json!({ "file": file.display().to_string(), "lines": lines });
+            write_line(&object.to_string());
+            result
+        } else {
+            inspect_file(&disk, file, rows, &mut write_line)
         };
-        inspect_file(&disk, file, rows, &mut line)
-            .map_err(|error| explain_missing_key(file, error))?;
+        result.map_err(|error| explain_missing_key(file, error))?;
     }
     write_result.map_err(InspectError::Output)
 }
@@ -89,11 +106,7 @@ fn open_disk(
 ) -> Result<Arc<dyn Disk>, Box<dyn std::error::Error>> {
     let random: Arc<dyn Random> = Arc::new(RealRandom::new()?);
     let config = EncryptionConfig { key_file, ..EncryptionConfig::default() };
-    let disk = helenus_node::data_dir::encryption::with_keyring(
-        Arc::new(RealDisk::new()),
-        random.clone(),
-        &config,
-    )?;
+    let disk = with_keyring(Arc::new(RealDisk::new()), random.clone(), &config)?;
     let Some(keyring) = disk.keyring() else { return Ok(disk) };
     let mut dirs = SortedSet::new();
     for file in files {
@@ -143,82 +156,51 @@ fn inspect_file(
 ) -> Result<(), InspectError> {
     let with_path = |error| InspectError::Read(path.to_owned(), error);
     // These files have no magic bytes and are recognized by name.
-    let file_name = path.file_name().and_then(|name| name.to_str());
-    match file_name {
-        Some("FORMAT") => {
-            return helenus_storage::manifest::inspect_format(disk.as_ref(), path, emit_line)
-                .map_err(InspectError::Storage);
+    match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
+        "FORMAT" => manifest::inspect_format(&**disk, path, emit_line)?,
+        "CURRENT" => manifest::inspect_current(&**disk, path, emit_line)?,
+        "LOCK" => inspect_lock(&**disk, path, emit_line).map_err(with_path)?,
+        "manifest.json" => inspect_snapshot(&**disk, path, emit_line)?,
+        name if name.ends_with(".keys") => {
+            inspect_keys(&**disk, path, emit_line).map_err(with_path)?
         }
-        Some("CURRENT") => {
-            return helenus_storage::manifest::inspect_current(disk.as_ref(), path, emit_line)
-                .map_err(InspectError::Storage);
+        "RESERVE" => emit_line("reserved disk space (its contents are ignored)"),
+        "schema.cql" => emit_line("snapshot schema (plain CQL text)"),
+        name if let Some(description) = hints::describe_downtime_marker(name) => {
+            emit_line(&description)
         }
-        Some("LOCK") => return inspect_lock(disk.as_ref(), path, emit_line),
-        Some("manifest.json") => {
-            return helenus_node::data_dir::snapshots::inspect_snapshot(
-                disk.as_ref(),
-                path,
-                emit_line,
-            )
-            .map_err(InspectError::Snapshot);
+        _ => {
+            let file = disk.open(path).map_err(with_path)?;
+            let mut magic = [0; 8];
+            let bytes_read = file.read_at(0, &mut magic).map_err(with_path)?;
+            match (&magic, bytes_read) {
+                (b"HELENLOG", 8) => helenus_storage::log::inspect(&**disk, path, emit_line)?,
+                (b"HelenusT", 8) => {
+                    let options = InspectOptions { blocks: rows, rows };
+                    helenus_storage::sstable::inspect::inspect(&**disk, path, options, emit_line)?;
+                }
+                (b"HELMANIF", 8) => manifest::inspect(&**disk, path, emit_line)?,
+                (b"HELHINTS", 8) => hints::inspect(&**disk, path, rows, emit_line)?,
+                ([b'H', b'M', b'I', b'D', ..], _) => {
+                    let dir = path.parent().unwrap_or(Path::new("."));
+                    cluster::identity(&**disk, dir, emit_line)?;
+                }
+                ([b'H', b'M', b'L' | b'S', ..], _) => cluster::metadata(disk, path, emit_line)?,
+                _ => return Err(InspectError::Unrecognized(path.to_owned())),
+            }
         }
-        Some(name) if name.ends_with(".keys") => {
-            return inspect_keys(disk.as_ref(), path, emit_line).map_err(with_path);
-        }
-        Some("RESERVE") => {
-            emit_line("reserved disk space (its contents are ignored)");
-            return Ok(());
-        }
-        Some("schema.cql") => {
-            emit_line("snapshot schema (plain CQL text)");
-            return Ok(());
-        }
-        _ => {}
     }
-    if let Some(description) = file_name.and_then(hints::describe_downtime_marker) {
-        emit_line(&description);
-        return Ok(());
-    }
-    let file = disk.open(path).map_err(with_path)?;
-    let mut magic = [0; 8];
-    let bytes_read = file.read_at(0, &mut magic).map_err(with_path)?;
-    match (&magic, bytes_read) {
-        (b"HELENLOG", 8) => helenus_storage::log::inspect(disk.as_ref(), path, emit_line)
-            .map_err(InspectError::Storage),
-        (b"HelenusT", 8) => {
-            let options = InspectOptions { blocks: rows, rows };
-            helenus_storage::sstable::inspect::inspect(disk.as_ref(), path, options, emit_line)
-                .map_err(InspectError::Storage)
-        }
-        (b"HELMANIF", 8) => helenus_storage::manifest::inspect(disk.as_ref(), path, emit_line)
-            .map_err(InspectError::Storage),
-        (b"HELHINTS", 8) => {
-            hints::inspect(disk.as_ref(), path, rows, emit_line).map_err(InspectError::Hints)
-        }
-        ([b'H', b'M', b'I', b'D', ..], _) => {
-            let dir = path.parent().unwrap_or(Path::new("."));
-            cluster::identity(disk.as_ref(), dir, emit_line).map_err(InspectError::Identity)
-        }
-        ([b'H', b'M', b'L' | b'S', ..], _) => {
-            cluster::metadata(disk, path, emit_line).map_err(InspectError::Metadata)
-        }
-        _ => Err(InspectError::Unrecognized(path.to_owned())),
-    }
+    Ok(())
 }
 
 /// Maximum number of bytes read from a lock file, which describes the process that holds it.
 const LOCK_FILE_BYTES_MAX: usize = 256;
 
 /// Prints the last holder of a lock file. Only the operating system knows whether it is still held.
-fn inspect_lock(
-    disk: &dyn Disk,
-    path: &Path,
-    emit_line: &mut dyn FnMut(&str),
-) -> Result<(), InspectError> {
-    let with_path = |error| InspectError::Read(path.to_owned(), error);
-    let file = disk.open(path).map_err(with_path)?;
+fn inspect_lock(disk: &dyn Disk, path: &Path, emit_line: &mut dyn FnMut(&str)) -> io::Result<()> {
+    let file = disk.open(path)?;
     let mut contents = vec![0; LOCK_FILE_BYTES_MAX];
-    let bytes_read = file.read_at(0, &mut contents).map_err(with_path)?;
+    let bytes_read = file.read_at(0, &mut contents)?;
     contents.truncate(bytes_read);
     match String::from_utf8_lossy(&contents).trim() {
         "" => emit_line("lock file, not held"),

@@ -28,7 +28,6 @@ mod serve;
 mod tests;
 
 use std::fmt::Display;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -103,20 +102,7 @@ enum Command {
     Cert(cert::CertCommand),
     /// Decode and print the files of a data directory (read-only)
     #[command(after_help = INSPECT_HELP)]
-    Inspect {
-        /// Files to decode
-        #[arg(required = true)]
-        files: Vec<PathBuf>,
-        /// Also print SSTable rows and log records
-        #[arg(long)]
-        rows: bool,
-        /// Print one JSON object per file, containing the output lines
-        #[arg(long)]
-        json: bool,
-        /// File with the master key, for encrypted files
-        #[arg(long, value_name = "FILE")]
-        key_file: Option<PathBuf>,
-    },
+    Inspect(inspect::InspectArgs),
     /// Print the effective configuration as TOML, with descriptions, ranges and defaults
     #[command(after_help = CONFIG_HELP)]
     Config(ServeOptions),
@@ -210,9 +196,7 @@ fn main() -> ExitCode {
         Command::Cert(command) => report(cert::run(command)),
         Command::Man { command } => report(manual::page(Cli::command(), command.as_deref())),
         Command::Completions { shell } => report(manual::completions(Cli::command(), shell)),
-        Command::Inspect { files, rows, json, key_file } => {
-            report(inspect::run(&files, rows, json, key_file))
-        }
+        Command::Inspect(arguments) => report(inspect::run(arguments)),
         Command::Config(options) => match options.config() {
             Ok((config, warnings)) => {
                 for warning in warnings.iter() {

@@ -5,50 +5,29 @@ use std::io::{self, Write};
 use clap::Command;
 use clap_complete::Shell;
 
-use Entry::{Admin, Named};
-
-/// One command, or all admin commands that are registered under the same heading.
-enum Entry {
-    Named(&'static str),
-    Admin,
-}
-
-/// The headings of `helenus --help` and the commands under each.
-const COMMAND_GROUPS: &[(&str, &[Entry])] = &[
-    ("Server", &[Named("serve"), Named("demo"), Named("config"), Admin, Named("version")]),
-    ("Settings", &[Admin]),
-    ("Client connections", &[Admin]),
-    (
-        "Client tools",
-        &[
-            Named("shell"),
-            Named("bench"),
-            Named("migrate"),
-            Named("cdc"),
-            Named("completions"),
-            Named("man"),
-            Named("help"),
-        ],
-    ),
-    ("Cluster", &[Admin, Named("scaledown")]),
-    ("Storage and compaction", &[Admin]),
-    ("Materialized views", &[Admin]),
-    ("Security", &[Named("cert"), Admin]),
-    ("Backups", &[Admin]),
-    ("Snapshots", &[Admin]),
-    ("Hints", &[Admin]),
-    ("Diagnostics", &[Admin, Named("inspect")]),
+/// The headings of `helenus --help` and the commands that each lists before and after the admin
+/// commands that are registered under the same heading.
+const COMMAND_GROUPS: &[(&str, &[&str], &[&str])] = &[
+    ("Server", &["serve", "demo", "config"], &["version"]),
+    ("Settings", &[], &[]),
+    ("Client connections", &[], &[]),
+    ("Client tools", &["shell", "bench", "migrate", "cdc", "completions", "man", "help"], &[]),
+    ("Cluster", &[], &["scaledown"]),
+    ("Storage and compaction", &[], &[]),
+    ("Materialized views", &[], &[]),
+    ("Security", &["cert"], &[]),
+    ("Backups", &[], &[]),
+    ("Snapshots", &[], &[]),
+    ("Hints", &[], &[]),
+    ("Diagnostics", &[], &["inspect"]),
 ];
 
-fn command_names(heading: &str, entries: &[Entry]) -> Vec<&'static str> {
-    let mut names = Vec::new();
-    for entry in entries {
-        match entry {
-            Named(name) => names.push(*name),
-            Admin => names.extend(helenus_admin::subcommand_names(heading)),
-        }
-    }
-    names
+fn command_names(
+    heading: &str,
+    before: &[&'static str],
+    after: &[&'static str],
+) -> Vec<&'static str> {
+    [before, &Vec::from_iter(helenus_admin::subcommand_names(heading)), after].concat()
 }
 
 /// Groups the subcommands of `program` under help headings. clap supports headings only for flags.
@@ -58,9 +37,9 @@ pub(super) fn group_commands(program: Command) -> Command {
     let width =
         program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (heading, entries) in COMMAND_GROUPS {
+    for (heading, before, after) in COMMAND_GROUPS {
         template += &format!("\n{header}{heading}:{header:#}\n");
-        for name in command_names(heading, entries) {
+        for name in command_names(heading, before, after) {
             // clap adds the `help` command later.
             let about = program.find_subcommand(name).and_then(Command::get_about);
             let about = about.map_or("Print help for a command".to_owned(), ToString::to_string);
@@ -95,13 +74,12 @@ pub(super) fn page(mut program: Command, command: Option<&str>) -> Result<(), Ma
     let page = match command {
         None => program,
         Some(name) => {
-            let names: Vec<String> = program
-                .get_subcommands()
-                .map(|candidate| candidate.get_name().to_string())
-                .collect();
-            let subcommand = program.find_subcommand(name).cloned();
-            subcommand
-                .ok_or_else(|| ManualError::UnknownCommand { name: name.to_owned(), names })?
+            let Some(subcommand) = program.find_subcommand(name) else {
+                let names =
+                    program.get_subcommands().map(|other| other.get_name().to_owned()).collect();
+                return Err(ManualError::UnknownCommand { name: name.to_owned(), names });
+            };
+            subcommand.clone()
         }
     };
     let mut bytes = Vec::new();
@@ -132,8 +110,10 @@ mod tests {
         let mut program = Cli::command();
         program.build();
         let mut commands: Vec<_> = program.get_subcommands().map(Command::get_name).collect();
-        let mut grouped: Vec<_> =
-            COMMAND_GROUPS.iter().flat_map(|group| command_names(group.0, group.1)).collect();
+        let mut grouped: Vec<_> = COMMAND_GROUPS
+            .iter()
+            .flat_map(|group| command_names(group.0, group.1, group.2))
+            .collect();
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, commands);

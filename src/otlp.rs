@@ -128,11 +128,11 @@ impl OtlpExporter {
             ("service.namespace", config.cluster_name.clone()),
             ("service.version", env!("CARGO_PKG_VERSION").to_owned()),
             ("service.instance.id", node.identity().host_id.to_string()),
-            ("host.name", node.internode_address().ip().to_string()),
+            ("host.name", node.managed().membership.addresses.internode.ip().to_string()),
             ("cassandra.coordinator.dc", config.data_center.clone()),
         ];
         let exporter = Arc::new(OtlpExporter {
-            tracer: node.tracer().clone(),
+            tracer: node.managed().requests.tracer.clone(),
             client,
             url,
             resource: attributes.map(|(key, value)| (key, value.into())).into(),

@@ -69,10 +69,8 @@ pub(super) enum ServeError {
     StartAndShutdown(Box<ServeError>, OpenError),
     #[error("{0}; start the node again, and report this bug")]
     Panic(TaskPanic),
-    #[error("{reason}")]
-    Fenced { reason: String },
-    #[error("{reason}")]
-    Failed { reason: String },
+    #[error("{0}")]
+    Stopped(String),
     #[error("shutdown failed: {0}")]
     Shutdown(OpenError),
 }
@@ -199,8 +197,9 @@ fn run_node(
     match reason {
         None | Some(ShutdownReason::Left) => Ok(ControlFlow::Break(())),
         Some(ShutdownReason::Rejoin(_)) => Ok(ControlFlow::Continue(())),
-        Some(ShutdownReason::Fenced(reason)) => Err(ServeError::Fenced { reason }),
-        Some(ShutdownReason::Failed(reason)) => Err(ServeError::Failed { reason }),
+        Some(ShutdownReason::Fenced(reason) | ShutdownReason::Failed(reason)) => {
+            Err(ServeError::Stopped(reason))
+        }
     }
 }
 
@@ -352,7 +351,7 @@ impl RunningNode {
         // Flush so that the next start has nothing to replay. On failure the data is still in the
         // commit log. A fenced node leaves its files as they are.
         let is_fenced = matches!(reason, Some(ShutdownReason::Fenced(_)));
-        if !is_fenced && let Err(error) = self.node.drain().await {
+        if !is_fenced && let Err(error) = self.node.managed().drain().await {
             tracing::warn!(%error, "flush on shutdown failed; the next start will replay the commit log");
         }
         self.node.close().await.map_err(ServeError::Shutdown)?;
@@ -391,30 +390,21 @@ async fn open_node(
         drop(sender.try_send(result.map(|()| node.clone())));
     };
     let network = Arc::new(TokioNetwork);
-    let start = Node::start_with_callbacks(platform, network, config, on_wait, on_open);
+    let start = Node::start(platform, network, config, on_wait, on_open);
     let start = async { start.await.map_err(ServeError::Open) };
+    // Starts the HTTP server, unless it is disabled.
     let start_http = async {
-        match opened.recv().await {
-            Some(node) => start_http_server(node?, http_network).await,
-            None => Ok(None),
+        let Some(node) = opened.recv().await.transpose()? else { return Ok(None) };
+        let port = Port::http(node.config());
+        if port.address.port() == 0 {
+            return Ok(None);
         }
+        let server = HttpServer::start(node, http_network, port.address).await;
+        let server = server.map_err(|error| port.error(error))?;
+        tracing::info!(address = %port.address, "serving HTTP");
+        Ok(Some(server))
     };
     try_join(start, start_http).await
-}
-
-/// Starts the HTTP server, unless it is disabled.
-async fn start_http_server(
-    node: Node,
-    network: &dyn Network,
-) -> Result<Option<HttpServer>, ServeError> {
-    let port = Port::http(node.config());
-    if port.address.port() == 0 {
-        return Ok(None);
-    }
-    let server = HttpServer::start(node, network, port.address).await;
-    let server = server.map_err(|error| port.error(error))?;
-    tracing::info!(address = %port.address, "serving HTTP");
-    Ok(Some(server))
 }
 
 /// A TCP port of the node, with the settings that select it.

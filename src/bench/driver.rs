@@ -187,10 +187,7 @@ impl LoadDriver {
             };
             let request = execute_request(statement, options);
             self.client.connection.queue_with_id(stream, &request, false);
-            let in_flight = InFlight { scheduled_at: due, is_read };
-            if let Some(slot) = usize::try_from(stream).ok().and_then(|s| self.streams.get_mut(s)) {
-                *slot = Some(in_flight);
-            }
+            self.streams[stream as usize] = Some(InFlight { scheduled_at: due, is_read });
         }
     }
 

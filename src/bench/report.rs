@@ -18,41 +18,46 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 const LATENCY_NANOS_MAX: u64 = 3_600_000_000_000;
 
 /// Latencies in nanoseconds.
-type Latencies = Histogram<u64>;
+struct Latencies(Histogram<u64>);
 
-fn new_histogram() -> Option<Latencies> {
-    // Fails only for an invalid precision.
-    Histogram::new(SIGNIFICANT_DIGITS).ok()
+impl Default for Latencies {
+    fn default() -> Self {
+        let histogram = Histogram::new(SIGNIFICANT_DIGITS);
+        Latencies(histogram.unwrap_or_else(|_| unreachable!("the precision is valid")))
+    }
+}
+
+impl Latencies {
+    fn record(&mut self, nanos: u64) {
+        // The histogram resizes automatically.
+        let _ = self.0.record(nanos.min(LATENCY_NANOS_MAX));
+    }
+
+    fn add(&mut self, other: &Latencies) {
+        // Cannot fail: both histograms resize automatically.
+        let _ = self.0.add(&other.0);
+    }
 }
 
 /// Latencies and errors recorded by one connection.
 #[derive(Default)]
 pub(super) struct Recorder {
-    reads: Option<Latencies>,
-    writes: Option<Latencies>,
+    reads: Latencies,
+    writes: Latencies,
     /// Latencies since the last progress line.
-    current_second: Option<Latencies>,
+    current_second: Latencies,
     errors: u64,
     first_error: Option<String>,
     /// Reads that returned no rows.
     misses: u64,
 }
 
-fn record(histogram: &mut Option<Latencies>, nanos: u64) {
-    if histogram.is_none() {
-        *histogram = new_histogram();
-    }
-    if let Some(histogram) = histogram {
-        // The histogram resizes automatically.
-        let _ = histogram.record(nanos.min(LATENCY_NANOS_MAX));
-    }
-}
-
 impl Recorder {
     pub(super) fn record_success(&mut self, is_read: bool, latency: Duration, is_miss: bool) {
         let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        record(if is_read { &mut self.reads } else { &mut self.writes }, nanos);
-        record(&mut self.current_second, nanos);
+        let total = if is_read { &mut self.reads } else { &mut self.writes };
+        total.record(nanos);
+        self.current_second.record(nanos);
         self.misses += u64::from(is_read && is_miss);
     }
 
@@ -99,7 +104,7 @@ fn micros(nanos: u64) -> f64 {
     nanos as f64 / 1000.0
 }
 
-fn latency_stats(histogram: &Latencies, seconds: f64) -> Option<LatencyStats> {
+fn latency_stats(Latencies(histogram): &Latencies, seconds: f64) -> Option<LatencyStats> {
     let quantile_us = |quantile| micros(histogram.value_at_quantile(quantile));
     (!histogram.is_empty()).then(|| LatencyStats {
         requests: histogram.len(),
@@ -151,20 +156,15 @@ impl Phase {
 
     /// Formats the stats for the last second and resets them.
     fn progress_line(&self) -> String {
-        let mut merged = new_histogram();
+        let mut merged = Latencies::default();
         let mut errors = 0;
         for recorder in &self.recorders {
             let mut recorder = recorder.lock();
             errors += recorder.errors;
-            if let (Some(merged), Some(current_second)) =
-                (&mut merged, recorder.current_second.take())
-            {
-                // Cannot fail: both histograms resize automatically.
-                let _ = merged.add(current_second);
-            }
+            merged.add(&std::mem::take(&mut recorder.current_second));
         }
         let seconds = self.clock.monotonic().saturating_sub(self.start).as_secs();
-        let Some(merged) = merged else { return String::new() };
+        let Latencies(merged) = merged;
         let millis = |nanos| micros(nanos) / 1000.0;
         format!(
             "{seconds:>5} s {:>9} requests/s   p50 {:>8.3} ms   p99 {:>8.3} ms   max {:>8.3} ms   \
@@ -180,26 +180,21 @@ impl Phase {
     pub(super) fn summary(&self, options: &BenchOptions) -> Summary {
         let elapsed = self.clock.monotonic().saturating_sub(self.start);
         let seconds = elapsed.as_secs_f64().max(1e-9);
-        let mut reads = new_histogram();
-        let mut writes = new_histogram();
+        let mut reads = Latencies::default();
+        let mut writes = Latencies::default();
         let mut errors = 0;
         let mut misses = 0;
         let mut first_error = None;
         for recorder in &self.recorders {
             let recorder = recorder.lock();
-            for (merged, histogram) in
-                [(&mut reads, &recorder.reads), (&mut writes, &recorder.writes)]
-            {
-                if let (Some(merged), Some(histogram)) = (merged, histogram) {
-                    let _ = merged.add(histogram);
-                }
-            }
+            reads.add(&recorder.reads);
+            writes.add(&recorder.writes);
             errors += recorder.errors;
             misses += recorder.misses;
             first_error = first_error.or_else(|| recorder.first_error.clone());
         }
-        let reads = reads.and_then(|reads| latency_stats(&reads, seconds));
-        let writes = writes.and_then(|writes| latency_stats(&writes, seconds));
+        let reads = latency_stats(&reads, seconds);
+        let writes = latency_stats(&writes, seconds);
         let request_count = |stats: &Option<LatencyStats>| stats.as_ref().map_or(0, |f| f.requests);
         let requests = request_count(&reads) + request_count(&writes);
         debug_assert!(requests <= self.issued.load(Ordering::Relaxed));
@@ -228,9 +223,8 @@ impl Phase {
 pub(super) fn print(summary: &Summary, json: bool) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
     if json {
-        serde_json::to_writer_pretty(&mut out, summary)
-            .map_err(std::io::Error::from)
-            .and_then(|()| writeln!(out))
+        serde_json::to_writer_pretty(&mut out, summary)?;
+        writeln!(out)
     } else {
         write_text(&mut out, summary)
     }

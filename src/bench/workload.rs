@@ -26,24 +26,21 @@ pub(super) struct Workload {
 
 impl Workload {
     pub(super) fn new(options: &BenchOptions) -> Self {
-        let default_read_percent = match options.kind {
+        let read_percent = match options.kind {
             WorkloadKind::Write => 0,
             WorkloadKind::Read => 100,
-            WorkloadKind::Mixed => 50,
-            WorkloadKind::Timeseries => 5,
+            WorkloadKind::Mixed => options.read_percent.unwrap_or(50),
+            WorkloadKind::Timeseries => options.read_percent.unwrap_or(5),
         };
         let mut random_pool = vec![0; RANDOM_POOL_BYTES];
         SeededRandom::new(options.seed).fill(&mut random_pool);
-        let has_fixed_mix = matches!(options.kind, WorkloadKind::Write | WorkloadKind::Read);
-        let percent =
-            options.read_percent.filter(|_| !has_fixed_mix).map_or(default_read_percent, u64::from);
         Self {
             kind: options.kind,
             keyspace: options.keyspace.clone(),
             rows: options.rows,
             columns: options.columns,
             column_bytes: options.column_bytes as usize,
-            read_percent: percent,
+            read_percent: read_percent.into(),
             seed: options.seed,
             random_pool: random_pool.into(),
         }
@@ -77,21 +74,15 @@ impl Workload {
              'replication_factor': 1}}",
             self.keyspace
         );
-        let table = match self.kind {
-            WorkloadKind::Timeseries => format!(
-                "CREATE TABLE IF NOT EXISTS {} (series bigint, at bigint, value blob, \
-                 PRIMARY KEY (series, at)) WITH CLUSTERING ORDER BY (at DESC)",
-                self.table()
-            ),
-            _ => {
-                let columns: String = (0..self.columns).map(|n| format!(", c{n} blob")).collect();
-                format!(
-                    "CREATE TABLE IF NOT EXISTS {} (key text PRIMARY KEY{columns})",
-                    self.table()
-                )
-            }
+        let definition = if self.kind == WorkloadKind::Timeseries {
+            "(series bigint, at bigint, value blob, PRIMARY KEY (series, at)) \
+             WITH CLUSTERING ORDER BY (at DESC)"
+                .to_owned()
+        } else {
+            let columns: String = (0..self.columns).map(|n| format!(", c{n} blob")).collect();
+            format!("(key text PRIMARY KEY{columns})")
         };
-        vec![keyspace, table]
+        vec![keyspace, format!("CREATE TABLE IF NOT EXISTS {} {definition}", self.table())]
     }
 
     /// Returns the statements to prepare, indexed by `INSERT` and `SELECT`.

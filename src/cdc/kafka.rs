@@ -26,7 +26,7 @@ use super::envelope::Message;
 use super::error::EventError;
 use super::kafka_admin::KafkaAdmin;
 use super::skip::{SkipArgs, Undeliverable};
-use super::{BridgeError, Mode, Result};
+use super::{BridgeArgs, BridgeError, Client, Mode, Result};
 
 pub(super) const CLIENT_ID: &str = "helenus-cdc";
 const HEADING: &str = "Kafka options";
@@ -224,15 +224,13 @@ fn protocol_error(error: &Error) -> Option<ProtocolError> {
 
 /// Publishes to one topic with `acks=all`.
 pub(super) struct Producer {
-    brokers: Vec<String>,
-    topic: String,
+    admin: KafkaAdmin,
     /// The number of partitions of a new topic, or -1 for the broker's default.
     new_partitions: i32,
     mode: Mode,
+    skips: SkipArgs,
     allows_retention: bool,
-    tls_files: Option<ClientTls>,
     tls: Option<Arc<rustls::ClientConfig>>,
-    sasl: Option<SaslConfig>,
     runtime: Arc<dyn Runtime>,
     /// The unacknowledged records of each partition. Empty until the first connection, which fixes
     /// the number of partitions.
@@ -248,13 +246,12 @@ pub(super) struct Producer {
 impl Producer {
     /// Reads the TLS and password files, but does not connect.
     pub(super) fn new(
-        args: &KafkaArgs,
-        mode: Mode,
-        default_topic: String,
-        runtime: Arc<dyn Runtime>,
+        client: &Client<'_>,
+        bridge: &BridgeArgs,
         registry: &Registry,
         labels: &helenus_telemetry::Labels,
     ) -> Result<Self> {
+        let args = &bridge.kafka;
         let tls = ClientTls {
             ca_file: args.kafka_ca_file.clone(),
             certificate_file: args.kafka_cert_file.clone(),
@@ -275,17 +272,16 @@ impl Producer {
         if matches!(args.sasl_mechanism, Some(Mechanism::Plain)) && tls.is_none() {
             tracing::warn!("SASL PLAIN without --kafka-tls sends the password in clear text");
         }
+        let topic = args.topic.clone().unwrap_or_else(|| client.log.to_string());
         let counter = |name, help| registry.counter(name, help, labels.clone());
         Ok(Producer {
-            brokers: args.brokers.clone(),
-            topic: args.topic.clone().unwrap_or(default_topic),
             new_partitions: args.partitions.unwrap_or(-1),
-            mode,
+            mode: bridge.mode,
+            skips: bridge.skips.clone(),
             allows_retention: args.allow_retention,
             tls: tls.as_ref().map(ClientTls::config).transpose()?,
-            tls_files: tls,
-            sasl,
-            runtime,
+            admin: KafkaAdmin { brokers: args.brokers.clone(), tls, sasl, topic },
+            runtime: client.runtime.clone(),
             queues: Vec::new(),
             appended: Vec::new(),
             clients: Vec::new(),
@@ -295,24 +291,20 @@ impl Producer {
     }
 
     /// Returns once each of `messages` is acknowledged or skipped. Connects even if there are none.
-    pub(super) async fn send(&mut self, messages: Vec<Message>, skips: &SkipArgs) -> Result<()> {
+    pub(super) async fn send(&mut self, messages: Vec<Message>) -> Result<()> {
         let record =
             |Message { key, value, location }| PendingRecord::new(key, Some(value), location);
-        self.send_records(messages.into_iter().map(record).collect(), skips).await
+        self.send_records(messages.into_iter().map(record).collect()).await
     }
 
     /// Like [`Self::send`], for records that are not events.
-    pub(super) async fn send_records(
-        &mut self,
-        mut records: Vec<PendingRecord>,
-        skips: &SkipArgs,
-    ) -> Result<()> {
+    pub(super) async fn send_records(&mut self, mut records: Vec<PendingRecord>) -> Result<()> {
         self.appended.fill(Vec::new());
-        self.retry(async |producer| producer.produce(&mut records, skips).await).await
+        self.retry(async |producer| producer.produce(&mut records).await).await
     }
 
     pub(super) fn topic(&self) -> &str {
-        &self.topic
+        &self.admin.topic
     }
 
     /// Returns the offsets that Kafka acknowledged during the last send, for each partition.
@@ -363,18 +355,16 @@ impl Producer {
                 Ok(output) => return Ok(output),
                 Err(error) if error.is_transient() => error,
                 Err(KafkaError::Rejected(event)) => return Err(event.into()),
-                Err(cause) => return Err(BridgeError::Kafka { topic: self.topic.clone(), cause }),
+                Err(cause) => {
+                    return Err(BridgeError::Kafka { topic: self.admin.topic.clone(), cause });
+                }
             };
             self.clients.clear();
             self.failures.increment();
-            let delay = retry_delay!(
-                backoff,
-                warn!(
-                    topic = self.topic,
-                    error = error.to_string(),
-                    "Kafka request failed, retrying"
-                )
-            );
+            let topic = self.topic();
+            let error = error.to_string();
+            let delay =
+                retry_delay!(backoff, warn!(topic, error, "Kafka request failed, retrying"));
             self.runtime.sleep(delay).await;
         }
     }
@@ -393,20 +383,13 @@ impl Producer {
             self.clients = with_timeout(&*self.runtime, Box::pin(self.connect())).await??;
             self.queues.resize_with(self.clients.len(), VecDeque::new);
             self.appended.resize_with(self.clients.len(), Vec::new);
-            tracing::info!(
-                topic = self.topic,
-                partitions = self.clients.len(),
-                "connected to Kafka"
-            );
+            let partitions = self.clients.len();
+            tracing::info!(topic = self.topic(), partitions, "connected to Kafka");
         }
         Ok(())
     }
 
-    async fn produce(
-        &mut self,
-        records: &mut Vec<PendingRecord>,
-        skips: &SkipArgs,
-    ) -> Result<(), KafkaError> {
+    async fn produce(&mut self, records: &mut Vec<PendingRecord>) -> Result<(), KafkaError> {
         let timestamp = DateTime::from_timestamp_micros(RealClock::new().wall_micros());
         for mut pending in records.drain(..) {
             pending.record.timestamp = timestamp.unwrap_or_default();
@@ -418,6 +401,7 @@ impl Producer {
         let partitions = self.clients.iter().zip(&mut self.queues).zip(&mut self.appended);
         let runtime = &*self.runtime;
         let records = &*self.records;
+        let skips = &self.skips;
         // A request that is abandoned in flight could be appended after later records.
         let drains = partitions.map(|((client, queue), appended)| {
             drain(client, queue, appended, runtime, records, skips)
@@ -428,25 +412,21 @@ impl Producer {
     async fn connect(&self) -> Result<Vec<PartitionClient>, KafkaError> {
         // `retry` does the retrying, so that it can log every failure.
         let backoff = BackoffConfig { deadline: Some(Duration::ZERO), ..BackoffConfig::default() };
-        let mut builder =
-            ClientBuilder::new(self.brokers.clone()).client_id(CLIENT_ID).backoff_config(backoff);
+        let mut builder = ClientBuilder::new(self.admin.brokers.clone())
+            .client_id(CLIENT_ID)
+            .backoff_config(backoff);
         if let Some(tls) = &self.tls {
             builder = builder.tls_config(tls.clone());
         }
-        if let Some(sasl) = &self.sasl {
+        if let Some(sasl) = &self.admin.sasl {
             builder = builder.sasl_config(sasl.clone());
         }
         let client = builder.build().await?;
-        let admin = KafkaAdmin {
-            brokers: &self.brokers,
-            tls: self.tls_files.as_ref(),
-            sasl: self.sasl.as_ref(),
-            topic: &self.topic,
-        };
         let is_first_connection = self.queues.is_empty();
         let is_rows_mode = matches!(self.mode, Mode::Rows);
         let find = || async {
-            let topic = client.list_topics().await?.into_iter().find(|t| t.name == self.topic);
+            let topic =
+                client.list_topics().await?.into_iter().find(|t| t.name == self.admin.topic);
             Ok::<_, Error>(topic.map_or(0, |topic| topic.partitions.len()))
         };
         // Rows can be published again, so their topic is also restored if it is deleted meanwhile.
@@ -457,18 +437,18 @@ impl Producer {
             };
             let partitions =
                 if is_first_connection { self.new_partitions } else { self.queues.len() as i32 };
-            admin.create_topic(partitions, settings).await?;
-            tracing::info!(topic = self.topic, ?settings, "created the Kafka topic");
+            self.admin.create_topic(partitions, settings).await?;
+            tracing::info!(topic = self.admin.topic, ?settings, "created the Kafka topic");
         }
         let count = if is_first_connection { find().await? } else { self.queues.len() };
         if count == 0 {
             return Err(KafkaError::NoPartitions);
         }
         if is_rows_mode && !self.allows_retention {
-            admin.check_settings().await?;
+            self.admin.check_settings().await?;
         }
         let open = |partition| {
-            client.partition_client(&self.topic, partition, UnknownTopicHandling::Error)
+            client.partition_client(&self.admin.topic, partition, UnknownTopicHandling::Error)
         };
         Ok(try_join_all((0..).take(count).map(open)).await?)
     }

@@ -30,14 +30,14 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 const TOPIC_RESOURCE: i8 = 2;
 
 /// Opens a connection for each request, since requests are rare.
-pub(super) struct KafkaAdmin<'a> {
-    pub(super) brokers: &'a [String],
-    pub(super) tls: Option<&'a ClientTls>,
-    pub(super) sasl: Option<&'a SaslConfig>,
-    pub(super) topic: &'a str,
+pub(super) struct KafkaAdmin {
+    pub(super) brokers: Vec<String>,
+    pub(super) tls: Option<ClientTls>,
+    pub(super) sasl: Option<SaslConfig>,
+    pub(super) topic: String,
 }
 
-impl KafkaAdmin<'_> {
+impl KafkaAdmin {
     /// Creates the topic with the broker's default replication factor.
     pub(super) async fn create_topic(
         &self,
@@ -50,7 +50,7 @@ impl KafkaAdmin<'_> {
             tagged_fields: None,
         };
         let topic = CreateTopicRequest {
-            name: String_(self.topic.to_owned()),
+            name: String_(self.topic.clone()),
             num_partitions: Int32(partitions),
             replication_factor: Int16(-1),
             assignments: Vec::new(),
@@ -73,7 +73,7 @@ impl KafkaAdmin<'_> {
     /// Fails if the topic's settings let Kafka delete the last record of a key, or compress it.
     pub(super) async fn check_settings(&self) -> Result<(), KafkaError> {
         let broker = self.connect_to_any().await?;
-        let response = broker.request(DescribeConfigs(self.topic)).await.map_err(Error::from)?;
+        let response = broker.request(DescribeConfigs(&self.topic)).await.map_err(Error::from)?;
         if response.error == Some(ProtocolError::TopicAuthorizationFailed) {
             return Err(KafkaError::SettingsDenied);
         }
@@ -85,7 +85,7 @@ impl KafkaAdmin<'_> {
             return Err(KafkaError::DeletesRows {
                 policy: policy.to_owned(),
                 brokers: self.brokers.join(","),
-                topic: self.topic.to_owned(),
+                topic: self.topic.clone(),
             });
         }
         if !matches!(setting("compression.type"), "producer" | "uncompressed" | "") {
@@ -103,7 +103,7 @@ impl KafkaAdmin<'_> {
         Err(KafkaError::from(Error::ServerError {
             protocol_error,
             error_message,
-            request: RequestContext::Topic(self.topic.to_owned()),
+            request: RequestContext::Topic(self.topic.clone()),
             response: None,
             is_virtual: false,
         }))
@@ -130,7 +130,7 @@ impl KafkaAdmin<'_> {
         let stream = stream.map_err(|error| KafkaError::Connect(broker.to_owned(), error))?;
         let mut messenger = Messenger::new(stream, RESPONSE_BYTES_MAX, CLIENT_ID.into());
         messenger.sync_versions().await.map_err(connection_error)?;
-        if let Some(sasl) = self.sasl {
+        if let Some(sasl) = &self.sasl {
             messenger.do_sasl(sasl.clone()).await.map_err(connection_error)?;
         }
         Ok(messenger)
@@ -141,7 +141,7 @@ impl KafkaAdmin<'_> {
         let host = host.trim_matches(['[', ']']);
         let port: u16 = port.parse().map_err(io::Error::other)?;
         let mut network: Arc<dyn Network> = Arc::new(TokioNetwork);
-        if let Some(tls) = self.tls {
+        if let Some(tls) = &self.tls {
             network = tls.network(network, Some(host)).map_err(io::Error::other)?;
         }
         let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);

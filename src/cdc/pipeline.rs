@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{Either, select, select_all};
-use helenus_driver::cdc::{ChangeLog, ChangeStream, Checkpoint, Event, Location};
+use helenus_driver::cdc::{ChangeStream, Checkpoint, Event, Location};
 use helenus_platform::clock::RealClock;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::{BoxFuture, Runtime, shutdown_signal};
@@ -16,8 +16,7 @@ use parking_lot::Mutex;
 use super::envelope::{Envelope, Message, partition_key};
 use super::kafka::Producer;
 use super::skip::{SkipArgs, Undeliverable};
-use super::source::Nodes;
-use super::{BridgeError, Result, TableName, snapshot};
+use super::{BridgeError, Client, Result, snapshot};
 
 const BATCH_BYTES_MAX: usize = 4 << 20;
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,9 +69,7 @@ struct Batch {
 }
 
 pub(super) struct Pipeline<'a> {
-    pub(super) name: &'a TableName,
-    pub(super) nodes: &'a Nodes,
-    pub(super) log: &'a ChangeLog,
+    pub(super) client: &'a Client<'a>,
     pub(super) stream: ChangeStream,
     pub(super) envelope: Envelope,
     pub(super) sink: Sink,
@@ -83,17 +80,12 @@ pub(super) struct Pipeline<'a> {
 
 impl Pipeline<'_> {
     /// Runs until SIGTERM, Ctrl-C or an error that a retry cannot fix.
-    pub(super) async fn run(mut self, runtime: &Arc<dyn Runtime>) -> Result<()> {
+    pub(super) async fn run(mut self) -> Result<()> {
         let acknowledged = self.acknowledged.clone();
-        supervise(&acknowledged, runtime, async |stop| self.forward(stop, &**runtime).await).await
+        supervise(&acknowledged, &self.client.runtime, async |stop| self.forward(stop).await).await
     }
 
-    async fn forward(
-        &mut self,
-        stop: impl Future<Output = ()>,
-        runtime: &(dyn Runtime + 'static),
-    ) -> Result<()> {
-        let mut stop = pin!(stop);
+    async fn forward(&mut self, mut stop: BoxFuture<'static, ()>) -> Result<()> {
         let mut needs_snapshot = self.takes_snapshots && !self.stream.is_resumed();
         *self.acknowledged.lock() = (!needs_snapshot).then(|| self.stream.checkpoint());
         // Report an unusable sink at once, instead of with the first change.
@@ -101,15 +93,15 @@ impl Pipeline<'_> {
         loop {
             // Nothing is acknowledged until the snapshot is complete, so a restart repeats it.
             if needs_snapshot {
-                match select(stop.as_mut(), pin!(snapshot::publish(self))).await {
+                match select(&mut stop, pin!(snapshot::publish(self))).await {
                     Either::Left(_) => return Ok(()),
                     Either::Right((result, _)) => result?,
                 }
             }
             *self.acknowledged.lock() = Some(self.stream.checkpoint());
             // Duplicates advance the checkpoint without an event, so wake up even when idle.
-            let next = runtime.timeout(COMMIT_INTERVAL, self.stream.next());
-            let next = match select(stop.as_mut(), pin!(next)).await {
+            let next = self.client.runtime.timeout(COMMIT_INTERVAL, self.stream.next());
+            let next = match select(&mut stop, pin!(next)).await {
                 Either::Left(_) => return Ok(()),
                 Either::Right((next, _)) => next.flatten(),
             };
@@ -189,16 +181,16 @@ impl Pipeline<'_> {
     /// Returns once each of `messages` is acknowledged or skipped.
     pub(super) async fn send(&mut self, messages: Vec<Message>) -> Result<()> {
         let writer = match &mut self.sink {
-            Sink::Kafka(producer) => return producer.send(messages, self.skips).await,
+            Sink::Kafka(producer) => return producer.send(messages).await,
             Sink::Stdout(writer) => writer,
         };
         let result = writer.run(move || print_lines(&messages)).await;
-        result.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
-            match error.kind() {
-                io::ErrorKind::BrokenPipe => BridgeError::OutputClosed,
-                _ => BridgeError::Output(error),
+        match result.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                Err(BridgeError::OutputClosed)
             }
-        })
+            result => result.map_err(BridgeError::Output),
+        }
     }
 }
 

@@ -33,7 +33,7 @@ use key::RowKey;
 use layout::{Layout, Row};
 use reader::{Purpose, RowReader};
 use state::{BATCH_KEYS, Cursor, State, Update};
-use topic::{EXPIRY_MARGIN_SECONDS, Observation, Topic};
+use topic::EXPIRY_MARGIN_SECONDS;
 pub(super) use verification::{VerificationArgs, Verifier};
 
 /// How often the schema, the clock and the end of the topic are read.
@@ -64,7 +64,7 @@ pub(super) async fn run(
     options: RowOptions<'_>,
 ) -> Result<()> {
     let Client { log, nodes, runtime, .. } = client;
-    let RowOptions { consumer, skips, .. } = options;
+    let consumer = options.consumer;
     options.pending.set(1);
     let stream = log.subscribe(consumer, Start::Earliest).await?;
     let owner = format!("table {log}, topic {} and consumer {consumer}", producer.topic());
@@ -78,7 +78,8 @@ pub(super) async fn run(
         needs_rewind: false,
         layout: None,
         reader: RowReader::new(nodes, log),
-        topic: Topic { producer, header: format!("helenus:{log}"), skips },
+        producer,
+        header: format!("helenus:{log}"),
         state,
         verifier,
         pending_cursor: None,
@@ -111,7 +112,9 @@ struct RowBridge<'a> {
     /// `None` while the table does not exist.
     layout: Option<Arc<Layout>>,
     reader: RowReader<'a>,
-    topic: Topic<'a>,
+    producer: Producer,
+    /// The name of the header with a record's serialized key, since JSON is not always reversible.
+    header: String,
     state: State,
     verifier: Verifier<'a>,
     /// The position of the current round over the pending keys.
@@ -170,7 +173,7 @@ impl RowBridge<'_> {
             self.state.progress.start_resync();
         }
         self.needs_rewind = false;
-        self.topic.catch_up(&mut self.state, self.layout.as_deref()).await?;
+        self.catch_up().await?;
         let clock = RealClock::new();
         let end = clock.monotonic() + POLL_INTERVAL;
         // Retry one batch even without all replicas: its writes may have reached a quorum.
@@ -194,8 +197,7 @@ impl RowBridge<'_> {
     }
 
     async fn read_schema(&mut self) -> Result<()> {
-        let Client { log, nodes, name, .. } = self.client;
-        let layout = log.retry(|| Layout::read(nodes, log, name)).await;
+        let layout = self.client.log.retry(|| Layout::read(self.client)).await;
         let layout = layout.map_err(BridgeError::ReadRows)?;
         let fingerprint = layout.as_ref().map_or(Vec::new(), |layout| layout.fingerprint.clone());
         if fingerprint != self.state.progress.fingerprint {
@@ -272,11 +274,8 @@ impl RowBridge<'_> {
                 Ok(None) => {}
                 Err(reason) => {
                     let location = Some(change.location);
-                    self.options.skips.skip_or_fail(Undeliverable {
-                        location,
-                        key: None,
-                        reason,
-                    })?;
+                    let event = Undeliverable { location, key: None, reason };
+                    self.options.skips.skip_or_fail(event)?;
                 }
             }
         }
@@ -485,24 +484,6 @@ impl RowBridge<'_> {
                 }
                 Err(row) => self.options.skips.skip_or_fail(*row)?,
             }
-        }
-        Ok(())
-    }
-
-    async fn publish(
-        &mut self,
-        keys: Vec<RowKey>,
-        rows: BTreeMap<String, Row>,
-        is_confirmed: bool,
-        purpose: Purpose,
-    ) -> Result<()> {
-        let time = self.reader.cluster_time();
-        let observation = Observation { keys, rows, is_confirmed, purpose, time };
-        let layout = self.layout.as_deref();
-        let records = self.topic.publish(&mut self.state, layout, &observation).await?;
-        self.has_new_pending |= !is_confirmed && (records > 0 || purpose == Purpose::Change);
-        if purpose == Purpose::Verification {
-            self.verifier.records.add(records as u64);
         }
         Ok(())
     }

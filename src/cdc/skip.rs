@@ -12,7 +12,7 @@ use super::error::EventError;
 const KEY_CHARS_MAX: usize = 200;
 
 /// The events that may be skipped if they cannot be decoded or formatted, or Kafka rejects them.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(super) struct SkipArgs {
     /// Skip the event at this offset if it cannot be delivered; may be repeated
     #[arg(long, value_name = "STREAM:OFFSET")]

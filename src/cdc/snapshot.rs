@@ -8,7 +8,7 @@ use cql_lite::types::serialization::{
     CollectionBuilder, list_elements, map_entries, nullable_list_elements, put_length_prefixed,
     udt_fields,
 };
-use cql_lite::types::{CqlType, ValueError};
+use cql_lite::types::{CqlType, ValueError, to_integer};
 use cql_lite::wire::{ColumnSpec, Rows};
 use helenus_client::RangeScanner;
 use helenus_driver::schema::{Column, ColumnKind};
@@ -18,7 +18,7 @@ use super::envelope::{Field, Message, format_object, to_json};
 use super::error::EventError;
 use super::pipeline::Pipeline;
 use super::skip::Undeliverable;
-use super::{BridgeError, Result};
+use super::{BridgeError, Client, Result};
 
 /// The write timestamp and remaining TTL of a cell.
 type Times = (Option<i64>, Option<i64>);
@@ -27,8 +27,7 @@ const READ_FAILURES_MAX: u32 = 10;
 
 /// Publishes the `snapshot` signal, every row, and the `snapshot_end` signal.
 pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
-    let log = pipeline.log;
-    let name = pipeline.name;
+    let Client { log, name, .. } = pipeline.client;
     let generation = pipeline.stream.rewind().await?;
     let columns = log.retry(|| log.declared_columns()).await?;
     if columns.iter().any(|column| column.cql_type == "counter") {
@@ -58,7 +57,7 @@ pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
         let select =
             scan.select(&format!("{}.{}", maybe_quote(&name.keyspace), maybe_quote(&name.table)));
         let mut scanner = RangeScanner::new(&select, None);
-        while let Some(page) = read_page(pipeline, &mut scanner).await? {
+        while let Some(page) = read_page(pipeline.client, &mut scanner).await? {
             let messages = scan.format(pipeline, &page)?;
             records += messages.len();
             pipeline.send(messages).await?;
@@ -71,16 +70,12 @@ pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
 
 /// Retries until the cluster is available. A replica failure that persists, such as too many
 /// tombstones, is an error.
-async fn read_page(
-    pipeline: &Pipeline<'_>,
-    scanner: &mut RangeScanner<'_>,
-) -> Result<Option<Rows>> {
-    let nodes = pipeline.nodes;
+async fn read_page(client: &Client<'_>, scanner: &mut RangeScanner<'_>) -> Result<Option<Rows>> {
     let failures = &AtomicU32::new(0);
     let position = &*scanner;
     let attempt = || async move {
         let mut advanced = position.clone();
-        let error = match nodes.next_page(&mut advanced).await {
+        let error = match client.nodes.next_page(&mut advanced).await {
             Ok(page) => return Ok((page, advanced)),
             Err(error) => error,
         };
@@ -91,12 +86,12 @@ async fn read_page(
         }
         Err(error)
     };
-    match pipeline.log.retry(attempt).await {
+    match client.log.retry(attempt).await {
         Ok((page, advanced)) => {
             *scanner = advanced;
             Ok(page)
         }
-        Err(cause) => Err(BridgeError::Snapshot { table: pipeline.log.to_string(), cause }),
+        Err(cause) => Err(BridgeError::Snapshot { table: client.log.to_string(), cause }),
     }
 }
 
@@ -164,7 +159,7 @@ impl Scan<'_> {
             let Some(value) = values[0] else { continue };
             let parts = match specs[1].ty.unfrozen() {
                 CqlType::List(_) => split(ty, value, values[1], values[2]),
-                _ => Ok(vec![((integer(values[1]), integer(values[2])), value.to_vec())]),
+                _ => Ok(vec![(times_of(values[1], values[2]), value.to_vec())]),
             };
             let parts = parts.map_err(|cause| EventError::Split { column: name.clone(), cause })?;
             for (times, part) in parts {
@@ -196,10 +191,8 @@ fn key_fields<'a>(
     Ok(key)
 }
 
-fn integer(bytes: Option<&[u8]>) -> Option<i64> {
-    let bytes = bytes?;
-    let int = || bytes.try_into().map(i32::from_be_bytes).map(i64::from).ok();
-    bytes.try_into().map(i64::from_be_bytes).ok().or_else(int)
+fn times_of(timestamp: Option<&[u8]>, ttl: Option<&[u8]>) -> Times {
+    (timestamp.and_then(to_integer), ttl.and_then(to_integer))
 }
 
 /// Splits a non-frozen collection or UDT into values whose elements have the same [`Times`].
@@ -212,9 +205,7 @@ fn split(
     let timestamps = timestamps.map_or(Ok(Vec::new()), nullable_list_elements)?;
     let ttls = ttls.map_or(Ok(Vec::new()), nullable_list_elements)?;
     let times = |index: usize| {
-        let [timestamp, ttl] =
-            [&timestamps, &ttls].map(|list| integer(list.get(index).copied().flatten()));
-        (timestamp, ttl)
+        times_of(timestamps.get(index).copied().flatten(), ttls.get(index).copied().flatten())
     };
     let mut parts: BTreeMap<Times, CollectionBuilder> = BTreeMap::new();
     match ty.unfrozen() {
@@ -243,10 +234,8 @@ fn split(
         }
         // Without element ids, only the whole list preserves the order.
         _ => {
-            return Ok(vec![(
-                (0..timestamps.len()).map(times).max().unwrap_or_default(),
-                value.to_vec(),
-            )]);
+            let latest = (0..timestamps.len()).map(times).max().unwrap_or_default();
+            return Ok(vec![(latest, value.to_vec())]);
         }
     }
     Ok(parts.into_iter().map(|(times, part)| (times, part.finish())).collect())

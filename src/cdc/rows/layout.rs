@@ -9,16 +9,15 @@ use cql_lite::types::serialization::{
 };
 use cql_lite::types::{CqlType, to_integer, validate};
 use cql_lite::wire::{ColumnSpec, Rows};
-use helenus_driver::cdc::{Change, ChangeLog, Operation, Source, Value};
+use helenus_driver::cdc::{Change, Operation, Source, Value};
 use helenus_driver::schema::{Column, ColumnKind};
 use helenus_driver::{Error, ErrorKind, Uuid};
 
 use super::key::{RowKey, hash};
-use crate::cdc::TableName;
+use crate::cdc::Client;
 use crate::cdc::envelope::{format_object, to_json};
 use crate::cdc::error::EventError;
 use crate::cdc::skip::Undeliverable;
-use crate::cdc::source::Nodes;
 
 type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -75,11 +74,7 @@ fn schema_changed() -> Error {
 
 impl Layout {
     /// Returns `None` if the table does not exist.
-    pub(super) async fn read(
-        nodes: &Nodes,
-        log: &ChangeLog,
-        name: &TableName,
-    ) -> Result<Option<Self>> {
+    pub(super) async fn read(Client { nodes, log, name, .. }: &Client<'_>) -> Result<Option<Self>> {
         let describe = async |selectors: &str, source: &str, suffix: &str| {
             let select = format!(
                 "SELECT {selectors} FROM system_schema.{source} \

@@ -67,11 +67,10 @@ pub(super) struct RowReader<'a> {
 
 impl<'a> RowReader<'a> {
     pub(super) fn new(nodes: &'a Nodes, log: &'a ChangeLog) -> Self {
-        let clock = RealClock::new();
         Self {
             nodes,
             log,
-            clock,
+            clock: RealClock::new(),
             confirm_at: Duration::ZERO,
             warn_at: Cell::new(Duration::ZERO),
             rejections: 0,

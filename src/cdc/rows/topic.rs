@@ -6,55 +6,47 @@ use std::collections::BTreeMap;
 use futures_util::future::try_join_all;
 use rskafka::record::{Record, RecordAndOffset};
 
+use super::RowBridge;
 use super::key::{RowKey, hash};
-use super::layout::{Layout, Row};
+use super::layout::Row;
 use super::reader::Purpose;
 use super::state::{State, Update};
-use crate::cdc::kafka::{PendingRecord, Producer};
-use crate::cdc::skip::SkipArgs;
+use crate::cdc::kafka::PendingRecord;
 use crate::cdc::{BridgeError, Result};
 
 /// A row is read this long after its expiry, because the clocks of nodes differ slightly.
 pub(super) const EXPIRY_MARGIN_SECONDS: i64 = 1;
 
-/// The result of reading some keys, or a page of the table.
-pub(super) struct Observation {
-    /// The keys that were looked up. Those without a row do not exist.
-    pub(super) keys: Vec<RowKey>,
-    /// The rows by their Kafka keys.
-    pub(super) rows: BTreeMap<String, Row>,
-    pub(super) is_confirmed: bool,
-    pub(super) purpose: Purpose,
-    /// The cluster's Unix time after the read, in seconds.
-    pub(super) time: i64,
-}
-
-pub(super) struct Topic<'a> {
-    pub(super) producer: Producer,
-    /// The name of the header with a record's serialized key, since JSON is not always reversible.
-    pub(super) header: String,
-    pub(super) skips: &'a SkipArgs,
-}
-
 fn digest(state: &State, key: &RowKey, value: &[u8]) -> Vec<u8> {
     hash(&[&state.progress.salt.to_be_bytes()[..], &key.encode_values(), value])
 }
 
-impl Topic<'_> {
+fn report_loss(state: &mut State, topic: &str, partition: usize) {
+    tracing::warn!(topic, partition, "Kafka has lost records; publishing every row again");
+    state.progress.topic_offsets[partition] = 0;
+    state.progress.start_republishing();
+}
+
+impl RowBridge<'_> {
     fn record(&self, key: &RowKey, value: Option<&str>) -> PendingRecord {
         let pending = PendingRecord::new(Some(key.json.clone()), value.map(str::to_owned), None);
         pending.with_header(self.header.clone(), key.encode_values())
     }
 
     /// Publishes whatever differs from the last record of its key, and then stores the result.
-    /// Returns the number of records.
+    ///
+    /// `rows` has the result of a read by Kafka key, and `keys` what was looked up. The keys
+    /// without a row do not exist.
     pub(super) async fn publish(
         &mut self,
-        state: &mut State,
-        layout: Option<&Layout>,
-        observation: &Observation,
-    ) -> Result<usize> {
-        let Observation { keys, rows, is_confirmed, purpose, time } = observation;
+        keys: Vec<RowKey>,
+        rows: BTreeMap<String, Row>,
+        is_confirmed: bool,
+        purpose: Purpose,
+    ) -> Result<()> {
+        let time = self.reader.cluster_time();
+        let layout = self.layout.as_deref();
+        let state = &self.state;
         let mut entries: Vec<_> = rows.values().map(|row| (&row.key, Some(row))).collect();
         entries
             .extend(keys.iter().filter(|key| !rows.contains_key(&key.json)).map(|key| (key, None)));
@@ -65,7 +57,7 @@ impl Topic<'_> {
             let digest = row.map(|row| digest(state, key, row.json.as_bytes()));
             let differs = digest.as_ref() != previous.as_ref().map(|previous| &previous.digest);
             // Verification would otherwise make every key pending while a replica is down.
-            if !is_confirmed && (differs || *purpose == Purpose::Change) {
+            if !is_confirmed && (differs || purpose == Purpose::Change) {
                 updates.push((key, Update::Pending));
             }
             let position = layout.and_then(|layout| layout.position(key));
@@ -74,7 +66,7 @@ impl Topic<'_> {
                     records.push(self.record(key, Some(&row.json)));
                 }
                 // The new write timestamp tells verification that the row still exists.
-                if differs || *purpose == Purpose::Verification {
+                if differs || purpose == Purpose::Verification {
                     updates.push((key, Update::Published { digest }));
                 }
                 updates.extend(position.map(|position| (key, Update::AddPosition(position))));
@@ -97,85 +89,70 @@ impl Topic<'_> {
             updates.extend(position.map(|position| (key, Update::RemovePosition(position))));
         }
         let count = records.len();
-        self.producer.send_records(records, self.skips).await?;
+        self.producer.send_records(records).await?;
+        let state = &mut self.state;
         state.update(&updates).await?;
         for (partition, ranges) in self.producer.appended().iter().enumerate() {
             for range in ranges {
                 match range.start.cmp(&state.progress.topic_offsets[partition]) {
                     Ordering::Equal => state.progress.topic_offsets[partition] = range.end,
-                    Ordering::Less => self.report_loss(state, partition),
+                    Ordering::Less => report_loss(state, self.producer.topic(), partition),
                     // Unknown records came first. `catch_up` reads those, and then these.
                     Ordering::Greater => {}
                 }
             }
         }
-        Ok(count)
-    }
-
-    fn report_loss(&self, state: &mut State, partition: usize) {
-        let topic = self.producer.topic();
-        tracing::warn!(topic, partition, "Kafka has lost records; publishing every row again");
-        state.progress.topic_offsets[partition] = 0;
-        state.progress.start_republishing();
+        self.has_new_pending |= !is_confirmed && (count > 0 || purpose == Purpose::Change);
+        if purpose == Purpose::Verification {
+            self.verifier.records.add(count as u64);
+        }
+        Ok(())
     }
 
     /// Stores the records that the state does not account for, and schedules their keys for a read.
     ///
     /// Such records remain after a crash, a delayed produce request or the loss of the directory.
-    pub(super) async fn catch_up(
-        &mut self,
-        state: &mut State,
-        layout: Option<&Layout>,
-    ) -> Result<()> {
+    pub(super) async fn catch_up(&mut self) -> Result<()> {
         let ends = self.producer.end_offsets().await?;
-        let is_new = state.progress.topic_offsets.is_empty();
+        let is_new = self.state.progress.topic_offsets.is_empty();
         if is_new {
-            state.progress.topic_offsets = vec![0; ends.len()];
+            self.state.progress.topic_offsets = vec![0; ends.len()];
         }
-        if state.progress.topic_offsets.len() != ends.len() {
+        if self.state.progress.topic_offsets.len() != ends.len() {
             return Err(BridgeError::Repartitioned { topic: self.producer.topic().to_owned() });
         }
         for (partition, end) in ends.into_iter().enumerate() {
-            if end < state.progress.topic_offsets[partition] {
-                self.report_loss(state, partition);
+            if end < self.state.progress.topic_offsets[partition] {
+                report_loss(&mut self.state, self.producer.topic(), partition);
             }
             // A new directory has no digests that a removed record could have outdated.
             let mut is_gap_harmless = is_new;
-            while state.progress.topic_offsets[partition] < end {
-                let start = state.progress.topic_offsets[partition];
+            while self.state.progress.topic_offsets[partition] < end {
+                let start = self.state.progress.topic_offsets[partition];
                 let (records, next) = self.producer.fetch(partition, start).await?;
                 if next <= start {
                     break;
                 }
                 if next - start != records.len() as i64 && !is_gap_harmless {
-                    state.progress.start_republishing();
+                    self.state.progress.start_republishing();
                     is_gap_harmless = true;
                 }
-                self.adopt(state, layout, partition, records).await?;
-                state.progress.topic_offsets[partition] = next;
-                state.save_progress().await?;
+                self.adopt(partition, records).await?;
+                self.state.progress.topic_offsets[partition] = next;
+                self.state.save_progress().await?;
             }
         }
         Ok(())
     }
 
-    async fn adopt(
-        &self,
-        state: &mut State,
-        layout: Option<&Layout>,
-        partition: usize,
-        records: Vec<RecordAndOffset>,
-    ) -> Result<()> {
+    async fn adopt(&mut self, partition: usize, records: Vec<RecordAndOffset>) -> Result<()> {
         let topic = self.producer.topic();
         let mut last_records = BTreeMap::new();
         for RecordAndOffset { record, offset } in records {
             let Some(key) = self.key_of(&record) else {
-                if !self.skips.skips_all() {
-                    return Err(BridgeError::ForeignRecord {
-                        topic: topic.to_owned(),
-                        partition,
-                        offset,
-                    });
+                if !self.options.skips.skips_all() {
+                    let topic = topic.to_owned();
+                    return Err(BridgeError::ForeignRecord { topic, partition, offset });
                 }
                 tracing::warn!(topic, partition, offset, "skipped a record of another producer");
                 continue;
@@ -185,10 +162,11 @@ impl Topic<'_> {
             }
             last_records.insert(key.json.clone(), (key, record.value));
         }
+        let state = &mut self.state;
         let mut updates = Vec::new();
         for (key, value) in last_records.values() {
             // The record may hide a row whose key has the same JSON in the current schema.
-            if layout.is_some_and(|layout| !layout.is_current(key)) {
+            if self.layout.as_ref().is_some_and(|layout| !layout.is_current(key)) {
                 state.progress.start_resync();
             }
             let update = match value {

@@ -1,7 +1,5 @@
 //! Parsing and generation of the TOML configuration file.
 
-use std::fmt::Write;
-
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -73,9 +71,9 @@ impl Keys<'_> {
             let (key_section, name) = key.name.split_once('.').unwrap_or(("", key.name));
             if key_section != section {
                 section = key_section;
-                push_line(&mut out, format_args!("\n[{section}]"));
+                out += &format!("\n[{section}]\n");
             }
-            push_line(&mut out, format_args!(""));
+            out.push('\n');
             push_comment(&mut out, &key.help);
             let mutability = if key.is_mutable { " Reloadable." } else { "" };
             let range = format!(
@@ -84,7 +82,7 @@ impl Keys<'_> {
                 default.value.show()
             );
             push_comment(&mut out, &range);
-            push_line(&mut out, format_args!("{name} = {}", toml_literal(&*key.value)));
+            out += &format!("{name} = {}\n", toml_literal(&*key.value));
         }
         out
     }
@@ -103,22 +101,17 @@ const HEADER: &str = "\
 # The others need a restart.
 ";
 
-fn push_line(out: &mut String, text: std::fmt::Arguments<'_>) {
-    // Writing to a string cannot fail.
-    let _ = writeln!(out, "{text}");
-}
-
 fn push_comment(out: &mut String, text: &str) {
     let mut current = String::from("#");
     for word in text.split_whitespace() {
         if current.chars().count() + 1 + word.chars().count() > COMMENT_WIDTH {
-            push_line(out, format_args!("{current}"));
+            *out += &format!("{current}\n");
             current = String::from("#");
         }
         current.push(' ');
         current.push_str(word);
     }
-    push_line(out, format_args!("{current}"));
+    *out += &format!("{current}\n");
 }
 
 fn toml_literal(value: &dyn Value) -> String {

@@ -363,15 +363,15 @@ pub fn show_secret_path(path: &Path) -> String {
 }
 
 /// A password, or empty. Its value is never displayed.
-pub const SECRET: SecretFormat = SecretFormat;
+pub const SECRET: SecretFormat = SecretFormat("a password, or empty");
 
-/// The type of [`SECRET`].
+/// A [`Secret`], or empty, with the description of its valid values.
 #[derive(Clone, Copy)]
-pub struct SecretFormat;
+pub struct SecretFormat(pub &'static str);
 
 impl Format<Option<Secret>> for SecretFormat {
     fn valid_values(&self) -> String {
-        "a password, or empty".to_owned()
+        self.0.to_owned()
     }
 
     fn set(&self, value: &mut Option<Secret>, text: &str) -> Option<()> {

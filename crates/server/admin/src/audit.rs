@@ -48,9 +48,8 @@ pub(crate) async fn run_audited(
         }
         (Err(_), false) => Outcome::Unknown,
     };
-    if let Some(log) = earlier_log.or(node.query.audit.enabled()) {
-        append(log, caller, command, outcome, result.as_ref().err().map(ToString::to_string));
-    }
+    let log = earlier_log.or(node.query.audit.enabled());
+    record(log, caller, command, outcome, result.as_ref().err().map(ToString::to_string));
     result
 }
 
@@ -66,25 +65,15 @@ pub async fn reload_config(node: &Node) {
 
 /// Records a command in the audit log, if that is enabled.
 pub(crate) fn record(
-    node: &ManagedServices,
+    log: Option<&Arc<AuditLog>>,
     caller: &Caller,
     command: &dyn AnyCommand,
     outcome: Outcome,
     error: Option<String>,
 ) {
-    if let Some(log) = node.query.audit.enabled() {
-        append(log, caller, command, outcome, error);
-    }
-}
-
-fn append(
-    log: &AuditLog,
-    caller: &Caller,
-    command: &dyn AnyCommand,
-    outcome: Outcome,
-    error: Option<String>,
-) {
-    let event = AuditEvent::new(command.category(), command.to_request().describe(), outcome);
+    let Some(log) = log else { return };
+    let category = command.properties().category;
+    let event = AuditEvent::new(category, command.to_request().describe(), outcome);
     // A peer has no role, but it has an address.
     let address = caller.address;
     log.record(AuditEvent { error, address, ..event.by(&caller.identity, address) });

@@ -113,7 +113,7 @@ pub(crate) trait Invoke: Args {
 impl NodeArgs {
     /// Runs a command to completion and returns its output.
     pub(crate) fn request<C: Command>(&self, command: C) -> CliResult<C::Output> {
-        self.complete(command.into())
+        Ok(serde_json::from_value(self.complete(command.into())?)?)
     }
 
     /// Runs a command and prints its output, or with `--detach` the task that it started.
@@ -123,16 +123,8 @@ impl NodeArgs {
                 command.print(out, serde_json::from_value(output)?)
             });
         }
-        self.complete_and_print(command.to_request(), |out, output| command.print(out, output))
-    }
-
-    /// Like [`NodeArgs::execute`], for an output that depends on more than the command.
-    pub(crate) fn execute_and_print<C: Command>(
-        &self,
-        command: C,
-        render: impl FnOnce(Out<'_>, C::Output) -> io::Result<()>,
-    ) -> CliResult {
-        self.complete_and_print(command.into(), render)
+        let Some(output) = self.complete_or_detach(command.to_request())? else { return Ok(()) };
+        self.print(serde_json::from_value(output)?, |out, output| command.print(out, output))
     }
 }
 
@@ -192,6 +184,7 @@ impl<C> Scope<C> {
 #[expect(missing_docs, reason = "public only for the tests")]
 pub struct Properties {
     pub access: Access,
+    pub(crate) category: Category,
     pub(crate) changes_setting: bool,
     pub(crate) is_filtered: bool,
     pub(crate) is_polled: bool,
@@ -205,7 +198,6 @@ pub struct Properties {
 pub trait AnyCommand: Any + Send + Sync {
     fn properties(&self) -> Properties;
     fn to_request(&self) -> Request;
-    fn category(&self) -> Category;
     fn check_access(&self, node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error>;
     fn start<'a>(&'a self, node: &'a Arc<ManagedServices>) -> EncodedOutput<'a>;
     /// Returns this node's part of the output, unfiltered.
@@ -219,6 +211,7 @@ impl<C: Command> AnyCommand for C {
         let changes_setting = matches!(C::SCOPE, Scope::Setting);
         Properties {
             access: self.access(),
+            category: self.audit_category(),
             changes_setting,
             is_filtered: C::FILTER.is_some(),
             is_polled: C::IS_POLLED,
@@ -231,10 +224,6 @@ impl<C: Command> AnyCommand for C {
 
     fn to_request(&self) -> Request {
         Request::new(C::NAME, serde_json::to_value(self))
-    }
-
-    fn category(&self) -> Category {
-        self.audit_category()
     }
 
     fn check_access(&self, node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {

@@ -24,7 +24,6 @@ pub(crate) mod statements;
 pub(crate) mod stats;
 pub(crate) mod tasks;
 pub(crate) mod traffic;
-mod upgrade_sstables;
 pub(crate) mod views;
 
 pub use backups::*;
@@ -49,5 +48,4 @@ pub use statements::*;
 pub use stats::*;
 pub use tasks::*;
 pub use traffic::*;
-pub use upgrade_sstables::*;
 pub use views::*;

@@ -55,12 +55,6 @@ struct ServerState {
     tasks: Supervisor,
 }
 
-impl std::fmt::Debug for HttpServer {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("HttpServer").finish_non_exhaustive()
-    }
-}
-
 impl HttpServer {
     /// Serves `node` on `address`, with TLS as `tls.http` requires. The node must run on tokio.
     ///
@@ -83,11 +77,8 @@ impl HttpServer {
             node,
         });
         // These two are exempt from the host check: scrapers and probes use any name.
-        let scraper = Scraper::new(
-            state.node.metrics_registry(),
-            state.node.platform().clock.clone(),
-            &state.tasks,
-        );
+        let clock = state.node.platform().clock.clone();
+        let scraper = Scraper::new(state.node.metrics_registry(), clock, &state.tasks);
         let metrics = get(metrics).with_state(scraper);
         let mut router = Router::new().route("/metrics", metrics).route("/ready", get(ready));
         if state.node.config().http.console {
@@ -135,7 +126,7 @@ async fn metrics(State(scraper): State<Scraper>) -> impl IntoResponse {
 }
 
 async fn ready(State(state): State<Arc<ServerState>>) -> (StatusCode, String) {
-    match state.node.readiness() {
+    match state.node.managed().check_readiness() {
         Ok(message) => (StatusCode::OK, message + "\n"),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }

@@ -2,7 +2,6 @@
 
 use std::io;
 
-use helenus_cluster::identity::IdentityError;
 use helenus_cluster::operation::OperationId;
 use helenus_cluster::ring::StrategyError;
 use helenus_jobs::task::TaskId;
@@ -169,8 +168,6 @@ pub enum AdminError {
     View(#[from] helenus_views::ViewError),
     #[error(transparent)]
     Engine(#[from] helenus_storage::Error),
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
     #[error(transparent)]
     Cluster(#[from] helenus_request::error::Error),
     #[error(transparent)]

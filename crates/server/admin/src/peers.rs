@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use helenus_cluster::members::Member;
+use helenus_cluster::state::ClusterState;
 use helenus_internode::{BASE_LEVEL, Failure, RequestError, Rpc, Target, Verb};
 use helenus_node::managed::ManagedServices;
 use helenus_platform::collections::IndirectSort;
@@ -80,40 +81,37 @@ pub(crate) fn node_name(node: &ManagedServices, ip: &str, port: u16) -> String {
     address.map_or_else(|| ip.to_owned(), ToString::to_string)
 }
 
+pub(crate) fn members_by_address(state: &ClusterState) -> Vec<&Member> {
+    let mut members: Vec<&Member> = state.members.active().map(|member| &**member).collect();
+    members.sort_indirect_by_key(|member| member.internode_address);
+    members
+}
+
 pub(crate) async fn execute_on_members(
     node: &Arc<ManagedServices>,
     command: &dyn AnyCommand,
     timeout: Duration,
 ) -> Vec<NodeResult> {
     let state = node.store.metadata.state();
-    let mut members: Vec<&Member> = state.members.active().map(|member| &**member).collect();
-    members.sort_indirect_by_key(|member| member.internode_address);
-    let execute = |member| execute_on(node, member, command, timeout);
-    join_all(members.into_iter().map(execute)).await
-}
-
-async fn execute_on(
-    node: &Arc<ManagedServices>,
-    member: &Member,
-    command: &dyn AnyCommand,
-    timeout: Duration,
-) -> NodeResult {
-    let response = if member.host_id != node.store.metadata.host_id() {
-        let response = send_to_peer(node, member, command, timeout).await;
-        response.unwrap_or_else(|error| to_response(Err(error)))
-    } else if command.properties().changes_setting {
-        to_response(run_command(node, command).await)
-    } else {
-        to_response(command.start_part(node).await)
-    };
-    let Response { result, error, .. } = response;
-    NodeResult {
-        address: member.internode_address.ip().to_string(),
-        port: member.internode_address.port(),
-        host_id: member.host_id.to_string(),
-        result: error.is_none().then(|| result.unwrap_or_default()),
-        error,
-    }
+    let results = members_by_address(&state).into_iter().map(|member| async move {
+        let response = if member.host_id != node.store.metadata.host_id() {
+            let response = send_to_peer(node, member, command, timeout).await;
+            response.unwrap_or_else(|error| to_response(Err(error)))
+        } else if command.properties().changes_setting {
+            to_response(run_command(node, command).await)
+        } else {
+            to_response(command.start_part(node).await)
+        };
+        let Response { result, error, .. } = response;
+        NodeResult {
+            address: member.internode_address.ip().to_string(),
+            port: member.internode_address.port(),
+            host_id: member.host_id.to_string(),
+            result: error.is_none().then(|| result.unwrap_or_default()),
+            error,
+        }
+    });
+    join_all(results).await
 }
 
 async fn send_to_peer(

@@ -64,7 +64,13 @@ impl AdminHandler for RemoteAdmin {
             } else {
                 Outcome::Failed
             };
-            record(&node, &caller, &*command, outcome, Some(error.to_string()));
+            record(
+                node.query.audit.enabled(),
+                &caller,
+                &*command,
+                outcome,
+                Some(error.to_string()),
+            );
             return Err(error);
         }
 

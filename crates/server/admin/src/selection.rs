@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use helenus_platform::collections::IndirectSort;
-use helenus_schema::{Schema, Table, TableSource};
+use helenus_schema::{Keyspace, Schema, Table, TableSource};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{AdminError, Result};
@@ -31,15 +31,16 @@ fn is_stored_table(table: &&Arc<Table>) -> bool {
     table.source == TableSource::Stored
 }
 
-fn keyspace_tables(schema: &Schema, keyspace: &str) -> Result<Vec<Arc<Table>>> {
-    let definition = schema
-        .keyspace(keyspace)
-        .ok_or_else(|| AdminError::UnknownKeyspace(keyspace.to_owned()))?;
-    Ok(definition.tables.values().filter(is_stored_table).cloned().collect())
+pub(crate) fn resolve_keyspace<'a>(schema: &'a Schema, name: &str) -> Result<&'a Arc<Keyspace>> {
+    schema.keyspace(name).ok_or_else(|| AdminError::UnknownKeyspace(name.to_owned()))
+}
+
+fn keyspace_tables(schema: &Schema, name: &str) -> Result<Vec<Arc<Table>>> {
+    Ok(resolve_keyspace(schema, name)?.tables.values().filter(is_stored_table).cloned().collect())
 }
 
 pub(crate) fn resolve_table(schema: &Schema, keyspace: &str, name: &str) -> Result<Arc<Table>> {
-    schema.keyspace(keyspace).ok_or_else(|| AdminError::UnknownKeyspace(keyspace.to_owned()))?;
+    resolve_keyspace(schema, keyspace)?;
     let table = schema.table(keyspace, name).filter(is_stored_table).cloned();
     table.ok_or_else(|| AdminError::UnknownTable {
         keyspace: keyspace.to_owned(),

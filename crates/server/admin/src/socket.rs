@@ -3,11 +3,9 @@
 use std::any::Any;
 use std::future::poll_fn;
 use std::io;
-use std::path::PathBuf;
-use std::pin::pin;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use helenus_node::managed::ManagedServices;
@@ -34,20 +32,12 @@ pub struct AdminSocket {
     path: PathBuf,
 }
 
-type Bind<'a> = Box<dyn FnOnce(&std::path::Path) -> io::Result<Box<dyn Listener>> + 'a>;
-
 struct AdminState {
     /// While the node has no services, what it is waiting for.
     services: Result<Arc<ManagedServices>, String>,
     platform: Platform,
     in_flight: AtomicUsize,
     tasks: Supervisor,
-}
-
-impl std::fmt::Debug for AdminSocket {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("AdminSocket").field("path", &self.path).finish_non_exhaustive()
-    }
 }
 
 impl AdminSocket {
@@ -61,10 +51,10 @@ impl AdminSocket {
     /// Fails if the stale file cannot be removed or `bind` fails.
     pub fn start(
         node: &Node,
-        bind: impl FnOnce(&std::path::Path) -> io::Result<Box<dyn Listener>>,
+        bind: impl FnOnce(&Path) -> io::Result<Box<dyn Listener>>,
     ) -> io::Result<AdminSocket> {
         let services = Ok(node.managed().clone());
-        Self::listen(node.platform(), &node.config().data_dir, services, Box::new(bind))
+        Self::listen(node.platform(), &node.config().data_dir, services, bind)
     }
 
     /// Like [`AdminSocket::start`], for a node that cannot run commands yet.
@@ -75,18 +65,18 @@ impl AdminSocket {
     /// See [`AdminSocket::start`].
     pub fn start_waiting(
         platform: &Platform,
-        data_dir: &std::path::Path,
+        data_dir: &Path,
         reason: &str,
-        bind: impl FnOnce(&std::path::Path) -> io::Result<Box<dyn Listener>>,
+        bind: impl FnOnce(&Path) -> io::Result<Box<dyn Listener>>,
     ) -> io::Result<AdminSocket> {
-        Self::listen(platform, data_dir, Err(reason.to_owned()), Box::new(bind))
+        Self::listen(platform, data_dir, Err(reason.to_owned()), bind)
     }
 
     fn listen(
         platform: &Platform,
-        data_dir: &std::path::Path,
+        data_dir: &Path,
         services: Result<Arc<ManagedServices>, String>,
-        bind: Bind<'_>,
+        bind: impl FnOnce(&Path) -> io::Result<Box<dyn Listener>>,
     ) -> io::Result<AdminSocket> {
         let path = socket_path(data_dir);
         if platform.disk.exists(&path)? {
@@ -152,23 +142,17 @@ impl InFlightCommand {
         if let Some(limit) = self.exceeded_limit {
             return Err(AdminError::TooManyCommands(limit));
         }
-        let mut timeout = self.shared.platform.runtime.sleep(REQUEST_TIMEOUT);
-        let mut read_future = pin!(read_line(stream, REQUEST_BYTES_MAX));
-        let line = poll_fn(|context| match timeout.as_mut().poll(context) {
-            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            Poll::Pending => read_future.as_mut().poll(context),
-        });
-        let line = line.await.map_err(AdminError::ReadRequest)?;
-        parse_request(&line)
+        let read = read_line(stream, REQUEST_BYTES_MAX);
+        let line = self.shared.platform.runtime.timeout(REQUEST_TIMEOUT, read).await;
+        let line = line.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
+        parse_request(&line.map_err(AdminError::ReadRequest)?)
     }
 
     async fn respond(&self, stream: &mut dyn Stream) -> Result<Value> {
         let command = self.read_request(stream).await?;
         let command = &*command;
-        let services = match &self.shared.services {
-            Ok(services) => services,
-            Err(reason) => return Err(AdminError::Waiting(reason.clone())),
-        };
+        let services = self.shared.services.as_ref();
+        let services = services.map_err(|reason| AdminError::Waiting(reason.clone()))?;
         let mut outcome = run_audited(services, &Caller::LOCAL, command).await;
         // The client cannot poll again once the socket has closed, as it does when a decommission
         // ends. Shutdown finishes every task, so wait for that.

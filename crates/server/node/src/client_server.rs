@@ -7,76 +7,80 @@ use std::sync::Arc;
 use cql_lite::wire::ErrorBody;
 use helenus_auth::config::Authenticator as Mode;
 use helenus_config::TlsMode;
-use helenus_frontend::handler::RequestHandler;
-use helenus_frontend::login::LoginService;
 use helenus_platform::Platform;
 use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::BoxFuture;
 use helenus_request::identity::Identity;
-use helenus_telemetry::Registry;
-use helenus_transport::{Authenticator, EventHub, Limits, Server, ServerMetrics, Services};
+use helenus_transport::{Authenticator, Limits, Server, Services};
 
 use crate::config::Config;
-use crate::data_dir::store::LocalStore;
+use crate::{Node, required_authenticator, superuser};
 
-/// The state that a node's client connections share.
-pub(crate) struct ClientServer {
-    pub handler: RequestHandler,
-    /// `None` if authentication is disabled.
-    pub login: Option<Arc<LoginService>>,
-    pub events: Arc<EventHub>,
-    pub store: Arc<LocalStore>,
-    pub limits: Arc<Limits>,
-    pub metrics: Arc<ServerMetrics>,
-    pub registry: Arc<Registry>,
-}
-
-impl ClientServer {
-    /// Starts accepting clients on `address`.
-    pub(crate) async fn start(
+impl Node {
+    /// Starts serving clients on `address`.
+    ///
+    /// If the first superuser is still being created, waits up to 15 seconds for it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the listener cannot be bound, typically because the address is in use.
+    pub async fn serve(
         &self,
-        platform: &Platform,
-        config: &Config,
         network: &dyn Network,
         address: SocketAddr,
     ) -> io::Result<Arc<Server>> {
-        let refusal = Some(helenus_frontend::login::refusal(self.store.health.clone()));
-        let services = Services { refusal, ..self.services(platform) };
+        let Node { shared, managed } = self;
+        superuser::await_roles(self.services(), &managed.supervisor).await;
+        required_authenticator::enforce(&managed.store, &managed.config.auth, &managed.supervisor);
+        let network = managed.tls.client_network(network);
+        let refusal = Some(helenus_frontend::login::refusal(managed.store.health.clone()));
+        let services = Services { refusal, ..self.client_services() };
         let memory = services.memory.clone();
-        self.registry.callback(
+        shared.registry.callback(
             "helenus_connection_memory_bytes",
             "Memory used by client connections beyond their reserved share.",
             move || vec![(Vec::new(), memory.reserved() as f64)],
         );
-        let server = Server::start(network, platform.runtime.clone(), address, services).await?;
-        warn_if_exposed(config, server.address());
-        Ok(Arc::new(server))
+        let runtime = self.platform().runtime.clone();
+        let server = Arc::new(Server::start(&*network, runtime, address, services).await?);
+        warn_if_exposed(&managed.config, server.address());
+        managed.readiness.set_listening();
+        managed.membership.publish_client_address();
+        *managed.client_server.lock().await = Arc::downgrade(&server);
+        Ok(server)
     }
 
-    /// Starts accepting unrestricted clients of this process.
-    pub(crate) async fn start_internal(
+    /// Serves clients of this process, which are unrestricted whatever credentials they send.
+    /// Unlike [`Node::serve`], this does not make the node ready.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `address` is in use on `network`.
+    pub async fn serve_internal(
         &self,
-        platform: &Platform,
         network: &MemoryNetwork,
         address: SocketAddr,
     ) -> io::Result<Arc<Server>> {
-        let authenticator = self.login.as_ref().map(|_| Arc::new(InternalLogin) as _);
-        let services = Services { authenticator, ..self.services(platform) };
-        let server = Server::start(network, platform.runtime.clone(), address, services).await?;
-        Ok(Arc::new(server))
+        let Node { shared, managed } = self;
+        superuser::await_roles(self.services(), &managed.supervisor).await;
+        let authenticator = shared.login.as_ref().map(|_| Arc::new(InternalLogin) as _);
+        let services = Services { authenticator, ..self.client_services() };
+        let runtime = self.platform().runtime.clone();
+        Ok(Arc::new(Server::start(network, runtime, address, services).await?))
     }
 
-    fn services(&self, platform: &Platform) -> Services {
+    fn client_services(&self) -> Services {
+        let Node { shared, managed } = self;
         Services {
-            handler: Arc::new(self.handler.clone()),
-            authenticator: self.login.clone().map(|login| login as _),
+            handler: Arc::new(shared.handler.clone()),
+            authenticator: shared.login.clone().map(|login| login as _),
             refusal: None,
-            events: self.events.clone(),
-            clients: self.store.clients.clone(),
-            limits: self.limits.clone(),
-            memory: self.handler.services().memory.clone(),
-            metrics: self.metrics.clone(),
-            clock: platform.clock.clone(),
+            events: self.events().clone(),
+            clients: managed.store.clients.clone(),
+            limits: shared.client_limits.clone(),
+            memory: managed.query.memory.clone(),
+            metrics: managed.server_metrics.clone(),
+            clock: self.platform().clock.clone(),
         }
     }
 }

@@ -13,7 +13,7 @@
 //! | `EncryptionService` | [`data_dir`] | Turning on encryption at rest, and rotating its keys |
 //! | `ManagedServices` | [`managed`] | What admin commands and metrics use of the above |
 //! | `RequestHandler` | `helenus-frontend` | CQL requests, which read the node's `virtual_tables` |
-//! | `ClientServer` | `client_server` | The listener for CQL clients |
+//! | `Server` | `client_server` | The listener for CQL clients |
 
 mod audit;
 mod client_server;
@@ -26,8 +26,6 @@ pub mod membership;
 mod metrics;
 mod native_transport;
 mod node;
-#[cfg(feature = "server")]
-mod queues;
 mod readiness;
 #[cfg(feature = "server")]
 pub mod recovery;
@@ -52,11 +50,9 @@ pub use helenus_transport::Server;
 pub use membership::ShutdownReason;
 pub use membership::fencing::REJOIN_NOTICE;
 
+#[cfg(feature = "server")]
+pub use membership::scale_down;
 pub use native_transport::NativeTransportError;
 pub use node::Node;
-#[cfg(feature = "server")]
-pub use queues::QueueUsage;
 pub use readiness::NotReady;
-#[cfg(feature = "server")]
-pub use server::scale_down;
 pub use settings::ServerProcess;

@@ -89,7 +89,7 @@ impl ManagedServices {
 
     /// Returns the handlers of internode requests, or `None` on a standalone node.
     pub fn verbs(&self) -> Option<&VerbRegistry> {
-        Some(&self.membership.messaging()?.verbs)
+        Some(&self.membership.messaging.as_ref()?.verbs)
     }
 
     /// Reloads the TLS certificate, key and CA files. Blocks on disk I/O.

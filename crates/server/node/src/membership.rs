@@ -53,4 +53,4 @@ pub use service::{Membership, MembershipCommandError, ShutdownReason};
 pub use start::open_member;
 pub use topology_events::{InternalAddresses, visible_members};
 #[cfg(feature = "server")]
-pub use watch::{ClusterWatcher, follow_seed_names};
+pub use watch::{follow_seed_names, watch_cluster};

@@ -1,8 +1,6 @@
 //! The composition root: constructs a node's services in dependency order, then starts and stops
 //! them.
 
-use std::io;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -15,18 +13,17 @@ use helenus_cluster::identity::Identity;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::raft::RaftTimeouts;
-use helenus_cluster::transport::Liveness;
 use helenus_config::{Live, Settings};
 use helenus_consensus::{Paxos, PaxosRepair, RepairTable, TransactionModeService};
 use helenus_coordinator::hints::Hints;
-use helenus_coordinator::{Coordinator, LocalServices, TimestampGenerator};
+use helenus_coordinator::{Coordinator, LocalServices};
 use helenus_frontend::handler::{RequestHandler, RequestState, StatementCache};
 use helenus_frontend::login::LoginService;
 use helenus_frontend::serving::ServingStatus;
 use helenus_frontend::serving::clock::GuardedClock;
 use helenus_internode::Internode;
 use helenus_jobs::task::TaskRegistry;
-use helenus_platform::net::{MemoryNetwork, Network};
+use helenus_platform::net::Network;
 use helenus_platform::runtime::Supervisor;
 use helenus_query::Services;
 use helenus_replica::{ClusterContext, LocalReplica, WriteWaitQueue};
@@ -34,14 +31,13 @@ use helenus_request::guardrails::Guardrails;
 use helenus_request::workload::PartitionSampler;
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, Tracer};
-use helenus_transport::{EventHub, Limits, Server, ServerMetrics};
+use helenus_transport::{EventHub, Limits, ServerMetrics};
 
 use crate::Platform;
-use crate::client_server::ClientServer;
 use crate::config::Config;
 use crate::data_dir::applier::EngineApplier;
 use crate::data_dir::encryption::{EncryptionService, with_keyring};
-use crate::data_dir::maintenance::{MaintenanceError, StorageMaintenance};
+use crate::data_dir::maintenance::StorageMaintenance;
 use crate::data_dir::open::{OpenError, add_remedy, io_error};
 use crate::data_dir::purge_delay::PurgeDelayPolicy;
 use crate::data_dir::repair_times::RepairTimesApplier;
@@ -50,16 +46,16 @@ use crate::data_dir::run_history::RollbackPhase;
 use crate::data_dir::store::LocalStore;
 use crate::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
 use crate::membership::{
-    Addresses, ClockMonitor, ClockSkews, InternalAddresses, Membership, Messaging, local_member,
+    Addresses, ClockMonitor, InternalAddresses, Membership, Messaging, local_member,
     open_standalone,
 };
-use crate::readiness::{NotReady, Readiness};
+use crate::readiness::Readiness;
 #[cfg(feature = "server")]
 use crate::replication::Replication;
 use crate::settings::{ServerProcess, SettingTargets};
+use crate::superuser;
 use crate::tls::{self, NodeTls};
 use crate::virtual_tables::NodeVirtualTables;
-use crate::{required_authenticator, superuser};
 
 /// A handle to an open node. Clones share the same state.
 #[derive(Clone)]
@@ -75,7 +71,12 @@ pub(crate) struct NodeServices {
     is_closing: AtomicBool,
     pub(crate) cdc: Arc<CdcService>,
     pub(crate) transaction_mode: Arc<TransactionModeService>,
-    pub(crate) server: ClientServer,
+    pub(crate) handler: RequestHandler,
+    /// `None` if authentication is disabled.
+    pub(crate) login: Option<Arc<LoginService>>,
+    events: Arc<EventHub>,
+    pub(crate) client_limits: Arc<Limits>,
+    pub(crate) registry: Arc<Registry>,
     #[cfg(feature = "server")]
     pub(crate) register_metrics: std::sync::Once,
 }
@@ -157,7 +158,6 @@ impl Node {
             latencies: Arc::default(),
         };
         let builder = NodeBuilder {
-            internode: membership.messaging().map(|messaging| messaging.internode.clone()),
             client_limits: Arc::new(crate::client_server::limits(&platform, &config)),
             slow_query_threshold: Live::new(config.log.slow_query_log_timeout),
             process: Arc::default(),
@@ -176,9 +176,23 @@ impl Node {
         let cdc = builder.cdc();
         let (query, settings) = builder.query_services()?;
         let managed = builder.managed(query, settings, tls);
+        let handler = builder.request_handler(&managed);
+        let NodeBuilder { platform, config, registry, client_limits, store, .. } = builder;
         let services = NodeServices {
-            server: builder.client_server(&managed),
-            platform: builder.platform,
+            login: LoginService::new(
+                handler.services(),
+                &platform.runtime,
+                &config.data_center,
+                &registry,
+            ),
+            handler,
+            events: EventHub::with_translator(InternalAddresses {
+                clients: config.internal_clients(),
+                metadata: Arc::downgrade(&store.metadata),
+            }),
+            client_limits,
+            registry,
+            platform,
             is_closing: AtomicBool::new(false),
             cdc,
             transaction_mode,
@@ -263,71 +277,10 @@ impl Node {
         }
     }
 
-    /// Starts serving clients on `address`.
-    ///
-    /// If the first superuser is still being created, waits up to 15 seconds for it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the listener cannot be bound, typically because the address is in use.
-    pub async fn serve(
-        &self,
-        network: &dyn Network,
-        address: SocketAddr,
-    ) -> io::Result<Arc<Server>> {
-        let Node { shared, managed } = self;
-        superuser::await_roles(self.services(), &managed.supervisor).await;
-        required_authenticator::enforce(&managed.store, &managed.config.auth, &managed.supervisor);
-        let network = managed.tls.client_network(network);
-        let server =
-            shared.server.start(&shared.platform, &managed.config, &*network, address).await?;
-        managed.readiness.set_listening();
-        managed.membership.publish_client_address();
-        *managed.client_server.lock().await = Arc::downgrade(&server);
-        Ok(server)
-    }
-
-    /// Serves clients of this process, which are unrestricted whatever credentials they send.
-    /// Unlike [`Node::serve`], this does not make the node ready.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `address` is in use on `network`.
-    pub async fn serve_internal(
-        &self,
-        network: &MemoryNetwork,
-        address: SocketAddr,
-    ) -> io::Result<Arc<Server>> {
-        let Node { shared, managed } = self;
-        superuser::await_roles(self.services(), &managed.supervisor).await;
-        shared.server.start_internal(&shared.platform, network, address).await
-    }
-
-    /// Returns the tracer, from which an exporter takes the node's spans.
-    #[must_use]
-    pub fn tracer(&self) -> &Arc<Tracer> {
-        &self.managed.requests.tracer
-    }
-
-    /// Returns the internode address that the node advertises.
-    #[must_use]
-    pub fn internode_address(&self) -> SocketAddr {
-        self.managed.membership.addresses.internode
-    }
-
     /// Announces shutdown through gossip and closes all internode connections. Call this after
     /// clients have disconnected.
     pub async fn stop_messaging(&self) {
         self.managed.membership.stop_messaging().await;
-    }
-
-    /// Rejects all further requests and flushes every memtable.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a flush fails or the node is closed meanwhile.
-    pub async fn drain(&self) -> Result<(), MaintenanceError> {
-        self.managed.drain().await
     }
 
     /// Flushes all tables if the commit log has grown. An embedded database does this when it opens
@@ -395,15 +348,6 @@ impl Node {
         &self.managed
     }
 
-    /// Returns a status message if the node serves clients as a normal cluster member.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason otherwise.
-    pub fn readiness(&self) -> Result<String, NotReady> {
-        self.managed.check_readiness()
-    }
-
     /// Wraps `network` for the HTTP listener, as `tls.http` requires.
     pub fn http_network<'a>(
         &self,
@@ -427,7 +371,7 @@ impl Node {
     /// Returns the handler that executes client requests.
     #[must_use]
     pub fn request_handler(&self) -> &RequestHandler {
-        &self.shared.server.handler
+        &self.shared.handler
     }
 
     /// Returns the services that statements execute against.
@@ -460,34 +404,16 @@ impl Node {
         self.managed.store.identity.get()
     }
 
-    /// Returns the generator of server-side write timestamps.
-    #[must_use]
-    pub fn timestamps(&self) -> &TimestampGenerator {
-        &self.managed.store.timestamps
-    }
-
     /// Returns the hub that publishes events to clients.
     #[must_use]
     pub fn events(&self) -> &Arc<EventHub> {
-        &self.shared.server.events
-    }
-
-    /// Returns the source of peer liveness. Without gossip, every node is considered up.
-    #[must_use]
-    pub fn liveness(&self) -> &Arc<dyn Liveness> {
-        &self.managed.membership.liveness
+        &self.shared.events
     }
 
     /// Returns the internode service, or `None` on a standalone node.
     #[must_use]
     pub fn internode(&self) -> Option<&Internode> {
         self.managed.membership.internode()
-    }
-
-    /// Returns the node's Paxos state.
-    #[must_use]
-    pub fn paxos(&self) -> &Paxos {
-        &self.managed.query.paxos
     }
 }
 
@@ -515,7 +441,6 @@ struct NodeBuilder {
     tasks: Supervisor,
     maintenance: Arc<StorageMaintenance>,
     membership: Arc<Membership>,
-    internode: Option<Arc<Internode>>,
     data_path: DataPath,
     requests: RequestState,
     process: Arc<OnceLock<Arc<dyn ServerProcess>>>,
@@ -568,8 +493,8 @@ fn open_data_path(
         view_metrics: helenus_coordinator::views::ViewMetrics::new(registry),
     };
     #[cfg(feature = "server")]
-    if let Some(messaging) = membership.messaging() {
-        let tasks = membership.tasks();
+    if let Some(messaging) = &membership.messaging {
+        let tasks = &membership.tasks;
         let replication =
             Replication::new(platform, config, store, messaging, registry, tasks, &local)?;
         return Ok(replication.into_data_path(local));
@@ -591,10 +516,11 @@ fn open_data_path(
 impl NodeBuilder {
     fn cluster_context(&self) -> ClusterContext {
         let LocalServices { replica, locator, .. } = &self.data_path.local;
+        let messaging = self.membership.messaging.as_ref();
         ClusterContext {
             replica: replica.clone(),
             locator: locator.clone(),
-            internode: self.internode.clone(),
+            internode: messaging.map(|messaging| messaging.internode.clone()),
             clock: self.platform.clock.clone(),
             tasks: self.tasks.clone(),
         }
@@ -729,10 +655,8 @@ impl NodeBuilder {
         settings: Arc<Settings<Config>>,
         tls: NodeTls,
     ) -> Arc<ManagedServices> {
-        let NodeBuilder {
-            platform, config, registry, tasks, maintenance, membership, store, ..
-        } = self;
-        let NodeBuilder { requests, .. } = self;
+        let NodeBuilder { platform, config, registry, tasks, maintenance, requests, store, .. } =
+            self;
         let server_metrics = Arc::new(ServerMetrics::new(registry, requests.latencies.clone()));
         let client_metrics = server_metrics.clone();
         let cores = tasks.runtime().parallelism();
@@ -757,8 +681,8 @@ impl NodeBuilder {
             config: config.clone(),
             store: store.clone(),
             maintenance: maintenance.clone(),
-            membership: membership.clone(),
-            clock_skews: Arc::<ClockSkews>::default(),
+            membership: self.membership.clone(),
+            clock_skews: Arc::default(),
             query,
             #[cfg(feature = "server")]
             replication: self.data_path.replication.clone(),
@@ -780,10 +704,10 @@ impl NodeBuilder {
         })
     }
 
-    fn client_server(&self, managed: &ManagedServices) -> ClientServer {
-        let NodeBuilder { platform, config, registry, tasks, membership, store, .. } = self;
+    fn request_handler(&self, managed: &ManagedServices) -> RequestHandler {
+        let NodeBuilder { config, tasks, membership, store, .. } = self;
         let status = ServingStatus {
-            is_catching_up: store.runs.catching_up_flag(),
+            is_catching_up: store.runs.is_catching_up.clone(),
             clock: store.guarded_clock.clone(),
             coordinator: managed.query.coordinator.clone(),
             pauses: store.pauses.clone(),
@@ -792,30 +716,13 @@ impl NodeBuilder {
             gossip: membership.gossip().map(|gossip| gossip.reader()),
             failure_state: managed.failure_state.clone(),
         };
-        let handler = RequestHandler::new(
+        RequestHandler::new(
             managed.query.clone(),
             status,
             self.requests.clone(),
             tasks.clone(),
             config.cql.dialect,
             self.slow_query_threshold.clone(),
-        );
-        ClientServer {
-            login: LoginService::new(
-                handler.services(),
-                &platform.runtime,
-                &config.data_center,
-                registry,
-            ),
-            handler,
-            events: EventHub::with_translator(InternalAddresses {
-                clients: config.internal_clients(),
-                metadata: Arc::downgrade(&store.metadata),
-            }),
-            store: store.clone(),
-            limits: self.client_limits.clone(),
-            metrics: managed.server_metrics.clone(),
-            registry: registry.clone(),
-        }
+        )
     }
 }

@@ -211,7 +211,7 @@ impl Replication {
 
     /// Rejects all requests and shuts the node down if its data directory turns out to be stale.
     pub(crate) async fn stop_if_stale(self: Arc<Self>, failure_state: Arc<FailureState>) {
-        let phase_changed = self.rollback.store.runs.phase_changed();
+        let phase_changed = &self.rollback.store.runs.phase_changed;
         let unrecoverable = wait_for([phase_changed], || self.rollback.check_recoverable().err());
         let reason = match select(pin!(self.repair.watch_directory()), pin!(unrecoverable)).await {
             Either::Left((None, _)) => return,

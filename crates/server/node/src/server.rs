@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::{Either, join, select};
 use helenus_cluster::fence::Fence;
-use helenus_cluster::scale_down::ScaleDown;
 use helenus_coordinator::hints::Hints;
-use helenus_coordinator::read::ReadMetrics;
 use helenus_frontend::serving::clock::GuardedClock;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::{Backoff, retry_delay};
@@ -27,30 +25,9 @@ use crate::data_dir::encryption::with_keyring;
 use crate::data_dir::open::{OpenError, add_remedy};
 use crate::data_dir::reserve::Reserve;
 use crate::managed::ManagedServices;
-use crate::membership::{ClusterWatcher, ShutdownReason, fencing, follow_seed_names, open_member};
-use crate::queues::{QueueUsage, queue_usage};
+use crate::membership::{ShutdownReason, fencing, follow_seed_names, open_member, watch_cluster};
 use crate::superuser;
 use crate::{Node, Platform, metrics, tls};
-
-/// Runs [`crate::membership::scale_down`], with the certificates that `config` names. Polling
-/// blocks on disk I/O.
-///
-/// # Errors
-///
-/// Fails if the cluster is unreachable or refuses.
-pub fn scale_down(
-    platform: Platform,
-    network: Arc<dyn Network>,
-    config: Config,
-    target: ScaleDown,
-    mut on_progress: impl FnMut(&str) + Send + 'static,
-) -> BoxFuture<'static, Result<(), OpenError>> {
-    Box::pin(async move {
-        let tls = tls::start(&platform, &config, &Registry::default())?;
-        let network = tls.internode_network(network);
-        crate::membership::scale_down(&platform, network, &config, &target, &mut on_progress).await
-    })
-}
 
 impl Node {
     /// Opens the data directory like [`Node::open`] and joins the cluster.
@@ -59,25 +36,14 @@ impl Node {
     /// one. Completes when the node can serve requests. Waits for seeds indefinitely; drop the
     /// future to cancel. Polling blocks on disk I/O, so do not run it on an executor thread.
     ///
+    /// Calls `on_open` as soon as the node can accept admin commands. During bootstrap, that is
+    /// long before it serves clients. Before that, once it has locked the data directory, it calls
+    /// `on_wait` with each new reason for which it cannot.
+    ///
     /// # Errors
     ///
     /// Returns an [`OpenError`] that names the file or address and the remedy.
     pub fn start(
-        platform: Platform,
-        network: Arc<dyn Network>,
-        config: Config,
-    ) -> BoxFuture<'static, Result<Node, OpenError>> {
-        Node::start_with_callbacks(platform, network, config, |_| {}, |_| {})
-    }
-
-    /// Like [`Node::start`], but calls `on_open` as soon as the node can accept admin commands.
-    /// During bootstrap, that is long before it serves clients. Before that, once it has locked
-    /// the data directory, it calls `on_wait` with each new reason for which it cannot.
-    ///
-    /// # Errors
-    ///
-    /// See [`Node::start`].
-    pub fn start_with_callbacks(
         mut platform: Platform,
         network: Arc<dyn Network>,
         config: Config,
@@ -95,17 +61,9 @@ impl Node {
             let tls = tls::start(&platform, &config, &registry)?;
             let clock = GuardedClock::new(platform.clock.clone(), config.clock.max_offset);
             let platform = Platform { clock: clock.clone(), ..platform };
-            let internode_network = tls.internode_network(network.clone());
-            let open_result = open_member(
-                &platform,
-                &clock,
-                &internode_network,
-                &config,
-                &registry,
-                &mut on_wait,
-            )
-            .await;
-            let (store, addresses, cluster) = open_result.map_err(explain_error)?;
+            let network = tls.internode_network(network);
+            let open = open_member(&platform, &clock, &network, &config, &registry, &mut on_wait);
+            let (store, addresses, cluster) = open.await.map_err(explain_error)?;
             store.wait_for_timestamp_ceiling(platform.runtime.as_ref()).await;
             store.reserve_first_timestamps().inspect_err(|_| store.close_after_failed_start())?;
             let (messaging, seeds) = cluster.unzip();
@@ -114,42 +72,44 @@ impl Node {
                     .inspect_err(|_| store.close_after_failed_start())
                     .map_err(explain_error)?;
             node.start_disk_monitor(reserve);
-            if let Err(error) = node.start_services(seeds.unwrap_or_default()).await {
-                node.close_after_failed_start().await;
-                return Err(explain_error(error));
-            }
-            let managed = &node.managed;
-            on_open(&node);
-            if let Some(replication) = &managed.replication {
-                let join = async {
-                    node.await_legacy_level_raised().await;
-                    managed.membership.join(node.config(), &replication.range_movements).await;
-                    managed.membership.await_promotion().await;
-                    replication.rollback.await_catch_up().await;
-                    node.clock_monitor().compare_with_peers().await;
-                };
-                let failure = match select(pin!(node.await_join_failure()), pin!(join)).await {
-                    Either::Left((message, _)) => Some(message),
-                    Either::Right(_) => None,
-                };
-                if let Some(message) = failure {
-                    node.close_after_failed_start().await;
-                    return Err(OpenError::Cluster(message));
+            let start = async {
+                node.start_services(seeds.unwrap_or_default()).await.map_err(explain_error)?;
+                on_open(&node);
+                node.join_cluster().await
+            };
+            if let Err(error) = start.await {
+                if let Err(error) = node.close().await {
+                    tracing::warn!(%error, "clean shutdown failed");
                 }
-            } else if let Err(error) = node.metadata().raise_legacy_level().await {
-                node.close_after_failed_start().await;
-                return Err(OpenError::Metadata(error));
-            }
-            let disk = node.platform().disk.as_ref();
-            if let Err(error) = superuser::ensure(node.services(), &managed.supervisor, disk).await
-            {
-                node.close_after_failed_start().await;
                 return Err(error);
             }
-            managed.encryption.await_activation().await;
-            managed.readiness.finish_starting();
             Ok(node)
         })
+    }
+
+    /// Waits until the node, whose services are running, can serve requests.
+    async fn join_cluster(&self) -> Result<(), OpenError> {
+        let managed = &self.managed;
+        if let Some(replication) = &managed.replication {
+            let join = async {
+                self.await_legacy_level_raised().await;
+                managed.membership.join(self.config(), &replication.range_movements).await;
+                managed.membership.await_promotion().await;
+                replication.rollback.await_catch_up().await;
+                self.clock_monitor().compare_with_peers().await;
+            };
+            if let Either::Left((message, _)) =
+                select(pin!(self.await_join_failure()), pin!(join)).await
+            {
+                return Err(OpenError::Cluster(message));
+            }
+        } else {
+            self.metadata().raise_legacy_level().await.map_err(OpenError::Metadata)?;
+        }
+        superuser::ensure(self.services(), &managed.supervisor, &*self.platform().disk).await?;
+        managed.encryption.await_activation().await;
+        managed.readiness.finish_starting();
+        Ok(())
     }
 
     /// Ends an all-at-once upgrade. Without a majority of the voters, that needs an operator.
@@ -158,12 +118,6 @@ impl Node {
         while let Err(error) = self.metadata().raise_legacy_level().await {
             let delay = retry_delay!(backoff, warn!(%error, "cannot raise the feature level"));
             self.platform().runtime.sleep(delay).await;
-        }
-    }
-
-    async fn close_after_failed_start(&self) {
-        if let Err(error) = self.close().await {
-            tracing::warn!(%error, "clean shutdown failed");
         }
     }
 
@@ -186,7 +140,7 @@ impl Node {
     async fn start_services(&self, seeds: Vec<SocketAddr>) -> Result<(), OpenError> {
         let ManagedServices { supervisor: tasks, membership, store, .. } = &*self.managed;
         let Some((messaging, replication)) =
-            membership.messaging().zip(self.managed.replication.as_ref())
+            membership.messaging.as_ref().zip(self.managed.replication.as_ref())
         else {
             self.start_local_services();
             return Ok(());
@@ -203,20 +157,13 @@ impl Node {
         };
         membership.announce(messaging, &store.identity, self.config(), seeds, is_current).await?;
         self.start_local_services();
-        let watcher = ClusterWatcher {
-            membership: membership.clone(),
-            store: store.clone(),
-            events: self.events().clone(),
-            tasks: tasks.clone(),
-        };
-        tasks.spawn("cluster watch", watcher.run());
+        let watch = watch_cluster(membership.clone(), store.clone(), self.events().clone());
+        tasks.spawn("cluster watch", watch);
         if self.config().parsed_seeds().any(|seed| matches!(seed, Seed::Name(..))) {
-            let config = self.managed.config.clone();
-            let membership = membership.clone();
-            let task = follow_seed_names(config, membership, store.clone(), tasks.clone());
+            let task = follow_seed_names(self.managed.config.clone(), membership.clone());
             tasks.spawn("seed names", task);
         }
-        messaging.verbs.set_tracer(self.tracer().clone());
+        messaging.verbs.set_tracer(self.managed.requests.tracer.clone());
         replication.start(tasks, &messaging.verbs);
         helenus_query::register_verbs(self.services(), &messaging.verbs);
         self.shared.cdc.register_verbs(&messaging.verbs);
@@ -303,7 +250,7 @@ impl Node {
     /// Returns the registry of all metrics. The first call registers the node-level ones.
     #[must_use]
     pub fn metrics_registry(&self) -> Arc<Registry> {
-        let registry = &self.shared.server.registry;
+        let registry = &self.shared.registry;
         self.shared.register_metrics.call_once(|| metrics::register(registry, &self.managed));
         registry.clone()
     }
@@ -318,32 +265,6 @@ impl Node {
             tasks.clone(),
         );
         tasks.spawn("request history", record);
-    }
-
-    /// Returns the usage of the memory, worker and internode queues.
-    #[must_use]
-    pub fn queues(&self) -> Vec<QueueUsage> {
-        let workers = &self.managed.store.workers;
-        let internode = self.managed.membership.internode();
-        queue_usage(&self.managed.requests.write_queue, workers, internode)
-    }
-
-    /// Returns the stream transport, or `None` if internode messaging is disabled.
-    #[must_use]
-    pub fn stream_service(&self) -> Option<&Arc<helenus_repair::streaming::StreamService>> {
-        Some(&self.managed.replication.as_ref()?.streams)
-    }
-
-    /// Returns the metrics of replicated reads, or `None` on a standalone node.
-    #[must_use]
-    pub fn read_metrics(&self) -> Option<&ReadMetrics> {
-        self.managed.replication.as_ref().map(|replication| &*replication.read_metrics)
-    }
-
-    /// Returns the hint service, or `None` on a standalone node.
-    #[must_use]
-    pub fn hints(&self) -> Option<&Arc<Hints>> {
-        self.managed.replication.as_ref().map(|replication| &replication.hints)
     }
 }
 

@@ -353,17 +353,17 @@ fn corrupt_commit_log_is_rejected_unless_skipped() {
 fn timestamps_are_monotonic_across_restarts() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
-    let last = node.timestamps().next();
+    let last = node.managed().store.timestamps.next();
     fixture.runtime.run_for(std::time::Duration::from_secs(2));
     drop(node);
     fixture.crash();
     fixture.clock.set_wall_micros(1_000);
     let node = fixture.open().unwrap();
-    assert!(node.timestamps().next() > last);
-    let last = node.timestamps().next();
+    assert!(node.managed().store.timestamps.next() > last);
+    let last = node.managed().store.timestamps.next();
     fixture.close(node);
     fixture.clock.set_wall_micros(500);
-    assert_eq!(fixture.open().unwrap().timestamps().next(), last + 1);
+    assert_eq!(fixture.open().unwrap().managed().store.timestamps.next(), last + 1);
 }
 
 #[test]
@@ -408,7 +408,7 @@ fn failed_start_releases_the_internode_port() {
     let start = || {
         let mut config = Config { data_dir: "/data".into(), ..Config::default() };
         config.commit_log.segment_size = 1 << 16;
-        wait_for(Node::start(fixture.platform(), network.clone(), config))
+        wait_for(Node::start(fixture.platform(), network.clone(), config, |_| {}, |_| {}))
     };
     fixture.close(fixture.open().unwrap());
     // A file in place of the hints directory fails the start after the node has begun listening.

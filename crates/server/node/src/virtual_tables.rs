@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use cql_lite::ast::AnnotationKind;
 use helenus_cluster::gossip_service::GossipReader;
-use helenus_cluster::identity::{Identity, IdentityFile};
+use helenus_cluster::identity::IdentityFile;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_config::Settings;
@@ -105,53 +105,9 @@ impl VirtualTableProvider for NodeVirtualTables {
             }
             ("system_traces", "sessions") => self.trace_sessions(keys),
             ("system_traces", "events") => self.trace_events(keys),
-            ("system_views", "settings") => self.settings(),
+            ("system_views", _) => self.system_view_rows(schema, table),
             ("system", "prepared_statements") => self.prepared_statements(),
             ("system", "compaction_history") => self.compaction_history(schema),
-            ("system_views", "clients") => self.clients(),
-            ("system_views", "caches") => self.caches(),
-            ("system_views", "thread_pools") => self.thread_pools(),
-            ("system_views", "sstable_tasks") => self.sstable_tasks(schema),
-            ("system_views", "tasks") => self.task_registry.list().iter().map(task_row).collect(),
-            ("system_views", "indexes") => self.indexes(schema),
-            ("system_views", "sai_column_indexes") => self.sai_column_indexes(schema),
-            ("system_views", "disk_usage") => self.disk_usage(schema),
-            ("system_views", "max_partition_size") => self.max_partition_size(schema),
-            ("system_views", "local_read_latency") => {
-                self.local_latency(schema, OperationType::Read)
-            }
-            ("system_views", "local_scan_latency") => {
-                self.local_latency(schema, OperationType::Range)
-            }
-            ("system_views", "local_write_latency") => {
-                self.local_latency(schema, OperationType::Write)
-            }
-            ("system_views", "coordinator_read_latency") => {
-                self.coordinator_latency(schema, OperationType::Read)
-            }
-            ("system_views", "coordinator_scan_latency") => {
-                self.coordinator_latency(schema, OperationType::Range)
-            }
-            ("system_views", "coordinator_write_latency") => {
-                self.coordinator_latency(schema, OperationType::Write)
-            }
-            ("system_views", "statement_stats") => self.statement_stats(schema),
-            ("system_views", "schema_comments") => {
-                annotations::rows(schema, AnnotationKind::Comment)
-            }
-            ("system_views", "schema_security_labels") => {
-                annotations::rows(schema, AnnotationKind::SecurityLabel)
-            }
-            ("system_views", "queries") => self.queries(),
-            ("system_views", "system_properties") => system_properties(),
-            ("system_views", "helenus") => self.helenus_rows(),
-            ("system_views", "gossip_info") => self.gossip_info(table),
-            ("system_views", "max_sstable_size") => self.max_sstable_size(schema),
-            ("system_views", "rows_per_read") => self.rows_per_read(schema),
-            ("system_views", "tombstones_per_read") => self.tombstones_per_read(schema),
-            ("system_views", "cql_metrics") => self.cql_metrics(),
-            ("system_views", "internode_inbound") => self.internode(table, Direction::Inbound),
-            ("system_views", "internode_outbound") => self.internode(table, Direction::Outbound),
             _ => Vec::new(),
         })
     }
@@ -180,6 +136,42 @@ impl VirtualTableProvider for NodeVirtualTables {
 type BlockingRows = Box<dyn FnOnce() -> Result<Vec<VirtualRow>> + Send>;
 
 impl NodeVirtualTables {
+    /// Returns the rows of a table in `system_views` that is computed at once.
+    fn system_view_rows(&self, schema: &Schema, table: &Table) -> Vec<VirtualRow> {
+        match table.name.as_str() {
+            "settings" => self.settings(),
+            "clients" => self.clients(),
+            "caches" => self.caches(),
+            "thread_pools" => self.thread_pools(),
+            "sstable_tasks" => self.sstable_tasks(schema),
+            "tasks" => self.task_registry.list().iter().map(task_row).collect(),
+            "indexes" => self.indexes(schema),
+            "sai_column_indexes" => self.sai_column_indexes(schema),
+            "disk_usage" => self.sizes(schema, |_, stats| stats.disk_bytes()),
+            "max_partition_size" => self.sizes(schema, |_, stats| stats.largest_partition_bytes),
+            "local_read_latency" => self.local_latency(schema, OperationType::Read),
+            "local_scan_latency" => self.local_latency(schema, OperationType::Range),
+            "local_write_latency" => self.local_latency(schema, OperationType::Write),
+            "coordinator_read_latency" => self.coordinator_latency(schema, OperationType::Read),
+            "coordinator_scan_latency" => self.coordinator_latency(schema, OperationType::Range),
+            "coordinator_write_latency" => self.coordinator_latency(schema, OperationType::Write),
+            "statement_stats" => self.statement_stats(schema),
+            "schema_comments" => annotations::rows(schema, AnnotationKind::Comment),
+            "schema_security_labels" => annotations::rows(schema, AnnotationKind::SecurityLabel),
+            "queries" => self.queries(),
+            "system_properties" => system_properties(),
+            "helenus" => self.helenus_rows(),
+            "gossip_info" => self.gossip_info(table),
+            "max_sstable_size" => self.max_sstable_size(schema),
+            "rows_per_read" => self.per_read(schema, |table| table.rows_per_read),
+            "tombstones_per_read" => self.per_read(schema, |table| table.tombstones_per_read),
+            "cql_metrics" => self.cql_metrics(),
+            "internode_inbound" => self.internode(table, Direction::Inbound),
+            "internode_outbound" => self.internode(table, Direction::Outbound),
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns the computation of a table in `system_views` that may wait for the disk or be large.
     fn blocking_rows(&self, table: &Arc<Table>) -> Option<BlockingRows> {
         let metadata = self.metadata.clone();
@@ -212,13 +204,9 @@ impl NodeVirtualTables {
         })
     }
 
-    fn identity(&self) -> Identity {
-        self.identity.get()
-    }
-
     fn local_row(&self, schema: &Schema) -> Vec<Cell> {
         let config = &self.config;
-        let identity = self.identity();
+        let identity = self.identity.get();
         let state = self.metadata.state();
         let member = state.members.get(&identity.host_id);
         let clients = self.addresses.clients;
@@ -231,7 +219,7 @@ impl NodeVirtualTables {
             text(&config.cluster_name),
             text(CQL_VERSION),
             text(&config.data_center),
-            int(i32::try_from(identity.gossip_generation).unwrap_or(i32::MAX)),
+            saturating_int(identity.gossip_generation),
             uuid(identity.host_id.0),
             inet(internode.ip()),
             int(i32::from(internode.port())),
@@ -253,11 +241,8 @@ impl NodeVirtualTables {
             let unprefixed = name.strip_prefix("guardrails.").or(name.strip_prefix("timeouts."));
             unprefixed.unwrap_or(name)
         };
-        self.settings
-            .values()
-            .into_iter()
-            .map(|(name, value)| vec![text(display_name(name)), text(value)])
-            .collect()
+        let values = self.settings.values().into_iter();
+        values.map(|(name, value)| vec![text(display_name(name)), text(value)]).collect()
     }
 
     /// Returns Helenus-specific state that has no Cassandra table.
@@ -295,7 +280,6 @@ fn timestamp(micros: i64) -> Cell {
 }
 
 fn task_row(task: &TaskStatus) -> Vec<Cell> {
-    let number = |value: u64| bigint(saturating_i64(value));
     vec![
         number(task.id.0),
         task.activity.as_ref().and_then(text),
@@ -327,6 +311,12 @@ fn system_properties() -> Vec<Vec<Cell>> {
     properties.map(|(name, value)| vec![text(name), text(value)]).into()
 }
 
-fn saturating_i64(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
+/// Encodes a `bigint`, which saturates.
+fn number(value: u64) -> Cell {
+    bigint(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+/// Some of Cassandra's columns are `int`, so larger values saturate.
+fn saturating_int(value: u64) -> Cell {
+    int(i32::try_from(value).unwrap_or(i32::MAX))
 }

@@ -26,6 +26,7 @@ mod oracle;
 mod private_table;
 mod progress;
 mod purge;
+mod queues;
 mod repairs;
 mod replicas;
 mod replication;

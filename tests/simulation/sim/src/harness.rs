@@ -368,7 +368,11 @@ impl SimCluster {
     pub fn pairs_seen_down(&self) -> Vec<(usize, usize)> {
         let pairs = self.nodes().flat_map(|node| self.nodes().map(move |peer| (node, peer)));
         let is_up = |&(observer, peer): &(usize, usize)| {
-            self.node(observer).liveness().is_up(&self.node(peer).identity().host_id)
+            self.node(observer)
+                .managed()
+                .membership
+                .liveness
+                .is_up(&self.node(peer).identity().host_id)
         };
         pairs.filter(|pair| !is_up(pair)).collect()
     }

@@ -15,7 +15,6 @@ use helenus_jobs::task::TaskId;
 use helenus_node::config::Config;
 use helenus_platform::runtime::Interrupts;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::cli::client::AdminClient;
@@ -116,8 +115,8 @@ impl NodeArgs {
     }
 
     /// Runs a request to completion and returns its output.
-    pub(crate) fn complete<T: DeserializeOwned>(&self, request: Request) -> CliResult<T> {
-        Ok(serde_json::from_value(self.await_result(self.send(request)?)?)?)
+    pub(crate) fn complete(&self, request: Request) -> CliResult<Value> {
+        self.await_result(self.send(request)?)
     }
 
     /// Prints `result` with `render`, or as JSON if `--json` is given.
@@ -136,7 +135,7 @@ impl NodeArgs {
 
     /// Runs a request to completion. With `--detach`, prints any task that it starts and returns
     /// `None`.
-    fn complete_or_detach(&self, request: Request) -> CliResult<Option<Value>> {
+    pub(crate) fn complete_or_detach(&self, request: Request) -> CliResult<Option<Value>> {
         let result = self.send(request)?;
         if self.detach
             && let Some(started) = StartedTask::from_result(&result)
@@ -156,7 +155,7 @@ impl NodeArgs {
         render: &dyn Fn(Out<'_>, Value) -> io::Result<()>,
     ) -> CliResult {
         let request = Request::new(ALL_NODES, Ok(json!({"inner": inner})));
-        let members: Vec<NodeResult> = self.complete(request)?;
+        let members: Vec<NodeResult> = serde_json::from_value(self.complete(request)?)?;
         let addresses = members.iter().map(|member| (member.address.as_str(), member.port));
         let format_address = address_formatter(addresses, self.print_port);
         let name = |member: &NodeResult| format_address(&member.address, member.port);
@@ -182,18 +181,6 @@ impl NodeArgs {
             return Ok(());
         }
         Err(CliError::NotConfirmed(failed))
-    }
-
-    /// Runs a request and prints its output, or with `--detach` the task that it started.
-    pub(crate) fn complete_and_print<T: Serialize + DeserializeOwned>(
-        &self,
-        request: Request,
-        render: impl FnOnce(&mut dyn Write, T) -> io::Result<()>,
-    ) -> CliResult {
-        match self.complete_or_detach(request)? {
-            Some(output) => self.print(serde_json::from_value(output)?, render),
-            None => Ok(()),
-        }
     }
 }
 

@@ -39,15 +39,12 @@ pub(crate) fn format_size(bytes: u64) -> String {
         return format!("{bytes} bytes");
     }
     let mut value = bytes as f64 / 1024.0;
-    let mut units = UNITS.iter();
-    let mut unit = units.next().unwrap_or(&"KiB");
-    while value >= 1024.0
-        && let Some(larger) = units.next()
-    {
+    let mut unit = 0;
+    while value >= 1024.0 && unit + 1 < UNITS.len() {
         value /= 1024.0;
-        unit = larger;
+        unit += 1;
     }
-    format!("{value:.2} {unit}")
+    format!("{value:.2} {}", UNITS[unit])
 }
 
 /// Formats the remaining time as nodetool does: `0h01m05s`.
@@ -66,15 +63,37 @@ pub(crate) fn format_age(seconds: u64) -> String {
     }
 }
 
+/// A table with a header and one row for each item, which is built column by column.
+pub(crate) struct Columns<'a, T> {
+    items: &'a [T],
+    rows: Vec<Vec<String>>,
+}
+
+impl<'a, T> Columns<'a, T> {
+    pub(crate) fn new(items: &'a [T]) -> Self {
+        Columns { items, rows: vec![Vec::new(); 1 + items.len()] }
+    }
+
+    pub(crate) fn add(&mut self, header: &str, cell: &dyn Fn(&T) -> String) {
+        self.rows[0].push(header.to_owned());
+        for (row, item) in self.rows[1..].iter_mut().zip(self.items) {
+            row.push(cell(item));
+        }
+    }
+
+    pub(crate) fn write(&self, out: Out<'_>) -> io::Result<()> {
+        write_columns(out, &self.rows)
+    }
+}
+
 /// Writes rows as left-aligned columns separated by two spaces.
 pub(crate) fn write_columns(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()> {
-    let columns = rows.first().map_or(0, Vec::len);
-    let widths: Vec<usize> = (0..columns)
-        .map(|column| {
-            rows.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max()
-        })
-        .map(Option::unwrap_or_default)
-        .collect();
+    let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
+    for row in rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.chars().count().max(*width);
+        }
+    }
     for row in rows {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
         let line = cells.collect::<Vec<_>>().join("  ");
@@ -88,11 +107,6 @@ pub(crate) fn size_or_unknown(bytes: Option<u64>) -> String {
     bytes.map_or_else(|| "?".to_owned(), format_size)
 }
 
-/// Builds a table's header row.
-pub(crate) fn header_row<const N: usize>(names: [&str; N]) -> Vec<String> {
-    names.map(str::to_owned).to_vec()
-}
-
 /// Returns a formatter of node addresses, which includes ports if requested or if two nodes share
 /// an IP address. `nodes` has the address and an identifier of each node in the output.
 pub(crate) fn address_formatter<'a>(
@@ -103,6 +117,10 @@ pub(crate) fn address_formatter<'a>(
     let addresses: SortedSet<_> = nodes.iter().map(|node| node.0).collect();
     let with_ports = print_port || addresses.len() < nodes.len();
     move |address, port| if with_ports { format!("{address}:{port}") } else { address.to_owned() }
+}
+
+pub(crate) fn describe_running(is_running: bool) -> &'static str {
+    if is_running { "running" } else { "not running" }
 }
 
 pub(crate) fn counted(count: usize, noun: &str) -> String {

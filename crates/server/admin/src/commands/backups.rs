@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::error::{CliError, CliResult};
-use crate::cli::layout::{Out, counted, format_size, header_row, write_columns};
+use crate::cli::layout::{Columns, Out, counted, format_size};
 use crate::command::{Command, Invoke, Reply};
 use crate::commands::tasks::spawn_task;
 use crate::error::{AdminError, Result};
@@ -87,9 +87,8 @@ impl Command for Backup {
             BackupAction::Verify { .. } => "backup verify",
             BackupAction::Prune { .. } => "backup prune",
         };
-        let backups = node.backups.clone();
-        let default_keep = node.config.backup.keep;
-        spawn_task(node, kind, url.clone(), |_, task| async move {
+        spawn_task(node, kind, url.clone(), |node, task| async move {
+            let backups = &node.backups;
             Ok(match action {
                 BackupAction::Create => {
                     BackupOutput::Created(backups.backup(&url, None, &task).await?)
@@ -102,7 +101,7 @@ impl Command for Backup {
                     BackupOutput::Verified(backups.verify(&url, name, &task).await?)
                 }
                 BackupAction::Prune { keep } => {
-                    let keep = keep.map_or(default_keep, NonZeroUsize::get);
+                    let keep = keep.map_or(node.config.backup.keep, NonZeroUsize::get);
                     BackupOutput::Pruned(backups.prune(&url, keep, &task).await?)
                 }
             })
@@ -116,7 +115,10 @@ impl Command for Backup {
                 write_backup(out, summary, url)
             }
             BackupOutput::Listed(backups) => write_backup_list(out, backups),
-            BackupOutput::Verified(backup) => write_backup_verify(out, backup),
+            BackupOutput::Verified(backup) => {
+                writeln!(out, "Backup {} is intact: {}", backup.name, contents(&backup))?;
+                write_absent_tables(out, &backup)
+            }
             BackupOutput::Pruned(summary) => write_backup_prune(out, summary),
         }
     }
@@ -388,21 +390,17 @@ impl Command for ListRemovals {
     }
 
     fn print(&self, out: Out<'_>, list: Self::Output) -> io::Result<()> {
-        let mut rows = vec![header_row(["Time", "Statement", "Name", "Nodes", "Size", "Snapshot"])];
-        for removal in &list.removals {
-            rows.push(vec![
-                removal.removed_at.clone(),
-                removal.kind.statement().to_owned(),
-                removal.name.clone(),
-                removal.nodes.to_string(),
-                format_size(removal.bytes),
-                removal.snapshot.clone(),
-            ]);
-        }
         if list.removals.is_empty() {
             writeln!(out, "There are no automatic snapshots of a DROP or TRUNCATE")?;
         } else {
-            write_columns(out, &rows)?;
+            let mut columns = Columns::new(&list.removals);
+            columns.add("Time", &|removal| removal.removed_at.clone());
+            columns.add("Statement", &|removal| removal.kind.statement().to_owned());
+            columns.add("Name", &|removal| removal.name.clone());
+            columns.add("Nodes", &|removal| removal.nodes.to_string());
+            columns.add("Size", &|removal| format_size(removal.bytes));
+            columns.add("Snapshot", &|removal| removal.snapshot.clone());
+            columns.write(out)?;
         }
         list.skipped_nodes.iter().try_for_each(|node| writeln!(out, "Warning: skipped {node}"))
     }
@@ -488,13 +486,17 @@ pub(super) fn absolute(node: &NodeArgs, url: String) -> CliResult<String> {
                        path, or a relative path that starts with ./ or ../";
         return Err(CliError::usage(message));
     }
-    if node.host.is_some() && !url.starts_with('/') {
-        return Err(CliError::Usage(format!(
-            "'{url}' is relative; with --host, use an absolute path on the nodes"
-        )));
+    absolute_path(node, &url, "the nodes")
+}
+
+/// Resolves a relative path, which `owner` cannot do unless it is on this host.
+pub(super) fn absolute_path(node: &NodeArgs, path: &str, owner: &str) -> CliResult<String> {
+    if node.host.is_some() && !path.starts_with('/') {
+        let message = format!("'{path}' is relative; with --host, use an absolute path on {owner}");
+        return Err(CliError::Usage(message));
     }
-    let path = std::path::absolute(&url).map_err(|error| CliError::InvalidPath(url, error))?;
-    Ok(path.display().to_string())
+    let invalid = |error| CliError::InvalidPath(path.to_owned(), error);
+    Ok(std::path::absolute(path).map_err(invalid)?.display().to_string())
 }
 
 fn contents(backup: &ListedBackup) -> String {
@@ -536,15 +538,15 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
     if backups.is_empty() {
         return writeln!(out, "There are no backups");
     }
-    let mut rows =
-        vec![header_row(["Name", "Creation time", "Nodes", "Tables", "SSTables", "Size"])];
-    for backup in backups.iter().filter(|backup| backup.error.is_none()) {
-        let mut row = vec![backup.name.clone(), backup.created_at.clone()];
-        row.extend([backup.nodes, backup.tables, backup.files].map(|count| count.to_string()));
-        row.push(format_size(backup.bytes));
-        rows.push(row);
-    }
-    write_columns(out, &rows)?;
+    let readable: Vec<_> = backups.iter().filter(|backup| backup.error.is_none()).collect();
+    let mut columns = Columns::new(&readable);
+    columns.add("Name", &|backup| backup.name.clone());
+    columns.add("Creation time", &|backup| backup.created_at.clone());
+    columns.add("Nodes", &|backup| backup.nodes.to_string());
+    columns.add("Tables", &|backup| backup.tables.to_string());
+    columns.add("SSTables", &|backup| backup.files.to_string());
+    columns.add("Size", &|backup| format_size(backup.bytes));
+    columns.write(out)?;
     backups.iter().try_for_each(|backup| write_absent_tables(out, backup))?;
     let mut clusters = SortedMap::<&str, Vec<ListedBackup>>::new();
     for backup in &backups {
@@ -566,11 +568,6 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
     }
     let mut errors = backups.iter().filter_map(|backup| backup.error.as_ref());
     errors.try_for_each(|error| writeln!(out, "Warning: {error}"))
-}
-
-fn write_backup_verify(out: Out<'_>, backup: ListedBackup) -> io::Result<()> {
-    writeln!(out, "Backup {} is intact: {}", backup.name, contents(&backup))?;
-    write_absent_tables(out, &backup)
 }
 
 fn write_backup_prune(out: Out<'_>, summary: PruneSummary) -> io::Result<()> {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::error::CliResult;
-use crate::cli::layout::{Out, header_row, write_columns};
+use crate::cli::layout::{Columns, Out};
 use crate::command::{Command, Reply};
 use crate::error::Result;
 
@@ -92,7 +92,17 @@ impl Command for ClientStats {
     }
 
     fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
-        write_clientstats(out, &report, self.client_options)
+        if !report.connections.is_empty() {
+            write_connections(out, &report.connections, self.client_options)?;
+            writeln!(out)?;
+        }
+        let total: u64 = report.connections_by_user.values().sum();
+        writeln!(out, "Total connected clients: {total}\n")?;
+        let users = Vec::from_iter(report.connections_by_user);
+        let mut columns = Columns::new(&users);
+        columns.add("User", &|(user, _)| user.clone());
+        columns.add("Connections", &|(_, count)| count.to_string());
+        columns.write(out)
     }
 
     fn invoke(mut self, node: &NodeArgs) -> CliResult {
@@ -137,62 +147,30 @@ impl Command for EnableBinary {
     }
 }
 
-fn write_clientstats(
+fn write_connections(
     out: Out<'_>,
-    report: &ClientStatsReport,
+    clients: &[ClientConnection],
     with_options: bool,
 ) -> io::Result<()> {
-    if !report.connections.is_empty() {
-        let mut header = header_row([
-            "Address",
-            "SSL",
-            "Cipher",
-            "Protocol",
-            "Version",
-            "User",
-            "Keyspace",
-            "Requests",
-            "Driver-Name",
-            "Driver-Version",
-        ]);
-        if with_options {
-            header.push("Client-Options".to_owned());
-        }
-        let mut rows = vec![header];
-        for connection in &report.connections {
-            rows.push(connection_row(connection, with_options));
-        }
-        write_columns(out, &rows)?;
-        writeln!(out)?;
-    }
-    let total: u64 = report.connections_by_user.values().sum();
-    writeln!(out, "Total connected clients: {total}\n")?;
-    let mut rows = vec![header_row(["User", "Connections"])];
-    for (user, count) in &report.connections_by_user {
-        rows.push(vec![user.clone(), count.to_string()]);
-    }
-    write_columns(out, &rows)
-}
-
-fn connection_row(connection: &ClientConnection, with_options: bool) -> Vec<String> {
     // A client chooses its options, which must not send control characters to the terminal.
     let printable = |text: &str| text.replace(char::is_control, "?");
     let or_undefined = |text: Option<&String>| printable(text.map_or("undefined", String::as_str));
-    let mut row = vec![
-        format!("/{}", connection.address),
-        connection.protocol.is_some().to_string(),
-        or_undefined(connection.cipher.as_ref()),
-        or_undefined(connection.protocol.as_ref()),
-        connection.version.to_string(),
-        connection.user.clone(),
-        connection.keyspace.clone().unwrap_or_default(),
-        connection.requests.to_string(),
-        or_undefined(connection.options.get("DRIVER_NAME")),
-        or_undefined(connection.options.get("DRIVER_VERSION")),
-    ];
+    let mut columns = Columns::new(clients);
+    columns.add("Address", &|client| format!("/{}", client.address));
+    columns.add("SSL", &|client| client.protocol.is_some().to_string());
+    columns.add("Cipher", &|client| or_undefined(client.cipher.as_ref()));
+    columns.add("Protocol", &|client| or_undefined(client.protocol.as_ref()));
+    columns.add("Version", &|client| client.version.to_string());
+    columns.add("User", &|client| client.user.clone());
+    columns.add("Keyspace", &|client| client.keyspace.clone().unwrap_or_default());
+    columns.add("Requests", &|client| client.requests.to_string());
+    columns.add("Driver-Name", &|client| or_undefined(client.options.get("DRIVER_NAME")));
+    columns.add("Driver-Version", &|client| or_undefined(client.options.get("DRIVER_VERSION")));
     if with_options {
-        let options = connection.options.iter().map(|(name, value)| format!("{name}={value}"));
-        row.push(printable(&options.collect::<Vec<_>>().join(", ")));
+        columns.add("Client-Options", &|client| {
+            let options = client.options.iter().map(|(name, value)| format!("{name}={value}"));
+            printable(&options.collect::<Vec<_>>().join(", "))
+        });
     }
-    row
+    columns.write(out)
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use clap::Args;
 use clap::builder::TypedValueParser;
 use helenus_jobs::task::Task;
+use helenus_node::data_dir::maintenance::MaintenanceError;
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{ActiveCompaction, sstable_tasks, table_stats};
-use helenus_platform::collections::SortedMap;
-use helenus_schema::{Schema, Table};
-use helenus_storage::Engine;
+use helenus_platform::collections::{SortedMap, SortedSet};
+use helenus_schema::Table;
 use helenus_storage::model::Token;
 use helenus_storage::options::StrategyOptions;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::{NodeArgs, only_value};
 use crate::cli::error::CliResult;
-use crate::cli::layout::{Out, SizeFormat, format_remaining, header_row, write_columns};
+use crate::cli::layout::{
+    Columns, Out, SizeFormat, describe_running, format_remaining, write_columns,
+};
 use crate::command::{Command, Invoke, Reply, Scope, change_setting};
 use crate::commands::tasks::{begin_table, spawn_task};
 use crate::error::{AdminError, Result};
@@ -46,24 +48,6 @@ pub struct CompactionStatsReport {
     pub active: Vec<ActiveCompaction>,
 }
 
-fn stats(engine: &Engine, schema: &Schema, compactors: usize) -> CompactionStatsReport {
-    let metrics = engine.metrics();
-    let pending = table_stats(engine, schema).into_iter().filter_map(|(table, stats)| {
-        let pending = stats.compactions_pending;
-        (pending > 0).then(|| (format!("{}.{}", table.keyspace, table.name), pending))
-    });
-    CompactionStatsReport {
-        concurrent_compactors: compactors as u64,
-        compaction_throughput: Some(engine.compactions().rate()).filter(|rate| *rate > 0),
-        pending_tasks: pending.collect(),
-        compactions_completed: metrics.compactions.get(),
-        compactions_failed: metrics.compaction_failures.get(),
-        compactions_stopped: metrics.compactions_stopped.get(),
-        bytes_compacted: metrics.compaction_bytes_read.get(),
-        active: sstable_tasks(engine, schema),
-    }
-}
-
 /// Show active and pending compactions, and index builds
 #[derive(Debug, Default, Args, Serialize, Deserialize)]
 #[command(after_help = "Examples:\n  helenus compactionstats")]
@@ -80,7 +64,22 @@ impl Command for CompactionStats {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let schema = node.store.metadata.schema();
-        Ok(Reply::Done(stats(&node.store.engine, &schema, node.maintenance.compactors)))
+        let engine = &node.store.engine;
+        let metrics = engine.metrics();
+        let pending = table_stats(engine, &schema).into_iter().filter_map(|(table, stats)| {
+            let pending = stats.compactions_pending;
+            (pending > 0).then(|| (format!("{}.{}", table.keyspace, table.name), pending))
+        });
+        Ok(Reply::Done(CompactionStatsReport {
+            concurrent_compactors: node.maintenance.compactors as u64,
+            compaction_throughput: Some(engine.compactions().rate()).filter(|rate| *rate > 0),
+            pending_tasks: pending.collect(),
+            compactions_completed: metrics.compactions.get(),
+            compactions_failed: metrics.compaction_failures.get(),
+            compactions_stopped: metrics.compactions_stopped.get(),
+            bytes_compacted: metrics.compaction_bytes_read.get(),
+            active: sstable_tasks(engine, &schema),
+        }))
     }
 
     fn print(&self, out: Out<'_>, stats: Self::Output) -> io::Result<()> {
@@ -108,29 +107,18 @@ impl Command for CompactionStats {
         if stats.active.is_empty() {
             return Ok(());
         }
-        let mut rows = vec![header_row([
-            "id",
-            "compaction type",
-            "keyspace",
-            "table",
-            "completed",
-            "total",
-            "unit",
-            "progress",
-        ])];
-        for task in &stats.active {
-            rows.push(vec![
-                task.id.clone(),
-                task.compaction_type.clone(),
-                task.keyspace.clone(),
-                task.table.clone(),
-                self.sizes.number(task.completed),
-                self.sizes.number(task.total),
-                "bytes".to_owned(),
-                format!("{:.2}%", 100.0 * task.completed as f64 / task.total.max(1) as f64),
-            ]);
-        }
-        write_columns(out, &rows)?;
+        let mut columns = Columns::new(&stats.active);
+        columns.add("id", &|task| task.id.clone());
+        columns.add("compaction type", &|task| task.compaction_type.clone());
+        columns.add("keyspace", &|task| task.keyspace.clone());
+        columns.add("table", &|task| task.table.clone());
+        columns.add("completed", &|task| self.sizes.number(task.completed));
+        columns.add("total", &|task| self.sizes.number(task.total));
+        columns.add("unit", &|_| "bytes".to_owned());
+        columns.add("progress", &|task| {
+            format!("{:.2}%", 100.0 * task.completed as f64 / task.total.max(1) as f64)
+        });
+        columns.write(out)?;
         let remaining =
             stats.active.iter().filter_map(|task| task.remaining_seconds).reduce(f64::max);
         let remaining = remaining.map_or_else(|| "n/a".to_owned(), format_remaining);
@@ -201,11 +189,7 @@ impl Command for Compact {
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let tokens = self.tokens;
-        let tables = resolve_selection(&node.store.metadata.schema(), &self.tables)?;
-        spawn_task(node, "compact", self.tables.to_string(), |node, task| async move {
-            compact_tables(&node, &tables, Goal::Merge(tokens), &task).await
-        })
+        spawn_compaction(node, Self::NAME, &self.tables, Goal::Merge(self.tokens))
     }
 
     fn invoke(self, node: &NodeArgs) -> CliResult {
@@ -232,44 +216,60 @@ enum Goal {
     CollectGarbage,
 }
 
-async fn compact_table(node: &ManagedServices, table: &Table, goal: Goal) -> Result<()> {
+async fn compact_table(
+    node: &ManagedServices,
+    table: &Table,
+    goal: Goal,
+) -> Result<(), MaintenanceError> {
     let has_windows =
         matches!(table.engine_options().compaction.strategy, StrategyOptions::TimeWindow(_));
     let maintenance = &node.maintenance;
     match goal {
-        Goal::Merge(tokens) => maintenance.compact(table.id, tokens).await?,
-        Goal::CollectGarbage if has_windows => maintenance.compact_separately(table.id).await?,
-        Goal::CollectGarbage => maintenance.compact(table.id, None).await?,
+        Goal::Merge(tokens) => maintenance.compact(table.id, tokens).await,
+        Goal::CollectGarbage if has_windows => maintenance.compact_separately(table.id).await,
+        Goal::CollectGarbage => maintenance.compact(table.id, None).await,
     }
-    Ok(())
 }
 
 /// Flushes and compacts each table. Cancellation stops the current table's compactions.
-async fn compact_tables(
-    node: &ManagedServices,
-    tables: &[Arc<Table>],
+fn spawn_compaction(
+    node: &Arc<ManagedServices>,
+    kind: &'static str,
+    selection: &TableSelection,
     goal: Goal,
+) -> Result<Reply<()>> {
+    let tables = resolve_selection(&node.store.metadata.schema(), selection)?;
+    spawn_task(node, kind, selection.to_string(), move |node, task| async move {
+        task.set_total(tables.len() as u64, "tables");
+        for table in &tables {
+            begin_table(&task, table)?;
+            node.maintenance.flush(Some(table.id)).await?;
+            await_compaction(&node, &task, table, compact_table(&node, table, goal)).await?;
+        }
+        node.maintenance.check_none_skipped(&|file| {
+            let is_in_range = match goal {
+                Goal::Merge(Some((start, end))) => file.intersects(Token(start), Token(end)),
+                Goal::Merge(None) | Goal::CollectGarbage => true,
+            };
+            is_in_range && tables.iter().any(|table| table.id == file.table)
+        })?;
+        Ok(())
+    })
+}
+
+/// Advances `task` once `compaction` has completed. Cancellation stops the table's compactions.
+async fn await_compaction(
+    node: &ManagedServices,
     task: &Task,
+    table: &Table,
+    compaction: impl Future<Output = Result<(), MaintenanceError>>,
 ) -> Result<()> {
-    task.set_total(tables.len() as u64, "tables");
-    for table in tables {
-        begin_table(task, table)?;
-        node.maintenance.flush(Some(table.id)).await?;
-        let compaction = compact_table(node, table, goal);
-        let Some(outcome) = task.unless_cancelled(compaction).await else {
-            node.store.engine.compactions().stop(Some(table.id))?;
-            return Err(AdminError::TablesSkipped);
-        };
-        outcome?;
-        task.advance(1);
-    }
-    node.maintenance.check_none_skipped(&|file| {
-        let is_in_range = match goal {
-            Goal::Merge(Some((start, end))) => file.intersects(Token(start), Token(end)),
-            Goal::Merge(None) | Goal::CollectGarbage => true,
-        };
-        is_in_range && tables.iter().any(|table| table.id == file.table)
-    })?;
+    let Some(outcome) = task.unless_cancelled(compaction).await else {
+        node.store.engine.compactions().stop(Some(table.id))?;
+        return Err(AdminError::TablesSkipped);
+    };
+    outcome?;
+    task.advance(1);
     Ok(())
 }
 
@@ -302,10 +302,86 @@ impl Command for GarbageCollect {
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        spawn_compaction(node, Self::NAME, &self.tables, Goal::CollectGarbage)
+    }
+}
+
+/// Rewrite the SSTables that are not in the current format
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Converts this node's data to column blocks without waiting for compaction. Each \
+    SSTable is rewritten by itself, so time windows stay apart and the disk needs room for one \
+    file. If the command is cancelled, run it again to continue.\n\nExamples:\n  \
+    helenus upgradesstables\n  helenus upgradesstables --include-all-sstables shop orders"
+)]
+pub struct UpgradeSsTables {
+    /// The tables to process.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub tables: TableSelection,
+    /// Also rewrite the SSTables in the current format, to apply a new compression option
+    #[arg(short = 'a', long)]
+    #[serde(default)]
+    pub include_all_sstables: bool,
+    /// Has no effect: one SSTable is rewritten at a time
+    #[arg(short, long)]
+    #[serde(skip)]
+    pub jobs: Option<u32>,
+}
+
+impl Command for UpgradeSsTables {
+    const NAME: &str = "upgradesstables";
+    const ACCESS: Access = Access::Execute;
+    /// The number of SSTables that were rewritten.
+    type Output = u64;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let tables = resolve_selection(&node.store.metadata.schema(), &self.tables)?;
-        spawn_task(node, "garbagecollect", self.tables.to_string(), |node, task| async move {
-            compact_tables(&node, &tables, Goal::CollectGarbage, &task).await
+        let engine = &node.store.engine;
+        // The files are chosen once, because flushes keep adding others in the row format.
+        let mut selected = Vec::new();
+        for table in tables {
+            let files: SortedSet<String> = if self.include_all_sstables {
+                let files = engine.statistics().table_files(table.id);
+                files.into_iter().map(|(name, _)| name).collect()
+            } else {
+                engine.sstables_to_upgrade(table.id).into_iter().collect()
+            };
+            selected.push((table, files));
+        }
+        // Rewrites the selected files. Cancellation stops the current table's compactions.
+        spawn_task(node, "upgradesstables", self.tables.to_string(), |node, task| async move {
+            let engine = &node.store.engine;
+            let total = selected.iter().map(|(_, files)| files.len() as u64).sum();
+            task.set_total(total, "files");
+            let mut skipped = 0;
+            for (table, files) in &selected {
+                for file in files {
+                    begin_table(&task, table)?;
+                    let rewrite = node.maintenance.rewrite_sstable(file.clone());
+                    await_compaction(&node, &task, table, rewrite).await?;
+                }
+                // A compaction request leaves out the files that are known to be corrupt.
+                let remaining = engine.statistics().table_files(table.id);
+                skipped += remaining.iter().filter(|(name, _)| files.contains(name)).count();
+            }
+            // The format of an unreadable file is unknown, so it counts as selected.
+            node.maintenance.check_none_skipped(&|file| {
+                let Some((_, names)) = selected.iter().find(|(table, _)| table.id == file.table)
+                else {
+                    return false;
+                };
+                file.is_unreadable || names.iter().any(|name| file.path.ends_with(name))
+            })?;
+            if skipped > 0 {
+                return Err(AdminError::SsTablesNotRewritten(skipped));
+            }
+            Ok(total)
         })
+    }
+
+    fn print(&self, out: Out<'_>, count: Self::Output) -> io::Result<()> {
+        writeln!(out, "SSTables rewritten: {count}")
     }
 }
 
@@ -398,11 +474,8 @@ impl Command for StatusAutoCompaction {
         for table in resolve_selection(&node.store.metadata.schema(), &self.tables)? {
             if let Some(running) = node.maintenance.compacts_automatically(table.id)? {
                 let keyspace = table.keyspace.clone();
-                statuses.push(AutoCompactionStatus {
-                    keyspace,
-                    table: table.name.clone(),
-                    running,
-                });
+                let table = table.name.clone();
+                statuses.push(AutoCompactionStatus { keyspace, table, running });
             }
         }
         Ok(Reply::Done(statuses))
@@ -410,10 +483,17 @@ impl Command for StatusAutoCompaction {
 
     fn print(&self, out: Out<'_>, tables: Self::Output) -> io::Result<()> {
         if self.all {
-            write_each_autocompaction(out, tables)
-        } else {
-            write_autocompaction(out, tables)
+            let mut columns = Columns::new(&tables);
+            columns.add("Keyspace", &|table| table.keyspace.clone());
+            columns.add("Table", &|table| table.table.clone());
+            columns.add("Status", &|table| describe_running(table.running).to_owned());
+            return columns.write(out);
         }
+        let are_all_running = tables.iter().all(|table| table.running);
+        if !are_all_running && tables.iter().any(|table| table.running) {
+            return writeln!(out, "partially running");
+        }
+        writeln!(out, "{}", describe_running(are_all_running))
     }
 }
 
@@ -489,26 +569,6 @@ impl Command for SetCompactionThroughput {
         tracing::info!(bytes_per_second = self.bytes_per_second, "compaction throughput changed");
         Ok(Reply::Done(()))
     }
-}
-
-fn write_autocompaction(out: Out<'_>, tables: Vec<AutoCompactionStatus>) -> io::Result<()> {
-    let status = if tables.iter().all(|table| table.running) {
-        "running"
-    } else if tables.iter().any(|table| table.running) {
-        "partially running"
-    } else {
-        "not running"
-    };
-    writeln!(out, "{status}")
-}
-
-fn write_each_autocompaction(out: Out<'_>, tables: Vec<AutoCompactionStatus>) -> io::Result<()> {
-    let mut rows = vec![header_row(["Keyspace", "Table", "Status"])];
-    for AutoCompactionStatus { keyspace, table, running } in tables {
-        let status = if running { "running" } else { "not running" };
-        rows.push(vec![keyspace, table, status.to_owned()]);
-    }
-    write_columns(out, &rows)
 }
 
 #[cfg(test)]

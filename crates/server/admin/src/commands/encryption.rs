@@ -38,13 +38,10 @@ impl Command for EncryptionStatus {
     type Output = EncryptionReport;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let services = node.clone();
-        Ok(Reply::Done(
-            run_blocking(node, move |_| {
-                services.encryption.report().map_err(AdminError::ReadDataDir)
-            })
-            .await?,
-        ))
+        let encryption = node.encryption.clone();
+        let report =
+            run_blocking(node, move |_| encryption.report().map_err(AdminError::ReadDataDir));
+        Ok(Reply::Done(report.await?))
     }
 }
 
@@ -65,11 +62,9 @@ impl Invoke for EncryptionArgs {
     fn invoke(self, _: &NodeArgs) -> CliResult {
         match self.action {
             EncryptionCommand::Status(node) => {
-                node.execute_and_print(EncryptionStatus, write_report)
+                node.print(node.request(EncryptionStatus)?, write_report)
             }
-            EncryptionCommand::Rewrite(node) => {
-                node.execute_and_print(EncryptionRewrite, write_report)
-            }
+            EncryptionCommand::Rewrite(node) => node.execute(EncryptionRewrite),
             EncryptionCommand::Rewrap { node, url } => {
                 node.execute(EncryptionRewrap { url: absolute(&node, url)? })
             }
@@ -96,6 +91,10 @@ impl Command for EncryptionRewrite {
             }
             node.encryption.report().map_err(AdminError::ReadDataDir)
         })
+    }
+
+    fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
+        write_report(out, report)
     }
 }
 

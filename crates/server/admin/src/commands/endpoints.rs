@@ -7,8 +7,6 @@ use std::sync::Arc;
 use clap::Args;
 use cql_lite::types::partition_key::compose;
 use cql_lite::types::text::parse;
-use helenus_cluster::locator::ReplicaLocator;
-use helenus_cluster::state::ClusterState;
 use helenus_node::managed::ManagedServices;
 use helenus_node::membership::gossip_states::schema_version_at;
 use helenus_platform::murmur3;
@@ -21,7 +19,7 @@ use crate::cli::error::CliResult;
 use crate::cli::layout::{Out, address_formatter};
 use crate::command::{Command, Reply};
 use crate::error::{AdminError, Result};
-use crate::selection::resolve_table;
+use crate::selection::{resolve_keyspace, resolve_table};
 
 /// A natural or pending replica of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,21 +36,17 @@ pub struct Endpoint {
 
 /// Splits a composite key at colons, as nodetool does. `\:` is a literal colon.
 fn split_key_components(text: &str) -> Vec<String> {
-    let mut components = vec![String::new()];
+    let mut components = Vec::new();
+    let mut current = String::new();
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
-        let current = components.last_mut();
         match c {
-            '\\' if chars.peek() == Some(&':') => {
-                if let Some(component) = current {
-                    component.push(':');
-                }
-                chars.next();
-            }
-            ':' => components.push(String::new()),
-            c => current.into_iter().for_each(|component| component.push(c)),
+            '\\' if chars.next_if_eq(&':').is_some() => current.push(':'),
+            ':' => components.push(std::mem::take(&mut current)),
+            c => current.push(c),
         }
     }
+    components.push(current);
     components
 }
 
@@ -83,34 +77,6 @@ fn parse_partition_key(table: &Table, text: &str) -> Result<Vec<u8>> {
     Ok(compose(&value_slices)?)
 }
 
-/// Returns the natural replicas of a partition, followed by its pending replicas.
-fn endpoints(
-    locator: &ReplicaLocator,
-    state: &Arc<ClusterState>,
-    table: &Table,
-    key: &str,
-) -> Result<Vec<Endpoint>> {
-    let token = murmur3::token(&parse_partition_key(table, key)?);
-    let keyspace = state.schema.keyspace(&table.keyspace);
-    let id = keyspace.ok_or_else(|| AdminError::UnknownKeyspace(table.keyspace.clone()))?.id;
-    let placement = locator.placement(state, id)?;
-    let replicas = placement.replicas(token);
-    let natural = replicas.natural.iter().map(|index| (index, false));
-    let is_pending = |index: &u16| !replicas.natural.contains(index);
-    let pending_indexes: Vec<_> = replicas.streaming_targets().filter(is_pending).collect();
-    let pending = pending_indexes.iter().map(|index| (index, true));
-    let endpoint = |(index, pending): (&u16, bool)| {
-        let node = placement.node(*index)?;
-        Some(Endpoint {
-            address: node.target.address.ip().to_string(),
-            port: node.target.address.port(),
-            host_id: node.host_id.to_string(),
-            pending,
-        })
-    };
-    Ok(natural.chain(pending).filter_map(endpoint).collect())
-}
-
 /// Show the replicas that own a partition key
 #[derive(Debug, Args, Serialize, Deserialize)]
 #[command(
@@ -131,16 +97,34 @@ pub struct GetEndpoints {
 impl Command for GetEndpoints {
     const NAME: &str = "getendpoints";
     const ACCESS: Access = Access::Read;
+    /// The natural replicas of the partition, followed by its pending replicas.
     type Output = Vec<Endpoint>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let state = node.store.metadata.state();
         let table = resolve_table(&state.schema, &self.keyspace, &self.table)?;
-        Ok(Reply::Done(endpoints(&node.query.locator, &state, &table, &self.key)?))
+        let token = murmur3::token(&parse_partition_key(&table, &self.key)?);
+        let keyspace = resolve_keyspace(&state.schema, &table.keyspace)?;
+        let placement = node.query.locator.placement(&state, keyspace.id)?;
+        let replicas = placement.replicas(token);
+        let natural = replicas.natural.iter().map(|index| (index, false));
+        let is_pending = |index: &u16| !replicas.natural.contains(index);
+        let pending_indexes: Vec<_> = replicas.streaming_targets().filter(is_pending).collect();
+        let pending = pending_indexes.iter().map(|index| (index, true));
+        let endpoint = |(index, pending): (&u16, bool)| {
+            let node = placement.node(*index)?;
+            Some(Endpoint {
+                address: node.target.address.ip().to_string(),
+                port: node.target.address.port(),
+                host_id: node.host_id.to_string(),
+                pending,
+            })
+        };
+        Ok(Reply::Done(natural.chain(pending).filter_map(endpoint).collect()))
     }
 
     fn invoke(self, node: &NodeArgs) -> CliResult {
-        node.execute_and_print(self, |out, output| write_getendpoints(out, output, node.print_port))
+        node.print(node.request(self)?, |out, all| write_getendpoints(out, all, node.print_port))
     }
 }
 
@@ -193,8 +177,7 @@ impl Command for DescribeRing {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let state = node.store.metadata.state();
         let name = &self.keyspace;
-        let keyspace = state.schema.keyspace(name);
-        let keyspace = keyspace.ok_or_else(|| AdminError::UnknownKeyspace(name.clone()))?;
+        let keyspace = resolve_keyspace(&state.schema, name)?;
         if keyspace.kind != KeyspaceKind::User {
             return Err(AdminError::Invalid(format!("There is no ring for the keyspace: {name}")));
         }
@@ -221,9 +204,7 @@ impl Command for DescribeRing {
     }
 
     fn invoke(self, node: &NodeArgs) -> CliResult {
-        node.execute_and_print(self, |out, output| {
-            write_describering(out, &output, node.print_port)
-        })
+        node.print(node.request(self)?, |out, ring| write_describering(out, &ring, node.print_port))
     }
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::error::CliResult;
-use crate::cli::layout::{Out, format_size, header_row, write_columns};
+use crate::cli::layout::{Columns, Out, describe_running, format_size};
 use crate::command::{Command, Reply, Scope, change_setting, run_blocking};
 use crate::error::{AdminError, Result};
 
@@ -27,11 +27,8 @@ impl Command for ListPendingHints {
     type Output = Vec<PendingHints>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(pending_hints(
-            require_hints(node)?,
-            &*node.membership.liveness,
-            &node.store.metadata.state(),
-        )))
+        let state = node.store.metadata.state();
+        Ok(Reply::Done(pending_hints(require_hints(node)?, &*node.membership.liveness, &state)))
     }
 
     fn print(&self, out: Out<'_>, targets: Self::Output) -> io::Result<()> {
@@ -42,33 +39,18 @@ impl Command for ListPendingHints {
             let time = micros.and_then(|micros| Timestamp::from_microsecond(micros).ok());
             time.map_or_else(|| "-".to_owned(), |time| time.strftime("%F %T,%3f").to_string())
         };
-        let mut rows = vec![header_row([
-            "Host ID",
-            "Address",
-            "Rack",
-            "DC",
-            "Status",
-            "Total files",
-            "Newest",
-            "Oldest",
-            "Size",
-            "Unflushed",
-        ])];
-        for target in &targets {
-            rows.push(vec![
-                target.host_id.clone(),
-                target.address.clone(),
-                target.rack.clone(),
-                target.datacenter.clone(),
-                target.status.clone(),
-                target.total_files.to_string(),
-                time(target.newest_micros),
-                time(target.oldest_micros),
-                format_size(target.bytes),
-                target.pending.to_string(),
-            ]);
-        }
-        write_columns(out, &rows)
+        let mut columns = Columns::new(&targets);
+        columns.add("Host ID", &|target| target.host_id.clone());
+        columns.add("Address", &|target| target.address.clone());
+        columns.add("Rack", &|target| target.rack.clone());
+        columns.add("DC", &|target| target.datacenter.clone());
+        columns.add("Status", &|target| target.status.clone());
+        columns.add("Total files", &|target| target.total_files.to_string());
+        columns.add("Newest", &|target| time(target.newest_micros));
+        columns.add("Oldest", &|target| time(target.oldest_micros));
+        columns.add("Size", &|target| format_size(target.bytes));
+        columns.add("Unflushed", &|target| target.pending.to_string());
+        columns.write(out)
     }
 }
 
@@ -86,8 +68,7 @@ impl Command for StatusHandoff {
     }
 
     fn print(&self, out: Out<'_>, running: Self::Output) -> io::Result<()> {
-        let negation = if running { "" } else { "not " };
-        writeln!(out, "Hinted handoff is {negation}running")
+        writeln!(out, "Hinted handoff is {}", describe_running(running))
     }
 }
 

@@ -11,9 +11,10 @@ use helenus_node::managed::ManagedServices;
 
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
-use crate::cli::error::{CliError, CliResult};
+use crate::cli::error::CliResult;
 use crate::cli::layout::{Out, counted, format_size};
 use crate::command::{Command, Invoke, Reply};
+use crate::commands::backups::absolute_path;
 use crate::commands::tasks::spawn_task;
 use crate::error::{AdminError, Result};
 
@@ -85,7 +86,7 @@ pub(crate) struct ImportArgs {
 
 impl Invoke for ImportArgs {
     fn invoke(self, node: &NodeArgs) -> CliResult {
-        let directories = self.directories.iter().map(|dir| absolute_directory(node, dir));
+        let directories = self.directories.iter().map(|dir| absolute_path(node, dir, "the node"));
         let options = ImportOptions {
             directories: directories.collect::<Result<_, _>>()?,
             snapshot: self.snapshot,
@@ -105,15 +106,3 @@ const IMPORT_HELP: &str = "The directories must be on the node that runs the com
     be up. Repeat an interrupted command to resume it.\n\nExamples:\n  helenus import /mnt/node1 \
     /mnt/node2 /mnt/node3 --snapshot export --replication-factor 3\n  helenus import ./orders \
     --as shop.old_orders";
-
-/// Resolves a relative path, since the node has another working directory.
-fn absolute_directory(node: &NodeArgs, dir: &str) -> CliResult<String> {
-    if node.host.is_some() && !dir.starts_with('/') {
-        return Err(CliError::Usage(format!(
-            "'{dir}' is relative; with --host, use an absolute path on the node"
-        )));
-    }
-    let path =
-        std::path::absolute(dir).map_err(|error| CliError::InvalidPath(dir.to_owned(), error))?;
-    Ok(path.display().to_string())
-}

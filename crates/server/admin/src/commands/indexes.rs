@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use clap::Args;
-use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::pending_build;
 use helenus_schema::Table;
@@ -23,25 +22,6 @@ fn check_names(table: &Table, names: &[String]) -> Result<()> {
         None if table.indexes.is_empty() => Err(AdminError::NoIndexes(table_name)),
         None => Ok(()),
     }
-}
-
-/// Discards the table's index files and waits for their replacements. Blocks on disk I/O.
-async fn rebuild_indexes(node: &ManagedServices, table: &Table, task: &Task) -> Result<()> {
-    begin_table(task, table)?;
-    let rebuild = node.maintenance.rebuild_indexes(table.id, || {
-        // An index may be dropped during the rebuild.
-        let schema = node.store.metadata.schema();
-        let table = schema.table_by_id(table.id);
-        let pending = table.and_then(|table| pending_build(&node.store.engine, table));
-        if let Some(status) = pending {
-            task.set_total(status.data_bytes, "bytes");
-            task.set_completed(status.data_bytes_indexed);
-        }
-        pending.is_none()
-    });
-    task.unless_cancelled(rebuild).await.ok_or(AdminError::IndexBuildDetached)??;
-    task.set_completed(task.status().total.unwrap_or_default());
-    Ok(())
 }
 
 /// Rebuild the secondary indexes of a table on this node
@@ -71,8 +51,23 @@ impl Command for RebuildIndex {
         let table = resolve_table(&node.store.metadata.schema(), &self.keyspace, &self.table)?;
         check_names(&table, &self.indexes)?;
         let description = format!("{}.{}", self.keyspace, table.name);
+        // Discards the table's index files and waits for their replacements. Blocks on disk I/O.
         spawn_task(node, "rebuild_index", description, |node, task| async move {
-            rebuild_indexes(&node, &table, &task).await
+            begin_table(&task, &table)?;
+            let rebuild = node.maintenance.rebuild_indexes(table.id, || {
+                // An index may be dropped during the rebuild.
+                let schema = node.store.metadata.schema();
+                let table = schema.table_by_id(table.id);
+                let pending = table.and_then(|table| pending_build(&node.store.engine, table));
+                if let Some(status) = pending {
+                    task.set_total(status.data_bytes, "bytes");
+                    task.set_completed(status.data_bytes_indexed);
+                }
+                pending.is_none()
+            });
+            task.unless_cancelled(rebuild).await.ok_or(AdminError::IndexBuildDetached)??;
+            task.set_completed(task.status().total.unwrap_or_default());
+            Ok(())
         })
     }
 }

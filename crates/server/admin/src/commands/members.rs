@@ -6,31 +6,28 @@ use std::sync::Arc;
 
 use clap::Args;
 use helenus_cluster::members::{Member, MemberState};
-use helenus_cluster::metadata::{ChangeOutcome, Finalization};
+use helenus_cluster::metadata::Finalization;
 use helenus_cluster::ring::{ReplicaMap, TokenRange};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{EndpointView, HostId};
-use helenus_node::config::Config;
-use helenus_node::data_dir::store::LocalStore;
 use helenus_node::managed::ManagedServices;
 use helenus_node::membership::gossip_states::{application_states, schema_version_at};
-use helenus_node::membership::{ClockSkews, Membership};
 use helenus_node::reports::{GossipEndpoint, gossip_endpoints};
 use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_repair::RepairAge;
 use helenus_request::PARTITIONER;
-use helenus_schema::{Keyspace, KeyspaceKind};
+use helenus_schema::Keyspace;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::error::CliResult;
-use crate::cli::layout::{
-    Out, address_formatter, format_age, header_row, size_or_unknown, write_columns,
-};
+use crate::cli::layout::{Columns, Out, address_formatter, format_age, size_or_unknown};
 use crate::command::{Command, Reply};
 use crate::commands::problems::print_problems;
 use crate::error::{AdminError, Result};
+use crate::peers::members_by_address;
+use crate::selection::resolve_keyspace;
 
 /// The status of one member (`nodetool status`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -61,7 +58,6 @@ pub struct NodeStatus {
     /// The rack.
     pub rack: String,
     /// The member's `node_name`, if it has one.
-    #[serde(default)]
     pub name: Option<String>,
     /// Number of SSTables known to be corrupt. [`crate::NodeInfo`] lists them.
     #[serde(default)]
@@ -75,7 +71,6 @@ pub struct NodeStatus {
     pub votes: bool,
     /// How long the node's ranges have gone without repair. `None` if none of them has another
     /// replica.
-    #[serde(default)]
     pub unrepaired: Option<RepairAge>,
 }
 
@@ -160,25 +155,6 @@ struct Ownership {
     is_effective: bool,
 }
 
-/// Converts ring shares to percentages keyed by host id.
-fn ownership_percentages(
-    ring: &helenus_cluster::ring::Ring,
-    shares: &[f64],
-) -> SortedMap<HostId, f64> {
-    let members = ring.members().iter().zip(shares);
-    members.map(|(member, share)| (member.host_id, share * 100.0)).collect()
-}
-
-fn members_by_address(state: &ClusterState) -> Vec<&Arc<Member>> {
-    let mut members: Vec<_> = state.members.active().collect();
-    members.sort_indirect_by_key(|member| member.internode_address);
-    members
-}
-
-fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
-    state.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
-}
-
 impl Ownership {
     /// Computes ownership for `keyspace` or, like nodetool, for the replication strategy common to
     /// all keyspaces.
@@ -186,15 +162,12 @@ impl Ownership {
         let ring = &state.ring;
         let strategy = match keyspace {
             Some(name) => {
-                let definition = state
-                    .schema
-                    .keyspace(name)
-                    .ok_or_else(|| AdminError::UnknownKeyspace(name.to_owned()))?;
+                let definition = resolve_keyspace(&state.schema, name)?;
                 Some(state.strategy(&definition.options.replication)?)
             }
             None => {
                 let mut strategies = Vec::new();
-                for keyspace in user_keyspaces(state) {
+                for keyspace in state.user_keyspaces() {
                     strategies.push(state.strategy(&keyspace.options.replication)?);
                 }
                 match strategies.split_first() {
@@ -210,7 +183,8 @@ impl Ownership {
             None => ring.primary_ownership(),
             Some(strategy) => ReplicaMap::new(ring.clone(), strategy, None).effective_ownership(),
         };
-        let shares = Some(ownership_percentages(ring, &shares));
+        let members = ring.members().iter().zip(shares);
+        let shares = Some(members.map(|(member, share)| (member.host_id, share * 100.0)).collect());
         Ok(Ownership { shares, is_effective: strategy.is_some() })
     }
 
@@ -239,7 +213,7 @@ impl Command for Status {
     type Output = Vec<NodeStatus>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let mut members = status(&node.store, &node.membership, self.keyspace.as_deref())?;
+        let mut members = status(node, self.keyspace.as_deref())?;
         let ages = node.repair_ages(None).into_iter();
         let mut ages: SortedMap<_, _> = ages.map(|(host, age)| (host.to_string(), age)).collect();
         for member in &mut members {
@@ -249,7 +223,7 @@ impl Command for Status {
     }
 
     fn invoke(self, node: &NodeArgs) -> CliResult {
-        node.execute_and_print(self, |out, output| write_status(out, output, node.print_port))?;
+        node.print(node.request(self)?, |out, nodes| write_status(out, nodes, node.print_port))?;
         if node.json {
             return Ok(());
         }
@@ -258,16 +232,13 @@ impl Command for Status {
 }
 
 /// Returns the status of every member that has not left, sorted by address.
-fn status(
-    store: &LocalStore,
-    membership: &Membership,
-    keyspace: Option<&str>,
-) -> Result<Vec<NodeStatus>> {
+fn status(node: &ManagedServices, keyspace: Option<&str>) -> Result<Vec<NodeStatus>> {
+    let ManagedServices { store, membership, .. } = node;
     let local_id = membership.metadata.host_id();
     let state = membership.metadata.state();
     let ownership = Ownership::for_keyspace(&state, keyspace)?;
     let view = membership.gossip().map(|gossip| gossip.view());
-    let status = |member: &Arc<Member>| {
+    let status = |member: &Member| {
         let is_local = member.host_id == local_id;
         let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
         let is_up = membership.liveness.is_up(&member.host_id);
@@ -331,48 +302,40 @@ pub struct Ring {
 impl Command for Ring {
     const NAME: &str = "ring";
     const ACCESS: Access = Access::Read;
+    /// All tokens in ring order, with their owners' share of the ring or of `keyspace`.
     type Output = Vec<RingToken>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(ring_tokens(&node.store, &node.membership, self.keyspace.as_deref())?))
+        let ring = node.membership.metadata.state().ring.clone();
+        let nodes = status(node, self.keyspace.as_deref())?;
+        let token = |range: TokenRange| {
+            let host_id = ring.member(range.owner)?.host_id.to_string();
+            let node = nodes.iter().find(|node| node.host_id == host_id)?;
+            Some(RingToken {
+                datacenter: node.datacenter.clone(),
+                address: node.address.clone(),
+                port: node.port,
+                rack: node.rack.clone(),
+                status: if node.status.starts_with('U') { "Up" } else { "Down" }.to_string(),
+                state: match node.status.chars().last() {
+                    Some('D') => "Drained",
+                    Some('J') => "Joining",
+                    Some('L') => "Leaving",
+                    Some('M') => "Moving",
+                    _ => "Normal",
+                }
+                .to_string(),
+                load: node.load,
+                owns: node.owns,
+                token: range.end,
+            })
+        };
+        Ok(Reply::Done(ring.ranges().filter_map(token).collect()))
     }
 
     fn invoke(self, node: &NodeArgs) -> CliResult {
-        node.execute_and_print(self, |out, output| write_ring(out, output, node.print_port))
+        node.print(node.request(self)?, |out, tokens| write_ring(out, tokens, node.print_port))
     }
-}
-
-/// Returns all tokens in ring order, with their owners' share of the ring or of `keyspace`.
-fn ring_tokens(
-    store: &LocalStore,
-    membership: &Membership,
-    keyspace: Option<&str>,
-) -> Result<Vec<RingToken>> {
-    let ring = membership.metadata.state().ring.clone();
-    let nodes = status(store, membership, keyspace)?;
-    let token = |range: TokenRange| {
-        let host_id = ring.member(range.owner)?.host_id.to_string();
-        let node = nodes.iter().find(|node| node.host_id == host_id)?;
-        Some(RingToken {
-            datacenter: node.datacenter.clone(),
-            address: node.address.clone(),
-            port: node.port,
-            rack: node.rack.clone(),
-            status: if node.status.starts_with('U') { "Up" } else { "Down" }.to_string(),
-            state: match node.status.chars().last() {
-                Some('D') => "Drained",
-                Some('J') => "Joining",
-                Some('L') => "Leaving",
-                Some('M') => "Moving",
-                _ => "Normal",
-            }
-            .to_string(),
-            load: node.load,
-            owns: node.owns,
-            token: range.end,
-        })
-    };
-    Ok(ring.ranges().filter_map(token).collect())
 }
 
 /// Show the cluster name, schema versions, members and metadata log roles
@@ -386,7 +349,76 @@ impl Command for DescribeCluster {
     type Output = ClusterDescription;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(describe_cluster(&node.config, &node.membership, &node.clock_skews)))
+        let ManagedServices { config, membership, clock_skews, .. } = &**node;
+        let state = membership.metadata.state();
+        let raft_status = membership.metadata.raft_status();
+        let local_id = membership.metadata.host_id();
+        let view = membership.gossip().map(|gossip| gossip.view());
+        let mut schema_versions: SortedMap<String, Vec<String>> = SortedMap::new();
+        let mut database_versions: SortedMap<String, Vec<String>> = SortedMap::new();
+        let mut members = Vec::new();
+        let skews = clock_skews.all();
+        for member in members_by_address(&state) {
+            let is_local = member.host_id == local_id;
+            let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
+            let up = membership.liveness.is_up(&member.host_id);
+            let epoch = if is_local {
+                Some(state.epoch)
+            } else {
+                endpoint_state.and_then(|node| node.metadata_epoch)
+            };
+            let schema_version = match epoch {
+                Some(epoch) if up => schema_version_at(&state, epoch)
+                    .unwrap_or_else(|| format!("metadata epoch {epoch}")),
+                _ => "UNREACHABLE".to_owned(),
+            };
+            let address = member.internode_address.to_string();
+            schema_versions.entry(schema_version).or_default().push(address.clone());
+            let release = if is_local {
+                Some(env!("CARGO_PKG_VERSION").to_owned())
+            } else {
+                endpoint_state.and_then(|node| release_version(node, &state))
+            };
+            let release = release.unwrap_or_else(|| "unknown".to_owned());
+            database_versions.entry(release).or_default().push(address.clone());
+            members.push(DescribedMember {
+                address,
+                host_id: member.host_id.to_string(),
+                datacenter: member.data_center.clone(),
+                up,
+                state: if member.is_moving() {
+                    "moving".to_owned()
+                } else {
+                    member.state.to_string()
+                },
+                role: match member.voter {
+                    _ if raft_status.leader == Some(member.host_id) => "leader",
+                    true => "voter",
+                    false => "learner",
+                }
+                .to_owned(),
+                metadata_epoch: epoch,
+                clock_skew_ms: skews.get(&member.host_id).map(|micros| micros / 1000),
+                feature_level: member.feature_level,
+            });
+        }
+        let replication = |keyspace: &Arc<Keyspace>| {
+            (keyspace.name.clone(), keyspace.options.replication.clone())
+        };
+        Ok(Reply::Done(ClusterDescription {
+            name: config.cluster_name.clone(),
+            id: membership.metadata.cluster_id().to_string(),
+            partitioner: PARTITIONER.to_owned(),
+            schema_versions,
+            database_versions,
+            members,
+            metadata_epoch: state.epoch,
+            term: raft_status.term,
+            leader: raft_status.leader.map(|host_id| host_id.to_string()),
+            feature_level: state.feature_level,
+            pending_feature_level: state.pending_feature_level(),
+            keyspaces: state.user_keyspaces().map(replication).collect(),
+        }))
     }
 
     fn print(&self, out: Out<'_>, cluster: Self::Output) -> io::Result<()> {
@@ -430,30 +462,20 @@ impl Command for DescribeCluster {
                  node is upgraded"
             )?;
         }
-        let mut rows = vec![header_row([
-            "\tAddress",
-            "Up",
-            "State",
-            "Role",
-            "Version",
-            "Clock",
-            "Feature level",
-            "Host ID",
-        ])];
-        for member in &cluster.members {
-            let version = member.metadata_epoch.map(|version| version.to_string());
-            rows.push(vec![
-                format!("\t{}", member.address),
-                member.up.to_string(),
-                member.state.clone(),
-                member.role.clone(),
-                version.unwrap_or_else(|| "?".to_owned()),
-                member.clock_skew_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:+} ms")),
-                member.feature_level.to_string(),
-                member.host_id.clone(),
-            ]);
-        }
-        write_columns(out, &rows)?;
+        let mut columns = Columns::new(&cluster.members);
+        columns.add("\tAddress", &|member| format!("\t{}", member.address));
+        columns.add("Up", &|member| member.up.to_string());
+        columns.add("State", &|member| member.state.clone());
+        columns.add("Role", &|member| member.role.clone());
+        columns.add("Version", &|member| {
+            member.metadata_epoch.map_or("?".to_owned(), |epoch| epoch.to_string())
+        });
+        columns.add("Clock", &|member| {
+            member.clock_skew_ms.map_or("-".to_owned(), |ms| format!("{ms:+} ms"))
+        });
+        columns.add("Feature level", &|member| member.feature_level.to_string());
+        columns.add("Host ID", &|member| member.host_id.clone());
+        columns.write(out)?;
         writeln!(out, "\nKeyspaces:")?;
         for (name, options) in &cluster.keyspaces {
             let class = options.get("class").map_or("?", String::as_str);
@@ -468,77 +490,6 @@ impl Command for DescribeCluster {
             )?;
         }
         Ok(())
-    }
-}
-
-fn describe_cluster(
-    config: &Config,
-    membership: &Membership,
-    clock_skews: &ClockSkews,
-) -> ClusterDescription {
-    let state = membership.metadata.state();
-    let raft_status = membership.metadata.raft_status();
-    let local_id = membership.metadata.host_id();
-    let view = membership.gossip().map(|gossip| gossip.view());
-    let mut schema_versions: SortedMap<String, Vec<String>> = SortedMap::new();
-    let mut database_versions: SortedMap<String, Vec<String>> = SortedMap::new();
-    let mut members = Vec::new();
-    let skews = clock_skews.all();
-    for member in members_by_address(&state) {
-        let is_local = member.host_id == local_id;
-        let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
-        let up = membership.liveness.is_up(&member.host_id);
-        let epoch = if is_local {
-            Some(state.epoch)
-        } else {
-            endpoint_state.and_then(|node| node.metadata_epoch)
-        };
-        let schema_version = match epoch {
-            Some(epoch) if up => schema_version_at(&state, epoch)
-                .unwrap_or_else(|| format!("metadata epoch {epoch}")),
-            _ => "UNREACHABLE".to_owned(),
-        };
-        let address = member.internode_address.to_string();
-        schema_versions.entry(schema_version).or_default().push(address.clone());
-        let release = if is_local {
-            Some(env!("CARGO_PKG_VERSION").to_owned())
-        } else {
-            endpoint_state.and_then(|node| release_version(node, &state))
-        };
-        let release = release.unwrap_or_else(|| "unknown".to_owned());
-        database_versions.entry(release).or_default().push(address.clone());
-        members.push(DescribedMember {
-            address,
-            host_id: member.host_id.to_string(),
-            datacenter: member.data_center.clone(),
-            up,
-            state: if member.is_moving() { "moving".to_owned() } else { member.state.to_string() },
-            role: match member.voter {
-                _ if raft_status.leader == Some(member.host_id) => "leader",
-                true => "voter",
-                false => "learner",
-            }
-            .to_owned(),
-            metadata_epoch: epoch,
-            clock_skew_ms: skews.get(&member.host_id).map(|micros| micros / 1000),
-            feature_level: member.feature_level,
-        });
-    }
-    let replication =
-        |keyspace: &Arc<Keyspace>| (keyspace.name.clone(), keyspace.options.replication.clone());
-    ClusterDescription {
-        name: config.cluster_name.clone(),
-        id: membership.metadata.cluster_id().to_string(),
-        partitioner: PARTITIONER.to_owned(),
-        schema_versions,
-        database_versions,
-        members,
-        metadata_epoch: state.epoch,
-        term: raft_status.term,
-        leader: raft_status.leader.map(|host_id| host_id.to_string()),
-        feature_level: state.feature_level,
-        pending_feature_level: state.pending_feature_level(),
-        keyspaces: user_keyspaces(&state).map(replication).collect(),
     }
 }
 
@@ -647,7 +598,18 @@ impl Command for RecoverMetadata {
             return Err(AdminError::Starting);
         }
         let outcome = node.membership.recover_metadata(&self.lost).await?;
-        Ok(Reply::Done(MetadataRecovery::new(&outcome)))
+        let mut fenced = Vec::new();
+        let mut lagging = Vec::new();
+        for member in outcome.state.members.active() {
+            let host = &member.host_id;
+            if outcome.state.is_fenced(host) {
+                fenced.push(member.internode_address);
+            } else if outcome.lagging.contains(host) || outcome.down.contains(host) {
+                lagging.push(member.internode_address);
+            }
+        }
+        fenced.sort_indirect();
+        Ok(Reply::Done(MetadataRecovery { epoch: outcome.state.epoch, fenced, lagging }))
     }
 
     fn print(&self, out: Out<'_>, recovery: Self::Output) -> io::Result<()> {
@@ -672,23 +634,6 @@ pub struct MetadataRecovery {
     pub lagging: Vec<SocketAddr>,
 }
 
-impl MetadataRecovery {
-    fn new(outcome: &ChangeOutcome) -> MetadataRecovery {
-        let mut fenced = Vec::new();
-        let mut lagging = Vec::new();
-        for member in outcome.state.members.active() {
-            let host = &member.host_id;
-            if outcome.state.is_fenced(host) {
-                fenced.push(member.internode_address);
-            } else if outcome.lagging.contains(host) || outcome.down.contains(host) {
-                lagging.push(member.internode_address);
-            }
-        }
-        fenced.sort_indirect();
-        MetadataRecovery { epoch: outcome.state.epoch, fenced, lagging }
-    }
-}
-
 /// The note that nodetool prints when effective ownership is undefined.
 const NO_OWNERSHIP: &str = "Note: Non-system keyspaces don't have the same replication settings, \
                             effective ownership information is meaningless";
@@ -711,28 +656,19 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
         let title = format!("Datacenter: {datacenter}");
         writeln!(out, "{title}\n{}", "=".repeat(title.chars().count()))?;
         writeln!(out, "Status=Up/Down\n|/ State=Normal/Leaving/Joining/Moving{drained_legend}")?;
-        let mut header =
-            header_row(["--", "Address", "Load", "Tokens", owns_header, "Host ID", "Rack"]);
+        let nodes: Vec<_> = nodes.iter().filter(|node| node.datacenter == datacenter).collect();
+        let mut columns = Columns::new(&nodes);
+        columns.add("--", &|node| node.status.clone());
+        columns.add("Address", &|node| format_address(&node.address, node.port));
+        columns.add("Load", &|node| size_or_unknown(node.load));
+        columns.add("Tokens", &|node| node.tokens.to_string());
+        columns.add(owns_header, &|node| format_percent(node.owns, 1));
+        columns.add("Host ID", &|node| node.host_id.clone());
+        columns.add("Rack", &|node| node.rack.clone());
         if has_names {
-            header.push("Name".to_owned());
+            columns.add("Name", &|node| node.name.as_deref().unwrap_or("-").to_owned());
         }
-        let mut rows = vec![header];
-        for node in nodes.iter().filter(|node| node.datacenter == datacenter) {
-            let mut row = vec![
-                node.status.clone(),
-                format_address(&node.address, node.port),
-                size_or_unknown(node.load),
-                node.tokens.to_string(),
-                format_percent(node.owns, 1),
-                node.host_id.clone(),
-                node.rack.clone(),
-            ];
-            if has_names {
-                row.push(node.name.as_deref().unwrap_or("-").to_owned());
-            }
-            rows.push(row);
-        }
-        write_columns(out, &rows)?;
+        columns.write(out)?;
         writeln!(out)?;
     }
     if nodes.iter().any(|node| node.owns.is_none()) {

@@ -17,14 +17,13 @@ use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::signal::any_notified;
 use helenus_request::error::Error;
-use helenus_schema::Table;
 use helenus_topology::{OperationProgress, StreamStatus, plan_rebuild, plan_removal, subject};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::error::CliResult;
-use crate::cli::layout::{Out, format_remaining, format_size, header_row, write_columns};
+use crate::cli::layout::{Columns, Out, format_remaining, format_size};
 use crate::command::{Command, Reply};
 use crate::commands::tasks::spawn_task;
 use crate::error::{AdminError, Result};
@@ -206,10 +205,8 @@ impl Command for Operations {
     fn invoke(self, node: &NodeArgs) -> CliResult {
         match self.action {
             None => node.execute(self),
-            Some(OperationAction::Resume { id, force }) => {
-                node.execute(ResumeOperation { id, force })
-            }
-            Some(OperationAction::Abort { id }) => node.execute(AbortOperation { id }),
+            Some(OperationAction::Resume(command)) => node.execute(command),
+            Some(OperationAction::Abort(command)) => node.execute(command),
         }
     }
 }
@@ -232,37 +229,33 @@ impl Command for Decommission {
     const ACCESS: Access = Access::Execute;
     type Output = ();
 
+    /// Starts the decommission of this node, unless it is in progress.
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        spawn_follower(node, start_decommission(node, self.force).await?)
-    }
-}
-
-/// Starts the decommission of this node, unless it is in progress.
-async fn start_decommission(node: &ManagedServices, force: bool) -> Result<Option<OperationId>> {
-    require_cluster(node)?;
-    let metadata = &node.store.metadata;
-    let host = node.store.metadata.host_id();
-    let precondition = move |state: &ClusterState| {
-        let mut peers = state.members.active().filter(|member| member.host_id != host);
-        if !peers.any(|peer| peer.state == MemberState::Normal) {
-            return Err(Error::invalid(
-                "cannot decommission the last normal node of a cluster: stop it instead",
-            ));
+        require_cluster(node)?;
+        let metadata = &node.store.metadata;
+        let host = node.store.metadata.host_id();
+        let precondition = move |state: &ClusterState| {
+            let mut peers = state.members.active().filter(|member| member.host_id != host);
+            if !peers.any(|peer| peer.state == MemberState::Normal) {
+                return Err(Error::invalid(
+                    "cannot decommission the last normal node of a cluster: stop it instead",
+                ));
+            }
+            if self.force {
+                return Ok(());
+            }
+            state
+                .check_remaining_replicas(&[host])
+                .map_err(|error| Error::invalid(format!("{error}, add a node or use --force")))
+        };
+        if node.membership.local_state() != Some(MemberState::LeftRing) {
+            metadata
+                .set_member_state_if(host, MemberState::Leaving, precondition)
+                .await
+                .map_err(AdminError::TopologyChange)?;
         }
-        if force {
-            return Ok(());
-        }
-        state
-            .check_remaining_replicas(&[host])
-            .map_err(|error| Error::invalid(format!("{error}, add a node or use --force")))
-    };
-    if node.membership.local_state() != Some(MemberState::LeftRing) {
-        metadata
-            .set_member_state_if(host, MemberState::Leaving, precondition)
-            .await
-            .map_err(AdminError::TopologyChange)?;
+        spawn_follower(node, latest_operation(node, &OperationKind::Decommission { host }))
     }
-    Ok(latest_operation(node, &OperationKind::Decommission { host }))
 }
 
 /// Remove a dead node; other nodes take over its ranges
@@ -288,8 +281,30 @@ impl Command for RemoveNode {
     const ACCESS: Access = Access::Execute;
     type Output = ();
 
+    /// Starts the removal of a dead member. One that owns no ranges is removed at once, without an
+    /// operation.
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        spawn_follower(node, start_removal(node, &self.target, self.force).await?)
+        let name = self.target.as_str();
+        let force = self.force;
+        let metadata = &node.store.metadata;
+        let host = node.membership.resolve_member(name)?;
+        let is_up = |host: &HostId| node.query.locator.is_member_up(host);
+        if host == metadata.host_id() {
+            return Err(AdminError::RemovesLocalNode);
+        }
+        if is_up(&host) {
+            return Err(AdminError::NodeIsUp(name.to_owned()));
+        }
+        let earlier = metadata.state();
+        metadata
+            .change(|state| plan_removal(state, host, force, &is_up))
+            .await
+            .map_err(AdminError::TopologyChange)?;
+        tracing::warn!(node = name, force, "operator requested the removal of a dead node");
+        let was_finished =
+            |id: &OperationId| earlier.operations.get(*id).is_some_and(|op| op.phase.is_finished());
+        let id = latest_operation(node, &OperationKind::RemoveNode { host });
+        spawn_follower(node, id.filter(|id| !was_finished(id)))
     }
 
     fn print(&self, out: Out<'_>, (): Self::Output) -> io::Result<()> {
@@ -312,33 +327,6 @@ impl Command for RemoveNode {
     }
 }
 
-/// Starts the removal of a dead member. One that owns no ranges is removed at once, without an
-/// operation.
-async fn start_removal(
-    node: &ManagedServices,
-    name: &str,
-    force: bool,
-) -> Result<Option<OperationId>> {
-    let metadata = &node.store.metadata;
-    let host = node.membership.resolve_member(name)?;
-    let is_up = |host: &HostId| node.query.locator.is_member_up(host);
-    if host == metadata.host_id() {
-        return Err(AdminError::RemovesLocalNode);
-    }
-    if is_up(&host) {
-        return Err(AdminError::NodeIsUp(name.to_owned()));
-    }
-    let earlier = metadata.state();
-    metadata
-        .change(|state| plan_removal(state, host, force, &is_up))
-        .await
-        .map_err(AdminError::TopologyChange)?;
-    tracing::warn!(node = name, force, "operator requested the removal of a dead node");
-    let was_finished =
-        |id: &OperationId| earlier.operations.get(*id).is_some_and(|op| op.phase.is_finished());
-    Ok(latest_operation(node, &OperationKind::RemoveNode { host }).filter(|id| !was_finished(id)))
-}
-
 /// Forces all removals in progress, as a task.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ForceRemovals;
@@ -348,31 +336,30 @@ impl Command for ForceRemovals {
     const ACCESS: Access = Access::Execute;
     type Output = ();
 
+    /// Forces every removal in progress and waits until they have finished.
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         spawn_task(node, "removenode", "force".to_owned(), |node, task| async move {
-            force_removals(&node, &task).await
+            let state = node.store.metadata.state();
+            let is_removal =
+                |op: &&TopologyOperation| matches!(op.kind, OperationKind::RemoveNode { .. });
+            let ids: Vec<_> =
+                state.operations.active().filter(is_removal).map(|op| op.id).collect();
+            if ids.is_empty() {
+                return Err(AdminError::NoRemoval);
+            }
+            let force = |state: &ClusterState| {
+                // Skip those that have finished meanwhile.
+                let changes =
+                    ids.iter().filter_map(|id| operation_plan::resume(state, *id, true).ok());
+                Ok::<_, Error>(changes.flatten().collect())
+            };
+            node.store.metadata.change(force).await.map_err(AdminError::TopologyChange)?;
+            for id in ids {
+                follow(&node, id, &task).await?;
+            }
+            Ok(())
         })
     }
-}
-
-/// Forces every removal in progress and waits until they have finished.
-async fn force_removals(node: &ManagedServices, task: &Task) -> Result<()> {
-    let state = node.store.metadata.state();
-    let is_removal = |op: &&TopologyOperation| matches!(op.kind, OperationKind::RemoveNode { .. });
-    let ids: Vec<_> = state.operations.active().filter(is_removal).map(|op| op.id).collect();
-    if ids.is_empty() {
-        return Err(AdminError::NoRemoval);
-    }
-    let force = |state: &ClusterState| {
-        // Skip those that have finished meanwhile.
-        let changes = ids.iter().filter_map(|id| operation_plan::resume(state, *id, true).ok());
-        Ok::<_, Error>(changes.flatten().collect())
-    };
-    node.store.metadata.change(force).await.map_err(AdminError::TopologyChange)?;
-    for id in ids {
-        follow(node, id, task).await?;
-    }
-    Ok(())
 }
 
 /// Fetch the data that this node lacks from the other replicas of its ranges
@@ -395,29 +382,24 @@ impl Command for Rebuild {
     const ACCESS: Access = Access::Execute;
     type Output = ();
 
+    /// Starts a rebuild of this node, unless an identical one is in progress.
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        require_cluster(node)?;
+        let metadata = &node.store.metadata;
         let source = self.source_data_center.as_deref();
-        spawn_follower(node, start_rebuild(node, source, self.keyspace.as_deref()).await?)
+        let mut id = None;
+        let plan = |state: &ClusterState| {
+            let rebuild =
+                plan_rebuild(state, metadata.host_id(), source, self.keyspace.as_deref())?;
+            let running = state.operations.active().find(|op| op.kind == rebuild.kind);
+            id = Some(running.unwrap_or(&rebuild).id);
+            Ok::<_, Error>(Vec::from_iter(
+                running.is_none().then_some(Change::PutOperation(rebuild)),
+            ))
+        };
+        metadata.change(plan).await.map_err(AdminError::TopologyChange)?;
+        spawn_follower(node, id)
     }
-}
-
-/// Starts a rebuild of this node, unless an identical one is in progress.
-async fn start_rebuild(
-    node: &ManagedServices,
-    source_data_center: Option<&str>,
-    keyspace: Option<&str>,
-) -> Result<Option<OperationId>> {
-    require_cluster(node)?;
-    let metadata = &node.store.metadata;
-    let mut id = None;
-    let plan = |state: &ClusterState| {
-        let rebuild = plan_rebuild(state, metadata.host_id(), source_data_center, keyspace)?;
-        let running = state.operations.active().find(|op| op.kind == rebuild.kind);
-        id = Some(running.unwrap_or(&rebuild).id);
-        Ok::<_, Error>(Vec::from_iter(running.is_none().then_some(Change::PutOperation(rebuild))))
-    };
-    metadata.change(plan).await.map_err(AdminError::TopologyChange)?;
-    Ok(id)
 }
 
 /// Change this node's share of the data while it serves requests
@@ -462,9 +444,9 @@ impl Command for SetWeight {
 }
 
 /// Aborts a topology operation.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct AbortOperation {
-    /// The operation.
+    /// Operation id, as shown by `helenus operations`
     pub id: u64,
 }
 
@@ -486,11 +468,12 @@ impl Command for AbortOperation {
 }
 
 /// Retries a topology operation at once and follows it, as a task.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct ResumeOperation {
-    /// The operation.
+    /// Operation id, as shown by `helenus operations`
     pub id: u64,
-    /// Proceeds even if acknowledged writes may be lost.
+    /// Proceed without the replicas that are down, and lose the writes that only they hold
+    #[arg(short, long)]
     pub force: bool,
 }
 
@@ -538,12 +521,20 @@ impl Command for Cleanup {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let tables = resolve_selection(&node.store.metadata.schema(), &self.tables)?;
         spawn_task(node, "cleanup", self.tables.to_string(), |node, task| async move {
-            let report = cleanup(&node, &tables, &task).await?;
+            let ownership = node.store.metadata.state().check_single_copy_is_owned();
+            ownership.map_err(AdminError::CleanupRefused)?;
+            // A standalone node replicates everything.
+            let mut bytes_freed = 0;
+            if let Some(replication) = &node.replication {
+                let cleanup =
+                    task.unless_cancelled(replication.range_movements.cleanup(&tables, &task));
+                bytes_freed = cleanup.await.ok_or(AdminError::CleanupCancelled)??;
+            }
             // Another corrupt file fails the cleanup, if it has data to remove.
             node.maintenance.check_none_skipped(&|file| {
                 file.is_unreadable && tables.iter().any(|table| table.id == file.table)
             })?;
-            Ok(report)
+            Ok(CleanupReport { bytes_freed })
         })
     }
 
@@ -552,36 +543,12 @@ impl Command for Cleanup {
     }
 }
 
-/// Removes the data of `tables` that this node no longer replicates. Blocks on disk I/O.
-async fn cleanup(
-    node: &ManagedServices,
-    tables: &[Arc<Table>],
-    task: &Task,
-) -> Result<CleanupReport> {
-    node.store.metadata.state().check_single_copy_is_owned().map_err(AdminError::CleanupRefused)?;
-    // A standalone node replicates everything.
-    let Some(replication) = &node.replication else {
-        return Ok(CleanupReport { bytes_freed: 0 });
-    };
-    let cleanup = task.unless_cancelled(replication.range_movements.cleanup(tables, task));
-    Ok(CleanupReport { bytes_freed: cleanup.await.ok_or(AdminError::CleanupCancelled)?? })
-}
-
 #[derive(Debug, clap::Subcommand)]
 enum OperationAction {
     /// Retry an operation at once and follow it until it finishes
-    Resume {
-        /// Operation id, as shown by `helenus operations`
-        id: u64,
-        /// Proceed without the replicas that are down, and lose the writes that only they hold
-        #[arg(short, long)]
-        force: bool,
-    },
+    Resume(ResumeOperation),
     /// Abort an operation; the steps that have changed ownership remain
-    Abort {
-        /// Operation id, as shown by `helenus operations`
-        id: u64,
-    },
+    Abort(AbortOperation),
 }
 
 fn parse_weight(text: &str) -> Result<f64, &'static str> {
@@ -593,17 +560,15 @@ fn write_operations(out: Out<'_>, operations: Vec<OperationStatus>) -> io::Resul
     if operations.is_empty() {
         return writeln!(out, "There are no topology operations");
     }
-    let mut rows = vec![header_row(["ID", "Kind", "Subject", "Phase", "Progress"])];
-    for status in &operations {
-        rows.push(vec![
-            status.id.to_string(),
-            status.kind.clone(),
-            status.subject.clone(),
-            format!("{}{}", status.phase, if status.forced { " (forced)" } else { "" }),
-            format_progress(status),
-        ]);
-    }
-    write_columns(out, &rows)?;
+    let mut columns = Columns::new(&operations);
+    columns.add("ID", &|status| status.id.to_string());
+    columns.add("Kind", &|status| status.kind.clone());
+    columns.add("Subject", &|status| status.subject.clone());
+    columns.add("Phase", &|status| {
+        format!("{}{}", status.phase, if status.forced { " (forced)" } else { "" })
+    });
+    columns.add("Progress", &format_progress);
+    columns.write(out)?;
     for status in &operations {
         if let Some(reason) = &status.waiting {
             writeln!(out, "Operation {} is waiting: {reason}", status.id)?;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Access, RemoteClient};
 use crate::cli::args::NodeArgs;
 use crate::cli::error::{CliError, CliResult};
-use crate::cli::layout::{Out, format_size, header_row, write_columns, write_unreachable};
+use crate::cli::layout::{Columns, Out, format_size, write_unreachable};
 use crate::command::{Command, Filter, Gather, Reply, Scope, run_blocking};
 use crate::error::{AdminError, Result};
 use crate::peers::gather;
@@ -177,43 +177,40 @@ impl Command for TopPartitions {
         };
         let acquire = |_| node.timed_samplings.try_acquire().ok_or_else(busy);
         let _permit = self.duration().map(acquire).transpose()?;
-        let count = self.count;
-        let cluster = self.cluster;
-        let (parts, unreachable) = gather(node, self, cluster).await?;
-        Ok(Reply::Done(TopPartitionsReport::merge(&parts, count, unreachable)))
+        let (parts, unreachable) = gather(node, self, self.cluster).await?;
+        Ok(Reply::Done(TopPartitionsReport::merge(&parts, self.count, unreachable)))
     }
 
     fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
-        let name_cells = |name: &PartitionName| {
-            let key = name.key.as_deref().map_or("(masked)".into(), printable).into_owned();
-            vec![format!("{}.{}", name.keyspace, name.table), key]
+        let table = |name: &PartitionName| format!("{}.{}", name.keyspace, name.table);
+        let key = |name: &PartitionName| {
+            printable(name.key.as_deref().unwrap_or("(masked)")).into_owned()
         };
         let seconds = report.window_millis as f64 / 1000.0;
         for (kind, partitions) in [("reads", &report.reads), ("writes", &report.writes)] {
             writeln!(out, "Frequency of {kind} by partition, over {seconds:.1} s:")?;
-            let mut rows =
-                vec![header_row(["Table", "Partition", "Count", "+/-", "Share of table"])];
-            for hot in partitions {
-                let share = format!("{:.1}%", hot.share * 100.0);
-                let counts = vec![hot.count.to_string(), hot.error.to_string(), share];
-                rows.push([name_cells(&hot.name), counts].concat());
-            }
             if partitions.is_empty() {
                 writeln!(out, "Nothing recorded during sampling period...")?;
             } else {
-                write_columns(out, &rows)?;
+                let mut columns = Columns::new(partitions);
+                columns.add("Table", &|hot| table(&hot.name));
+                columns.add("Partition", &|hot| key(&hot.name));
+                columns.add("Count", &|hot| hot.count.to_string());
+                columns.add("+/-", &|hot| hot.error.to_string());
+                columns.add("Share of table", &|hot| format!("{:.1}%", hot.share * 100.0));
+                columns.write(out)?;
             }
             writeln!(out)?;
         }
         writeln!(out, "Largest partitions on disk:")?;
-        let mut rows = vec![header_row(["Table", "Partition", "Size"])];
-        for large in &report.large {
-            rows.push([name_cells(&large.name), vec![format_size(large.bytes)]].concat());
-        }
         if report.large.is_empty() {
             writeln!(out, "No partition has 1 MiB in an SSTable.")?;
         } else {
-            write_columns(out, &rows)?;
+            let mut columns = Columns::new(&report.large);
+            columns.add("Table", &|large| table(&large.name));
+            columns.add("Partition", &|large| key(&large.name));
+            columns.add("Size", &|large| format_size(large.bytes));
+            columns.write(out)?;
         }
         write_unreachable(out, &report.unreachable)
     }
@@ -335,10 +332,8 @@ fn merge<'a>(
         let share = total.map_or(0.0, |total| count as f64 / total);
         HotPartition { name: name.clone(), count, error, share, is_hot: false }
     });
-    let mut top: Vec<HotPartition> =
-        top_per_table(partitions.collect(), count_per_table, |hot: &HotPartition| {
-            (&hot.name, hot.count)
-        });
+    let partitions: Vec<HotPartition> = partitions.collect();
+    let mut top = top_per_table(partitions, count_per_table, |hot| (&hot.name, hot.count));
     mark_hot(&mut top, totals.values().sum());
     top
 }

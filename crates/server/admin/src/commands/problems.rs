@@ -74,12 +74,8 @@ pub enum ProblemSubject {
 
 impl Problem {
     fn warning(title: String, detail: impl Into<String>) -> Problem {
-        Problem {
-            is_critical: false,
-            title,
-            detail: detail.into(),
-            subject: ProblemSubject::Cluster,
-        }
+        let subject = ProblemSubject::Cluster;
+        Problem { is_critical: false, title, detail: detail.into(), subject }
     }
 
     fn critical(title: String, detail: impl Into<String>) -> Problem {
@@ -124,14 +120,14 @@ impl Command for Problems {
         let timeout = self.timeout_millis.map_or(PEER_TIMEOUT, Duration::from_millis);
         let checks = Checks { node: node.clone(), timeout: timeout.min(PEER_TIMEOUT) };
         let all = join_all([
-            checks.bounded("nodes", checks.nodes()),
-            checks.bounded("hints", checks.hints()),
-            checks.bounded("statements", checks.statements()),
-            checks.bounded("partitions", checks.partitions()),
-            checks.bounded("repair", checks.repair()),
-            checks.bounded("tasks", checks.tasks()),
-            checks.bounded("operations", checks.operations()),
-            checks.bounded("errors", checks.errors()),
+            checks.bounded("nodes", Box::pin(checks.nodes())),
+            checks.bounded("hints", Box::pin(checks.hints())),
+            checks.bounded("statements", Box::pin(checks.statements())),
+            checks.bounded("partitions", Box::pin(checks.partitions())),
+            checks.bounded("repair", Box::pin(checks.repair())),
+            checks.bounded("tasks", Box::pin(checks.tasks())),
+            checks.bounded("operations", Box::pin(checks.operations())),
+            checks.bounded("errors", Box::pin(checks.errors())),
         ]);
         let mut problems: Vec<Problem> = all.await.concat();
         problems.sort_indirect_by_key(|problem| !problem.is_critical);
@@ -147,20 +143,18 @@ struct Checks {
 
 impl Checks {
     /// Limits the time of a check. A failure is a problem itself, so it is never taken for health.
-    fn bounded<'a>(
-        &'a self,
-        name: &'static str,
-        check: impl Future<Output = Result<Vec<Problem>>> + Send + 'a,
-    ) -> BoxFuture<'a, Vec<Problem>> {
-        Box::pin(async move {
-            let runtime = self.node.supervisor.runtime();
-            let error = match runtime.timeout(self.timeout + CHECK_GRACE, check).await {
-                Some(Ok(problems)) => return problems,
-                Some(Err(error)) => error.to_string(),
-                None => "The check timed out.".to_owned(),
-            };
-            vec![Problem::warning(format!("Cannot check {name}"), error)]
-        })
+    async fn bounded(
+        &self,
+        name: &str,
+        check: BoxFuture<'_, Result<Vec<Problem>>>,
+    ) -> Vec<Problem> {
+        let runtime = self.node.supervisor.runtime();
+        let error = match runtime.timeout(self.timeout + CHECK_GRACE, check).await {
+            Some(Ok(problems)) => return problems,
+            Some(Err(error)) => error.to_string(),
+            None => "The check timed out.".to_owned(),
+        };
+        vec![Problem::warning(format!("Cannot check {name}"), error)]
     }
 
     async fn local<C: Command>(&self, command: C) -> Result<C::Output> {
@@ -461,12 +455,10 @@ fn hot_partition_problems(partitions: Vec<HotPartition>, kind: &str, period: &st
 
 /// Prints the end of `helenus status`, which succeeds even if the problems cannot be listed.
 pub(super) fn print_problems(node: &NodeArgs) -> CliResult {
-    let problems = match node.request(Problems { timeout_millis: Some(STATUS_TIMEOUT_MILLIS) }) {
-        Ok(problems) => problems,
-        Err(error) => {
-            vec![Problem::warning("Cannot check for problems".to_owned(), error.to_string())]
-        }
-    };
+    let problems = node.request(Problems { timeout_millis: Some(STATUS_TIMEOUT_MILLIS) });
+    let problems = problems.unwrap_or_else(|error| {
+        vec![Problem::warning("Cannot check for problems".to_owned(), error.to_string())]
+    });
     node.print(problems, write_problems)
 }
 

@@ -108,7 +108,6 @@ impl Command for Repair {
             is_full: self.full,
             is_preview: self.preview,
         };
-        let service = node.replication.as_ref().map(|replication| replication.repair.clone());
         let mut description = match (selection.keyspace, selection.tables.as_slice()) {
             (None, _) => "all keyspaces".to_owned(),
             (Some(keyspace), []) => keyspace,
@@ -117,13 +116,14 @@ impl Command for Repair {
         if scope.is_preview {
             description.push_str(" (preview)");
         }
-        spawn_task(node, "repair", description, |_, task| async move {
-            let summary = match service {
-                Some(service) => service.repair(&scope, &task).await?,
+        spawn_task(node, "repair", description, |node, task| async move {
+            match &node.replication {
+                Some(replication) => Ok(replication.repair.repair(&scope, &task).await?),
                 // A standalone node is the only replica of everything.
-                None => RepairSummary { is_preview: scope.is_preview, ..RepairSummary::default() },
-            };
-            Ok(summary)
+                None => {
+                    Ok(RepairSummary { is_preview: scope.is_preview, ..RepairSummary::default() })
+                }
+            }
         })
     }
 
@@ -133,13 +133,10 @@ impl Command for Repair {
         if ranges_compared + ranges_skipped == 0 && summary.warnings.is_empty() {
             return writeln!(out, "Nothing to repair: no selected range has more than one replica");
         }
-        let [compared, differing, transferred, digests] = [
-            summary.bytes_compared,
-            summary.bytes_differing,
-            summary.bytes_transferred,
-            summary.digest_bytes,
-        ]
-        .map(format_size);
+        let compared = format_size(summary.bytes_compared);
+        let differing = format_size(summary.bytes_differing);
+        let transferred = format_size(summary.bytes_transferred);
+        let digests = format_size(summary.digest_bytes);
         writeln!(out, "{} complete", if summary.is_preview { "Repair preview" } else { "Repair" })?;
         writeln!(out, "Mode            : {}", summary.mode())?;
         writeln!(out, "Tables          : {tables}")?;

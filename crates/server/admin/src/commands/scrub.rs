@@ -7,7 +7,7 @@ use clap::Args;
 use helenus_jobs::task::Task;
 use helenus_node::data_dir::store::LocalStore;
 use helenus_node::managed::ManagedServices;
-use helenus_node::recovery::corruption::{RecoveryError, Salvage};
+use helenus_node::recovery::corruption::RecoveryError;
 use helenus_schema::Table;
 use helenus_storage::SalvageMode;
 use helenus_storage::model::Token;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::error::{CliError, CliResult};
-use crate::cli::layout::{Out, format_size, header_row, write_columns};
+use crate::cli::layout::{Columns, Out, format_size};
 use crate::command::{Command, Reply, run_blocking};
 use crate::error::Result;
 use crate::selection::resolve_names;
@@ -65,7 +65,7 @@ impl Command for Snapshot {
             (Some(_), _) => return Err(CliError::usage("--table requires exactly one keyspace")),
         };
         let command = Snapshot { tag: self.tag, names, ..Snapshot::default() };
-        node.execute_and_print(command, |out, tag: String| write_snapshot(out, &requested, &tag))
+        node.print(node.request(command)?, |out, tag| write_snapshot(out, &requested, &tag))
     }
 }
 
@@ -130,27 +130,15 @@ impl Command for ListSnapshots {
         if snapshots.is_empty() {
             return writeln!(out, "There are no snapshots");
         }
-        let header = [
-            "Snapshot name",
-            "Keyspace name",
-            "Column family name",
-            "True size",
-            "Size on disk",
-            "Creation time",
-            "Expiration time",
-        ];
-        let mut rows = vec![header_row(header)];
-        for snapshot in &snapshots {
-            rows.push(vec![
-                snapshot.snapshot_name.clone(),
-                snapshot.keyspace_name.clone(),
-                snapshot.column_family_name.clone(),
-                format_size(snapshot.true_size),
-                format_size(snapshot.size_on_disk),
-                snapshot.creation_time.clone(),
-            ]);
-        }
-        write_columns(out, &rows)?;
+        let mut columns = Columns::new(&snapshots);
+        columns.add("Snapshot name", &|snapshot| snapshot.snapshot_name.clone());
+        columns.add("Keyspace name", &|snapshot| snapshot.keyspace_name.clone());
+        columns.add("Column family name", &|snapshot| snapshot.column_family_name.clone());
+        columns.add("True size", &|snapshot| format_size(snapshot.true_size));
+        columns.add("Size on disk", &|snapshot| format_size(snapshot.size_on_disk));
+        columns.add("Creation time", &|snapshot| snapshot.creation_time.clone());
+        columns.add("Expiration time", &|_| String::new());
+        columns.write(out)?;
         let total: u64 = snapshots.iter().map(|snapshot| snapshot.true_size).sum();
         writeln!(out, "\nTotal TrueDiskSpaceUsed: {}\n", format_size(total))
     }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Access, RemoteClient};
 use crate::cli::args::NodeArgs;
 use crate::cli::error::{CliError, CliResult};
-use crate::cli::layout::{Out, header_row, write_columns, write_unreachable};
+use crate::cli::layout::{Columns, Out, write_columns, write_unreachable};
 use crate::command::{Command, Filter, Gather, Reply, Scope, change_setting};
 use crate::error::{AdminError, Result};
 use crate::peers::{gather, node_name};
@@ -210,18 +210,16 @@ impl Command for TraceStatement {
 impl Gather for TraceStatement {
     type Part = bool;
 
+    /// Requests a trace of the statement's next call on this node. Returns whether it is known
+    /// here.
     async fn part(&self, node: &ManagedServices) -> Result<Self::Part> {
-        Ok(request_trace(node, &self.id))
+        let id = u64::from_str_radix(&self.id, 16).ok();
+        let Some(stats) = id.and_then(|id| node.requests.statement_stats.get(id)) else {
+            return Ok(false);
+        };
+        stats.request_trace();
+        Ok(true)
     }
-}
-
-/// Requests a trace of the statement's next call on this node. Returns whether it is known here.
-fn request_trace(node: &ManagedServices, id: &str) -> bool {
-    let stats =
-        u64::from_str_radix(id, 16).ok().and_then(|id| node.requests.statement_stats.get(id));
-    let Some(stats) = stats else { return false };
-    stats.request_trace();
-    true
 }
 
 /// Show the spans of a trace, or trace the next execution of a statement
@@ -268,7 +266,8 @@ impl Command for Trace {
         if let Some(statement) = root.attributes.get("db.query.text") {
             writeln!(out, "{}\n", printable(statement))?;
         }
-        let mut rows = vec![header_row(["Node", "Start (ms)", "Time (ms)", "Timeline", "Span"])];
+        let header = ["Node", "Start (ms)", "Time (ms)", "Timeline", "Span"];
+        let mut rows = vec![header.map(str::to_owned).to_vec()];
         let mut stack = vec![(root, 0)];
         // The limit guards against a cycle of parents.
         for _ in 0..report.spans.len() {
@@ -443,36 +442,20 @@ fn millis(micros: u64) -> String {
 }
 
 fn write_statementstats(out: Out<'_>, report: StatementReport) -> io::Result<()> {
-    let mut rows = vec![header_row([
-        "ID",
-        "Calls",
-        "Errors",
-        "Total (s)",
-        "p50 (ms)",
-        "p99 (ms)",
-        "Read/call",
-        "Returned/call",
-        "Tombstones/call",
-        "Keyspace",
-        "Statement",
-    ])];
-    for statement in &report.statements {
-        let per_call = |total: u64| format!("{:.1}", total as f64 / statement.calls as f64);
-        rows.push(vec![
-            statement.id.clone(),
-            statement.calls.to_string(),
-            statement.errors.to_string(),
-            format!("{:.3}", statement.total_micros as f64 / 1e6),
-            millis(statement.p50_micros),
-            millis(statement.p99_micros),
-            per_call(statement.rows_read),
-            per_call(statement.rows_returned),
-            per_call(statement.tombstones),
-            statement.keyspace.clone(),
-            printable(&statement.statement).into_owned(),
-        ]);
-    }
-    write_columns(out, &rows)?;
+    let per_call = |total: u64, calls: u64| format!("{:.1}", total as f64 / calls as f64);
+    let mut columns = Columns::new(&report.statements);
+    columns.add("ID", &|summary| summary.id.clone());
+    columns.add("Calls", &|summary| summary.calls.to_string());
+    columns.add("Errors", &|summary| summary.errors.to_string());
+    columns.add("Total (s)", &|summary| format!("{:.3}", summary.total_micros as f64 / 1e6));
+    columns.add("p50 (ms)", &|summary| millis(summary.p50_micros));
+    columns.add("p99 (ms)", &|summary| millis(summary.p99_micros));
+    columns.add("Read/call", &|summary| per_call(summary.rows_read, summary.calls));
+    columns.add("Returned/call", &|summary| per_call(summary.rows_returned, summary.calls));
+    columns.add("Tombstones/call", &|summary| per_call(summary.tombstones, summary.calls));
+    columns.add("Keyspace", &|summary| summary.keyspace.clone());
+    columns.add("Statement", &|summary| printable(&summary.statement).into_owned());
+    columns.write(out)?;
     write_unreachable(out, &report.unreachable)
 }
 

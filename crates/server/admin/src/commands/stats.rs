@@ -22,8 +22,9 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::{NodeArgs, only_value};
 use crate::cli::error::{CliError, CliResult};
-use crate::cli::layout::{Out, SizeFormat, format_size, write_json};
+use crate::cli::layout::{Out, SizeFormat, describe_running, format_size, write_json};
 use crate::command::{Command, Invoke, Reply, run_blocking};
+use crate::commands::scrub::token_pairs;
 use crate::error::Result;
 use crate::selection::resolve_names;
 
@@ -74,7 +75,6 @@ pub struct NodeInfo {
     /// The fatal storage error, if any. Writes are rejected until restart.
     pub failure: Option<String>,
     /// The disk-full error, if any. Writes are rejected until space is freed.
-    #[serde(default)]
     pub disk_full: Option<String>,
     /// SSTables known to be corrupt.
     #[serde(default)]
@@ -83,7 +83,6 @@ pub struct NodeInfo {
     #[serde(default)]
     pub traffic: Vec<RackTraffic>,
     /// The value of `cql.dialect`. Older releases have only the default.
-    #[serde(default)]
     pub dialect: Option<String>,
 }
 
@@ -106,52 +105,40 @@ pub struct CorruptSsTable {
 ///
 /// Data present in several SSTables is counted once per SSTable, so counts are estimates until the
 /// table is compacted.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 #[expect(missing_docs, reason = "fields are named as in nodetool")]
 pub struct TableStatsReport {
     pub keyspace: String,
     pub table: String,
     pub sstable_count: u64,
     /// The SSTables that `upgradesstables` would rewrite.
-    #[serde(default)]
     pub old_sstable_count: u64,
     /// The part of `space_used_live` that those SSTables occupy.
-    #[serde(default)]
     pub space_used_by_old_sstables: u64,
     /// The size of the SSTables divided by that of their uncompressed rows, if there are any.
-    #[serde(default)]
     pub sstable_compression_ratio: Option<f64>,
     /// The columns that take the most space in column blocks, largest first.
-    #[serde(default)]
     pub largest_columns: Vec<ColumnSize>,
     /// The rows of the SSTables that are stored by columns.
-    #[serde(default)]
     pub rows_in_column_blocks: u64,
     /// Those that are stored as rows until a compaction rewrites their flushed or older SSTable.
-    #[serde(default)]
     pub rows_awaiting_compaction: u64,
     /// Those that stay rows, because they are large or their columns would not be smaller.
-    #[serde(default)]
     pub rows_unsuited_to_columns: u64,
     pub space_used_live: u64,
     /// The part of `space_used_live` that secondary index files occupy.
-    #[serde(default)]
     pub space_used_by_indexes: u64,
     pub space_used_by_snapshots_total: u64,
     pub number_of_partitions_estimate: u64,
     pub number_of_rows_estimate: u64,
     pub number_of_tombstones_estimate: u64,
-    #[serde(default)]
     pub droppable_tombstone_ratio: f64,
     /// Estimated tombstones that are older than `gc_grace_seconds` but wait for a repair.
-    #[serde(default)]
     pub tombstones_awaiting_repair: u64,
     /// Inclusive token ranges that lost data to corruption and are read from other replicas.
-    #[serde(default)]
     pub incomplete_ranges: Vec<(i64, i64)>,
-    #[serde(default)]
     pub bloom_filter_off_heap_memory_used: u64,
-    #[serde(default)]
     pub index_summary_off_heap_memory_used: u64,
     pub memtable_data_size: u64,
     pub memtable_count: u64,
@@ -159,19 +146,13 @@ pub struct TableStatsReport {
     pub pending_compactions: u64,
     pub local_read_count: u64,
     /// Mean local read latency over the last few minutes, or `None` if there were no reads.
-    #[serde(default)]
     pub local_read_latency_ms: Option<f64>,
     pub local_write_count: u64,
-    #[serde(default)]
     pub local_write_latency_ms: Option<f64>,
     /// Size of the smallest partition in any SSTable.
-    #[serde(default)]
     pub compacted_partition_minimum_bytes: u64,
-    #[serde(default)]
     pub compacted_partition_maximum_bytes: u64,
-    #[serde(default)]
     pub compacted_partition_mean_bytes: u64,
-    #[serde(default)]
     pub corrupt_sstables: Vec<CorruptSsTable>,
 }
 
@@ -236,7 +217,59 @@ impl Command for Info {
     type Output = NodeInfo;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(info(node)))
+        let ManagedServices { config, store, membership, .. } = &**node;
+        let is_listening = node.readiness.is_listening() && !node.readiness.is_transport_disabled();
+        let identity = store.identity.get();
+        let engine = &store.engine;
+        let state = store.metadata.state();
+        let raft_status = store.metadata.raft_status();
+        let active_members = || state.members.active();
+        Ok(Reply::Done(NodeInfo {
+            id: identity.host_id.to_string(),
+            version: env!("CARGO_PKG_VERSION").to_string(),
+            release_version: RELEASE_VERSION.to_string(),
+            cluster_name: config.cluster_name.clone(),
+            cluster_id: identity.cluster_id.to_string(),
+            address: membership.addresses.internode.to_string(),
+            native_address: membership.addresses.clients.to_string(),
+            state: if engine.is_drained() {
+                "drained".to_owned()
+            } else {
+                membership.local_state().unwrap_or(MemberState::Registered).to_string()
+            },
+            gossip_active: membership.gossip().is_some(),
+            native_transport_active: is_listening && !engine.is_drained(),
+            load: store.load_bytes(),
+            generation_no: identity.gossip_generation,
+            uptime_seconds: store.uptime().as_secs(),
+            resources: ResourceUsage::read(node),
+            memtable_bytes: engine.metrics().memtable_bytes_now.get(),
+            memtable_bytes_max: config.memtable.heap_space.bytes as u64,
+            block_cache_bytes: engine.block_cache().used_bytes(),
+            block_cache_bytes_max: engine.block_cache().capacity_bytes(),
+            members_up: active_members()
+                .filter(|member| membership.liveness.is_up(&member.host_id))
+                .count(),
+            members: active_members().count(),
+            metadata_epoch: state.epoch,
+            metadata_role: format!("{:?}", raft_status.role).to_lowercase(),
+            data_center: config.data_center.clone(),
+            rack: store.metadata.local_rack().unwrap_or_else(|| config.rack.clone()),
+            tokens: state
+                .members
+                .get(&identity.host_id)
+                .map_or(identity.tokens, |member| member.tokens.clone()),
+            data_dir: config.data_dir.display().to_string(),
+            commit_log_mode: config.commit_log.sync.to_string(),
+            dialect: Some(config.cql.dialect.name().to_owned()),
+            pending_compactions: pending_compactions(engine),
+            failure: engine.failure().map(|error| error.to_string()),
+            disk_full: engine.disk_full().map(|error| error.to_string()),
+            corrupt_sstables: corrupt_sstables(store),
+            traffic: membership
+                .internode()
+                .map_or_else(Vec::new, |peers| peers.metrics().traffic()),
+        }))
     }
 
     fn print(&self, out: Out<'_>, info: Self::Output) -> io::Result<()> {
@@ -257,18 +290,9 @@ impl Command for Info {
         line("Members up", &format_args!("{} of {}", info.members_up, info.members))?;
         let metadata = format_args!("version {}, {}", info.metadata_epoch, info.metadata_role);
         line("Metadata", &metadata)?;
-        let memory = format_args!(
-            "{} / {}",
-            format_size(info.memtable_bytes),
-            format_size(info.memtable_bytes_max)
-        );
-        line("Memtables", &memory)?;
-        let cache = format_args!(
-            "{} / {}",
-            format_size(info.block_cache_bytes),
-            format_size(info.block_cache_bytes_max)
-        );
-        line("Block Cache", &cache)?;
+        let usage = |used, limit| format!("{} / {}", format_size(used), format_size(limit));
+        line("Memtables", &usage(info.memtable_bytes, info.memtable_bytes_max))?;
+        line("Block Cache", &usage(info.block_cache_bytes, info.block_cache_bytes_max))?;
         if let Some(memory) = info.resources.memory {
             line("Cached Filters", &format_size(memory.filter_bytes))?;
             line("Cached Indexes", &format_size(memory.index_bytes))?;
@@ -314,62 +338,6 @@ impl Invoke for StatusGossipArgs {
     }
 }
 
-fn info(node: &ManagedServices) -> NodeInfo {
-    let config = &node.config;
-    let store = &node.store;
-    let membership = &node.membership;
-    let is_listening = node.readiness.is_listening() && !node.readiness.is_transport_disabled();
-    let identity = store.identity.get();
-    let engine = &store.engine;
-    let state = store.metadata.state();
-    let raft_status = store.metadata.raft_status();
-    let active_members = || state.members.active();
-    NodeInfo {
-        id: identity.host_id.to_string(),
-        version: env!("CARGO_PKG_VERSION").to_string(),
-        release_version: RELEASE_VERSION.to_string(),
-        cluster_name: config.cluster_name.clone(),
-        cluster_id: identity.cluster_id.to_string(),
-        address: membership.addresses.internode.to_string(),
-        native_address: membership.addresses.clients.to_string(),
-        state: if engine.is_drained() {
-            "drained".to_owned()
-        } else {
-            membership.local_state().unwrap_or(MemberState::Registered).to_string()
-        },
-        gossip_active: membership.gossip().is_some(),
-        native_transport_active: is_listening && !engine.is_drained(),
-        load: store.load_bytes(),
-        generation_no: identity.gossip_generation,
-        uptime_seconds: store.uptime().as_secs(),
-        resources: ResourceUsage::read(node),
-        memtable_bytes: engine.metrics().memtable_bytes_now.get(),
-        memtable_bytes_max: config.memtable.heap_space.bytes as u64,
-        block_cache_bytes: engine.block_cache().used_bytes(),
-        block_cache_bytes_max: engine.block_cache().capacity_bytes(),
-        members_up: active_members()
-            .filter(|member| membership.liveness.is_up(&member.host_id))
-            .count(),
-        members: active_members().count(),
-        metadata_epoch: state.epoch,
-        metadata_role: format!("{:?}", raft_status.role).to_lowercase(),
-        data_center: config.data_center.clone(),
-        rack: store.metadata.local_rack().unwrap_or_else(|| config.rack.clone()),
-        tokens: state
-            .members
-            .get(&identity.host_id)
-            .map_or(identity.tokens, |member| member.tokens.clone()),
-        data_dir: config.data_dir.display().to_string(),
-        commit_log_mode: config.commit_log.sync.to_string(),
-        dialect: Some(config.cql.dialect.name().to_owned()),
-        pending_compactions: pending_compactions(engine),
-        failure: engine.failure().map(|error| error.to_string()),
-        disk_full: engine.disk_full().map(|error| error.to_string()),
-        corrupt_sstables: corrupt_sstables(store),
-        traffic: membership.internode().map_or_else(Vec::new, |peers| peers.metrics().traffic()),
-    }
-}
-
 /// Show table statistics
 #[derive(Debug, Default, Args, Serialize, Deserialize)]
 #[command(after_help = "Examples:\n  helenus tablestats shop\n  \
@@ -409,9 +377,38 @@ impl Command for TableStats {
         Ok(Reply::Done(run_blocking(node, move |store| table_stats(store, &tables)).await?))
     }
 
+    fn print(&self, out: Out<'_>, tables: Self::Output) -> io::Result<()> {
+        if self.format.is_some() {
+            let mut report = serde_json::to_value(group_by_keyspace(&tables))?;
+            report["total_number_of_tables"] = tables.len().into();
+            return write_json(out, &report);
+        }
+        writeln!(out, "Total number of tables: {}\n{SEPARATOR}", tables.len())?;
+        if self.sort.is_some() {
+            // The tables are listed in their order, without keyspace totals.
+            for stats in &tables {
+                let name = format!("{}.{}", stats.keyspace, stats.table);
+                write_table(out, "\t", &name, stats, self.sizes)?;
+            }
+            return writeln!(out, "{SEPARATOR}");
+        }
+        for (name, keyspace) in group_by_keyspace(&tables) {
+            writeln!(out, "Keyspace: {name}\n\tRead Count: {}", keyspace.read_count)?;
+            writeln!(out, "\tRead Latency: {}", format_latency(keyspace.read_latency_ms))?;
+            writeln!(out, "\tWrite Count: {}", keyspace.write_count)?;
+            writeln!(out, "\tWrite Latency: {}", format_latency(keyspace.write_latency_ms))?;
+            writeln!(out, "\tPending Flushes: {}", keyspace.pending_flushes)?;
+            for (name, stats) in keyspace.tables {
+                write_table(out, "\t\t", name, stats, self.sizes)?;
+            }
+            writeln!(out, "{SEPARATOR}")?;
+        }
+        Ok(())
+    }
+
     fn invoke(self, node: &NodeArgs) -> CliResult {
-        let (names, ignored) =
-            if self.ignore { (vec![], self.names) } else { (self.names, vec![]) };
+        let names = self.names.clone();
+        let (names, ignored) = if self.ignore { (vec![], names) } else { (names, vec![]) };
         let mut tables = node.request(TableStats { names, ..TableStats::default() })?;
         let full_name = |stats: &TableStatsReport| format!("{}.{}", stats.keyspace, stats.table);
         tables.retain(|stats| {
@@ -424,11 +421,7 @@ impl Command for TableStats {
             });
             tables.truncate(self.top.map_or(usize::MAX, usize::from));
         }
-        node.print(tables, |out, tables| match (self.format, self.sort) {
-            (Some(_), _) => write_tablestats_json(out, &tables),
-            (None, Some(_)) => write_tablestats_sorted(out, &tables, self.sizes),
-            (None, None) => write_tablestats(out, &tables, self.sizes),
-        })
+        node.print(tables, |out, tables| self.print(out, tables))
     }
 }
 
@@ -446,6 +439,8 @@ fn table_stats(store: &LocalStore, tables: &[Arc<Table>]) -> Result<Vec<TableSta
         let sizes = engine.statistics().partition_sizes(table.id)?.bytes;
         let compression = engine.compression_stats(table.id)?;
         let is_flushed = engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
+        let is_in_table =
+            |file: &&CorruptSsTable| file.keyspace == table.keyspace && file.table == table.name;
         Some(TableStatsReport {
             keyspace: table.keyspace.clone(),
             table: table.name.clone(),
@@ -467,9 +462,7 @@ fn table_stats(store: &LocalStore, tables: &[Arc<Table>]) -> Result<Vec<TableSta
             number_of_tombstones_estimate: stats.tombstones,
             droppable_tombstone_ratio: stats.droppable_ratio,
             tombstones_awaiting_repair: stats.tombstones_awaiting_repair,
-            incomplete_ranges: super::scrub::token_pairs(
-                &engine.integrity().incomplete_ranges(table.id),
-            ),
+            incomplete_ranges: token_pairs(&engine.integrity().incomplete_ranges(table.id)),
             bloom_filter_off_heap_memory_used: stats.filter_bytes,
             index_summary_off_heap_memory_used: stats.index_bytes,
             memtable_data_size: if is_flushed { 0 } else { stats.memtable_bytes },
@@ -484,12 +477,7 @@ fn table_stats(store: &LocalStore, tables: &[Arc<Table>]) -> Result<Vec<TableSta
             compacted_partition_maximum_bytes: stats.largest_partition_bytes,
             compacted_partition_mean_bytes: (sizes.mean() as u64)
                 .min(stats.largest_partition_bytes),
-            corrupt_sstables: {
-                let is_in_table = |file: &&CorruptSsTable| {
-                    file.keyspace == table.keyspace && file.table == table.name
-                };
-                corrupt_files.iter().filter(is_in_table).cloned().collect()
-            },
+            corrupt_sstables: corrupt_files.iter().filter(is_in_table).cloned().collect(),
         })
     });
     Ok(reports.collect())
@@ -497,7 +485,7 @@ fn table_stats(store: &LocalStore, tables: &[Arc<Table>]) -> Result<Vec<TableSta
 
 fn print_running(node: &NodeArgs, is_running: fn(&NodeInfo) -> bool) -> CliResult {
     node.print(is_running(&node.request(Info::default())?), |out, is_running| {
-        writeln!(out, "{}", if is_running { "running" } else { "not running" })
+        writeln!(out, "{}", describe_running(is_running))
     })
 }
 
@@ -563,45 +551,6 @@ fn group_by_keyspace(tables: &[TableStatsReport]) -> SortedMap<&str, KeyspaceSta
             weighted_mean(tables().map(|t| (t.local_write_count, t.local_write_latency_ms)));
     }
     keyspaces
-}
-
-fn write_tablestats(
-    out: Out<'_>,
-    tables: &[TableStatsReport],
-    sizes: SizeFormat,
-) -> io::Result<()> {
-    writeln!(out, "Total number of tables: {}\n{SEPARATOR}", tables.len())?;
-    for (name, keyspace) in group_by_keyspace(tables) {
-        writeln!(out, "Keyspace: {name}\n\tRead Count: {}", keyspace.read_count)?;
-        writeln!(out, "\tRead Latency: {}", format_latency(keyspace.read_latency_ms))?;
-        writeln!(out, "\tWrite Count: {}", keyspace.write_count)?;
-        writeln!(out, "\tWrite Latency: {}", format_latency(keyspace.write_latency_ms))?;
-        writeln!(out, "\tPending Flushes: {}", keyspace.pending_flushes)?;
-        for (name, stats) in keyspace.tables {
-            write_table(out, "\t\t", name, stats, sizes)?;
-        }
-        writeln!(out, "{SEPARATOR}")?;
-    }
-    Ok(())
-}
-
-/// Lists `tables` in the given order, without keyspace totals.
-fn write_tablestats_sorted(
-    out: Out<'_>,
-    tables: &[TableStatsReport],
-    sizes: SizeFormat,
-) -> io::Result<()> {
-    writeln!(out, "Total number of tables: {}\n{SEPARATOR}", tables.len())?;
-    for stats in tables {
-        write_table(out, "\t", &format!("{}.{}", stats.keyspace, stats.table), stats, sizes)?;
-    }
-    writeln!(out, "{SEPARATOR}")
-}
-
-fn write_tablestats_json(out: Out<'_>, tables: &[TableStatsReport]) -> io::Result<()> {
-    let mut report = serde_json::to_value(group_by_keyspace(tables))?;
-    report["total_number_of_tables"] = tables.len().into();
-    write_json(out, &report)
 }
 
 fn write_table(

@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::access::{Access, RemoteClient};
 use crate::cli::args::{NodeArgs, follow};
 use crate::cli::error::CliResult;
-use crate::cli::layout::{Out, header_row, write_columns, write_json};
+use crate::cli::layout::{Columns, Out, write_json};
 use crate::cli::progress::{details, elapsed};
 use crate::command::{Command, EncodedOutput, Filter, Reply, Scope};
 use crate::error::{AdminError, Result};
@@ -112,19 +112,14 @@ impl Command for ListTasks {
         }
         // The running tasks come last, where a terminal shows them however many have finished.
         tasks.sort_indirect_by_key(|task| !task.state.is_finished());
-        let mut rows =
-            vec![header_row(["ID", "Kind", "Description", "State", "Elapsed", "Progress"])];
-        for task in &tasks {
-            rows.push(vec![
-                task.id.to_string(),
-                task.kind.clone(),
-                task.description.clone(),
-                task.state.to_string(),
-                elapsed(task),
-                details(task).join(", "),
-            ]);
-        }
-        write_columns(out, &rows)
+        let mut columns = Columns::new(&tasks);
+        columns.add("ID", &|task| task.id.to_string());
+        columns.add("Kind", &|task| task.kind.clone());
+        columns.add("Description", &|task| task.description.clone());
+        columns.add("State", &|task| task.state.to_string());
+        columns.add("Elapsed", &elapsed);
+        columns.add("Progress", &|task| details(task).join(", "));
+        columns.write(out)
     }
 
     fn invoke(self, node: &NodeArgs) -> CliResult {
@@ -150,13 +145,9 @@ impl Command for WaitTask {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let timeout = Duration::from_millis(self.timeout_millis).min(WAIT_MAX);
-        node.supervisor
-            .runtime()
-            .timeout(timeout, node.store.task_registry.finished(self.id))
-            .await;
-        Ok(Reply::Done(
-            node.store.task_registry.get(self.id).ok_or(AdminError::UnknownTask(self.id))?,
-        ))
+        let registry = &node.store.task_registry;
+        node.supervisor.runtime().timeout(timeout, registry.finished(self.id)).await;
+        Ok(Reply::Done(registry.get(self.id).ok_or(AdminError::UnknownTask(self.id))?))
     }
 
     fn authorize(&self, node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {

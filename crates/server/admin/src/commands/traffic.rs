@@ -5,14 +5,12 @@ use std::io;
 use std::sync::Arc;
 
 use clap::Args;
-use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::state::ClusterState;
 use helenus_frontend::request_history::RequestSample;
 use helenus_internode::{Channel, ConnectionInfo, Direction, VerbStats};
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{PoolRow, pool_rows};
 use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
-use helenus_schema::KeyspaceKind;
 use helenus_telemetry::OperationType;
 use helenus_topology::StreamingProgress;
 use serde::{Deserialize, Serialize};
@@ -20,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::{NodeArgs, only_value};
 use crate::cli::error::CliResult;
-use crate::cli::layout::{Out, SizeFormat, header_row, write_columns, write_json};
+use crate::cli::layout::{Columns, Out, SizeFormat, write_json};
 use crate::command::{Command, Reply, Scope, change_setting};
 use crate::error::{AdminError, Result};
 use crate::percentiles::{PERCENTILE_ROWS, Percentiles, percentiles};
@@ -148,15 +146,12 @@ fn mode(node: &ManagedServices, state: &ClusterState) -> String {
 
 /// Returns all range movements in progress in the cluster.
 fn range_movements(
-    locator: &ReplicaLocator,
+    node: &ManagedServices,
     state: &Arc<ClusterState>,
 ) -> Result<Vec<RangeMovement>> {
     let mut movements = Vec::new();
-    for keyspace in state.schema.keyspaces().values() {
-        if keyspace.kind != KeyspaceKind::User {
-            continue;
-        }
-        let placement = locator.placement(state, keyspace.id)?;
+    for keyspace in state.user_keyspaces() {
+        let placement = node.query.locator.placement(state, keyspace.id)?;
         let mut targets: SortedMap<u16, (usize, SortedSet<u16>)> = SortedMap::new();
         for range in placement.ranges() {
             let suspended = range.replicas.suspended.iter().copied();
@@ -206,7 +201,7 @@ impl Command for NetStats {
         });
         let mut report = NetStatsReport {
             mode: mode(node, &state),
-            moves: range_movements(&node.query.locator, &state)?,
+            moves: range_movements(node, &state)?,
             receiving: node.stream_progress(),
             sending: Vec::new(),
             read_repair_blocking: 0,
@@ -251,63 +246,50 @@ impl Command for NetStats {
             writeln!(out, "Streaming to {}: {} sent", entry.to, self.sizes.with_unit(entry.bytes))?;
         }
         if !stats.moves.is_empty() {
-            let mut rows = vec![header_row(["Keyspace", "To", "From", "Ranges", "Received"])];
-            for movement in &stats.moves {
-                rows.push(vec![
-                    movement.keyspace.clone(),
-                    movement.to.clone(),
-                    movement.from.join(","),
-                    movement.ranges.to_string(),
-                    if movement.received { "yes" } else { "no" }.to_owned(),
-                ]);
-            }
             writeln!(out, "Range movements in progress:")?;
-            write_columns(out, &rows)?;
+            let mut columns = Columns::new(&stats.moves);
+            columns.add("Keyspace", &|movement| movement.keyspace.clone());
+            columns.add("To", &|movement| movement.to.clone());
+            columns.add("From", &|movement| movement.from.join(","));
+            columns.add("Ranges", &|movement| movement.ranges.to_string());
+            columns.add("Received", &|movement| {
+                if movement.received { "yes" } else { "no" }.to_owned()
+            });
+            columns.write(out)?;
         }
         writeln!(out, "Read Repair Statistics:")?;
         writeln!(out, "Mismatch (Blocking): {}", stats.read_repair_blocking)?;
         writeln!(out, "Mismatch (Background): 0")?;
         writeln!(out, "Mutations sent: {}", stats.read_repair_mutations)?;
-        let mut rows = vec![header_row(["Pool Name", "Active", "Pending", "Completed", "Dropped"])];
-        for entry in &stats.channels {
-            let pool = match entry.channel {
-                Channel::Urgent => "Gossip",
-                Channel::Normal => "Small",
-                Channel::Large => "Large",
-                Channel::Bulk => "Bulk",
-            };
-            rows.push(vec![
-                format!("{pool} messages"),
-                "n/a".to_owned(),
-                entry.pending.to_string(),
-                entry.completed.to_string(),
-                entry.dropped.to_string(),
-            ]);
-        }
-        write_columns(out, &rows)?;
+        let pool = |channel| match channel {
+            Channel::Urgent => "Gossip",
+            Channel::Normal => "Small",
+            Channel::Large => "Large",
+            Channel::Bulk => "Bulk",
+        };
+        let mut columns = Columns::new(&stats.channels);
+        columns.add("Pool Name", &|entry| format!("{} messages", pool(entry.channel)));
+        columns.add("Active", &|_| "n/a".to_owned());
+        columns.add("Pending", &|entry| entry.pending.to_string());
+        columns.add("Completed", &|entry| entry.completed.to_string());
+        columns.add("Dropped", &|entry| entry.dropped.to_string());
+        columns.write(out)?;
         writeln!(out)?;
-        let mut rows = vec![header_row([
-            "Peer", "", "Channel", "State", "Queued", "Pending", "Sent", "", "Received", "",
-            "Dropped", "Timeouts", "Opened",
-        ])];
-        for entry in &stats.connections {
-            rows.push(vec![
-                entry.address.to_string(),
-                entry.direction.name().to_owned(),
-                entry.channel.name().to_owned(),
-                format!("{:?}", entry.state).to_lowercase(),
-                entry.queued.to_string(),
-                entry.pending.to_string(),
-                entry.sent.to_string(),
-                self.sizes.with_unit(entry.sent_bytes),
-                entry.received.to_string(),
-                self.sizes.with_unit(entry.received_bytes),
-                entry.dropped.to_string(),
-                entry.timeouts.to_string(),
-                entry.opened.to_string(),
-            ]);
-        }
-        write_columns(out, &rows)?;
+        let mut columns = Columns::new(&stats.connections);
+        columns.add("Peer", &|entry| entry.address.to_string());
+        columns.add("", &|entry| entry.direction.name().to_owned());
+        columns.add("Channel", &|entry| entry.channel.name().to_owned());
+        columns.add("State", &|entry| format!("{:?}", entry.state).to_lowercase());
+        columns.add("Queued", &|entry| entry.queued.to_string());
+        columns.add("Pending", &|entry| entry.pending.to_string());
+        columns.add("Sent", &|entry| entry.sent.to_string());
+        columns.add("", &|entry| self.sizes.with_unit(entry.sent_bytes));
+        columns.add("Received", &|entry| entry.received.to_string());
+        columns.add("", &|entry| self.sizes.with_unit(entry.received_bytes));
+        columns.add("Dropped", &|entry| entry.dropped.to_string());
+        columns.add("Timeouts", &|entry| entry.timeouts.to_string());
+        columns.add("Opened", &|entry| entry.opened.to_string());
+        columns.write(out)?;
         for entry in &stats.connections {
             if let Some(reason) = &entry.reason {
                 writeln!(out, "{} {}: {reason}", entry.address, entry.channel.name())?;
@@ -514,33 +496,29 @@ fn require_streams(node: &ManagedServices) -> Result<&helenus_repair::streaming:
 }
 
 fn write_tpstats(out: Out<'_>, stats: PoolStats) -> io::Result<()> {
-    let mut rows = vec![header_row([
-        "Pool Name",
-        "Active",
-        "Pending",
-        "Completed",
-        "Blocked",
-        "All time blocked",
-    ])];
-    for row in &stats.pools {
-        let counts = [row.active, row.pending, row.completed, row.blocked, row.all_time_blocked];
-        let mut cells = vec![row.pool.clone()];
-        cells.extend(counts.map(|count| count.to_string()));
-        rows.push(cells);
-    }
-    write_columns(out, &rows)?;
+    let mut columns = Columns::new(&stats.pools);
+    columns.add("Pool Name", &|row| row.pool.clone());
+    columns.add("Active", &|row| row.active.to_string());
+    columns.add("Pending", &|row| row.pending.to_string());
+    columns.add("Completed", &|row| row.completed.to_string());
+    columns.add("Blocked", &|row| row.blocked.to_string());
+    columns.add("All time blocked", &|row| row.all_time_blocked.to_string());
+    columns.write(out)?;
     writeln!(out)?;
     writeln!(out, "Latencies waiting in queue (micros) per dropped message types")?;
-    let mut rows = vec![header_row(["Message type", "Dropped", "50%", "95%", "99%", "Max"])];
-    for (verb, dropped) in &stats.dropped {
-        let mut cells = vec![verb.clone(), dropped.to_string()];
-        cells.extend(match stats.queue_wait.get(verb) {
-            Some(wait) => [wait.p50, wait.p95, wait.p99, wait.max].map(|us| format!("{us:.1}")),
-            None => ["N/A"; 4].map(str::to_owned),
-        });
-        rows.push(cells);
+    let dropped = Vec::from_iter(stats.dropped);
+    let mut columns = Columns::new(&dropped);
+    columns.add("Message type", &|(verb, _)| verb.clone());
+    columns.add("Dropped", &|(_, count)| count.to_string());
+    for (name, percentile) in PERCENTILE_ROWS {
+        if matches!(name, "50%" | "95%" | "99%" | "Max") {
+            let format_wait = |wait: &Percentiles| format!("{:.1}", percentile(wait));
+            columns.add(name, &|(verb, _)| {
+                stats.queue_wait.get(verb).map_or("N/A".to_owned(), format_wait)
+            });
+        }
     }
-    write_columns(out, &rows)
+    columns.write(out)
 }
 
 fn write_tpstats_json(out: Out<'_>, stats: PoolStats) -> io::Result<()> {

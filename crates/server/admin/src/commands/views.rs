@@ -17,7 +17,7 @@ use crate::cli::layout::Out;
 use crate::command::{Command, Reply};
 use crate::commands::tasks::spawn_task;
 use crate::error::{AdminError, Result};
-use crate::selection::{TableSelection, resolve_selection};
+use crate::selection::{TableSelection, resolve_keyspace, resolve_selection};
 
 /// A materialized view, by name.
 #[derive(Clone, Debug, Args, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ impl ViewName {
 }
 
 fn resolve_view(schema: &Schema, keyspace: &str, name: &str) -> Result<Arc<Table>> {
-    schema.keyspace(keyspace).ok_or_else(|| AdminError::UnknownKeyspace(keyspace.to_owned()))?;
+    resolve_keyspace(schema, keyspace)?;
     let view = schema.table(keyspace, name).filter(|table| table.is_view());
     view.cloned().ok_or_else(|| AdminError::UnknownView(format!("{keyspace}.{name}")))
 }

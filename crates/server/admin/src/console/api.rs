@@ -132,7 +132,7 @@ async fn start_session(
     credentials: Option<Credentials>,
 ) -> Result<HttpResponse> {
     let acceptor = state.acceptor.get().ok_or_else(|| {
-        let reason = state.node.readiness().err().map(|reason| reason.to_string());
+        let reason = state.node.managed().check_readiness().err().map(|reason| reason.to_string());
         ApiError::Unavailable(reason.unwrap_or_else(|| "the node is starting".to_owned()))
     })?;
     let (role, password) = credentials.map(|given| (given.role, given.password)).unzip();

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use helenus_config::config_section;
-use helenus_config::format::{OPTIONAL_PATH, SECRET};
-use helenus_config::{Format, Secret, key};
+use helenus_config::format::{OPTIONAL_PATH, SecretFormat};
+use helenus_config::{Secret, key};
 
 config_section! {
     /// The master keys of encryption at rest.
@@ -16,14 +16,14 @@ config_section! {
         /// Shell command that prints the master key, for example by asking a key service. It runs
         /// once at each start, and is killed after 30 seconds. An alternative to
         /// encryption.key_file.
-        key_command: Option<Secret> = None => key("encryption.key_command", SecretCommand),
+        key_command: Option<Secret> = None => key("encryption.key_command", COMMAND),
         /// File that contains a second master key, which only decrypts: the old one during a
         /// rotation, or that of another cluster's backup.
         previous_key_file: Option<PathBuf> = None
             => key("encryption.previous_key_file", OPTIONAL_PATH),
         /// Shell command that prints the previous master key.
         previous_key_command: Option<Secret> = None
-            => key("encryption.previous_key_command", SecretCommand),
+            => key("encryption.previous_key_command", COMMAND),
     }
 }
 
@@ -54,24 +54,5 @@ impl EncryptionConfig {
     }
 }
 
-/// A shell command, or empty. It may contain a key, so it is hidden like a [`SECRET`].
-#[derive(Clone, Copy)]
-struct SecretCommand;
-
-impl Format<Option<Secret>> for SecretCommand {
-    fn valid_values(&self) -> String {
-        "a shell command, or empty".to_owned()
-    }
-
-    fn set(&self, value: &mut Option<Secret>, text: &str) -> Option<()> {
-        SECRET.set(value, text)
-    }
-
-    fn show(&self, value: &Option<Secret>) -> String {
-        SECRET.show(value)
-    }
-
-    fn expose(&self, value: &Option<Secret>) -> String {
-        SECRET.expose(value)
-    }
-}
+/// A shell command, or empty. It may contain a key, so it is hidden like a password.
+const COMMAND: SecretFormat = SecretFormat("a shell command, or empty");

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_storage::Job;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Hands compaction jobs from low-priority threads to normal-priority threads.
 #[derive(Default)]
@@ -24,19 +24,19 @@ struct BoostState {
 impl CompactionPriorityBoost {
     /// Drops unclaimed jobs. Called before the engine is closed.
     pub fn clear(&self) {
-        self.state().jobs.clear();
+        self.state.lock().jobs.clear();
     }
 
     /// Claims an offered job and cancels the request. A caller that stays idle must request again.
     pub fn take_job(&self) -> Option<Job> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_requested = false;
         state.jobs.pop()
     }
 
     /// Asks the low-priority threads to hand over a job after their current step.
     pub fn request_job(&self) {
-        self.state().is_requested = true;
+        self.state.lock().is_requested = true;
         self.maybe_requested.store(true, Ordering::Relaxed);
     }
 
@@ -45,16 +45,12 @@ impl CompactionPriorityBoost {
         if !self.maybe_requested.load(Ordering::Relaxed) {
             return Some(job);
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         self.maybe_requested.store(false, Ordering::Relaxed);
         if !std::mem::take(&mut state.is_requested) {
             return Some(job);
         }
         state.jobs.push(job);
         None
-    }
-
-    fn state(&self) -> MutexGuard<'_, BoostState> {
-        self.state.lock()
     }
 }

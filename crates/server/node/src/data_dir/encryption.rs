@@ -23,7 +23,6 @@ use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{KeyError, KeyId, Keyring, active_key};
 use helenus_platform::runtime::Supervisor;
 use helenus_request::error::Error;
-use helenus_storage::ErrorKind;
 use helenus_telemetry::Registry;
 
 pub use master_key::with_keyring;
@@ -239,13 +238,10 @@ impl EncryptionService {
             task.set_total(files.len() as u64, "files");
             task.set_completed(0);
             // One at a time, so that the files keep their sizes and time windows.
-            for file in files.chunks(1) {
-                match task.unless_cancelled(self.maintenance.compact_files(file)).await {
-                    None => return Ok(()),
-                    Some(Err(MaintenanceError::Engine(error)))
-                        if error.kind() == ErrorKind::NotFound => {}
-                    Some(result) => result?,
-                }
+            for file in &files {
+                let rewrite = self.maintenance.rewrite_sstable(file.clone());
+                let Some(result) = task.unless_cancelled(rewrite).await else { return Ok(()) };
+                result?;
                 task.advance(1);
             }
             let remaining = engine.sstables_to_encrypt();

@@ -352,11 +352,10 @@ impl StorageMaintenance {
             if (has_job && kind != JobKind::LogSync) || self.tasks.is_stopping() {
                 continue;
             }
-            let is_polled = matches!(kind, JobKind::Compaction | JobKind::IndexBuild);
-            let timeout = is_polled.then_some(COMPACTION_CHECK_INTERVAL);
-            match timeout {
-                Some(timeout) => _ = runtime.timeout(timeout, signal.changed_since(epoch)).await,
-                None => signal.changed_since(epoch).await,
+            if matches!(kind, JobKind::Compaction | JobKind::IndexBuild) {
+                runtime.timeout(COMPACTION_CHECK_INTERVAL, signal.changed_since(epoch)).await;
+            } else {
+                signal.changed_since(epoch).await;
             }
         }
     }

@@ -108,8 +108,10 @@ pub struct RunHistory {
     dir: PathBuf,
     /// Whether a start has followed the latest run that the file records.
     has_unrecorded_start: bool,
-    is_catching_up: Arc<AtomicBool>,
-    phase_changed: Signal,
+    /// The flag behind [`Self::is_catching_up`], which every request reads.
+    pub(crate) is_catching_up: Arc<AtomicBool>,
+    /// Notified whenever the phase is set.
+    pub phase_changed: Signal,
     // Lock order: `stored`, then `state`, which is never held during disk I/O.
     stored: Mutex<State>,
     state: Mutex<State>,
@@ -237,11 +239,6 @@ impl RunHistory {
         self.is_catching_up.load(Ordering::SeqCst)
     }
 
-    /// Returns the flag behind [`Self::is_catching_up`], which every request reads.
-    pub(crate) fn catching_up_flag(&self) -> Arc<AtomicBool> {
-        self.is_catching_up.clone()
-    }
-
     /// Enters `phase` in memory, and notifies [`RunHistory::phase_changed`].
     pub fn set_phase(&self, phase: RollbackPhase) {
         self.enter(&mut self.state.lock(), phase);
@@ -251,11 +248,6 @@ impl RunHistory {
         state.phase = phase;
         self.is_catching_up.store(phase == RollbackPhase::CatchingUp, Ordering::SeqCst);
         self.phase_changed.notify_all();
-    }
-
-    /// Returns the signal that is notified whenever the phase is set.
-    pub fn phase_changed(&self) -> &Signal {
-        &self.phase_changed
     }
 
     /// Returns the recorded progress of each peer's recent runs.

@@ -98,17 +98,10 @@ type BeginSnapshot =
 
 /// A snapshot that is waiting for its flushes.
 pub struct PendingSnapshot {
-    snapshot: helenus_storage::Snapshot,
+    pub(crate) snapshot: helenus_storage::Snapshot,
     manifest: Manifest,
     node: NodeEntry,
     dir: PathBuf,
-}
-
-impl PendingSnapshot {
-    /// Returns the snapshot's files, or `None` while its flushes are incomplete.
-    pub fn poll(&self) -> Option<helenus_storage::Result<Vec<SnapshotFile>>> {
-        self.snapshot.poll()
-    }
 }
 
 /// One table in one snapshot.
@@ -250,7 +243,7 @@ impl Snapshots {
     /// Waits for the flushes that a snapshot needs.
     pub async fn await_flushes(&self, pending: &PendingSnapshot) -> Result<Vec<SnapshotFile>> {
         let signal = self.engine.work_signal(JobKind::Flush);
-        Ok(wait_for([signal], || pending.poll()).await?)
+        Ok(wait_for([signal], || pending.snapshot.poll()).await?)
     }
 
     /// Commits a snapshot whose files are all linked, or removes it on failure. Blocks on disk I/O.

@@ -440,19 +440,13 @@ fn open_engine(
     }
     if metadata.ring_epoch() > applied_epoch {
         // The node may have stopped before cleaning up regained ranges.
-        let stale_ranges = regained_table_ranges(
-            None,
-            applied_epoch,
-            &metadata.state(),
-            &identity.host_id,
-            |_| true,
-        );
+        let stale_ranges =
+            regained_table_ranges(None, applied_epoch, &state, &identity.host_id, |_| true);
         cleanup_ranges(&engine, &stale_ranges).map_err(engine_error)?;
     }
     set_ring_boundaries(&engine, &metadata.state());
     // An epoch is recorded before its ranges are marked, so `applied_epoch` proves nothing.
-    withhold_skipped_ranges(&engine, 0, &metadata.state(), identity.host_id)
-        .map_err(engine_error)?;
+    withhold_skipped_ranges(&engine, 0, &state, identity.host_id).map_err(engine_error)?;
     let mut repair_times = RepairTimesApplier::new(engine.clone(), identity.host_id);
     repair_times.apply_all(&metadata.state()).map_err(engine_error)?;
     for corruption in engine.integrity().log_corruption() {

@@ -5,15 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use helenus_platform::collections::SortedMap;
 use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
 
 use crate::config::{Config, Seed};
 use crate::data_dir::open::OpenError;
-use crate::membership::Messaging;
-use crate::membership::messaging::Answer;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,15 +62,14 @@ impl Addresses {
         runtime: &Arc<dyn Runtime>,
     ) -> Result<Addresses, OpenError> {
         let internode = config.listen.internode_address.unwrap_or(config.listen.address);
+        let resolve_key = async |key: &str, host: &str| {
+            let result = resolve(network, runtime, host).await;
+            result.map_err(|error| {
+                OpenError::Cluster(format!("cannot resolve cluster.{key} '{host}': {error}"))
+            })
+        };
         let advertised = match &config.cluster.broadcast_address {
-            Some(host) => {
-                let resolved = resolve(network, runtime, host).await.map_err(|error| {
-                    OpenError::Cluster(format!(
-                        "cannot resolve cluster.broadcast_address '{host}': {error}"
-                    ))
-                })?;
-                choose_address(&resolved, internode)
-            }
+            Some(host) => choose_address(&resolve_key("broadcast_address", host).await?, internode),
             None if internode.is_unspecified() || config.listen.address.is_unspecified() => {
                 let detected = network.local_ip();
                 if detected.is_none() && !config.cluster.seeds.is_empty() {
@@ -92,11 +88,7 @@ impl Addresses {
         match rpc_address.and_then(|text| Seed::parse(text, config.listen.native_transport_port)) {
             Some(Seed::Address(address)) => addresses.clients = address,
             Some(Seed::Name(host, port)) => {
-                let resolved = resolve(network, runtime, &host).await.map_err(|error| {
-                    OpenError::Cluster(format!(
-                        "cannot resolve cluster.broadcast_rpc_address '{host}': {error}"
-                    ))
-                })?;
+                let resolved = resolve_key("broadcast_rpc_address", &host).await?;
                 let ip = choose_address(&resolved, config.listen.address);
                 addresses.clients = SocketAddr::new(ip.unwrap_or(addresses.clients.ip()), port);
             }
@@ -171,31 +163,6 @@ impl Seeds {
                     }
                 }
                 Err(error) => seeds.unresolved.push(format!("{host}: {error}")),
-            }
-        }
-        seeds
-    }
-
-    /// Like [`Seeds::resolve`], but omits the further addresses of this node's name at which a listed
-    /// node answers, this one included. Those are its other interfaces, or virtual addresses.
-    pub(crate) async fn resolve_distinct(
-        config: &Config,
-        local: &Addresses,
-        messaging: &Messaging,
-        runtime: &Arc<dyn Runtime>,
-    ) -> Seeds {
-        let mut seeds = Seeds::resolve(config, local, &*messaging.network, runtime).await;
-        let aliases = std::mem::take(&mut seeds.possible_aliases);
-        let answers = join_all(aliases.iter().map(|alias| messaging.identify(*alias))).await;
-        for (alias, answer) in aliases.into_iter().zip(answers) {
-            let advertised = match answer {
-                Answer::ThisNode => local.internode,
-                // Another node that claims this node's address is no evidence for anything.
-                Answer::Peer(advertised) if advertised != local.internode => advertised,
-                Answer::Peer(_) | Answer::None => continue,
-            };
-            if advertised != alias && seeds.addresses.contains(&advertised) {
-                seeds.addresses.retain(|seed| *seed != alias);
             }
         }
         seeds

@@ -1,6 +1,6 @@
 //! Decides from the configuration how peers prove that they belong to the cluster.
 
-use std::path::Path;
+use std::path::PathBuf;
 
 use helenus_auth::config::Authenticator;
 use helenus_config::format::show_secret_path;
@@ -17,18 +17,18 @@ const SECRET_BYTES_RECOMMENDED: usize = 16;
 /// Reads the cluster secrets. Blocks on disk I/O.
 pub(crate) fn load(config: &Config, disk: &dyn Disk) -> Result<PeerAuthentication, OpenError> {
     let settings = &config.cluster.secret;
-    let secret = read_secret(
-        disk,
-        settings.secret.as_ref(),
-        settings.secret_file.as_deref(),
-        "cluster.secret_file",
-    )?;
-    let previous_secret = read_secret(
-        disk,
-        settings.previous_secret.as_ref(),
-        settings.previous_secret_file.as_deref(),
-        "cluster.previous_secret_file",
-    )?;
+    let read_secret = |value: &Option<Secret>, file: &Option<PathBuf>, name: &str| {
+        let Some(file) = file else {
+            return Ok(value.as_ref().map(|secret| secret.expose().to_owned()));
+        };
+        read_password(disk, file).map(Some).map_err(|error| {
+            let file = show_secret_path(file);
+            OpenError::Cluster(format!("cannot read cluster.{name}_file {file}: {error}"))
+        })
+    };
+    let secret = read_secret(&settings.secret, &settings.secret_file, "secret")?;
+    let previous_secret =
+        read_secret(&settings.previous_secret, &settings.previous_secret_file, "previous_secret")?;
     if secret.as_ref().is_some_and(|secret| secret.len() < SECRET_BYTES_RECOMMENDED) {
         tracing::warn!(
             "the cluster secret is short enough to be guessed; create one with `openssl rand -hex 32`"
@@ -43,18 +43,6 @@ pub(crate) fn load(config: &Config, disk: &dyn Disk) -> Result<PeerAuthenticatio
     let is_secured = secret.is_some() || config.auth.authenticator != Authenticator::None;
     let secrets: Vec<String> = secret.into_iter().chain(previous_secret).collect();
     Ok(PeerAuthentication::new(&secrets, is_secured && settings.is_required))
-}
-
-fn read_secret(
-    disk: &dyn Disk,
-    value: Option<&Secret>,
-    file: Option<&Path>,
-    file_key: &str,
-) -> Result<Option<String>, OpenError> {
-    let Some(file) = file else { return Ok(value.map(|secret| secret.expose().to_owned())) };
-    read_password(disk, file).map(Some).map_err(|error| {
-        OpenError::Cluster(format!("cannot read {file_key} {}: {error}", show_secret_path(file)))
-    })
 }
 
 /// Returns whether the node demands a proof from its peers that it cannot give itself.

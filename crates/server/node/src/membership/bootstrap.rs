@@ -9,7 +9,6 @@ use helenus_platform::signal::wait_for;
 use helenus_topology::RangeMovementDriver;
 
 use crate::config::Config;
-use crate::membership::addresses::Seeds;
 use crate::membership::location::{check_name, log_kept_rack};
 use crate::membership::service::{Membership, peer_addresses};
 
@@ -42,9 +41,8 @@ impl Membership {
 
     /// Returns the number of nodes that `cluster.seeds` stands for. One name may resolve to several.
     pub async fn count_seeds(&self, config: &Config) -> usize {
-        let Some(messaging) = self.messaging() else { return 0 };
-        let runtime = self.tasks().runtime();
-        let seeds = Seeds::resolve_distinct(config, &self.addresses, messaging, runtime).await;
+        let Some(messaging) = &self.messaging else { return 0 };
+        let seeds = messaging.resolve_distinct_seeds(config).await;
         seeds.addresses.len() + seeds.unresolved.len()
     }
 
@@ -52,7 +50,7 @@ impl Membership {
     /// the ranges of its first step and moved it to the normal state.
     async fn bootstrap(&self, range_movements: &RangeMovementDriver) {
         let metadata = &self.metadata;
-        let runtime = self.tasks().runtime();
+        let runtime = self.tasks.runtime();
         tracing::info!("JOINING: starting bootstrap");
         let mut backoff = Backoff::default();
         loop {
@@ -98,7 +96,7 @@ impl Membership {
     async fn await_peers(&self) {
         let Some(gossip) = self.gossip() else { return };
         let local_id = self.metadata.host_id();
-        let runtime = self.tasks().runtime();
+        let runtime = self.tasks.runtime();
         let wait = async {
             loop {
                 let epoch = gossip.changed().version();
@@ -132,7 +130,7 @@ impl Membership {
     /// sufficient for reads and writes, and the peers may be down.
     async fn await_metadata_catch_up(&self) {
         let metadata = &self.metadata;
-        let runtime = self.tasks().runtime();
+        let runtime = self.tasks.runtime();
         let Some(gossip) = self.gossip() else { return };
         let local_id = self.metadata.host_id();
         let is_current = || {
@@ -163,7 +161,7 @@ impl Membership {
                 || voters.len() >= VOTERS_MAX
                 || self.local_state() != Some(MemberState::Normal)
         });
-        self.tasks().runtime().timeout(PROMOTION_TIMEOUT, wait).await;
+        self.tasks.runtime().timeout(PROMOTION_TIMEOUT, wait).await;
     }
 }
 

@@ -23,10 +23,10 @@ use crate::config::Config;
 use crate::data_dir::open::{
     DirectoryState, OpenError, commit_identity, io_error, prepare_empty_directory,
 };
+use crate::membership::Messaging;
 use crate::membership::addresses::Seeds;
 use crate::membership::init::init_cluster;
 use crate::membership::messaging::Answer;
-use crate::membership::{Addresses, Messaging};
 
 const SHADOW_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
@@ -81,7 +81,6 @@ impl<'a> WaitLogger<'a> {
 pub(crate) struct Discovery<'a> {
     pub(crate) platform: &'a Platform,
     pub(crate) config: &'a Config,
-    pub(crate) addresses: &'a Addresses,
     pub(crate) messaging: &'a Messaging,
     pub(crate) host_id: HostId,
     /// A member of the cluster that this node belonged to before it lost its data.
@@ -94,7 +93,7 @@ impl Discovery<'_> {
         &self,
         on_wait: &mut (dyn FnMut(&str) + Send),
     ) -> Result<DirectoryState, OpenError> {
-        let Discovery { platform, config, addresses, host_id, .. } = *self;
+        let Discovery { platform, config, messaging, host_id, .. } = *self;
         let mut wait_logger = WaitLogger::new(on_wait);
         // The member that this node would succeed, and since when it has been unreachable.
         let mut suspect: Option<(HostId, Duration)> = None;
@@ -111,7 +110,8 @@ impl Discovery<'_> {
                 }
                 InitDecision::Initialize => {
                     prepare_empty_directory(platform, config)?;
-                    let directory = init_cluster(platform, config, addresses, Some(host_id))?;
+                    let directory =
+                        init_cluster(platform, config, &messaging.addresses, Some(host_id))?;
                     let cluster_id = directory.identity.cluster_id;
                     tracing::info!(%cluster_id, "initialized a new cluster");
                     return Ok(directory);
@@ -175,7 +175,7 @@ impl Discovery<'_> {
         timer: &mut SeedTimer,
     ) -> Result<InitDecision, OpenError> {
         let gossip = &self.messaging.gossip;
-        let local = self.addresses.internode;
+        let local = self.messaging.addresses.internode;
         if !self.config.cluster.allow_initialization {
             // This node knows that a cluster has existed, so it is no evidence to the contrary.
             gossip.set_reported_seeds(None);
@@ -217,7 +217,7 @@ impl Discovery<'_> {
     /// Returns whether the advertised address is known to be this node's. If it is not, another
     /// node may take itself for the same seed.
     async fn owns_advertised_address(&self) -> bool {
-        let local = self.addresses.internode;
+        let local = self.messaging.addresses.internode;
         self.messaging.network.has_address(local.ip())
             || self.messaging.identify(local).await == Answer::ThisNode
     }
@@ -226,7 +226,7 @@ impl Discovery<'_> {
     ///
     /// Nothing is kept between calls, so an outdated address is forgotten once no node lists it.
     async fn query_closure(&self, seeds: &Seeds) -> Result<InitDecision, OpenError> {
-        let local = self.addresses.internode;
+        let local = self.messaging.addresses.internode;
         let (mut report, mut reported) = self.query_own_seeds(seeds).await?;
         if let Some(action) = decide_join(&report) {
             return Ok(action);
@@ -286,9 +286,7 @@ impl Discovery<'_> {
 
     /// Resolves the configured seeds and adds the former peer.
     pub(crate) async fn resolve_seeds(&self) -> Seeds {
-        let Discovery { platform, config, addresses, messaging, .. } = *self;
-        let mut seeds =
-            Seeds::resolve_distinct(config, addresses, messaging, &platform.runtime).await;
+        let mut seeds = self.messaging.resolve_distinct_seeds(self.config).await;
         if let Some(peer) = self.former_peer.filter(|peer| !seeds.addresses.contains(peer)) {
             seeds.addresses.truncate(SEEDS_MAX - 1);
             seeds.addresses.push(peer);
@@ -312,11 +310,11 @@ impl Discovery<'_> {
         seeds: &[SocketAddr],
         confirmed_dead: Option<HostId>,
     ) -> Result<JoinResponse, MetadataError> {
-        let Discovery { platform, config, addresses, messaging, host_id, .. } = *self;
+        let Discovery { platform, config, messaging, host_id, .. } = *self;
         let member = Member {
             host_id,
-            internode_address: addresses.internode,
-            cql_address: addresses.clients,
+            internode_address: messaging.addresses.internode,
+            cql_address: messaging.addresses.clients,
             data_center: config.data_center.clone(),
             rack: config.rack.clone(),
             tokens: Vec::new(),

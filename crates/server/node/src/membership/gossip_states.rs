@@ -4,7 +4,7 @@
 use cql_lite::types::text::{hex, print_uuid};
 use helenus_cluster::health::Conditions;
 use helenus_gossip::state::{Status, decode_address, decode_u64};
-use helenus_gossip::{EndpointView, StateKey, VersionedValue};
+use helenus_gossip::{EndpointView, StateKey};
 
 use helenus_cluster::state::ClusterState;
 
@@ -35,6 +35,9 @@ pub fn application_states(node: &EndpointView, state: &ClusterState) -> Vec<Appl
             states.push(ApplicationState { name: name.to_owned(), version: entry.version, value });
         };
         let value: &[u8] = &entry.value;
+        let text = || String::from_utf8_lossy(value).into_owned();
+        let number =
+            |suffix: &str| decode_u64(value).map_or_default(|number| format!("{number}{suffix}"));
         match entry.key {
             StateKey::STATUS => {
                 let status = format_status(node, state, value, is_stopping);
@@ -57,41 +60,25 @@ pub fn application_states(node: &EndpointView, state: &ClusterState) -> Vec<Appl
                     add("NATIVE_ADDRESS_AND_PORT", address.to_string());
                 }
             }
-            StateKey::LOAD => add("LOAD", format_number(value, |bytes| format!("{bytes}.0"))),
+            StateKey::LOAD => add("LOAD", number(".0")),
             StateKey::METADATA_EPOCH => {
                 let schema = decode_u64(value).and_then(|epoch| schema_version_at(state, epoch));
                 add("SCHEMA", schema.unwrap_or_default());
-                add("METADATA_VERSION", format_number(value, |epoch| epoch.to_string()));
+                add("METADATA_VERSION", number(""));
             }
-            StateKey::REQUIRED_EPOCH => {
-                add("NEEDED_VERSION", format_number(value, |epoch| epoch.to_string()))
-            }
-            StateKey::FEATURE_LEVEL => {
-                add("FEATURE_LEVEL", format_number(value, |level| level.to_string()))
-            }
+            StateKey::REQUIRED_EPOCH => add("NEEDED_VERSION", number("")),
+            StateKey::FEATURE_LEVEL => add("FEATURE_LEVEL", number("")),
             StateKey::CONDITIONS => {
                 add("CONDITIONS", Conditions(node.conditions).names().join(","))
             }
             StateKey::SHUTDOWN => add("STOPPING", "true".to_owned()),
-            StateKey::DATA_CENTER | StateKey::RACK | StateKey::RELEASE_VERSION => {
-                add(text_state_name(entry), String::from_utf8_lossy(value).into_owned());
-            }
+            StateKey::DATA_CENTER => add("DC", text()),
+            StateKey::RACK => add("RACK", text()),
+            StateKey::RELEASE_VERSION => add("RELEASE_VERSION", text()),
             StateKey(key) => add(&format!("KEY_{key}"), hex(value)),
         }
     }
     states
-}
-
-fn text_state_name(entry: &VersionedValue) -> &'static str {
-    match entry.key {
-        StateKey::DATA_CENTER => "DC",
-        StateKey::RACK => "RACK",
-        _ => "RELEASE_VERSION",
-    }
-}
-
-fn format_number(value: &[u8], format: impl Fn(u64) -> String) -> String {
-    decode_u64(value).map(format).unwrap_or_default()
 }
 
 /// Formats the status and first token, such as `NORMAL,-9182736455463728190`.

@@ -25,9 +25,8 @@ use parking_lot::Mutex;
 use crate::config::Config;
 use crate::data_dir::encryption::unlock;
 use crate::data_dir::open::{DirectoryState, OpenError};
-use crate::membership::addresses::Seeds;
+use crate::membership::Messaging;
 use crate::membership::discovery::WaitLogger;
-use crate::membership::{Addresses, Messaging};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,7 +36,6 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn await_upgrade(
     platform: &Platform,
     config: &Config,
-    addresses: &Addresses,
     messaging: &Messaging,
     directory: &mut DirectoryState,
     on_wait: &mut (dyn FnMut(&str) + Send),
@@ -79,13 +77,12 @@ pub(crate) async fn await_upgrade(
     let mut statuses = Vec::new();
     while local.stage != UpgradeStage::Complete && internode.admission().local_fence().is_none() {
         // Every address may have changed. The seeds then learn the new ones, and pass them on.
-        let network = messaging.network.as_ref();
-        let seeds = Seeds::resolve(config, addresses, network, &platform.runtime).await;
+        let seeds = messaging.resolve_seeds(config).await;
         let mut targets = SortedSet::from_iter(seeds.addresses);
         for status in statuses.iter().chain([&local]) {
             targets.extend(status.members.iter().map(|member| member.internode_address));
         }
-        targets.remove(&addresses.internode);
+        targets.remove(&messaging.addresses.internode);
         statuses = query(internode, targets).await;
         statuses.retain(|status| status.cluster_id == local.cluster_id);
         local.members = required_members(&state, internode);

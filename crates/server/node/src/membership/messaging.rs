@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use helenus_cluster::gossip_service::{GossipOptions, GossipService};
 use helenus_cluster::internode_transport::InternodeTransport;
 use helenus_gossip::{ClusterId, HostId};
@@ -20,6 +21,7 @@ use helenus_telemetry::Registry;
 
 use crate::config::Config;
 use crate::data_dir::open::OpenError;
+use crate::membership::addresses::Seeds;
 use crate::membership::{Addresses, authentication};
 
 const DEFAULT_CONNECTIONS_PER_PEER_MAX: usize = 16;
@@ -44,6 +46,8 @@ pub(crate) enum Answer {
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct Messaging {
     pub(crate) network: Arc<dyn Network>,
+    runtime: Arc<dyn Runtime>,
+    pub(crate) addresses: Addresses,
     pub internode: Arc<Internode>,
     pub gossip: GossipService,
     pub verbs: Arc<VerbRegistry>,
@@ -128,7 +132,34 @@ impl Messaging {
         });
         let gossip = gossip.map_err(|error| OpenError::Service(error.into()))?;
         gossip.register_verbs(&verbs);
-        Ok(Messaging { network, internode, gossip, verbs })
+        let runtime = platform.runtime.clone();
+        Ok(Messaging { network, runtime, addresses: *addresses, internode, gossip, verbs })
+    }
+
+    /// See [`Seeds::resolve`].
+    pub(crate) async fn resolve_seeds(&self, config: &Config) -> Seeds {
+        Seeds::resolve(config, &self.addresses, &*self.network, &self.runtime).await
+    }
+
+    /// Like [`Self::resolve_seeds`], but omits the further addresses of this node's name at which
+    /// a listed node answers, this one included. Those are its other interfaces, or virtual
+    /// addresses.
+    pub(crate) async fn resolve_distinct_seeds(&self, config: &Config) -> Seeds {
+        let mut seeds = self.resolve_seeds(config).await;
+        let aliases = std::mem::take(&mut seeds.possible_aliases);
+        let answers = join_all(aliases.iter().map(|alias| self.identify(*alias))).await;
+        for (alias, answer) in aliases.into_iter().zip(answers) {
+            let advertised = match answer {
+                Answer::ThisNode => self.addresses.internode,
+                // Another node that claims this node's address is no evidence for anything.
+                Answer::Peer(advertised) if advertised != self.addresses.internode => advertised,
+                Answer::Peer(_) | Answer::None => continue,
+            };
+            if advertised != alias && seeds.addresses.contains(&advertised) {
+                seeds.addresses.retain(|seed| *seed != alias);
+            }
+        }
+        seeds
     }
 
     /// Connects to `address`, and returns who answers.
@@ -186,7 +217,7 @@ impl Messaging {
 
     /// Waits briefly for connections opened before the node became a member to close. Messages
     /// written to them would be lost.
-    pub(crate) async fn await_stale_connections_closed(&self, runtime: &dyn Runtime) {
+    pub(crate) async fn await_stale_connections_closed(&self) {
         let is_stale = |connection: &ConnectionInfo| {
             connection.direction == Direction::Outbound && connection.state == ConnectionState::Up
         };
@@ -194,7 +225,7 @@ impl Messaging {
             if !self.internode.connections().iter().any(is_stale) {
                 return;
             }
-            runtime.sleep(STALE_CONNECTION_POLL_INTERVAL).await;
+            self.runtime.sleep(STALE_CONNECTION_POLL_INTERVAL).await;
         }
     }
 

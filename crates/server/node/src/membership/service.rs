@@ -62,8 +62,9 @@ pub struct Membership {
     /// Without gossip, every node is considered up.
     pub liveness: Arc<dyn Liveness>,
     /// `None` on a standalone node.
-    messaging: Option<Messaging>,
-    tasks: Supervisor,
+    pub(crate) messaging: Option<Messaging>,
+    /// The supervisor of the node's background tasks.
+    pub(crate) tasks: Supervisor,
 }
 
 impl Membership {
@@ -81,24 +82,14 @@ impl Membership {
         Membership { metadata, addresses, liveness, messaging, tasks }
     }
 
-    /// Returns the supervisor of the node's background tasks.
-    pub fn tasks(&self) -> &Supervisor {
-        &self.tasks
-    }
-
-    /// Returns internode messaging and gossip, or `None` on a standalone node.
-    pub fn messaging(&self) -> Option<&Messaging> {
-        self.messaging.as_ref()
-    }
-
     /// Returns the gossip service, or `None` on a standalone node.
     pub fn gossip(&self) -> Option<&GossipService> {
-        Some(&self.messaging()?.gossip)
+        Some(&self.messaging.as_ref()?.gossip)
     }
 
     /// Returns the internode service, or `None` on a standalone node.
     pub fn internode(&self) -> Option<&Internode> {
-        Some(&self.messaging()?.internode)
+        Some(&self.messaging.as_ref()?.internode)
     }
 
     /// Returns the transport for metadata log messages.
@@ -176,7 +167,7 @@ impl Membership {
             Some(Location { data_center: member.data_center.clone(), rack: member.rack.clone() })
         });
         messaging.internode.set_cluster(identity.cluster_id);
-        messaging.await_stale_connections_closed(self.tasks.runtime().as_ref()).await;
+        messaging.await_stale_connections_closed().await;
         precondition.await?;
         register_metadata_verbs(&messaging.verbs, &self.metadata);
         let result = messaging.gossip.announce(announcement).await;

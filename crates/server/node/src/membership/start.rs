@@ -87,14 +87,8 @@ pub async fn open_member(
             authentication::check_isolation(config, needs_peers)?;
             let host_id = discovery::load_or_create_host_id(platform, config)?;
             let messaging = listen(host_id, None).await?;
-            let discovery = Discovery {
-                platform,
-                config,
-                addresses: &addresses,
-                messaging: &messaging,
-                host_id,
-                former_peer,
-            };
+            let discovery =
+                Discovery { platform, config, messaging: &messaging, host_id, former_peer };
             let mut on_delay = |reason: &str| {
                 on_wait(&format!("the node is waiting to join its cluster: {reason}"));
             };
@@ -117,8 +111,7 @@ pub async fn open_member(
     let listen = listen(host_id, Some(cluster_id));
     // Opening the engine can take minutes. Peers must see meanwhile that this node is alive, and a
     // fenced node must not touch its files.
-    let connection =
-        connect(platform, clock, config, &addresses, &directory.metadata, listen).await?;
+    let connection = connect(platform, clock, config, &directory.metadata, listen).await?;
     if let Some(error) = provisional_fence {
         let Some((messaging, _)) = &connection else { return Err(error) };
         if !is_accepted_by_member(messaging, &directory.metadata).await {
@@ -127,13 +120,12 @@ pub async fn open_member(
         fencing::clear_fence(disk, dir)?;
     }
     if let Some((messaging, _)) = &connection {
-        legacy::await_upgrade(platform, config, &addresses, messaging, &mut directory, on_wait)
-            .await?;
+        legacy::await_upgrade(platform, config, messaging, &mut directory, on_wait).await?;
         check_fence(platform, config, &directory.metadata, messaging)?;
     }
     let store = LocalStore::open(platform, clock, config, lock, directory)?;
     if let Some((messaging, contacts)) = &connection {
-        let result = check_with_peers(platform, config, &addresses, &store, messaging, contacts);
+        let result = check_with_peers(platform, config, &store, messaging, contacts);
         result.await.inspect_err(|_| store.close_after_failed_start())?;
         if !clock.has_majority() && store.metadata.state().members.active().count() >= VOTERS_MIN {
             clock.check_downtime(store.timestamps.last());
@@ -188,7 +180,6 @@ async fn connect(
     platform: &Platform,
     clock: &GuardedClock,
     config: &Config,
-    addresses: &Addresses,
     metadata: &Metadata,
     listen: impl Future<Output = Result<Messaging, OpenError>>,
 ) -> Result<Option<ClusterConnection>, OpenError> {
@@ -207,9 +198,8 @@ async fn connect(
         return Ok(None);
     }
     let messaging = listen.await?;
-    let seeds =
-        Seeds::resolve(config, addresses, messaging.network.as_ref(), &platform.runtime).await;
-    let contacts = gossip_contacts(seeds.addresses, metadata, addresses);
+    let seeds = messaging.resolve_seeds(config).await;
+    let contacts = gossip_contacts(seeds.addresses, metadata, &messaging.addresses);
     fencing::fence_peers(&messaging.internode, &metadata.state(), &messaging.gossip.view());
     let origins = probe_addresses(&messaging.internode, clock, &contacts).await;
     // A seed may be another address of a member, which must not vote twice.
@@ -249,7 +239,6 @@ fn check_fence(
 async fn check_with_peers(
     platform: &Platform,
     config: &Config,
-    addresses: &Addresses,
     store: &LocalStore,
     messaging: &Messaging,
     contacts: &[SocketAddr],
@@ -263,7 +252,7 @@ async fn check_with_peers(
         let report = gossip.shadow_round(contacts.to_vec(), generation, REJOIN_ROUND_TIMEOUT).await;
         check_fence(platform, config, &store.metadata, messaging)?;
         if let Some((report, _)) = report {
-            check_conflicts(store, addresses, messaging, &report).await?;
+            check_conflicts(store, messaging, &report).await?;
             renew_counter_id_if_stale(store, &report)?;
         }
         // If the node changed address after a network partition, peers accept it once its old
@@ -296,7 +285,6 @@ fn log_weight(config: &Config, metadata: &Metadata) {
 /// Fails if the shadow round shows that the node must not rejoin.
 async fn check_conflicts(
     store: &LocalStore,
-    addresses: &Addresses,
     messaging: &Messaging,
     report: &ShadowReport,
 ) -> Result<(), OpenError> {
@@ -330,7 +318,8 @@ async fn check_conflicts(
         }
         None => {}
     }
-    let at_local_address = |host| Target { address: addresses.internode, host_id: Some(host) };
+    let address = messaging.addresses.internode;
+    let at_local_address = |host| Target { address, host_id: Some(host) };
     for conflict in &report.conflicts {
         match conflict {
             Conflict::Departed { .. } => {
@@ -353,9 +342,8 @@ async fn check_conflicts(
                 if messaging.internode.ping(&at_local_address(*host), PING_TIMEOUT).await =>
             {
                 return reject(format!(
-                    "another node, {host}, is up at {}: set cluster.broadcast_address and \
-                     listen.storage_port to this node's own address",
-                    addresses.internode
+                    "another node, {host}, is up at {address}: set cluster.broadcast_address and \
+                     listen.storage_port to this node's own address"
                 ));
             }
             // The conflicting node used this address previously and is no longer there.

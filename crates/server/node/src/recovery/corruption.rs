@@ -146,21 +146,14 @@ fn local_ranges(metadata: &Metadata, table: TableId, has_peers: bool) -> TokenRa
 }
 
 /// The steps of a recovery that an operator can also take, with `scrub` and related commands.
-pub trait Salvage {
+impl LocalStore {
     /// Verifies and copies a file for [`Self::commit_quarantine`]. Blocks on disk I/O.
-    fn prepare_quarantine(&self, file: &str, mode: SalvageMode, task: &Task) -> Result<Quarantine>;
-
-    /// Removes a corrupt file from its table. Lost ranges that have other replicas are marked
-    /// incomplete, and other losses are accepted. Blocks on disk I/O.
-    fn commit_quarantine(&self, quarantine: Quarantine) -> Result<QuarantineReport>;
-
-    /// Serves the incomplete ranges of a table that no longer have another replica, and returns
-    /// them. Blocks on disk I/O.
-    fn accept_data_loss(&self, table: TableId) -> Result<Vec<(Token, Token)>>;
-}
-
-impl Salvage for LocalStore {
-    fn prepare_quarantine(&self, file: &str, mode: SalvageMode, task: &Task) -> Result<Quarantine> {
+    pub fn prepare_quarantine(
+        &self,
+        file: &str,
+        mode: SalvageMode,
+        task: &Task,
+    ) -> Result<Quarantine> {
         let mut quarantine = self.engine.integrity().begin_quarantine(file, mode)?;
         while quarantine.step()? {
             if task.is_cancelled() {
@@ -170,7 +163,9 @@ impl Salvage for LocalStore {
         Ok(quarantine)
     }
 
-    fn commit_quarantine(&self, quarantine: Quarantine) -> Result<QuarantineReport> {
+    /// Removes a corrupt file from its table. Lost ranges that have other replicas are marked
+    /// incomplete, and other losses are accepted. Blocks on disk I/O.
+    pub fn commit_quarantine(&self, quarantine: Quarantine) -> Result<QuarantineReport> {
         let state = self.metadata.state();
         let id = quarantine.table();
         match local_tables::corruption_policy(id) {
@@ -205,7 +200,9 @@ impl Salvage for LocalStore {
         Ok(report)
     }
 
-    fn accept_data_loss(&self, table: TableId) -> Result<Vec<(Token, Token)>> {
+    /// Serves the incomplete ranges of a table that no longer have another replica, and returns
+    /// them. Blocks on disk I/O.
+    pub fn accept_data_loss(&self, table: TableId) -> Result<Vec<(Token, Token)>> {
         let Some((_, placement)) = table_placement(&self.metadata, table) else {
             return Ok(Vec::new());
         };
@@ -401,10 +398,8 @@ impl CorruptionRecovery {
                 // all copies is everything that is left.
                 Err(error) if error.is_source_incomplete() && has_all_peers => {
                     tracing::warn!(%error, "several replicas lost data; merging all copies");
-                    let spans: Vec<TableSpan> = tokens
-                        .iter()
-                        .map(|(first, last)| TableSpan::tokens(*first, *last))
-                        .collect();
+                    let spans = tokens.iter().map(|&(first, last)| TableSpan::tokens(first, last));
+                    let spans = Vec::from_iter(spans);
                     for source in sources {
                         let fetch =
                             self.streams.fetch_for(source, table, &spans, Purpose::Repair, task);

@@ -221,7 +221,7 @@ impl RollbackRecovery {
     /// Waits, with a timeout, until the node accepts client statements.
     pub async fn await_catch_up(&self) {
         let runs = &self.store.runs;
-        let caught_up = runs.phase_changed().wait_until(|| !runs.is_catching_up());
+        let caught_up = runs.phase_changed.wait_until(|| !runs.is_catching_up());
         self.tasks.runtime().timeout(CATCH_UP_TIMEOUT, caught_up).await;
     }
 
@@ -290,7 +290,7 @@ impl RollbackRecovery {
     async fn run_recovery(&self) {
         let runs = &self.store.runs;
         loop {
-            let changed = any_notified([runs.phase_changed()]);
+            let changed = any_notified([&runs.phase_changed]);
             let result = self.advance().await;
             if let Err(error) = &result {
                 tracing::warn!(%error, "recovery from a rollback is waiting");

@@ -66,33 +66,20 @@ pub fn pool_rows(node: &ManagedServices) -> Vec<PoolRow> {
         });
     }
     let pending_flushes = stats.map(|stats| stats.pending_flushes()).sum();
-    pools.push(row(
-        "MemtableFlush",
-        u64::from(pending_flushes > 0),
-        pending_flushes,
-        metrics.flushes.get(),
-    ));
-    pools.push(row(
-        "Compaction",
-        active_compactions,
-        pending_compactions(engine),
-        metrics.compactions.get(),
-    ));
+    let active_flushes = u64::from(pending_flushes > 0);
+    pools.push(row("MemtableFlush", active_flushes, pending_flushes, metrics.flushes.get()));
+    let pending = pending_compactions(engine);
+    pools.push(row("Compaction", active_compactions, pending, metrics.compactions.get()));
     if let Some(Replication { hints, range_movements, .. }) = node.replication.as_deref() {
         let pending = hints.report_backlog().values().map(|backlog| backlog.pending).sum();
         let delivered = hints.stats().delivered.load(Relaxed);
         let rejected = hints.stats().rejected.load(Relaxed);
         let hints = row("HintedHandoff", hints.in_flight(), pending, delivered);
         pools.push(PoolRow { all_time_blocked: rejected, ..hints });
-        let streaming_stats = range_movements.stats();
         let remaining = range_movements.progress().unwrap_or_default().ranges_remaining();
         let active = u64::from(remaining > 0);
-        pools.push(row(
-            "Streaming",
-            active,
-            remaining - active,
-            streaming_stats.ranges_received.load(Relaxed),
-        ));
+        let received = range_movements.stats().ranges_received.load(Relaxed);
+        pools.push(row("Streaming", active, remaining - active, received));
     }
     pools
 }

@@ -47,7 +47,7 @@ impl Fixture {
         config.commit_log.segment_size = 1 << 16;
         let node = Node::open(platform, config)?;
         runtime.run_for(Duration::from_secs(1));
-        let service = node.shared.server.login.clone().unwrap();
+        let service = node.shared.login.clone().unwrap();
         Ok(Fixture { node, service, runtime, clock })
     }
 

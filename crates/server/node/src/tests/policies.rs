@@ -89,6 +89,6 @@ fn read_error_triggers_stop_policy() {
     fixture.disk.fail_one_io_op_after(0, std::io::ErrorKind::Other);
     assert!(run(&node, "SELECT * FROM k.t").is_err());
     assert_eq!(outcome(&fixture, &node), Outcome::Stopped);
-    let message = node.readiness().unwrap_err().to_string();
+    let message = node.managed().check_readiness().unwrap_err().to_string();
     assert!(message.contains("disk failure: table k.t: /data/engine/tables/"), "{message}");
 }

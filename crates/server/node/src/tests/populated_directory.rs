@@ -85,7 +85,7 @@ fn snapshot(fixture: &Fixture, node: &Node, tag: &str) {
         TABLES.iter().filter_map(|table| state.schema.table("k", table).cloned()).collect();
     let pending = node.managed().store.snapshots.begin(&state, tag, &tables).unwrap();
     fixture.runtime.run_for(Duration::from_secs(1));
-    let files = pending.poll().expect("flushes are complete").map_err(Into::into);
+    let files = pending.snapshot.poll().expect("flushes are complete").map_err(Into::into);
     node.managed().store.snapshots.finish(pending, files).unwrap();
 }
 

@@ -28,7 +28,7 @@ fn take_snapshot(node: &Node) -> Result<(), String> {
     let snapshots = &node.managed().store.snapshots;
     let state = node.metadata().state();
     let pending = snapshots.begin(&state, "s", &[]).map_err(|error| error.to_string())?;
-    let files = pending.poll().unwrap().map_err(SnapshotError::from);
+    let files = pending.snapshot.poll().unwrap().map_err(SnapshotError::from);
     snapshots.finish(pending, files).map_err(|error| error.to_string())
 }
 

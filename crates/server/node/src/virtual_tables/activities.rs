@@ -16,7 +16,7 @@ use helenus_schema::Table;
 use helenus_schema::system::values::{Cell, bigint, boolean, float, int, list, text, texts, uuid};
 use helenus_storage::model::{KeyspaceId, Token};
 
-use super::{named_row, saturating_i64, timestamp};
+use super::{named_row, number, timestamp};
 use crate::reports::task_id;
 
 type NamedCells = Vec<(&'static str, Cell)>;
@@ -25,7 +25,6 @@ pub(super) fn streaming(table: &Table, streams: &StreamService) -> Vec<VirtualRo
     let mut rows = Vec::new();
     for activity in streams.reports() {
         let stream = &activity.details;
-        let number = |count| bigint(saturating_i64(count));
         let sent = |count| number(if stream.is_sender { count } else { 0 });
         let received = |count| number(if stream.is_sender { 0 } else { count });
         let mut cells = status_cells(&activity, activity.state, "start");

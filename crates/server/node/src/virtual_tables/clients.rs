@@ -1,10 +1,10 @@
 //! `system_views.clients` and `system.prepared_statements`.
 
 use helenus_platform::collections::SortedMap;
-use helenus_schema::system::values::{Cell, bigint, boolean, inet, int, map, text};
+use helenus_schema::system::values::{Cell, boolean, inet, int, map, text};
 use helenus_transport::ClientState;
 
-use super::{NodeVirtualTables, saturating_i64};
+use super::{NodeVirtualTables, number};
 
 impl NodeVirtualTables {
     pub(super) fn clients(&self) -> Vec<Vec<Cell>> {
@@ -22,7 +22,7 @@ impl NodeVirtualTables {
                 text(client.address.ip().to_string()),
                 client.keyspace.as_deref().and_then(text),
                 int(i32::from(client.version.number())),
-                bigint(saturating_i64(client.requests)),
+                number(client.requests),
                 client.tls_cipher_suite.and_then(text),
                 boolean(client.tls_protocol.is_some()),
                 client.tls_protocol.and_then(text),

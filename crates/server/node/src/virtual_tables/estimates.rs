@@ -2,11 +2,11 @@
 //! table in the node's primary token ranges.
 
 use helenus_cluster::ring::TokenRange;
-use helenus_schema::system::values::{bigint, text};
+use helenus_schema::system::values::text;
 use helenus_schema::{Schema, TableSource, ViewMapping};
 use helenus_storage::model::Token;
 
-use super::{NodeVirtualTables, saturating_i64};
+use super::{NodeVirtualTables, number};
 
 /// Cassandra's minimum token. As a range start or end, it means that end of the ring.
 const MIN_TOKEN: i64 = i64::MIN;
@@ -36,7 +36,7 @@ impl NodeVirtualTables {
         keyspaces: Option<&[&[u8]]>,
     ) -> Vec<Vec<Option<Vec<u8>>>> {
         let ring = self.metadata.state().ring.clone();
-        let local_index = ring.index_of(&self.identity().host_id);
+        let local_index = ring.index_of(&self.identity.get().host_id);
         let is_local = |range: &TokenRange| Some(range.owner) == local_index;
         let ranges: Vec<(i64, i64)> =
             ring.ranges().filter(is_local).flat_map(|range| unwrap_range(&range)).collect();
@@ -77,9 +77,7 @@ impl NodeVirtualTables {
                     row.extend(range_type.map(text));
                     row.extend([text(start.to_string()), text(end.to_string())]);
                     let mean_bytes = if partitions > 0.0 { mean_bytes } else { 0.0 };
-                    row.extend(
-                        [mean_bytes, partitions].map(|n| bigint(saturating_i64(n.max(0.0) as u64))),
-                    );
+                    row.extend([mean_bytes, partitions].map(|n| number(n.max(0.0) as u64)));
                     rows.push(row);
                 }
             }

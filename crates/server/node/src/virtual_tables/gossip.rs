@@ -6,13 +6,8 @@ use helenus_platform::collections::SortedMap;
 use helenus_schema::Table;
 use helenus_schema::system::values::{Cell, inet, int, text};
 
-use super::NodeVirtualTables;
+use super::{NodeVirtualTables, saturating_int};
 use crate::reports::{GossipEndpoint, gossip_endpoints};
-
-/// Cassandra's columns are `int`, so larger values saturate.
-fn saturating_int(value: u64) -> Cell {
-    int(i32::try_from(value).unwrap_or(i32::MAX))
-}
 
 impl NodeVirtualTables {
     pub(super) fn gossip_info(&self, table: &Table) -> Vec<Vec<Cell>> {

@@ -1,10 +1,10 @@
 //! The tables that report the state of secondary indexes on this node.
 
-use helenus_schema::system::values::{Cell, bigint, boolean, double, text};
+use helenus_schema::system::values::{Cell, boolean, double, text};
 use helenus_schema::{Index, IndexClass, Schema, Table};
 use helenus_storage::IndexStatus;
 
-use super::{NodeVirtualTables, saturating_i64};
+use super::{NodeVirtualTables, number};
 use crate::reports::index_status;
 
 impl NodeVirtualTables {
@@ -42,7 +42,6 @@ impl NodeVirtualTables {
 
     /// Returns the build progress and size of the indexes of all classes.
     pub(super) fn indexes(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        let number = |value: u64| bigint(saturating_i64(value));
         self.rows_per_index(schema, |table, index, status| {
             let ratio = status.data_bytes_indexed as f64 / status.data_bytes.max(1) as f64;
             Some(vec![

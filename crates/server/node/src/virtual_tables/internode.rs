@@ -7,9 +7,9 @@ use helenus_internode::{ConnectionInfo, ConnectionState, Direction};
 use helenus_platform::collections::SortedMap;
 use helenus_query::virtual_table::VirtualRow;
 use helenus_schema::Table;
-use helenus_schema::system::values::{bigint, inet, int, text};
+use helenus_schema::system::values::{inet, int, text};
 
-use super::{NodeVirtualTables, named_row, saturating_i64};
+use super::{NodeVirtualTables, named_row, number};
 
 impl NodeVirtualTables {
     pub(super) fn internode(&self, table: &Table, direction: Direction) -> Vec<VirtualRow> {
@@ -33,7 +33,7 @@ impl NodeVirtualTables {
                 ("rack", text(&member.rack)),
             ];
             for (column, total) in totals {
-                cells.push((column, bigint(saturating_i64(total))));
+                cells.push((column, number(total)));
             }
             rows.push(named_row(table, cells));
         }

@@ -3,9 +3,9 @@
 use helenus_query::virtual_table::VirtualRow;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
-use helenus_schema::system::values::{bigint, boolean, text};
+use helenus_schema::system::values::{boolean, text};
 
-use super::{named_row, saturating_i64, timestamp};
+use super::{named_row, number, timestamp};
 use crate::data_dir::snapshots::{ListedSnapshot, Snapshots};
 
 /// Blocks on disk I/O.
@@ -17,8 +17,8 @@ pub(super) fn rows(table: &Table, snapshots: &Snapshots) -> Result<Vec<VirtualRo
             ("table_name", text(snapshot.column_family_name)),
             ("created_at", timestamp(snapshot.created_at_micros)),
             ("ephemeral", boolean(false)),
-            ("size_on_disk", bigint(saturating_i64(snapshot.size_on_disk))),
-            ("true_size", bigint(saturating_i64(snapshot.true_size))),
+            ("size_on_disk", number(snapshot.size_on_disk)),
+            ("true_size", number(snapshot.true_size)),
         ];
         named_row(table, cells)
     };

@@ -14,10 +14,12 @@ use helenus_storage::compaction::Reason;
 use helenus_storage::{FinishedCompaction, TableLatencies, TableStats};
 use helenus_telemetry::OperationType;
 
-use super::{NodeVirtualTables, saturating_i64, timestamp};
+use super::{NodeVirtualTables, number, saturating_int, timestamp};
 use crate::reports::{
     ActiveCompaction, StatementSummary, sstable_tasks, statement_summaries, table_stats, task_id,
 };
+
+type Rows = Vec<Vec<Cell>>;
 
 const MEBIBYTE: u64 = 1 << 20;
 /// Maximum length of a statement in `system_views.queries`.
@@ -29,7 +31,7 @@ impl NodeVirtualTables {
         &self,
         schema: &Schema,
         row: impl Fn(&Table, TableStats) -> Option<Vec<Cell>>,
-    ) -> Vec<Vec<Cell>> {
+    ) -> Rows {
         let tables = table_stats(self.replica.engine(), schema).into_iter();
         let stored_tables = tables.filter(|(table, _)| table.source == TableSource::Stored);
         let rows = stored_tables.filter_map(|(table, stats)| {
@@ -40,63 +42,53 @@ impl NodeVirtualTables {
         rows.collect()
     }
 
-    pub(super) fn disk_usage(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        self.rows_per_table(schema, |_, stats| Some(vec![mebibytes(stats.disk_bytes())]))
-    }
-
-    pub(super) fn statement_stats(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        let count = |count| bigint(saturating_i64(count));
+    pub(super) fn statement_stats(&self, schema: &Schema) -> Rows {
         let row = |summary: StatementSummary| {
             vec![
                 text(summary.keyspace),
                 text(summary.table),
                 text(summary.id),
-                count(summary.calls),
-                count(summary.errors),
-                count(summary.max_micros),
-                count(summary.p50_micros),
-                count(summary.p95_micros),
-                count(summary.p99_micros),
-                count(summary.rows_read),
-                count(summary.rows_returned),
+                number(summary.calls),
+                number(summary.errors),
+                number(summary.max_micros),
+                number(summary.p50_micros),
+                number(summary.p95_micros),
+                number(summary.p99_micros),
+                number(summary.rows_read),
+                number(summary.rows_returned),
                 text(summary.statement),
-                count(summary.tombstones),
-                count(summary.total_micros),
+                number(summary.tombstones),
+                number(summary.total_micros),
                 summary.trace_id.as_deref().and_then(parse_uuid).and_then(uuid),
             ]
         };
         statement_summaries(schema, &self.requests.statement_stats).into_iter().map(row).collect()
     }
 
-    pub(super) fn max_partition_size(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        self.rows_per_table(schema, |_, stats| Some(vec![mebibytes(stats.largest_partition_bytes)]))
-    }
-
-    pub(super) fn max_sstable_size(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        self.rows_per_table(schema, |table, _| {
-            let files = self.replica.engine().statistics().table_files(table.id);
-            Some(vec![mebibytes(files.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0))])
+    /// Returns a size of each table in mebibytes. Rounds up, like Cassandra.
+    pub(super) fn sizes(&self, schema: &Schema, bytes: impl Fn(&Table, TableStats) -> u64) -> Rows {
+        self.rows_per_table(schema, |table, stats| {
+            Some(vec![number(bytes(table, stats).div_ceil(MEBIBYTE))])
         })
     }
 
-    pub(super) fn rows_per_read(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        self.per_read(schema, |histograms| histograms.rows_per_read)
+    pub(super) fn max_sstable_size(&self, schema: &Schema) -> Rows {
+        self.sizes(schema, |table, _| {
+            let files = self.replica.engine().statistics().table_files(table.id);
+            files.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0)
+        })
     }
 
-    pub(super) fn tombstones_per_read(&self, schema: &Schema) -> Vec<Vec<Cell>> {
-        self.per_read(schema, |histograms| histograms.tombstones_per_read)
-    }
-
-    fn per_read(
+    pub(super) fn per_read(
         &self,
         schema: &Schema,
         select: fn(TableLatencies) -> DecayedSnapshot,
-    ) -> Vec<Vec<Cell>> {
+    ) -> Rows {
         self.rows_per_table(schema, |table, stats| {
             let histograms = self.replica.engine().statistics().table_latencies(table.id)?;
             let weights = select(histograms).weights;
             Some(vec![
-                bigint(saturating_i64(stats.reads + stats.scans)),
+                number(stats.reads + stats.scans),
                 double(weights.max() as f64),
                 double(weights.quantile(0.5) as f64),
                 double(weights.quantile(0.99) as f64),
@@ -104,13 +96,13 @@ impl NodeVirtualTables {
         })
     }
 
-    pub(super) fn cql_metrics(&self) -> Vec<Vec<Cell>> {
+    pub(super) fn cql_metrics(&self) -> Rows {
         let prepared = self.requests.statements.count();
         vec![vec![text("prepared_statements_count"), double(prepared as f64)]]
     }
 
     /// Returns the recent compactions of the tables that still exist.
-    pub(super) fn compaction_history(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+    pub(super) fn compaction_history(&self, schema: &Schema) -> Rows {
         let row = |compaction: FinishedCompaction| {
             let table = schema.tables().get(&compaction.table)?;
             let compaction_type = match compaction.reason {
@@ -121,8 +113,8 @@ impl NodeVirtualTables {
             };
             Some(vec![
                 uuid(task_id(compaction.started_at, compaction.id)),
-                bigint(saturating_i64(compaction.bytes_in)),
-                bigint(saturating_i64(compaction.bytes_out)),
+                number(compaction.bytes_in),
+                number(compaction.bytes_out),
                 text(&table.name),
                 timestamp(compaction.finished_at),
                 map([("compaction_type", compaction_type)]),
@@ -134,11 +126,7 @@ impl NodeVirtualTables {
     }
 
     /// Returns the storage engine's latency for each table.
-    pub(super) fn local_latency(
-        &self,
-        schema: &Schema,
-        operation: OperationType,
-    ) -> Vec<Vec<Cell>> {
+    pub(super) fn local_latency(&self, schema: &Schema, operation: OperationType) -> Rows {
         self.rows_per_table(schema, |table, stats| {
             let latencies = self.replica.engine().statistics().table_latencies(table.id)?;
             Some(match operation {
@@ -152,11 +140,7 @@ impl NodeVirtualTables {
     }
 
     /// Returns the coordinator latency for each table.
-    pub(super) fn coordinator_latency(
-        &self,
-        schema: &Schema,
-        operation: OperationType,
-    ) -> Vec<Vec<Cell>> {
+    pub(super) fn coordinator_latency(&self, schema: &Schema, operation: OperationType) -> Rows {
         let now = self.clock.monotonic();
         self.rows_per_table(schema, |table, _| {
             let (count, stats) = self.requests.latencies.stats(table.id, operation, now);
@@ -165,7 +149,7 @@ impl NodeVirtualTables {
     }
 
     /// Returns the deferred requests in flight.
-    pub(super) fn queries(&self) -> Vec<Vec<Cell>> {
+    pub(super) fn queries(&self) -> Rows {
         let now = self.clock.monotonic();
         let micros = |time: Duration| bigint(i64::try_from(time.as_micros()).unwrap_or(i64::MAX));
         let row = |(index, request): (usize, RunningRequest)| {
@@ -189,53 +173,45 @@ impl NodeVirtualTables {
     }
 
     /// Returns the running compactions and index builds.
-    pub(super) fn sstable_tasks(&self, schema: &Schema) -> Vec<Vec<Cell>> {
+    pub(super) fn sstable_tasks(&self, schema: &Schema) -> Rows {
         let row = |task: ActiveCompaction| {
-            let sstables = int(i32::try_from(task.sstables).unwrap_or(i32::MAX));
-            let [keyspace, table, kind, unit] =
-                [&*task.keyspace, &task.table, &task.compaction_type, "bytes"].map(text);
-            let ratio = double(task.completed as f64 / task.total.max(1) as f64);
-            let [total, progress] =
-                [task.total, task.completed].map(|bytes| bigint(saturating_i64(bytes)));
-            // Progress is measured in bytes on disk.
-            let total_compressed = total.clone();
             vec![
-                keyspace,
-                table,
+                text(task.keyspace),
+                text(task.table),
                 parse_uuid(&task.id).and_then(uuid),
-                ratio,
-                kind,
-                progress,
-                sstables,
+                double(task.completed as f64 / task.total.max(1) as f64),
+                text(task.compaction_type),
+                number(task.completed),
+                saturating_int(task.sstables),
                 None,
-                total,
-                total_compressed,
-                unit,
+                number(task.total),
+                // Progress is measured in bytes on disk, so this is also the compressed total.
+                number(task.total),
+                text("bytes"),
             ]
         };
         sstable_tasks(self.replica.engine(), schema).into_iter().map(row).collect()
     }
 
-    pub(super) fn caches(&self) -> Vec<Vec<Cell>> {
+    pub(super) fn caches(&self) -> Rows {
         let cache = self.replica.engine().block_cache();
         let (hits, misses) = cache.hits_and_misses();
         let requests = hits + misses;
         let ratio = if requests == 0 { f64::NAN } else { hits as f64 / requests as f64 };
         vec![vec![
             text("chunks"),
-            bigint(saturating_i64(cache.capacity_bytes())),
+            number(cache.capacity_bytes()),
             int(i32::try_from(cache.block_count()).unwrap_or(i32::MAX)),
-            bigint(saturating_i64(hits)),
+            number(hits),
             double(ratio),
             None,
             None,
-            bigint(saturating_i64(requests)),
-            bigint(saturating_i64(cache.used_bytes())),
+            number(requests),
+            number(cache.used_bytes()),
         ]]
     }
 
-    pub(super) fn thread_pools(&self) -> Vec<Vec<Cell>> {
-        let saturating_int = |value: u64| int(i32::try_from(value).unwrap_or(i32::MAX));
+    pub(super) fn thread_pools(&self) -> Rows {
         let row = |(name, stats): (&str, PoolStats)| {
             let PoolStats { workers, pending, active, completed, rejected } = stats;
             vec![
@@ -243,8 +219,8 @@ impl NodeVirtualTables {
                 saturating_int(active),
                 saturating_int(workers as u64),
                 bigint(0),
-                bigint(saturating_i64(rejected)),
-                bigint(saturating_i64(completed)),
+                number(rejected),
+                number(completed),
                 saturating_int(pending as u64),
             ]
         };
@@ -260,15 +236,10 @@ fn millis(nanos: u64) -> Cell {
 fn latency_cells(count: u64, recent: &DecayedSnapshot) -> Vec<Cell> {
     let DecayedSnapshot { weights, per_second } = recent;
     vec![
-        bigint(saturating_i64(count)),
+        number(count),
         millis(weights.max()),
         millis(weights.quantile(0.5)),
         millis(weights.quantile(0.99)),
         double((per_second * 1e3).round() / 1e3),
     ]
-}
-
-/// Rounds up, like Cassandra.
-fn mebibytes(bytes: u64) -> Cell {
-    bigint(saturating_i64(bytes.div_ceil(MEBIBYTE)))
 }

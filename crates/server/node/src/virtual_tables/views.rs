@@ -3,9 +3,9 @@
 
 use helenus_cluster::state::ClusterState;
 use helenus_schema::Table;
-use helenus_schema::system::values::{Cell, bigint, boolean, text, uuid};
+use helenus_schema::system::values::{Cell, boolean, text, uuid};
 
-use super::saturating_i64;
+use super::number;
 
 fn row(view: &Table, cells: impl IntoIterator<Item = Cell>) -> Vec<Cell> {
     [text(&view.keyspace), text(&view.name)].into_iter().chain(cells).collect()
@@ -31,7 +31,7 @@ pub(super) fn builds_in_progress(state: &ClusterState) -> Vec<Vec<Cell>> {
         let cells = [
             text(i64::MIN.to_string()),
             text(i64::MAX.to_string()),
-            bigint(saturating_i64(fill.live_pointers)),
+            number(fill.live_pointers),
             finished.and_then(|(_, last)| text(last.0.to_string())),
         ];
         rows.push(row(view, cells));

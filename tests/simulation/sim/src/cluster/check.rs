@@ -10,6 +10,7 @@ use helenus_gossip::ClusterId;
 use helenus_platform::collections::{SortedMap, SortedSet};
 
 use super::oracle::Guarantee;
+use super::queues::queue_usage;
 use super::workload::indexed_table;
 use super::workload::{Inspector, TABLES, changes, multi_partition, records};
 use super::{
@@ -366,7 +367,7 @@ impl Simulation {
     /// Checks that every node's queues stay within their limits.
     pub(super) fn check_queues(&self) -> Result<(), String> {
         for machine in &self.cluster.machines {
-            let queues = machine.node().map(|node| node.queues()).unwrap_or_default();
+            let queues = machine.node().map(|node| queue_usage(&node)).unwrap_or_default();
             if let Some(queue) = queues.iter().find(|queue| queue.size > queue.limit) {
                 return Err(format!("node {} exceeds a queue limit: {queue:?}", machine.number));
             }
@@ -383,7 +384,7 @@ impl Simulation {
             let mut undrained = Vec::new();
             for machine in self.cluster.machines.iter().filter(|machine| machine.is_member()) {
                 let node = machine.node().ok_or("a node is down")?;
-                for queue in node.queues() {
+                for queue in queue_usage(&node) {
                     let queue_id = (machine.number, queue.name);
                     if queue.size == 0 {
                         drained.insert(queue_id);

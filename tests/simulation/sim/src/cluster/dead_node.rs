@@ -212,7 +212,8 @@ impl OutageCheck<'_> {
 
         let id = state.schema.keyspace(keyspace).ok_or("a keyspace is missing")?.id;
         let nodes = simulation.serving_nodes();
-        let ceiling = nodes.map(|(_, node)| node.paxos().store.bounds(&state, id).ceiling.0).max();
+        let ceiling =
+            nodes.map(|(_, node)| node.services().paxos.store.bounds(&state, id).ceiling.0).max();
         let ballot = ceiling.unwrap_or(0).min(self.start_micros);
         let mut jobs =
             vec![ExpectedJob::Repair, ExpectedJob::PaxosRepair(ballot), ExpectedJob::Backup];
@@ -342,7 +343,7 @@ impl OutageCheck<'_> {
     fn unfinished_transactions(&self) -> Result<Vec<Vec<(KeyspaceId, Token)>>, String> {
         let mut proposals = Vec::new();
         for (_, node) in self.simulation.serving_nodes() {
-            let scanned = node.paxos().store.scan(None, |_, _, stored| {
+            let scanned = node.services().paxos.store.scan(None, |_, _, stored| {
                 if stored.unresolved_round(Ballot(i64::MAX), || false).is_some() {
                     proposals.extend(stored.proposal().cloned());
                 }

@@ -551,7 +551,7 @@ async fn start_node(
     address: SocketAddr,
 ) -> Result<(Node, Arc<Server>), String> {
     let network: Arc<dyn Network> = Arc::new(network);
-    let node = Node::start_with_callbacks(platform, network.clone(), config, |_| {}, serve_remote);
+    let node = Node::start(platform, network.clone(), config, |_| {}, serve_remote);
     let node = node.await.map_err(|error| format!("failed to start: {error}"))?;
     let server = node.serve(network.as_ref(), address).await;
     Ok((node, server.map_err(|error| format!("failed to serve clients: {error}"))?))

@@ -367,7 +367,7 @@ impl Simulation {
 /// Returns whether the node has state whose ballots are all below `before_micros`.
 fn has_paxos_state(node: &Node, before_micros: i64) -> Result<bool, String> {
     let mut has_state = false;
-    let scanned = node.paxos().store.scan(None, |_, _, stored| {
+    let scanned = node.services().paxos.store.scan(None, |_, _, stored| {
         has_state |= stored.highest_ballot().0 < before_micros;
         !has_state
     });

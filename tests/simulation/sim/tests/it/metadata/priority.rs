@@ -58,7 +58,7 @@ fn replacement_with_many_views_does_not_delay_ddl() {
     cluster.destroy(3);
     // Until then, a statement also waits for the dead node's probes to time out.
     cluster.run_until("node 3 is down", || {
-        (0..3).all(|node| !cluster.node(node).liveness().is_up(&old_host))
+        (0..3).all(|node| !cluster.node(node).managed().membership.liveness.is_up(&old_host))
     });
     cluster.start_empty(3);
     let mut slowest = [Duration::ZERO; 2];

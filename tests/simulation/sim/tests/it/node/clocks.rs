@@ -482,7 +482,7 @@ fn periodic_repair_continues_after_one_that_is_dated_in_the_future() {
 #[test]
 fn lost_hint_is_repaired_after_a_repair_that_is_dated_in_the_future() {
     let cluster = repaired_in_the_future(86_400 * SECOND);
-    cluster.node(0).hints().unwrap().set_enabled(false);
+    cluster.node(0).managed().hints().unwrap().set_enabled(false);
     cluster.partition(&[2]);
     cluster.run_for(20 * SECOND);
     cluster.execute(0, "INSERT INTO k.t (a) VALUES (1)", Consistency::Quorum).unwrap();
@@ -515,7 +515,9 @@ fn hints_survive_a_jump() {
     await_trusted(&cluster);
     cluster.run_for(15 * SECOND);
     cluster.heal();
-    cluster.run_until("no hints remain", || cluster.node(0).hints().unwrap().backlog().is_empty());
+    cluster.run_until("no hints remain", || {
+        cluster.node(0).managed().hints().unwrap().backlog().is_empty()
+    });
     step_all(&cluster, -48 * HOUR_MICROS);
     await_trusted(&cluster);
     assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::NodeLocal), 1);

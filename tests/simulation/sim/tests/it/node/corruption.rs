@@ -162,7 +162,7 @@ fn quarantined_count(cluster: &SimCluster, node: usize) -> u64 {
 fn background_work_that_finds_corruption_starts_the_recovery() {
     let cluster = setup(3, 3, 1);
     let stream = || {
-        let streams = cluster.node(1).stream_service().unwrap().clone();
+        let streams = cluster.node(1).managed().replication.as_ref().unwrap().streams.clone();
         let source = cluster.node(0).identity().host_id;
         let table = cluster.node(0).metadata().schema().table("k", "t").unwrap().id;
         let task = cluster.node(1).task_registry().start("test", String::new());

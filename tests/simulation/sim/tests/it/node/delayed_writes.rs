@@ -168,7 +168,7 @@ fn delayed_hint_does_not_undo_a_purged_delete() {
             cluster.execute(0, &insert(row), Quorum).unwrap();
         }
         cluster.start(2);
-        let hints = cluster.node(0).hints().unwrap().clone();
+        let hints = cluster.node(0).managed().hints().unwrap().clone();
         let is_connected = || cluster.count_rows(2, "SELECT a FROM k.t", NodeLocal) > 0;
         cluster.await_serving([2]);
         cluster.run_until("the first hints arrive", is_connected);

@@ -133,7 +133,7 @@ fn hint_for_a_node_that_regains_its_range_survives_an_abort() {
             assert!(store_hint_of_epoch(&cluster, host(&cluster, RECEIVER), row, old_epoch));
         }
         let holder = cluster.node(HOLDER);
-        let stored = || holder.hints().unwrap().stats().accepted.load(Ordering::Relaxed);
+        let stored = || holder.managed().hints().unwrap().stats().accepted.load(Ordering::Relaxed);
         cluster.run_for(Duration::from_secs(40));
         let stored_before = stored();
         cluster.run_for(Duration::from_secs(40));
@@ -179,7 +179,7 @@ fn node_with_a_full_disk_delivers_the_hints_of_a_moving_range() {
 
     // The receiver's copies can be neither delivered nor stored, so the originals must stay.
     cluster.run_for(Duration::from_secs(30));
-    let backlog = || cluster.node(HOLDER).hints().unwrap().backlog();
+    let backlog = || cluster.node(HOLDER).managed().hints().unwrap().backlog();
     assert!(backlog().contains_key(&host(&cluster, GIVER)));
     assert!(backlog()[&host(&cluster, RECEIVER)].pending < 200, "{:?}", backlog());
     drop(faults);
@@ -282,7 +282,7 @@ fn receiver_that_hangs_does_not_delay_the_hints_of_other_nodes() {
             cluster.admin_detached(HOLDER, Decommission { force: true }).unwrap();
         }
         // Each batch that waits for the receiver takes 10 s.
-        let hints = cluster.node(HOLDER).hints().unwrap().clone();
+        let hints = cluster.node(HOLDER).managed().hints().unwrap().clone();
         let is_drained = || !hints.backlog().contains_key(&giver);
         let ((), elapsed) = cluster.timed(|| cluster.run_until("the hints are gone", is_drained));
         assert!(elapsed < Duration::from_secs(60), "{is_holder_leaving}: {elapsed:?}");
@@ -314,7 +314,7 @@ fn hint_for_a_pending_replica_does_not_satisfy_any() {
     let _faults = intercept(&cluster, REJECT, &[]);
     begin_movement(&cluster);
     // All replicas seem down, but only the giver for longer than the hint window.
-    cluster.node(HOLDER).hints().unwrap().set_window(Duration::from_secs(20));
+    cluster.node(HOLDER).managed().hints().unwrap().set_window(Duration::from_secs(20));
     for node in [GIVER, HOLDER] {
         cluster.partition(&[node]);
         cluster.run_for(Duration::from_secs(20));

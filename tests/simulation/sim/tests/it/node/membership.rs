@@ -60,7 +60,9 @@ fn serving_nodes_see_each_other_up(seeds: Range<u64>) {
             (cluster.node(crashed).identity().host_id, [(crashed + 1) % 3, (crashed + 2) % 3]);
         cluster.crash(crashed);
         cluster.run_until("node is marked down", || {
-            others.iter().all(|other| !cluster.node(*other).liveness().is_up(&host_id))
+            others
+                .iter()
+                .all(|other| !cluster.node(*other).managed().membership.liveness.is_up(&host_id))
         });
         cluster.start(crashed);
         cluster.await_serving([crashed]);
@@ -83,7 +85,10 @@ fn node_is_seen_up_before_it_becomes_pending(seeds: Range<u64>) {
             for member in state.members.active().filter(|m| m.state == MemberState::Joining) {
                 has_joined = true;
                 let address = member.internode_address;
-                assert!(seed_node.liveness().is_up(&member.host_id), "seed {seed}: {address}");
+                assert!(
+                    seed_node.managed().membership.liveness.is_up(&member.host_id),
+                    "seed {seed}: {address}"
+                );
             }
         }
         assert!(has_joined);
@@ -152,7 +157,9 @@ fn dead_joining_node_can_be_removed() {
     cluster.crash(1);
     assert!(remove(&cluster, 1).unwrap_err().contains("is up"), "the node is not convicted yet");
     let dead_host = in_state(MemberState::Joining).unwrap();
-    cluster.run_until("node is marked down", || !seed_node.liveness().is_up(&dead_host));
+    cluster.run_until("node is marked down", || {
+        !seed_node.managed().membership.liveness.is_up(&dead_host)
+    });
     remove(&cluster, 1).unwrap();
     assert_eq!(in_state(MemberState::Joining), None);
     cluster.start_with_seeds(2, &[0]);
@@ -409,7 +416,7 @@ fn clone_of_live_node_is_rejected_and_original_is_unaffected() {
     let message = cluster.await_failure(2);
     assert!(message.contains("a data directory was copied"), "{message}");
     let original = cluster.node(1).identity().host_id;
-    assert!(cluster.node(0).liveness().is_up(&original));
+    assert!(cluster.node(0).managed().membership.liveness.is_up(&original));
     cluster.admin(1, Ready).unwrap();
     // The original can still restart at its own address.
     cluster.crash(1);

@@ -435,7 +435,7 @@ fn scheduler_repairs_after_a_crash_loses_unflushed_hints() {
     cluster.stop(2);
     insert(&cluster, 0, 0..1);
     cluster.restart(0);
-    assert!(cluster.node(0).hints().unwrap().backlog().is_empty());
+    assert!(cluster.node(0).managed().hints().unwrap().backlog().is_empty());
     cluster.start(2);
     cluster.await_all_up();
     cluster.run_until("the replica is repaired", || row_counts(&cluster) == [1; 3]);

@@ -55,7 +55,7 @@ pub(super) fn await_members(cluster: &SimCluster, nodes: &[usize]) {
                 state.members.get(&host).is_some_and(|member| {
                     (member.state, member.voter) == (MemberState::Normal, true)
                         && member.internode_address.ip() == cluster.ip(*node)
-                        && observer.liveness().is_up(&host)
+                        && observer.managed().membership.liveness.is_up(&host)
                 })
             };
             state.members.active().count() == nodes.len()
@@ -186,7 +186,9 @@ fn replacing_live_or_unknown_node_is_rejected() {
     let mut cluster = populated_cluster(108, 3, 3);
     let (live, new) = (host(&cluster, 2), cluster.add_machine(0));
     cluster.partition(&[2]);
-    cluster.run_until("node 2 is convicted", || !cluster.node(0).liveness().is_up(&live));
+    cluster.run_until("node 2 is convicted", || {
+        !cluster.node(0).managed().membership.liveness.is_up(&live)
+    });
     cluster.heal();
     cluster.partition_one_way(0, 2);
     cluster.partition_one_way(2, 0);

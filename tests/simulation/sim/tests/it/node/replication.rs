@@ -50,7 +50,8 @@ pub(super) fn store_hint_of_epoch(
 ) -> bool {
     let (node, created_micros) = (cluster.node(0), cluster.clock.wall_micros());
     let mutation = insert_mutation(&node, row);
-    node.hints()
+    node.managed()
+        .hints()
         .unwrap()
         .accept(target, &NewHint { mutation: &mutation, created_micros, write_epoch })
 }
@@ -164,7 +165,7 @@ fn hints_share_the_free_disk_space_among_dead_targets() {
     cluster.crash(2);
     cluster.crash(3);
     let (node, created_micros) = (cluster.node(0), cluster.clock.wall_micros());
-    let hints = node.hints().unwrap();
+    let hints = node.managed().hints().unwrap();
     let mutation = vec![0; 1 << 20];
     let hint = NewHint { mutation: &mutation, created_micros, write_epoch: 0 };
     // Returns the MiB that `target` can store, on a disk that had 128 MiB free without hints.
@@ -203,7 +204,7 @@ fn hint_batches_grow_until_they_saturate_a_distant_link() {
     cluster.set_latency(0, 3, latency);
     cluster.run_for(Duration::from_secs(10));
     let node = cluster.node(0);
-    let hints = node.hints().unwrap();
+    let hints = node.managed().hints().unwrap();
     cluster.start(3);
     let mut in_flight_max = 0;
     cluster.run_until("hints are delivered", || {
@@ -259,7 +260,7 @@ fn decommission_rejects_new_writes_and_drains_in_flight_ones() {
 fn hint_stored_during_decommission_is_not_counted() {
     let cluster = SimCluster::new(31, 3).start_all();
     let node = cluster.node(0);
-    let hints = node.hints().unwrap();
+    let hints = node.managed().hints().unwrap();
     let decommission_during_write = || {
         decommission(&cluster, 0, false).unwrap();
         true

@@ -113,7 +113,7 @@ fn rolled_back_node_forms_no_quorum_with_a_lagging_one() {
     let node = cluster.node(2);
     let state = node.metadata().state();
     let keyspace = state.schema.keyspace("k").unwrap().id;
-    assert!(node.paxos().store.bounds(&state, keyspace).is_incomplete());
+    assert!(node.services().paxos.store.bounds(&state, keyspace).is_incomplete());
 
     cluster.start(0);
     await_recovery(&cluster, 2);

@@ -67,7 +67,7 @@ fn read_before_write(cluster: &SimCluster, consistency: Consistency) {
 }
 
 fn sick_peers(cluster: &SimCluster) -> i64 {
-    cluster.node(0).read_metrics().unwrap().sick_peers.get()
+    cluster.node(0).managed().replication.as_ref().unwrap().read_metrics.sick_peers.get()
 }
 
 fn await_recovery(cluster: &SimCluster) {
@@ -204,7 +204,8 @@ fn slow_link_or_disk_does_not_raise_p99() {
     cluster.machines[SICK].group.set_worker_delay(disk_delay);
     await_recovery(&cluster);
     cluster.run_for(Duration::from_secs(11));
-    let probes = || cluster.node(0).read_metrics().unwrap().probes.get();
+    let probes =
+        || cluster.node(0).managed().replication.as_ref().unwrap().read_metrics.probes.get();
     let before = probes();
     cluster.run_for(Duration::from_secs(2));
     assert_eq!(probes(), before, "an idle, healthy cluster sends no probes");

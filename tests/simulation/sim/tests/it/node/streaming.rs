@@ -52,7 +52,7 @@ fn table(cluster: &SimCluster) -> TableId {
 }
 
 fn start_fetch(cluster: &SimCluster, target: usize, spans: Vec<TableSpan>) -> (Task, Outcome) {
-    let streams = cluster.node(target).stream_service().unwrap().clone();
+    let streams = cluster.node(target).managed().replication.as_ref().unwrap().streams.clone();
     let (source, table) = (cluster.node(1 - target).metadata().host_id(), table(cluster));
     let task = Task::detached();
     let own_task = task.clone();

@@ -132,6 +132,8 @@ fn hint_resurrects_nothing_on_a_node_that_missed_a_longer_grace_period() {
     assert!(tombstones_after_compaction(&cluster, 2) < before);
 
     cluster.heal();
-    cluster.run_until("no hints remain", || cluster.node(3).hints().unwrap().backlog().is_empty());
+    cluster.run_until("no hints remain", || {
+        cluster.node(3).managed().hints().unwrap().backlog().is_empty()
+    });
     assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::NodeLocal), 0);
 }

@@ -28,7 +28,7 @@ fn start(nodes: usize, factor: usize) -> SimCluster {
         .start_all();
     await_members(&cluster, &Vec::from_iter(cluster.nodes()));
     for node in cluster.nodes() {
-        cluster.node(node).hints().unwrap().set_enabled(false);
+        cluster.node(node).managed().hints().unwrap().set_enabled(false);
     }
     cluster.create_keyspace("k", factor);
     cluster.ddl(CREATE_TABLE);
@@ -275,7 +275,7 @@ fn sweep_without_a_replica() -> SimCluster {
     drop(interceptor);
     // Without the hints of the deletions, node 2 could bring the pointers back.
     for node in [0, 1] {
-        cluster.node(node).hints().unwrap().set_enabled(true);
+        cluster.node(node).managed().hints().unwrap().set_enabled(true);
     }
     assert_eq!(sweep(&cluster), ROWS as u64);
     // The omission must outlive the nodes that recorded it.
@@ -352,7 +352,7 @@ fn build_needs_a_quorum_in_each_data_center() {
     cluster.ddl(CREATE_TABLE);
     // Only nodes 4 and 5 get the rows, so the other four are a global quorum without them.
     for node in [4, 5] {
-        cluster.node(node).hints().unwrap().set_enabled(false);
+        cluster.node(node).managed().hints().unwrap().set_enabled(false);
     }
     cluster.partition(&[4, 5]);
     cluster.run_for(Duration::from_secs(30));

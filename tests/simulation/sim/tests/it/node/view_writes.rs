@@ -250,7 +250,7 @@ fn sweep_keeps_the_pointers_of_writes_in_flight() {
 fn abandoned_batch_that_predates_a_fence_gets_its_pointers() {
     let abandon_batch = |cluster: &SimCluster| {
         for node in cluster.nodes() {
-            cluster.node(node).hints().unwrap().set_enabled(false);
+            cluster.node(node).managed().hints().unwrap().set_enabled(false);
         }
         let inserts: Vec<String> = (0..ROWS).map(insert).collect();
         let batch = format!("BEGIN BATCH {} APPLY BATCH", inserts.join("; "));
@@ -268,7 +268,7 @@ fn abandoned_batch_that_predates_a_fence_gets_its_pointers() {
 fn chosen_value_that_predates_a_fence_gets_its_pointer() {
     let choose_values = |cluster: &SimCluster| {
         for node in cluster.nodes() {
-            cluster.node(node).hints().unwrap().set_enabled(false);
+            cluster.node(node).managed().hints().unwrap().set_enabled(false);
         }
         for row in 0..ROWS {
             let cql = format!("{} IF NOT EXISTS", insert(row));

@@ -170,7 +170,7 @@ fn unavailable_write_has_no_effect() {
         let host_id = script.cluster.node(stopped).identity().host_id;
         script.cluster.stop(stopped);
         // The announcement of the shutdown may be lost.
-        let is_down = || !script.cluster.node(0).liveness().is_up(&host_id);
+        let is_down = || !script.cluster.node(0).managed().membership.liveness.is_up(&host_id);
         script.cluster.run_until("the node is marked down", is_down);
         let error = script.execute(0, KEY, &insert(1), commit).unwrap_err();
         assert!(matches!(error.kind, ErrorKind::Unavailable { .. }), "{error:?}");

@@ -128,7 +128,12 @@ fn purge_with_a_node_down(replication_factor: usize) {
     let oldest_state = ClusterState::empty();
     let [purged, kept] = [free[0], blocked].map(|key| {
         let node = cluster.node(0);
-        node.paxos().store.bounds_at(&oldest_state, script.keyspace_id(), token(key)).repaired.0
+        node.services()
+            .paxos
+            .store
+            .bounds_at(&oldest_state, script.keyspace_id(), token(key))
+            .repaired
+            .0
     });
     assert!(purged >= bounds.at(token(free[0])));
     assert_eq!(kept, bounds.at(token(blocked)));
@@ -297,7 +302,7 @@ fn forced_operation_abandons_a_decision_in_a_keyspace_that_does_not_move() {
     // A hint of the secondary's commit could apply that half of the abandoned transaction once node 2
     // returns, as docs/build/transactions.md allows after `--force`. This test is about the other half.
     for node in cluster.nodes() {
-        cluster.node(node).hints().unwrap().set_enabled(false);
+        cluster.node(node).managed().hints().unwrap().set_enabled(false);
     }
     let [decided, locked] = script.crash_with_open_decision("sim.t", "widened.t");
     // A later ballot on a live node makes the bound of `widened` pass the lock.
@@ -351,7 +356,9 @@ fn range_moves_while_another_has_no_replica() {
     let key = script.keys_placed(&[leaving], &[])[0];
     let host = cluster.node(dead).identity().host_id;
     cluster.crash(dead);
-    let is_down = |node: &usize| *node == dead || !cluster.node(*node).liveness().is_up(&host);
+    let is_down = |node: &usize| {
+        *node == dead || !cluster.node(*node).managed().membership.liveness.is_up(&host)
+    };
     cluster.run_until("the node is down", || ring.iter().all(is_down));
     script.insert_if_absent(receiver, key);
 

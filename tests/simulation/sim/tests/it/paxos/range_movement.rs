@@ -48,9 +48,9 @@ fn check_movement(nodes: usize, move_ranges: impl Fn(&mut Script)) {
 fn destroy_for_removal(script: &Script, node: usize) -> RemoveNode {
     let host = script.cluster.node(node).identity().host_id;
     script.cluster.destroy(node);
-    script
-        .cluster
-        .run_until("the node is down", || !script.cluster.node(2).liveness().is_up(&host));
+    script.cluster.run_until("the node is down", || {
+        !script.cluster.node(2).managed().membership.liveness.is_up(&host)
+    });
     RemoveNode { target: host.to_string(), force: false }
 }
 

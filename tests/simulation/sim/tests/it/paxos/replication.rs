@@ -143,7 +143,7 @@ fn lose_the_weak_replica() -> Vec<String> {
     let host = cluster.node(2).identity().host_id;
     cluster.crash(2);
     cluster.run_until("the node is down", || {
-        [0, 1].iter().all(|node| !cluster.node(*node).liveness().is_up(&host))
+        [0, 1].iter().all(|node| !cluster.node(*node).managed().membership.liveness.is_up(&host))
     });
     let read = cluster.execute(1, "SELECT k FROM sim.t WHERE k = 0", Serial);
     let drop = cluster.execute(1, "DROP TABLE sim.unrelated", One);
@@ -244,7 +244,7 @@ fn waiting_transition_holds_back_no_other_keyspace() {
     let node = cluster.node(0);
     let other = node.metadata().schema().keyspace("other").unwrap().id;
     let unrepaired =
-        || node.paxos().store.bounds(&node.metadata().state(), other).oldest_unrepaired();
+        || node.services().paxos.store.bounds(&node.metadata().state(), other).oldest_unrepaired();
     assert!(unrepaired().is_some());
     cluster.run_until("the ballot is repaired", || unrepaired().is_none());
     cluster.execute(0, "INSERT INTO other.t (k) VALUES (2)", Quorum).unwrap();

@@ -29,7 +29,7 @@ impl Script {
             count += 1;
             true
         };
-        node.paxos().store.scan(None, visit).unwrap();
+        node.services().paxos.store.scan(None, visit).unwrap();
         count
     }
 
@@ -63,7 +63,7 @@ impl Script {
     fn has_incomplete_state(&self, node: usize) -> bool {
         let node = self.cluster.node(node);
         let keyspace = node.metadata().schema().keyspace("sim").unwrap().id;
-        node.paxos().store.bounds(&node.metadata().state(), keyspace).is_incomplete()
+        node.services().paxos.store.bounds(&node.metadata().state(), keyspace).is_incomplete()
     }
 
     #[track_caller]
@@ -250,7 +250,12 @@ fn acceptor_that_stays_incomplete_keeps_releasing_tombstones() {
         script.sleep(Duration::from_secs(60));
         let node = script.cluster.node(1);
         let keyspace = node.metadata().schema().keyspace("sim").unwrap().id;
-        node.paxos().store.bounds(&node.metadata().state(), keyspace).oldest_unrepaired().unwrap()
+        node.services()
+            .paxos
+            .store
+            .bounds(&node.metadata().state(), keyspace)
+            .oldest_unrepaired()
+            .unwrap()
     };
     assert!(oldest_after_a_minute() < oldest_after_a_minute());
     assert!(script.has_incomplete_state(1));

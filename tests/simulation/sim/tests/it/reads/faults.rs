@@ -44,7 +44,7 @@ fn quorum_read_tolerates_one_faulty_replica(seeds: Range<u64>) {
             failed += replica.failed_reads.get();
         }
         for node in cluster.nodes().map(|node| cluster.node(node)) {
-            let metrics = node.read_metrics().unwrap();
+            let metrics = &node.managed().replication.as_ref().unwrap().read_metrics;
             speculative_retries += metrics.speculative_retries.get();
             retries += metrics.retries.get();
         }

@@ -41,13 +41,15 @@ fn assert_refuses(cluster: &SimCluster, node: usize) {
     });
     let error = error.map(|error| error.to_string()).unwrap_or_default();
     assert!(error.contains(REFUSAL), "node {node}: {error}");
-    assert!(cluster.node(node).readiness().unwrap_err().to_string().contains(REFUSAL));
+    assert!(
+        cluster.node(node).managed().check_readiness().unwrap_err().to_string().contains(REFUSAL)
+    );
 }
 
 #[track_caller]
 fn assert_serves(cluster: &SimCluster, node: usize) {
     log_in(cluster, node, "cassandra", "p").assert_reports("SELECT key FROM system.local", "local");
-    cluster.node(node).readiness().unwrap();
+    cluster.node(node).managed().check_readiness().unwrap();
 }
 
 #[test]

@@ -1,36 +1,32 @@
 //! Sizes and limits of the node's internal queues, for checking that they stay bounded.
 
-use helenus_internode::{Direction, FORWARD_TARGETS_MAX, Internode};
-use helenus_replica::{Workers, WriteWaitQueue};
-
-use crate::data_dir::store::POOL_QUEUE_CAPACITY;
+use helenus_internode::{Direction, FORWARD_TARGETS_MAX};
+use helenus_node::Node;
+use helenus_node::data_dir::store::POOL_QUEUE_CAPACITY;
 
 /// Size of a keepalive ping. Pings bypass the queue limit, with at most one per connection.
 const PING_BYTES: usize = 64;
 
 /// The size and limit of one internal queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QueueUsage {
+pub(super) struct QueueUsage {
     /// A description of the queued items.
-    pub name: &'static str,
+    pub(super) name: &'static str,
     /// The current size.
-    pub size: usize,
+    pub(super) size: usize,
     /// The maximum size.
-    pub limit: usize,
+    pub(super) limit: usize,
 }
 
 /// Returns the usage of the memory, worker and internode queues.
-pub(crate) fn queue_usage(
-    write_queue: &WriteWaitQueue,
-    workers: &Workers,
-    internode: Option<&Internode>,
-) -> Vec<QueueUsage> {
+pub(super) fn queue_usage(node: &Node) -> Vec<QueueUsage> {
+    let write_queue = &node.managed().requests.write_queue;
     let mut queues = vec![QueueUsage {
         name: "client write bytes waiting for memory",
         size: write_queue.bytes(),
         limit: write_queue.bytes_max(),
     }];
-    let pools = workers.stats();
+    let pools = node.managed().store.workers.stats();
     queues.extend(pools.map(|(pool_name, pool)| QueueUsage {
         name: match pool_name {
             "disk" => "requests queued for the disk pool",
@@ -41,7 +37,7 @@ pub(crate) fn queue_usage(
         size: pool.pending,
         limit: POOL_QUEUE_CAPACITY,
     }));
-    let Some(internode) = internode else { return queues };
+    let Some(internode) = node.internode() else { return queues };
     let mut outbound = internode.connections();
     let limits = internode.limits();
     outbound.retain(|connection| connection.direction == Direction::Outbound);
