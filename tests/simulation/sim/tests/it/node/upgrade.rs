@@ -5,13 +5,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_admin::{DescribeCluster, FinalizeUpgrade, RemoveNode};
+use helenus_admin::{DescribeCluster, FinalizeUpgrade, RemoveNode, RestoreOptions, Snapshot};
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::feature_level::RequiredLevel;
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
-use helenus_sim::SimCluster;
+use helenus_platform::disk::Disk;
+use helenus_sim::{SimCluster, files, read_file};
 
 const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
 /// The message versions that may use the disk reserve.
@@ -170,6 +171,33 @@ fn level_rises_only_with_the_command() {
     cluster.machines[1].binary_level.set(OLD_LEVEL);
     cluster.start(1);
     assert_refused(&cluster, 1, "the data directory /data", FEATURE_LEVEL);
+}
+
+#[test]
+fn snapshots_need_the_highest_of_their_levels() {
+    let source = upgraded_cluster(1, 3, OLD_LEVEL);
+    source.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
+    source.execute(0, "INSERT INTO k.t (a) VALUES (1)", Consistency::All).unwrap();
+    let snapshot = |node: usize| {
+        let tag = format!("s{node}");
+        source.admin(node, Snapshot { tag: Some(tag.clone()), ..Snapshot::default() }).unwrap();
+        let disk = source.disk(node);
+        let paths = files(disk, format!("/data/snapshots/{tag}"));
+        paths.into_iter().map(|path| (read_file(disk, &path), path)).collect::<Vec<_>>()
+    };
+    let mut copies = snapshot(0);
+    source.admin(1, FinalizeUpgrade).unwrap();
+    copies.extend(snapshot(1));
+    drop(source);
+
+    let target = upgraded_cluster(2, 3, OLD_LEVEL);
+    for (bytes, path) in copies {
+        target.disk(0).create_dir_all(path.parent().unwrap()).unwrap();
+        target.disk(0).replace_file(&path, &bytes).unwrap();
+    }
+    let urls = vec!["/data/snapshots/s0".into(), "/data/snapshots/s1".into()];
+    let error = target.admin(0, RestoreOptions { urls, ..RestoreOptions::default() }).unwrap_err();
+    assert!(error.contains(&format!("but the cluster is at level {OLD_LEVEL}")), "{error}");
 }
 
 #[test]
