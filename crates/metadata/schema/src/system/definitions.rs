@@ -243,9 +243,9 @@ const TABLES: &[&str] = &[
 pub(super) struct TableDefinition {
     pub(super) keyspace: &'static str,
     pub(super) name: &'static str,
-    pub(super) partition_key: Vec<(String, String)>,
-    pub(super) clustering: Vec<(String, String)>,
-    pub(super) regulars: Vec<(String, String)>,
+    pub(super) partition_key: Vec<(&'static str, &'static str)>,
+    pub(super) clustering: Vec<(&'static str, &'static str)>,
+    pub(super) regulars: Vec<(&'static str, &'static str)>,
 }
 
 /// Returns all table definitions in id order.
@@ -263,32 +263,18 @@ fn parse(line: &'static str) -> Option<TableDefinition> {
         name,
         partition_key: parse_columns(partition_key),
         clustering: parse_columns(clustering),
-        regulars: parse_columns(
-            &regulars
-                .replace(OPTIONS_PLACEHOLDER, OPTION_COLUMNS)
-                .replace(LATENCY_PLACEHOLDER, LATENCY_COLUMNS),
-        ),
+        regulars: parse_columns(regulars),
     })
 }
 
-/// Splits a column list at commas outside angle brackets.
-fn parse_columns(list: &str) -> Vec<(String, String)> {
+/// Splits a column list into names and types. No space follows a comma within a type.
+fn parse_columns(list: &str) -> Vec<(&str, &str)> {
     let mut columns = Vec::new();
-    let mut depth = 0;
-    let mut start = 0;
-    for (offset, c) in list.char_indices().chain([(list.len(), ',')]) {
-        match c {
-            '<' => depth += 1,
-            '>' => depth -= 1,
-            ',' if depth == 0 => {
-                if let Some((name, ty)) =
-                    list.get(start..offset).and_then(|column| column.trim().split_once(' '))
-                {
-                    columns.push((name.to_string(), ty.trim().to_string()));
-                }
-                start = offset + 1;
-            }
-            _ => {}
+    for column in list.trim().split(", ") {
+        match column {
+            OPTIONS_PLACEHOLDER => columns.extend(parse_columns(OPTION_COLUMNS)),
+            LATENCY_PLACEHOLDER => columns.extend(parse_columns(LATENCY_COLUMNS)),
+            _ => columns.extend(column.split_once(' ')),
         }
     }
     columns
