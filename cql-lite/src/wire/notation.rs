@@ -83,6 +83,16 @@ impl<'a> ReadNotation<'a> for Reader<'a> {
     }
 }
 
+/// Reads a `[string]` that names a variant of an enum. Errors call the enum `what`.
+pub(super) fn read_name<T>(
+    reader: &mut Reader<'_>,
+    what: &str,
+    from_name: fn(&str) -> Option<T>,
+) -> Result<T> {
+    let name = reader.string()?;
+    from_name(name).ok_or_else(|| WireError::malformed(format!("unknown {what} {name}")))
+}
+
 fn utf8(bytes: &[u8]) -> Result<&str> {
     std::str::from_utf8(bytes).map_err(|error| {
         WireError::malformed(format!("invalid UTF-8 in string at byte {}", error.valid_up_to()))

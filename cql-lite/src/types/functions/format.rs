@@ -28,19 +28,13 @@ const TIME_UNITS: [Unit; 7] = [
     ("d", 86_400_000_000_000),
 ];
 
-/// What a function formats.
-#[derive(Clone, Copy)]
-pub(super) enum Quantity {
-    Bytes,
-    Time,
-}
-
-/// Returns the overload of the function for `quantity` that accepts `arguments`.
-pub(super) fn resolve(quantity: Quantity, arguments: &[Argument]) -> Result<ScalarFunction> {
-    let name = match quantity {
-        Quantity::Bytes => "format_bytes",
-        Quantity::Time => "format_time",
-    };
+/// Returns the overload of the function `name` that accepts `arguments`. It applies `format` to its
+/// value and units.
+pub(super) fn resolve(
+    name: &str,
+    format: fn(i64, &[&[u8]]) -> Result<String>,
+    arguments: &[Argument],
+) -> Result<ScalarFunction> {
     let Some((value, units)) = arguments.split_first().filter(|(_, units)| units.len() <= 2) else {
         return Err(ValueError::invalid(format!(
             "Invalid number of arguments for function system.{name}: expected a value and at most \
@@ -65,17 +59,16 @@ pub(super) fn resolve(quantity: Quantity, arguments: &[Argument]) -> Result<Scal
         }
         parameters.push(CqlType::Ascii);
     }
+    let function_name = name.to_owned();
     Ok(ScalarFunction::new(name, parameters, CqlType::Text, move |values| {
         let [Some(value), units @ ..] = values else { return Ok(None) };
         let Some(value) = read_value(&value_type, value)? else { return Ok(None) };
         let Some(units) = units.iter().copied().collect::<Option<Vec<_>>>() else {
-            return Err(ValueError::invalid(format!("The units of {name} must not be null")));
+            return Err(ValueError::invalid(format!(
+                "The units of {function_name} must not be null"
+            )));
         };
-        let text = match quantity {
-            Quantity::Bytes => format_bytes(value, &units)?,
-            Quantity::Time => format_time(value, &units)?,
-        };
-        Ok(Some(text.into_bytes()))
+        Ok(Some(format(value, &units)?.into_bytes()))
     }))
 }
 
@@ -93,7 +86,7 @@ fn read_value(ty: &CqlType, bytes: &[u8]) -> Result<Option<i64>> {
     }
 }
 
-fn format_bytes(value: i64, units: &[&[u8]]) -> Result<String> {
+pub(super) fn format_bytes(value: i64, units: &[&[u8]]) -> Result<String> {
     let find = |symbol: &[u8]| find_unit(&BYTE_UNITS, "data storage", symbol);
     let (source, target) = match units {
         [source, target] => (find(source)?, find(target)?),
@@ -108,7 +101,7 @@ fn format_bytes(value: i64, units: &[&[u8]]) -> Result<String> {
     Ok(format!("{} {}", two_decimals(converted), target.0))
 }
 
-fn format_time(value: i64, units: &[&[u8]]) -> Result<String> {
+pub(super) fn format_time(value: i64, units: &[&[u8]]) -> Result<String> {
     let find = |symbol: &[u8]| find_unit(&TIME_UNITS, "time", symbol);
     let (source, symbol) = match units {
         [source, target] => (find(source)?, target),

@@ -104,8 +104,8 @@ pub fn resolve(
         "length" => {
             return select_overload(name, &[length::length()], arguments, receiver).map(Some);
         }
-        "format_bytes" => return format::resolve(format::Quantity::Bytes, arguments).map(Some),
-        "format_time" => return format::resolve(format::Quantity::Time, arguments).map(Some),
+        "format_bytes" => return format::resolve(name, format::format_bytes, arguments).map(Some),
+        "format_time" => return format::resolve(name, format::format_time, arguments).map(Some),
         _ if name.starts_with("mask_") => return masks::resolve(name, arguments, receiver),
         _ if name.starts_with("similarity_") => return resolve_similarity(name, arguments),
         _ => {}

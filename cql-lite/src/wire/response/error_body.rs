@@ -10,7 +10,7 @@ use helenus_platform::codec::{Put, Reader};
 
 use crate::wire::consistency::{Consistency, WriteType};
 use crate::wire::error::{Result, WireError};
-use crate::wire::notation::{PutNotation, ReadNotation};
+use crate::wire::notation::{PutNotation, ReadNotation, read_name};
 use crate::wire::version::ProtocolVersion;
 
 /// An error response.
@@ -306,7 +306,7 @@ impl ErrorKind {
             },
             0x1100 => {
                 let counts = ResponseCounts::read(reader)?;
-                let write_type = read_write_type(reader)?;
+                let write_type = read_name(reader, "write type", WriteType::from_name)?;
                 let has_contentions =
                     version >= ProtocolVersion::V5 && write_type == WriteType::Cas;
                 let contentions = if has_contentions { Some(reader.u16_be()?) } else { None };
@@ -329,7 +329,7 @@ impl ErrorKind {
             0x1500 => ErrorKind::WriteFailure {
                 counts: ResponseCounts::read(reader)?,
                 failures: Failures::read(reader, version)?,
-                write_type: read_write_type(reader)?,
+                write_type: read_name(reader, "write type", WriteType::from_name)?,
             },
             0x1700 => ErrorKind::CasWriteUnknown { counts: ResponseCounts::read(reader)? },
             0x2400 => ErrorKind::AlreadyExists {
@@ -401,10 +401,4 @@ impl Failures {
         }
         Ok(Failures { count, reasons })
     }
-}
-
-fn read_write_type(reader: &mut Reader<'_>) -> Result<WriteType> {
-    let name = reader.string()?;
-    WriteType::from_name(name)
-        .ok_or_else(|| WireError::malformed(format!("unknown write type {name}")))
 }

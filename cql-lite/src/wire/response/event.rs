@@ -1,106 +1,75 @@
 //! Events (§4.2.6) and schema changes, which are both events and results (§4.2.5.5).
+//!
+//! The protocol identifies their kinds by name, and never sends the numeric codes.
 
 use std::net::SocketAddr;
 
 use helenus_platform::codec::{Put, Reader};
 
-use crate::wire::error::{Result, WireError};
-use crate::wire::notation::{PutNotation, ReadNotation};
+use crate::wire::consistency::coded;
+use crate::wire::error::Result;
+use crate::wire::notation::{PutNotation, ReadNotation, read_name};
 use crate::wire::version::ProtocolVersion;
 
-macro_rules! named {
-    ($(#[$head:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $text:literal;)* }) => {
-        $(#[$head])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum $name {
-            $($(#[$doc])* $variant,)*
-        }
-
-        impl $name {
-            /// Returns the wire name.
-            pub fn name(self) -> &'static str {
-                match self {
-                    $($name::$variant => $text,)*
-                }
-            }
-
-            /// Parses a wire name.
-            pub fn from_name(name: &str) -> Option<Self> {
-                match name {
-                    $($text => Some($name::$variant),)*
-                    _ => None,
-                }
-            }
-
-            fn read(reader: &mut Reader<'_>) -> Result<Self> {
-                let name = reader.string()?;
-                Self::from_name(name).ok_or_else(|| {
-                    WireError::malformed(format!("unknown {} {name}", stringify!($name)))
-                })
-            }
-        }
-    };
-}
-
-named! {
+coded! {
     /// An event type that clients can register for.
-    EventKind {
+    EventKind: u8 {
         /// A node joined, left or moved.
-        TopologyChange = "TOPOLOGY_CHANGE";
+        TopologyChange = 0, "TOPOLOGY_CHANGE";
         /// A node went up or down.
-        StatusChange = "STATUS_CHANGE";
+        StatusChange = 1, "STATUS_CHANGE";
         /// The schema changed.
-        SchemaChange = "SCHEMA_CHANGE";
+        SchemaChange = 2, "SCHEMA_CHANGE";
     }
 }
 
-named! {
+coded! {
     /// The type of a topology change.
-    TopologyChangeKind {
+    TopologyChangeKind: u8 {
         /// A node joined.
-        NewNode = "NEW_NODE";
+        NewNode = 0, "NEW_NODE";
         /// A node left.
-        RemovedNode = "REMOVED_NODE";
+        RemovedNode = 1, "REMOVED_NODE";
         /// A node's tokens changed.
-        MovedNode = "MOVED_NODE";
+        MovedNode = 2, "MOVED_NODE";
     }
 }
 
-named! {
+coded! {
     /// The type of a node status change.
-    StatusChangeKind {
+    StatusChangeKind: u8 {
         /// The node accepts client connections.
-        Up = "UP";
+        Up = 0, "UP";
         /// The node no longer accepts client connections.
-        Down = "DOWN";
+        Down = 1, "DOWN";
     }
 }
 
-named! {
+coded! {
     /// The type of a schema change.
-    SchemaChangeKind {
+    SchemaChangeKind: u8 {
         /// The object was created.
-        Created = "CREATED";
+        Created = 0, "CREATED";
         /// The object was altered.
-        Updated = "UPDATED";
+        Updated = 1, "UPDATED";
         /// The object was dropped.
-        Dropped = "DROPPED";
+        Dropped = 2, "DROPPED";
     }
 }
 
-named! {
+coded! {
     /// The type of the changed schema object. Indexes and views count as tables.
-    SchemaTarget {
+    SchemaTarget: u8 {
         /// A keyspace.
-        Keyspace = "KEYSPACE";
+        Keyspace = 0, "KEYSPACE";
         /// A table, materialized view or index.
-        Table = "TABLE";
+        Table = 1, "TABLE";
         /// A user-defined type.
-        Type = "TYPE";
+        Type = 2, "TYPE";
         /// A function.
-        Function = "FUNCTION";
+        Function = 3, "FUNCTION";
         /// An aggregate.
-        Aggregate = "AGGREGATE";
+        Aggregate = 4, "AGGREGATE";
     }
 }
 
@@ -175,8 +144,8 @@ impl SchemaChange {
 
     /// Decodes a change.
     pub fn read(reader: &mut Reader<'_>) -> Result<Self> {
-        let change = SchemaChangeKind::read(reader)?;
-        let target = SchemaTarget::read(reader)?;
+        let change = read_name(reader, "SchemaChangeKind", SchemaChangeKind::from_name)?;
+        let target = read_name(reader, "SchemaTarget", SchemaTarget::from_name)?;
         let keyspace = reader.string()?.to_owned();
         let name = match target {
             SchemaTarget::Keyspace => String::new(),
@@ -218,13 +187,15 @@ impl Event {
 
     /// Reads the body of an EVENT.
     pub fn read(reader: &mut Reader<'_>) -> Result<Self> {
-        Ok(match EventKind::read(reader)? {
-            EventKind::TopologyChange => {
-                Event::Topology(TopologyChangeKind::read(reader)?, reader.inet()?)
-            }
-            EventKind::StatusChange => {
-                Event::Status(StatusChangeKind::read(reader)?, reader.inet()?)
-            }
+        Ok(match read_name(reader, "EventKind", EventKind::from_name)? {
+            EventKind::TopologyChange => Event::Topology(
+                read_name(reader, "TopologyChangeKind", TopologyChangeKind::from_name)?,
+                reader.inet()?,
+            ),
+            EventKind::StatusChange => Event::Status(
+                read_name(reader, "StatusChangeKind", StatusChangeKind::from_name)?,
+                reader.inet()?,
+            ),
             EventKind::SchemaChange => Event::Schema(SchemaChange::read(reader)?),
         })
     }
