@@ -8,7 +8,6 @@ mod annotation;
 mod auth;
 mod boolean;
 mod describe;
-mod markers;
 mod modify;
 mod name;
 mod position;
@@ -107,10 +106,11 @@ pub enum Statement {
     AlterRole(AlterRole),
     /// `DROP ROLE`
     DropRole(Drop<RoleName>),
-    /// `CREATE USER`
-    CreateUser(CreateUser),
-    /// `ALTER USER`
-    AlterUser(AlterUser),
+    /// `CREATE USER`, which creates a role that can log in. Its options are at most a password and
+    /// then [`RoleOption::Superuser`].
+    CreateUser(CreateRole),
+    /// `ALTER USER`, with the options of `CREATE USER`.
+    AlterUser(AlterRole),
     /// `DROP USER`
     DropUser(Drop<RoleName>),
     /// `ADD IDENTITY`

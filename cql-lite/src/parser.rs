@@ -35,17 +35,23 @@ pub use cursor::{NESTING_MAX, TOKENS_MAX};
 pub use error::SyntaxError;
 pub use script::{ScriptStatement, SplitScript, parse_statements, split_statements};
 
-use crate::ast::Statement;
+use crate::ast::{BindMarkers, Statement};
 use crate::lexer::{Symbol, TokenKind};
 use cursor::Parser;
 
 /// Parses one statement, optionally followed by semicolons.
 pub fn parse(input: &str) -> Result<Statement, SyntaxError> {
+    parse_with_markers(input).map(|(statement, _)| statement)
+}
+
+/// Like [`parse`], but also returns the statement's bind markers.
+pub fn parse_with_markers(input: &str) -> Result<(Statement, BindMarkers), SyntaxError> {
     let mut parser = Parser::new(input);
     let parsed = parser.statement().and_then(|statement| {
         while parser.eat(Symbol::Semicolon) {}
         parser.expect(TokenKind::End)?;
         Ok(statement)
     });
-    parsed.map_err(|failure| failure.into_error(input))
+    let statement = parsed.map_err(|failure| failure.into_error(input))?;
+    Ok((statement, parser.into_markers()))
 }

@@ -2,7 +2,7 @@
 
 use super::{Identifier, Literal, MapLiteral, QualifiedName, RoleName, TypeName};
 
-/// `CREATE ROLE …`
+/// `CREATE ROLE …`, `CREATE USER …`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateRole {
     /// `IF NOT EXISTS`
@@ -13,7 +13,7 @@ pub struct CreateRole {
     pub options: Vec<RoleOption>,
 }
 
-/// `ALTER ROLE …`
+/// `ALTER ROLE …`, `ALTER USER …`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AlterRole {
     /// `IF EXISTS`
@@ -45,41 +45,6 @@ pub enum RoleOption {
     AccessFromAllCidrs,
     /// `ACCESS FROM CIDRS {'…', …}`
     AccessFromCidrs(Vec<String>),
-}
-
-/// `CREATE USER …`, which creates a role that can log in.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CreateUser {
-    /// `IF NOT EXISTS`
-    pub if_not_exists: bool,
-    /// The user.
-    pub name: RoleName,
-    /// `WITH [HASHED] PASSWORD '…'`
-    pub password: Option<UserPassword>,
-    /// `SUPERUSER` or `NOSUPERUSER`, if specified.
-    pub superuser: Option<bool>,
-}
-
-/// `ALTER USER …`
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AlterUser {
-    /// `IF EXISTS`
-    pub if_exists: bool,
-    /// The user.
-    pub name: RoleName,
-    /// `WITH [HASHED] PASSWORD '…'`
-    pub password: Option<UserPassword>,
-    /// `SUPERUSER` or `NOSUPERUSER`, if specified.
-    pub superuser: Option<bool>,
-}
-
-/// A user's password.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UserPassword {
-    /// `PASSWORD '…'`
-    Plain(String),
-    /// `HASHED PASSWORD '…'`
-    Hashed(String),
 }
 
 /// `ADD IDENTITY '…' TO ROLE '…'`

@@ -1,6 +1,6 @@
 //! INSERT, UPDATE, DELETE, BATCH and TRUNCATE.
 
-use super::{BindMarker, Identifier, IfClause, Literal, QualifiedName, Relation, Term};
+use super::{ColumnPart, Identifier, IfClause, QualifiedName, Relation, Term};
 use crate::wire::BatchKind;
 
 /// `USING TIMESTAMP … AND TTL …`
@@ -77,20 +77,11 @@ pub enum InsertSource {
     },
     /// `JSON '{…}'`
     Json {
-        /// The JSON document.
-        value: JsonValue,
+        /// The JSON document: a string literal or a bind marker.
+        value: Term,
         /// The treatment of omitted columns.
         default: JsonDefault,
     },
-}
-
-/// The document in `INSERT … JSON`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum JsonValue {
-    /// A string literal.
-    Literal(Literal),
-    /// A bind marker.
-    Marker(BindMarker),
 }
 
 /// The treatment of columns omitted from a JSON document.
@@ -171,23 +162,11 @@ pub struct Delete {
 
 /// A column, element or field removed by a DELETE.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DeleteTarget {
-    /// `column`
-    Column(Identifier),
-    /// `column[key]`
-    Element {
-        /// The column.
-        column: Identifier,
-        /// The key or index.
-        key: Term,
-    },
-    /// `column.field`
-    Field {
-        /// The column.
-        column: Identifier,
-        /// The field.
-        field: Identifier,
-    },
+pub struct DeleteTarget {
+    /// The column.
+    pub column: Identifier,
+    /// The part of the column that is removed.
+    pub part: ColumnPart,
 }
 
 /// `BEGIN BATCH … APPLY BATCH`

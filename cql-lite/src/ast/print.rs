@@ -132,8 +132,7 @@ impl Display for TypeName {
             TypeKind::Tuple(components) => term::write_enclosed(f, "tuple<", components, ">"),
             TypeKind::Vector(element, dimension) => write!(f, "vector<{element}, {dimension}>"),
             TypeKind::Frozen(inner) => write!(f, "frozen<{inner}>"),
-            TypeKind::User { keyspace: Some(keyspace), name } => write!(f, "{keyspace}.{name}"),
-            TypeKind::User { keyspace: None, name } => name.fmt(f),
+            TypeKind::User(name) => name.fmt(f),
             TypeKind::Custom(class) => string_literal(class).fmt(f),
         }
     }
@@ -175,8 +174,14 @@ impl Display for Statement {
             Statement::CreateRole(create) => create.fmt(f),
             Statement::AlterRole(alter) => alter.fmt(f),
             Statement::DropRole(drop) => schema::write_drop(f, "ROLE", drop),
-            Statement::CreateUser(create) => create.fmt(f),
-            Statement::AlterUser(alter) => alter.fmt(f),
+            Statement::CreateUser(create) => {
+                write_new(f, "CREATE USER", create.if_not_exists, &create.name)?;
+                auth::write_user_options(f, &create.options)
+            }
+            Statement::AlterUser(alter) => {
+                write_existing(f, "ALTER USER", alter.if_exists, &alter.name)?;
+                auth::write_user_options(f, &alter.options)
+            }
             Statement::DropUser(drop) => schema::write_drop(f, "USER", drop),
             Statement::AddIdentity(add) => add.fmt(f),
             Statement::DropIdentity(drop) => schema::write_drop(f, "IDENTITY", drop),

@@ -169,14 +169,14 @@ pub struct Condition {
     /// The column.
     pub column: Identifier,
     /// The part of the column that is tested.
-    pub part: ConditionPart,
+    pub part: ColumnPart,
     /// The test. A comparison or IN, or CONTAINS on a whole column.
     pub predicate: Predicate,
 }
 
-/// The part of a column that a condition tests.
+/// The part of a column that a condition tests or a DELETE removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ConditionPart {
+pub enum ColumnPart {
     /// The whole column.
     Whole,
     /// `column[key]`

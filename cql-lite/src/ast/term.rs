@@ -113,6 +113,22 @@ pub struct BindMarker {
     pub position: Position,
 }
 
+/// The bind markers of a statement, in source order, which is the order of positional values.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BindMarkers {
+    /// The number of markers.
+    pub count: usize,
+    /// The names by index, up to the last marker that has one.
+    pub(crate) names: Vec<Option<String>>,
+}
+
+impl BindMarkers {
+    /// Returns the name of each marker, or `None` for a `?`.
+    pub fn names(&self) -> impl Iterator<Item = Option<&str>> {
+        (0..self.count).map(|index| self.names.get(index)?.as_deref())
+    }
+}
+
 /// Terms or selectors in brackets, braces or parentheses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sequence<T = Term> {

@@ -1,6 +1,8 @@
 //! `BEGIN TRANSACTION … COMMIT TRANSACTION`
 
-use super::{CompareOperator, Identifier, Modification, PathStep, Position, Select, Term};
+use super::{
+    BooleanExpression, CompareOperator, Identifier, Modification, PathStep, Position, Select, Term,
+};
 
 /// `BEGIN TRANSACTION … COMMIT TRANSACTION`
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,13 +65,13 @@ pub struct Reference {
 /// The writes that a transaction applies under one condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Branch {
-    /// The condition after `IF` or `ELSE IF`.
-    pub condition: Option<TransactionCondition>,
+    /// The condition after `IF` or `ELSE IF`. `OR` is an extension.
+    pub condition: Option<BooleanExpression<TransactionCondition>>,
     /// The statements; may be empty.
     pub statements: Vec<Modification>,
 }
 
-/// The condition of a transaction.
+/// One test in the condition of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransactionCondition {
     /// `left = right`, `left < right`, …
@@ -85,8 +87,4 @@ pub enum TransactionCondition {
     IsNull(Reference),
     /// `reference IS NOT NULL`
     IsNotNull(Reference),
-    /// `a AND b …`; at least two operands.
-    And(Vec<TransactionCondition>),
-    /// `a OR b …`, an extension; at least two operands.
-    Or(Vec<TransactionCondition>),
 }

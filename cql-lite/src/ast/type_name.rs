@@ -1,6 +1,6 @@
 //! Type expressions as written. User-defined type names are resolved later, against the schema.
 
-use super::{Identifier, Position};
+use super::{Position, QualifiedName};
 use crate::types::CqlType;
 
 /// A type as written in a statement.
@@ -30,12 +30,7 @@ pub enum TypeKind {
     /// `frozen<type>`; never around a native or custom type.
     Frozen(Box<TypeName>),
     /// A user-defined type, optionally keyspace-qualified.
-    User {
-        /// The keyspace, if specified.
-        keyspace: Option<Identifier>,
-        /// The type's name.
-        name: Identifier,
-    },
+    User(QualifiedName),
     /// A custom type, given as a Java class name in single quotes.
     Custom(String),
 }

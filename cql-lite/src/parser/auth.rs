@@ -4,9 +4,8 @@ use helenus_platform::collections::SortedSet;
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, ListPermissions, ListRoles,
-    Permission, PermissionGrant, Permissions, Resource, RoleGrant, RoleOption, Statement,
-    UserPassword,
+    AddIdentity, AlterRole, CreateRole, ListPermissions, ListRoles, Permission, PermissionGrant,
+    Permissions, Resource, RoleGrant, RoleOption, Statement,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -104,39 +103,36 @@ impl Parser<'_> {
     }
 
     /// Parses the rest of `CREATE USER`.
-    pub(super) fn create_user(&mut self) -> ParseResult<CreateUser> {
+    pub(super) fn create_user(&mut self) -> ParseResult<CreateRole> {
         let if_not_exists = self.if_not_exists()?;
         let name = self.user_name()?;
-        let password = self.user_password()?;
-        Ok(CreateUser { if_not_exists, name, password, superuser: self.superuser() })
+        Ok(CreateRole { if_not_exists, name, options: self.user_options()? })
     }
 
     /// Parses the rest of `ALTER USER`.
-    pub(super) fn alter_user(&mut self) -> ParseResult<AlterUser> {
+    pub(super) fn alter_user(&mut self) -> ParseResult<AlterRole> {
         let if_exists = self.if_exists()?;
         let name = self.user_name()?;
-        let password = self.user_password()?;
-        Ok(AlterUser { if_exists, name, password, superuser: self.superuser() })
+        Ok(AlterRole { if_exists, name, options: self.user_options()? })
     }
 
-    fn user_password(&mut self) -> ParseResult<Option<UserPassword>> {
-        if !self.eat(Keyword::With) {
-            return Ok(None);
+    fn user_options(&mut self) -> ParseResult<Vec<RoleOption>> {
+        let mut options = Vec::new();
+        if self.eat(Keyword::With) {
+            if self.eat(Keyword::Password) {
+                options.push(RoleOption::Password(self.string()?));
+            } else if self.eat_keywords(&[Keyword::Hashed, Keyword::Password])? {
+                options.push(RoleOption::HashedPassword(self.string()?));
+            } else {
+                return self.no_viable_alternative();
+            }
         }
-        if self.eat(Keyword::Password) {
-            return Ok(Some(UserPassword::Plain(self.string()?)));
-        }
-        if self.eat_keywords(&[Keyword::Hashed, Keyword::Password])? {
-            return Ok(Some(UserPassword::Hashed(self.string()?)));
-        }
-        self.no_viable_alternative()
-    }
-
-    fn superuser(&mut self) -> Option<bool> {
         if self.eat(Keyword::Superuser) {
-            return Some(true);
+            options.push(RoleOption::Superuser(true));
+        } else if self.eat(Keyword::NoSuperuser) {
+            options.push(RoleOption::Superuser(false));
         }
-        self.eat(Keyword::NoSuperuser).then_some(false)
+        Ok(options)
     }
 
     /// Parses the rest of `ADD IDENTITY`.

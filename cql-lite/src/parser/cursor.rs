@@ -1,7 +1,7 @@
 //! The parser's state and the primitives from which grammar rules are built.
 
 use super::failure::ParseFailure;
-use crate::ast::{Identifier, Position};
+use crate::ast::{BindMarker, BindMarkers, Identifier, Position};
 use crate::lexer::{Keyword, KeywordClass, LexError, Lexer, Symbol, Token, TokenKind};
 
 /// The result of a grammar rule.
@@ -33,6 +33,8 @@ pub(super) struct Parser<'a> {
     /// Tokens lexed for this statement, including those lexed again after restoring a
     /// [`Checkpoint`].
     token_count: usize,
+    /// The names of the bind markers, up to the last one that has a name.
+    marker_names: Vec<Option<String>>,
     /// The number of nesting levels that enclose the current position.
     depth: usize,
     /// The first position at which the nesting limit was exceeded.
@@ -74,6 +76,7 @@ impl<'a> Parser<'a> {
             state,
             lex_error: None,
             token_count: 0,
+            marker_names: Vec::new(),
             depth: 0,
             nesting_overflow_position: None,
             allows_references: false,
@@ -94,6 +97,7 @@ impl<'a> Parser<'a> {
     /// Resets the bind marker and token counts and the height for the next statement of a script.
     pub(super) fn reset_statement_counters(&mut self) {
         self.state.marker_count = 0;
+        self.marker_names.clear();
         self.token_count = 0;
         self.state.height = 0;
     }
@@ -102,9 +106,23 @@ impl<'a> Parser<'a> {
         self.state.marker_count
     }
 
-    pub(super) fn next_marker_index(&mut self) -> usize {
+    /// Returns a bind marker with the next index, and records its name.
+    pub(super) fn next_marker(
+        &mut self,
+        name: Option<Identifier>,
+        position: Position,
+    ) -> BindMarker {
+        let index = self.state.marker_count;
         self.state.marker_count += 1;
-        self.state.marker_count - 1
+        if let Some(name) = &name {
+            self.marker_names.resize(index, None);
+            self.marker_names.push(Some(name.name.clone()));
+        }
+        BindMarker { index, name, position }
+    }
+
+    pub(super) fn into_markers(self) -> BindMarkers {
+        BindMarkers { count: self.state.marker_count, names: self.marker_names }
     }
 
     /// Runs `rule` with references allowed or forbidden in terms.
@@ -125,6 +143,7 @@ impl<'a> Parser<'a> {
 
     pub(super) fn restore(&mut self, checkpoint: Checkpoint<'a>) {
         self.state = checkpoint;
+        self.marker_names.truncate(checkpoint.marker_count);
     }
 
     /// Returns the token `distance` positions after the next one. Past the end of input, the end

@@ -7,6 +7,9 @@ use super::cursor::{ParseResult, Parser};
 use crate::ast::{BooleanExpression, GroupRelation, Relation, Select};
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
+/// Maximum depth of parentheses around conditions. Each level reads its tokens once more.
+const CONDITION_NESTING_MAX: usize = 16;
+
 impl Parser<'_> {
     /// Parses the clauses between the table and `ORDER BY`.
     pub(super) fn filters_and_groups(&mut self, select: &mut Select) -> ParseResult<()> {
@@ -112,7 +115,7 @@ impl Parser<'_> {
 
     /// Parses leaves joined by `AND` and `OR`, inside `depth` pairs of parentheses. `at_nested` tells
     /// whether a parenthesis is next that is not part of a leaf.
-    fn boolean_expression<T>(
+    pub(super) fn boolean_expression<T>(
         &mut self,
         depth: usize,
         at_nested: fn(&mut Self) -> bool,
@@ -122,7 +125,13 @@ impl Parser<'_> {
             if !at_nested(parser) {
                 return leaf(parser).map(BooleanExpression::Leaf);
             }
-            parser.open_condition(depth)?;
+            let position = parser.advance().position;
+            if depth == CONDITION_NESTING_MAX {
+                let message = format!(
+                    "{position} condition nested too deeply (more than {CONDITION_NESTING_MAX} levels)"
+                );
+                return parser.semantic_error(position, message);
+            }
             let nested =
                 parser.nested(|parser| parser.boolean_expression(depth + 1, at_nested, leaf))?;
             parser.expect(Symbol::CloseParen)?;

@@ -4,9 +4,9 @@ use helenus_platform::collections::{SortedMap, SortedSet};
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    ArithmeticOperator, Assignment, AssignmentOperation, Attribute, Attributes, Batch,
-    ConditionPart, Delete, DeleteTarget, Identifier, Insert, InsertSource, JsonDefault, JsonValue,
-    Modification, Term, Truncate, Update,
+    ArithmeticOperator, Assignment, AssignmentOperation, Attribute, Attributes, Batch, ColumnPart,
+    Delete, DeleteTarget, Identifier, Insert, InsertSource, JsonDefault, Modification, Term,
+    Truncate, Update,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 use crate::wire::BatchKind;
@@ -37,11 +37,11 @@ impl Parser<'_> {
 
     fn insert_json(&mut self) -> ParseResult<InsertSource> {
         let value = if let Some(marker) = self.marker()? {
-            JsonValue::Marker(marker)
+            Term::Marker(marker)
         } else if self.at(TokenKind::String)
             && let Some(literal) = self.literal()
         {
-            JsonValue::Literal(literal)
+            Term::Literal(literal)
         } else {
             return self.no_viable_alternative();
         };
@@ -151,11 +151,11 @@ impl Parser<'_> {
     fn assignment(&mut self) -> ParseResult<Assignment> {
         let column = self.column()?;
         let operation = match self.column_part()? {
-            ConditionPart::Element(key) => {
+            ColumnPart::Element(key) => {
                 self.expect(Symbol::Equal)?;
                 AssignmentOperation::SetElement { key, value: self.term()? }
             }
-            ConditionPart::Field(field) => {
+            ColumnPart::Field(field) => {
                 self.expect(Symbol::Equal)?;
                 AssignmentOperation::SetField { field, value: self.term()? }
             }
@@ -249,11 +249,7 @@ impl Parser<'_> {
 
     fn delete_target(&mut self) -> ParseResult<DeleteTarget> {
         let column = self.column()?;
-        Ok(match self.column_part()? {
-            ConditionPart::Whole => DeleteTarget::Column(column),
-            ConditionPart::Element(key) => DeleteTarget::Element { column, key },
-            ConditionPart::Field(field) => DeleteTarget::Field { column, field },
-        })
+        Ok(DeleteTarget { column, part: self.column_part()? })
     }
 
     /// Parses `BEGIN … APPLY BATCH`, starting at the keyword.

@@ -2,7 +2,7 @@
 
 use super::cursor::{PARENTHESES, ParseResult, Parser};
 use crate::ast::{
-    CompareOperator, Condition, ConditionPart, Identifier, IfClause, InValues, Predicate, Relation,
+    ColumnPart, CompareOperator, Condition, Identifier, IfClause, InValues, Predicate, Relation,
     RelationTarget, Term,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
@@ -296,22 +296,22 @@ impl Parser<'_> {
     }
 
     /// Parses the optional `[key]` or `.field` after a column.
-    pub(super) fn column_part(&mut self) -> ParseResult<ConditionPart> {
+    pub(super) fn column_part(&mut self) -> ParseResult<ColumnPart> {
         if self.eat(Symbol::OpenBracket) {
             let key = self.term()?;
             self.expect(Symbol::CloseBracket)?;
-            return Ok(ConditionPart::Element(key));
+            return Ok(ColumnPart::Element(key));
         }
         if self.eat(Symbol::Dot) {
-            return self.identifier().map(ConditionPart::Field);
+            return self.identifier().map(ColumnPart::Field);
         }
-        Ok(ConditionPart::Whole)
+        Ok(ColumnPart::Whole)
     }
 
     fn condition(&mut self) -> ParseResult<Condition> {
         let column = self.column()?;
         let part = self.column_part()?;
-        let is_contains_on_element = self.at(Keyword::Contains) && part != ConditionPart::Whole;
+        let is_contains_on_element = self.at(Keyword::Contains) && part != ColumnPart::Whole;
         let predicate = if is_contains_on_element { None } else { self.condition_predicate()? };
         match predicate {
             Some(predicate) => Ok(Condition { column, part, predicate }),

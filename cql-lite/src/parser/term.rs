@@ -161,11 +161,11 @@ impl Parser<'_> {
     pub(super) fn marker(&mut self) -> ParseResult<Option<BindMarker>> {
         let position = self.position();
         if self.eat(Symbol::Question) {
-            return Ok(Some(BindMarker { index: self.next_marker_index(), name: None, position }));
+            return Ok(Some(self.next_marker(None, position)));
         }
         if self.eat(Symbol::Colon) {
             let name = Some(self.identifier()?);
-            return Ok(Some(BindMarker { index: self.next_marker_index(), name, position }));
+            return Ok(Some(self.next_marker(name, position)));
         }
         Ok(None)
     }

@@ -10,9 +10,6 @@ use crate::ast::{
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
-/// Maximum depth of parentheses around conditions. Each level reads its tokens once more.
-const CONDITION_NESTING_MAX: usize = 16;
-
 impl Parser<'_> {
     /// Parses a transaction, starting at `BEGIN`.
     pub(super) fn transaction(&mut self) -> ParseResult<Transaction> {
@@ -120,7 +117,13 @@ impl Parser<'_> {
         loop {
             let mut condition = None;
             if self.eat(Keyword::If) {
-                condition = Some(self.disjunction(0)?);
+                condition = Some(self.boolean_expression(
+                    0,
+                    |parser| {
+                        parser.at_parenthesized_condition(|parser| parser.nth_at_word(0, "then"))
+                    },
+                    Self::simple_condition,
+                )?);
                 self.expect_word("THEN")?;
             }
             let is_else = condition.is_none();
@@ -135,25 +138,7 @@ impl Parser<'_> {
         Ok(branches)
     }
 
-    /// Parses conditions joined by `OR`, inside `depth` pairs of parentheses.
-    fn disjunction(&mut self, depth: usize) -> ParseResult<TransactionCondition> {
-        let mut alternatives = Vec::new();
-        loop {
-            let operands = self.and_separated(|parser| parser.simple_condition(depth))?;
-            alternatives.push(join(operands, TransactionCondition::And));
-            if !self.eat(Keyword::Or) {
-                return Ok(join(alternatives, TransactionCondition::Or));
-            }
-        }
-    }
-
-    fn simple_condition(&mut self, depth: usize) -> ParseResult<TransactionCondition> {
-        if self.at_parenthesized_condition(|parser| parser.nth_at_word(0, "then")) {
-            self.open_condition(depth)?;
-            let condition = self.nested(|parser| parser.disjunction(depth + 1))?;
-            self.expect(Symbol::CloseParen)?;
-            return Ok(condition);
-        }
+    fn simple_condition(&mut self) -> ParseResult<TransactionCondition> {
         let left = self.term()?;
         if let Some(operator) = self.compare_operator() {
             return Ok(TransactionCondition::Compare { left, operator, right: self.term()? });
@@ -168,18 +153,6 @@ impl Parser<'_> {
             return Ok(TransactionCondition::IsNotNull(*reference));
         }
         Ok(TransactionCondition::IsNull(*reference))
-    }
-
-    /// Consumes the parenthesis before a condition that is already inside `depth` pairs of them.
-    pub(super) fn open_condition(&mut self, depth: usize) -> ParseResult<()> {
-        let position = self.advance().position;
-        if depth == CONDITION_NESTING_MAX {
-            let message = format!(
-                "{position} condition nested too deeply (more than {CONDITION_NESTING_MAX} levels)"
-            );
-            return self.semantic_error(position, message);
-        }
-        Ok(())
     }
 
     /// Returns whether a parenthesis is next that encloses a condition rather than a term. The
@@ -206,16 +179,5 @@ impl Parser<'_> {
             || at_end(self);
         self.restore(checkpoint);
         is_condition
-    }
-}
-
-/// Returns the only operand, or `wrap` of several.
-fn join(
-    operands: Vec<TransactionCondition>,
-    wrap: fn(Vec<TransactionCondition>) -> TransactionCondition,
-) -> TransactionCondition {
-    match <[TransactionCondition; 1]>::try_from(operands) {
-        Ok([only]) => only,
-        Err(operands) => wrap(operands),
     }
 }

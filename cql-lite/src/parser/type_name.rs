@@ -1,7 +1,7 @@
 //! Types.
 
 use super::cursor::{ParseResult, Parser};
-use crate::ast::{NativeType, QualifiedName, TypeKind, TypeName};
+use crate::ast::{NativeType, TypeKind, TypeName};
 use crate::lexer::{Keyword, KeywordClass, Symbol, TokenKind};
 
 const PARAMETERIZED: [Keyword; 6] =
@@ -38,10 +38,7 @@ impl Parser<'_> {
                 self.advance();
                 TypeKind::Native(native)
             }
-            _ => {
-                let QualifiedName { keyspace, name } = self.user_type_name()?;
-                TypeKind::User { keyspace, name }
-            }
+            _ => TypeKind::User(self.user_type_name()?),
         };
         Ok(TypeName { kind, position })
     }

@@ -15,8 +15,7 @@ use helenus_platform::collections::SortedSet;
 const KINDS: &[&str] = &[
     "AssignmentOperation",
     "Attribute",
-    "ConditionPart",
-    "DeleteTarget",
+    "ColumnPart",
     "DescribeTarget",
     "IfClause",
     "IndexTargetKind",
@@ -121,7 +120,10 @@ impl Coverage {
                 self.condition(update.condition.as_ref());
             }
             Statement::Delete(delete) => {
-                self.add_all(&delete.targets);
+                for target in &delete.targets {
+                    let part = format!("{:?}", target.part);
+                    self.0.insert(format!("DELETE ColumnPart::{}", words(&part).next().unwrap()));
+                }
                 self.condition(delete.condition.as_ref());
             }
             Statement::Batch(batch) => {
@@ -189,6 +191,8 @@ fn every_kind_of_statement_has_an_example() {
     for name in KINDS {
         declared.extend(declared_variants(&source, name));
     }
+    let parts = declared_variants(&source, "ColumnPart");
+    declared.extend(parts.iter().map(|part| format!("DELETE {part}")));
     // The native protocol declares this enum, with a macro.
     let batch_kinds = (0..=u8::MAX).filter_map(cql_lite::wire::BatchKind::from_code);
     declared.extend(batch_kinds.map(|kind| format!("BatchKind::{kind:?}")));

@@ -9,8 +9,8 @@ use super::{
     write_separated_by,
 };
 use crate::ast::{
-    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, ListPermissions, ListRoles,
-    Permission, PermissionGrant, Permissions, Resource, RoleOption, UserPassword,
+    AddIdentity, AlterRole, CreateRole, ListPermissions, ListRoles, Permission, PermissionGrant,
+    Permissions, Resource, RoleOption,
 };
 
 impl Display for CreateRole {
@@ -53,37 +53,16 @@ fn write_name_set(f: &mut Formatter<'_>, prefix: &str, names: &[String]) -> Resu
     f.write_str("}")
 }
 
-impl Display for CreateUser {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write_new(f, "CREATE USER", self.if_not_exists, &self.name)?;
-        write_user_options(f, self.password.as_ref(), self.superuser)
-    }
-}
-
-impl Display for AlterUser {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write_existing(f, "ALTER USER", self.if_exists, &self.name)?;
-        write_user_options(f, self.password.as_ref(), self.superuser)
-    }
-}
-
-fn write_user_options(
-    f: &mut Formatter<'_>,
-    password: Option<&UserPassword>,
-    superuser: Option<bool>,
-) -> Result {
-    if let Some(password) = password {
-        let (word, text) = match password {
-            UserPassword::Plain(text) => ("PASSWORD", text),
-            UserPassword::Hashed(text) => ("HASHED PASSWORD", text),
-        };
-        write!(f, " WITH {word} ")?;
-        string_literal(text).fmt(f)?;
-    }
-    f.write_str(match superuser {
-        None => "",
-        Some(true) => " SUPERUSER",
-        Some(false) => " NOSUPERUSER",
+/// Writes options in the syntax of `CREATE USER`, which has only passwords and `SUPERUSER`.
+pub(super) fn write_user_options(f: &mut Formatter<'_>, options: &[RoleOption]) -> Result {
+    write_separated_by(f, options, "", |f, option| match option {
+        RoleOption::Password(text) => write!(f, " WITH PASSWORD {}", string_literal(text)),
+        RoleOption::HashedPassword(text) => {
+            write!(f, " WITH HASHED PASSWORD {}", string_literal(text))
+        }
+        RoleOption::Superuser(true) => f.write_str(" SUPERUSER"),
+        RoleOption::Superuser(false) => f.write_str(" NOSUPERUSER"),
+        other => write!(f, " {other}"),
     })
 }
 

@@ -6,7 +6,7 @@ use super::term::{write_enclosed, write_where_clause};
 use super::{write_clause, write_if, write_optional, write_separated};
 use crate::ast::{
     Assignment, AssignmentOperation, Attribute, Attributes, Batch, Delete, DeleteTarget, Insert,
-    InsertSource, JsonDefault, JsonValue, Modification, Truncate, Update,
+    InsertSource, JsonDefault, Modification, Truncate, Update,
 };
 use crate::wire::BatchKind;
 
@@ -42,10 +42,7 @@ impl Display for InsertSource {
                 write_enclosed(f, "(", values, ")")
             }
             InsertSource::Json { value, default } => {
-                match value {
-                    JsonValue::Literal(literal) => write!(f, "JSON {literal}")?,
-                    JsonValue::Marker(marker) => write!(f, "JSON {marker}")?,
-                }
+                write!(f, "JSON {value}")?;
                 write_if(f, *default == JsonDefault::Unset, " DEFAULT UNSET")
             }
         }
@@ -92,11 +89,7 @@ impl Display for Delete {
 
 impl Display for DeleteTarget {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        match self {
-            DeleteTarget::Column(column) => column.fmt(f),
-            DeleteTarget::Element { column, key } => write!(f, "{column}[{key}]"),
-            DeleteTarget::Field { column, field } => write!(f, "{column}.{field}"),
-        }
+        write!(f, "{}{}", self.column, self.part)
     }
 }
 

@@ -4,7 +4,7 @@ use std::fmt::{Display, Formatter, Result};
 
 use super::{string_literal, write_separated, write_separated_by};
 use crate::ast::{
-    Arithmetic, BindMarker, BooleanExpression, Cast, Condition, ConditionPart, FunctionCall,
+    Arithmetic, BindMarker, BooleanExpression, Cast, ColumnPart, Condition, FunctionCall,
     GroupRelation, IfClause, InValues, Literal, LiteralKind, Predicate, Relation, RelationTarget,
     Term, TypeHint,
 };
@@ -176,13 +176,17 @@ impl Display for InValues {
 
 impl Display for Condition {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        self.column.fmt(f)?;
-        match &self.part {
-            ConditionPart::Whole => {}
-            ConditionPart::Element(key) => write!(f, "[{key}]")?,
-            ConditionPart::Field(field) => write!(f, ".{field}")?,
+        write!(f, "{}{} {}", self.column, self.part, self.predicate)
+    }
+}
+
+impl Display for ColumnPart {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        match self {
+            ColumnPart::Whole => Ok(()),
+            ColumnPart::Element(key) => write!(f, "[{key}]"),
+            ColumnPart::Field(field) => write!(f, ".{field}"),
         }
-        write!(f, " {}", self.predicate)
     }
 }
 

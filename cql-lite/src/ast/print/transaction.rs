@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use super::{write_if, write_optional, write_separated, write_separated_by};
+use super::{write_if, write_optional, write_separated};
 use crate::ast::{OutputValue, Reference, Transaction, TransactionCondition, TransactionOutput};
 
 impl Display for Transaction {
@@ -66,20 +66,6 @@ impl Display for TransactionCondition {
             }
             TransactionCondition::IsNull(reference) => write!(f, "{reference} IS NULL"),
             TransactionCondition::IsNotNull(reference) => write!(f, "{reference} IS NOT NULL"),
-            TransactionCondition::And(operands) => {
-                write_separated_by(f, operands, " AND ", |f, operand| match operand {
-                    TransactionCondition::And(_) | TransactionCondition::Or(_) => {
-                        write!(f, "({operand})")
-                    }
-                    _ => operand.fmt(f),
-                })
-            }
-            TransactionCondition::Or(operands) => {
-                write_separated_by(f, operands, " OR ", |f, operand| match operand {
-                    TransactionCondition::Or(_) => write!(f, "({operand})"),
-                    _ => operand.fmt(f),
-                })
-            }
         }
     }
 }

@@ -153,7 +153,7 @@ impl<'a> Generator<'a> {
             7 => TypeKind::Custom(self.text()),
             _ => {
                 let name = self.type_reference();
-                TypeKind::User { keyspace: name.keyspace, name: name.name }
+                TypeKind::User(name)
             }
         };
         TypeName { kind, position: Position::START }

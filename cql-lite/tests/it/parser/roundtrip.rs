@@ -7,6 +7,7 @@ use cql_lite::parse;
 use proptest::prelude::*;
 
 use super::generate::Generator;
+use super::has_reported_markers;
 
 /// A statement whose `Debug` output is CQL, for readable test failures.
 pub(super) struct Generated(pub(super) Statement);
@@ -33,7 +34,6 @@ proptest! {
             Ok(reparsed) => prop_assert!(reparsed == statement, "read back as\n  {}", reparsed),
             Err(error) => prop_assert!(false, "{}", error),
         }
-        let markers = statement.bind_markers();
-        prop_assert!(markers.iter().enumerate().all(|(index, marker)| marker.index == index));
+        prop_assert!(has_reported_markers(&printed));
     }
 }

@@ -29,8 +29,10 @@ fn script_parses_into_statements() {
     );
     let lines: Vec<u32> = statements.iter().map(|statement| statement.position.line).collect();
     assert_eq!(lines, [2, 3, 4, 8]);
-    let markers: Vec<usize> =
-        statements.iter().map(|statement| statement.statement.bind_markers().len()).collect();
+    let markers: Vec<usize> = statements
+        .iter()
+        .map(|statement| super::marker_indexes(&statement.statement).len())
+        .collect();
     assert_eq!(markers, [0, 1, 3, 0]);
     for statement in &statements {
         assert_eq!(cql_lite::parse(statement.text).as_ref(), Ok(&statement.statement));

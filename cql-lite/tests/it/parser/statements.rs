@@ -26,9 +26,8 @@ fn check(text: &str) -> Result<(), String> {
     if statement != reparsed || printed != reparsed.to_string() {
         return Err(format!("{printed}\n  {reparsed}"));
     }
-    let markers = statement.bind_markers();
-    if !markers.iter().enumerate().all(|(index, marker)| marker.index == index) {
-        return Err(format!("markers out of order: {markers:?}"));
+    if !super::has_reported_markers(text) {
+        return Err(format!("misnumbered markers: {statement:?}"));
     }
     Ok(())
 }

@@ -6,6 +6,9 @@ use cql_lite::ast::{
     RelationTarget, Selection, Selector, Statement, Term,
 };
 use cql_lite::parse;
+use cql_lite::parser::parse_with_markers;
+
+use super::{has_reported_markers, marker_indexes};
 
 /// Parses `text` as the value of an INSERT.
 fn value(text: &str) -> Term {
@@ -114,17 +117,13 @@ fn subtracting_without_a_space_adds_a_negative_number() {
 
 #[test]
 fn markers_are_numbered_in_text_order() {
-    let statement = parse(
+    let (_, markers) = parse_with_markers(
         "BEGIN BATCH USING TTL :t UPDATE t USING TIMESTAMP ? SET m[?] = :\"V\" WHERE k IN ? \
          IF l[?] IN (?, :b); INSERT INTO t JSON ? USING TTL ?; \
          DELETE m[?] FROM t WHERE (a, b) > (?, ?); APPLY BATCH",
     )
     .unwrap();
-    let names: Vec<Option<&str>> = statement
-        .bind_markers()
-        .into_iter()
-        .map(|marker| marker.name.as_ref().map(Identifier::as_str))
-        .collect();
+    let names: Vec<Option<&str>> = markers.names().collect();
     let unnamed = None;
     assert_eq!(names[..4], [Some("t"), unnamed, unnamed, Some("V")]);
     assert_eq!(names[4..8], [unnamed, unnamed, unnamed, Some("b")]);
@@ -134,8 +133,14 @@ fn markers_are_numbered_in_text_order() {
 #[test]
 fn type_hint_backtracking_does_not_duplicate_markers() {
     let statement = parse("SELECT (f)[?], ('x', ?), (g) FROM t WHERE a = (h(?), ?)").unwrap();
-    let indexes: Vec<usize> = statement.bind_markers().iter().map(|marker| marker.index).collect();
-    assert_eq!(indexes, [0, 1, 2, 3]);
+    assert_eq!(marker_indexes(&statement), [0, 1, 2, 3]);
+}
+
+#[test]
+fn backtracking_does_not_duplicate_marker_names() {
+    assert!(has_reported_markers(
+        "SELECT * FROM t WHERE a = :a AND b = ? OR c = :c ALLOW FILTERING"
+    ));
 }
 
 #[test]

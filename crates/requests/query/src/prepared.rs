@@ -3,14 +3,14 @@
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
-use cql_lite::ast::{self, Modification, Selection, Statement};
+use cql_lite::ast::{self, BindMarkers, Modification, Selection, Statement};
 use cql_lite::lexer::{Lexer, TokenKind};
-use cql_lite::parser::TOKENS_MAX;
+use cql_lite::parser::{TOKENS_MAX, parse_with_markers};
+use cql_lite::redact_passwords;
 use cql_lite::types::CqlType;
 use cql_lite::wire::{
     BatchKind, ColumnSpec, EncodedColumns, ProtocolVersion, ResponseWriter, class_name,
 };
-use cql_lite::{parse, redact_passwords};
 use helenus_platform::meter::Meter;
 use helenus_platform::stripe::StripedArc;
 use helenus_storage::model::TableId;
@@ -278,14 +278,14 @@ pub fn statement_id(keyspace: Option<&str>, text: &str, dialect: Dialect) -> [u8
 }
 
 /// Parses a statement.
-pub(crate) fn parse_statement(text: &str) -> Result<Statement> {
+pub(crate) fn parse_statement(text: &str) -> Result<(Statement, BindMarkers)> {
     if text.len() > STATEMENT_BYTES_MAX {
         return Err(Error::invalid(format!(
             "statement of {} bytes exceeds the maximum of {STATEMENT_BYTES_MAX} bytes",
             text.len()
         )));
     }
-    parse(text).map_err(|error| match redact_passwords(text) {
+    parse_with_markers(text).map_err(|error| match redact_passwords(text) {
         // The parser's message quotes the tokens around the error.
         Cow::Owned(redacted) if error.near.is_some() => {
             let expected = error.expected.map(|token| format!(", expecting {token}"));
@@ -355,7 +355,7 @@ fn parse_and_plan(
     if let Some(trace) = trace {
         trace.private_event(|| format!("Parsing {}", redact_passwords(text)));
     }
-    let statement = parse_statement(text)?;
+    let (statement, markers) = parse_statement(text)?;
     let shown_text = match statement {
         Statement::CreateRole(_)
         | Statement::AlterRole(_)
@@ -368,7 +368,15 @@ fn parse_and_plan(
         trace.event("Preparing statement");
     }
     let signature = Signature::default();
-    let mut planner = Planner { schema, keyspace, text: &shared_text, dialect, meter, signature };
+    let mut planner = Planner {
+        schema,
+        keyspace,
+        text: &shared_text,
+        markers: &markers,
+        dialect,
+        meter,
+        signature,
+    };
     let plan = match dialect {
         Dialect::Helenus => planner.plan_statement(statement)?,
         Dialect::Cassandra5 => planner.plan_as_cassandra(text, statement)?,
@@ -405,6 +413,7 @@ pub(crate) struct Planner<'a> {
     /// The connection's current keyspace.
     keyspace: Option<&'a str>,
     pub(crate) text: &'a Arc<str>,
+    markers: &'a BindMarkers,
     dialect: Dialect,
     pub(crate) meter: &'a Meter,
     pub(crate) signature: Signature,
@@ -430,7 +439,7 @@ impl<'a> Planner<'a> {
 
     #[cold]
     fn plan_as_scylla(&mut self, statement: Statement) -> Result<Plan> {
-        let parameter_indexes = scylla::parameter_indexes(&statement);
+        let parameter_indexes = scylla::parameter_indexes(self.markers);
         let plan = match statement {
             Statement::Select(select) => self.prepare_scylla_select(*select)?,
             statement => self.plan_statement(statement)?,
@@ -501,13 +510,13 @@ impl<'a> Planner<'a> {
             }
             Statement::Batch(batch) => self.prepare_batch(batch)?,
             Statement::Transaction(ref transaction) => {
-                let marker_count = statement.bind_markers().len();
+                let marker_count = self.markers.count;
                 Plan::Transaction(Arc::new(transaction::prepare(self, transaction, marker_count)?))
             }
             Statement::Describe(describe) => Plan::Describe(describe),
             Statement::Explain(statement) => self.prepare_explain(*statement)?,
             statement @ Statement::CreateView(_) => {
-                check_no_markers(&statement)?;
+                check_no_markers(self.markers)?;
                 Plan::Ddl(Box::new(statement))
             }
             statement if is_role_statement(&statement) => Plan::Role(Box::new(statement)),

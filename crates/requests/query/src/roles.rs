@@ -188,15 +188,11 @@ impl<'a> Planner<'a> {
                 self.create_role(&create.name.name, create.if_not_exists, &options)
             }
             S::CreateUser(create) => {
-                let options = SpecifiedOptions::of_user(&create.password, create.superuser);
+                let options = SpecifiedOptions::of_role(&create.options)?;
                 self.create_role(&create.name.name, create.if_not_exists, &options.with_login())
             }
-            S::AlterRole(alter) => {
+            S::AlterRole(alter) | S::AlterUser(alter) => {
                 let options = SpecifiedOptions::of_role(&alter.options)?;
-                self.alter_role(&alter.name.name, alter.if_exists, &options)
-            }
-            S::AlterUser(alter) => {
-                let options = SpecifiedOptions::of_user(&alter.password, alter.superuser);
                 self.alter_role(&alter.name.name, alter.if_exists, &options)
             }
             S::DropRole(drop) | S::DropUser(drop) => self.drop_role(drop).map(RolePlan::from),

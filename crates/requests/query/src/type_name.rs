@@ -47,7 +47,7 @@ pub(crate) fn check_size(ty: &CqlType) -> Result<()> {
 
 /// Returns whether `name` is a user-defined type that is not wrapped in `frozen<…>`.
 pub(crate) fn is_non_frozen_udt(name: &TypeName) -> bool {
-    matches!(name.kind, TypeKind::User { .. })
+    matches!(name.kind, TypeKind::User(_))
 }
 
 /// Returns whether `name` is the counter type.
@@ -103,9 +103,12 @@ fn resolve_inner(
             vector(resolve_nested(element, true)?, *dimensions)
         }
         TypeKind::Frozen(inner) => Ok(CqlType::Frozen(Box::new(resolve_nested(inner, true)?))),
-        TypeKind::User { keyspace: qualifier, name } => {
-            user_type(schema, keyspace, qualifier.as_ref().map(|ks| ks.as_str()), name.as_str())
-        }
+        TypeKind::User(user) => user_type(
+            schema,
+            keyspace,
+            user.keyspace.as_ref().map(|ks| ks.as_str()),
+            user.name.as_str(),
+        ),
         TypeKind::Custom(class) => custom_type(class),
     }
 }
@@ -218,7 +221,7 @@ fn check_collection_element(collection: &TypeName, element: &TypeName, frozen: b
         TypeKind::List(_) | TypeKind::Set(_) | TypeKind::Map(..) => Err(Error::invalid(format!(
             "Non-frozen collections are not allowed inside collections: {collection}"
         ))),
-        TypeKind::User { .. } => Err(Error::invalid(format!(
+        TypeKind::User(_) => Err(Error::invalid(format!(
             "Non-frozen UDTs are not allowed inside collections: {collection}"
         ))),
         _ => Ok(()),

@@ -1,9 +1,8 @@
 //! Generators for role, user, identity and permission statements.
 
 use cql_lite::ast::{
-    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, Drop, ListPermissions, ListRoles,
-    Permission, PermissionGrant, Permissions, Resource, RoleGrant, RoleOption, Statement,
-    UserPassword,
+    AddIdentity, AlterRole, CreateRole, Drop, ListPermissions, ListRoles, Permission,
+    PermissionGrant, Permissions, Resource, RoleGrant, RoleOption, Statement,
 };
 
 use super::Generator;
@@ -23,17 +22,15 @@ impl Generator<'_> {
                 options: self.role_options(),
             }),
             3 => Statement::DropRole(Drop { if_exists: self.flag(), name: self.role(false) }),
-            4 => Statement::CreateUser(CreateUser {
+            4 => Statement::CreateUser(CreateRole {
                 if_not_exists: self.flag(),
                 name: self.role(true),
-                password: self.option(Self::password),
-                superuser: self.option(Self::flag),
+                options: self.user_options(),
             }),
-            5 => Statement::AlterUser(AlterUser {
+            5 => Statement::AlterUser(AlterRole {
                 if_exists: self.flag(),
                 name: self.role(true),
-                password: self.option(Self::password),
-                superuser: self.option(Self::flag),
+                options: self.user_options(),
             }),
             6 => Statement::DropUser(Drop { if_exists: self.flag(), name: self.role(true) }),
             7 => Statement::AddIdentity(AddIdentity {
@@ -66,16 +63,19 @@ impl Generator<'_> {
         }
     }
 
-    fn password(&mut self) -> UserPassword {
+    fn password(&mut self) -> RoleOption {
         let text = self.text();
-        if self.flag() { UserPassword::Plain(text) } else { UserPassword::Hashed(text) }
+        if self.flag() { RoleOption::Password(text) } else { RoleOption::HashedPassword(text) }
+    }
+
+    fn user_options(&mut self) -> Vec<RoleOption> {
+        let password = self.option(Self::password);
+        let superuser = self.option(Self::flag).map(RoleOption::Superuser);
+        password.into_iter().chain(superuser).collect()
     }
 
     fn role_options(&mut self) -> Vec<RoleOption> {
-        let password = self.option(|generator| match generator.password() {
-            UserPassword::Plain(text) => RoleOption::Password(text),
-            UserPassword::Hashed(text) => RoleOption::HashedPassword(text),
-        });
+        let password = self.option(Self::password);
         let options = [
             password,
             self.option(|generator| RoleOption::Options(generator.property_map())),

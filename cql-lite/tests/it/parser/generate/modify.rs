@@ -1,9 +1,9 @@
 //! Generators for INSERT, UPDATE, DELETE, BATCH, TRUNCATE and USE.
 
 use cql_lite::ast::{
-    Assignment, AssignmentOperation, Attribute, Attributes, Batch, Condition, ConditionPart,
-    Delete, DeleteTarget, IfClause, Insert, InsertSource, JsonDefault, JsonValue, Modification,
-    Predicate, Statement, Truncate, Update,
+    Assignment, AssignmentOperation, Attribute, Attributes, Batch, ColumnPart, Condition, Delete,
+    DeleteTarget, IfClause, Insert, InsertSource, JsonDefault, Modification, Predicate, Statement,
+    Term, Truncate, Update,
 };
 use cql_lite::wire::BatchKind;
 
@@ -45,9 +45,9 @@ impl Generator<'_> {
         let table = self.qualified();
         let source = if self.flag() {
             let value = if self.flag() {
-                JsonValue::Marker(self.marker())
+                Term::Marker(self.marker())
             } else {
-                JsonValue::Literal(self.string_literal())
+                Term::Literal(self.string_literal())
             };
             let default = self.one_of(&[JsonDefault::Null, JsonDefault::Unset]);
             InsertSource::Json { value, default }
@@ -87,11 +87,18 @@ impl Generator<'_> {
         Assignment { column, operation }
     }
 
+    fn column_part(&mut self) -> ColumnPart {
+        match self.choose_below(3) {
+            0 => ColumnPart::Whole,
+            1 => ColumnPart::Element(self.term()),
+            _ => ColumnPart::Field(self.name()),
+        }
+    }
+
     fn delete(&mut self) -> Delete {
-        let targets = self.repeat(0, |generator| match generator.choose_below(3) {
-            0 => DeleteTarget::Column(generator.name()),
-            1 => DeleteTarget::Element { column: generator.name(), key: generator.term() },
-            _ => DeleteTarget::Field { column: generator.name(), field: generator.name() },
+        let targets = self.repeat(0, |generator| DeleteTarget {
+            column: generator.name(),
+            part: generator.column_part(),
         });
         let table = self.qualified();
         let mut attributes = Attributes::default();
@@ -108,14 +115,10 @@ impl Generator<'_> {
             2 => Some(IfClause::Exists),
             _ => Some(IfClause::Conditions(self.repeat(1, |generator| {
                 let column = generator.name();
-                let part = match generator.choose_below(3) {
-                    0 => ConditionPart::Whole,
-                    1 => ConditionPart::Element(generator.term()),
-                    _ => ConditionPart::Field(generator.name()),
-                };
+                let part = generator.column_part();
                 let predicate = match generator.choose_below(4) {
-                    2 if part == ConditionPart::Whole => Predicate::Contains(generator.term()),
-                    3 if part == ConditionPart::Whole => Predicate::ContainsKey(generator.term()),
+                    2 if part == ColumnPart::Whole => Predicate::Contains(generator.term()),
+                    3 if part == ColumnPart::Whole => Predicate::ContainsKey(generator.term()),
                     1 => Predicate::In(generator.in_values(Self::term)),
                     _ => generator.compare(Self::term),
                 };

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cql_lite::ast::{AlterView, CreateView, Drop, QualifiedName, Selection, Selector, Statement};
+use cql_lite::ast::{AlterView, BindMarkers, CreateView, Drop, QualifiedName, Selection, Selector};
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::SchemaChangeKind;
 use helenus_platform::collections::{IndirectSort, SortedSet};
@@ -34,8 +34,8 @@ const GC_GRACE_REASON: &str = "since this value is used to TTL undelivered updat
     gc_grace_seconds too low might cause undelivered updates to expire before being replayed.";
 
 /// Rejects bind markers in `CREATE MATERIALIZED VIEW`, which Cassandra does when it prepares it.
-pub(crate) fn check_no_markers(statement: &Statement) -> Result<()> {
-    if statement.bind_markers().is_empty() {
+pub(crate) fn check_no_markers(markers: &BindMarkers) -> Result<()> {
+    if markers.count == 0 {
         return Ok(());
     }
     Err(Error::invalid("Bind variables are not allowed in CREATE MATERIALIZED VIEW statements"))

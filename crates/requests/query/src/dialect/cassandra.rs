@@ -12,7 +12,7 @@ mod expressions;
 pub(crate) mod values;
 
 use cql_lite::ast::{
-    self, AssignmentOperation, Attribute, ConditionPart, DeleteTarget, IfClause, InsertSource,
+    self, AssignmentOperation, Attribute, ColumnPart, DeleteTarget, IfClause, InsertSource,
     Modification, Predicate, QualifiedName, Relation, RelationTarget, Selection, Selector,
     Statement,
 };
@@ -288,10 +288,10 @@ impl<'a> Checker<'a> {
     fn delete(&mut self, delete: &ast::Delete) -> Result<()> {
         let ast::Delete { targets, table, attributes, relations, condition } = delete;
         self.enter_table(table);
-        for target in targets {
-            match target {
-                DeleteTarget::Column(_) | DeleteTarget::Field { column: _, field: _ } => {}
-                DeleteTarget::Element { column: _, key } => self.term(key)?,
+        for DeleteTarget { column: _, part } in targets {
+            match part {
+                ColumnPart::Whole | ColumnPart::Field(_) => {}
+                ColumnPart::Element(key) => self.term(key)?,
             }
         }
         self.relations(relations)?;
@@ -306,8 +306,8 @@ impl<'a> Checker<'a> {
         };
         for ast::Condition { column: _, part, predicate } in conditions {
             match part {
-                ConditionPart::Whole | ConditionPart::Field(_) => {}
-                ConditionPart::Element(key) => self.term(key)?,
+                ColumnPart::Whole | ColumnPart::Field(_) => {}
+                ColumnPart::Element(key) => self.term(key)?,
             }
             self.predicate(predicate)?;
         }

@@ -3,7 +3,7 @@
 //! They follow its documentation and source, and were never compared with a running ScyllaDB.
 //! `modify::previous_rows` has the results of its conditional writes.
 
-use cql_lite::ast::Statement;
+use cql_lite::ast::BindMarkers;
 use cql_lite::wire::ColumnSpec;
 use helenus_platform::collections::SortedMap;
 use helenus_request::error::{Error, Result};
@@ -26,13 +26,13 @@ pub(crate) struct SharedParameters {
 }
 
 /// Returns the index of the parameter of each bind marker, or `None` if no two share one.
-pub(crate) fn parameter_indexes(statement: &Statement) -> Option<Vec<usize>> {
+pub(crate) fn parameter_indexes(markers: &BindMarkers) -> Option<Vec<usize>> {
     let mut by_name = SortedMap::new();
     let mut indexes = Vec::new();
     let mut count = 0;
-    for marker in statement.bind_markers() {
-        let index = match &marker.name {
-            Some(name) => *by_name.entry(name.as_str()).or_insert(count),
+    for name in markers.names() {
+        let index = match name {
+            Some(name) => *by_name.entry(name).or_insert(count),
             None => count,
         };
         count = count.max(index + 1);

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use cql_lite::ast::{self, CompareOperator, ConditionPart, Predicate};
+use cql_lite::ast::{self, ColumnPart, CompareOperator, Predicate};
 use cql_lite::types::order::{try_compare, try_equal};
 use cql_lite::types::{CqlType, serialization};
 use helenus_platform::meter::Meter;
@@ -166,12 +166,12 @@ pub(crate) fn check_durations(operator: CompareOperator, ty: &CqlType) -> Result
 fn compile_target(
     compiler: &mut TermCompiler<'_>,
     column: &Column,
-    part: &ConditionPart,
+    part: &ColumnPart,
 ) -> Result<(ConditionTarget, CqlType, String)> {
     let name = &column.name;
     match part {
-        ConditionPart::Whole => Ok((ConditionTarget::Column, column.ty.clone(), name.clone())),
-        ConditionPart::Element(key) => {
+        ColumnPart::Whole => Ok((ConditionTarget::Column, column.ty.clone(), name.clone())),
+        ColumnPart::Element(key) => {
             let (key_receiver, value) = match column.ty.unfrozen() {
                 CqlType::List(element) => (Receiver::part("idx", name, &CqlType::Int), element),
                 CqlType::Map(key, value) => (Receiver::part("key", name, key), value),
@@ -185,7 +185,7 @@ fn compile_target(
             let key = compiler.compile(key, &key_receiver)?;
             Ok((ConditionTarget::Element(key), (**value).clone(), format!("value({name})")))
         }
-        ConditionPart::Field(field) => {
+        ColumnPart::Field(field) => {
             let CqlType::Udt(udt) = column.ty.unfrozen() else {
                 return Err(Error::invalid(format!(
                     "Invalid field access syntax for non-UDT column {name}"

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cql_lite::ast::{Delete, DeleteTarget};
+use cql_lite::ast::Delete;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
@@ -22,11 +22,7 @@ pub(crate) fn prepare(
 ) -> Result<ModifyPlan> {
     let mut plan = ModifyPlan::new(compiler, table, ModifyKind::Delete);
     for target in &statement.targets {
-        let name = match target {
-            DeleteTarget::Column(name) => name,
-            DeleteTarget::Element { column, .. } | DeleteTarget::Field { column, .. } => column,
-        };
-        let (column_ref, column) = find_column(table, name.as_str())?;
+        let (column_ref, column) = find_column(table, target.column.as_str())?;
         // Primary key columns cannot be deleted individually.
         if column_ref.kind.is_key() {
             return Err(Error::invalid(format!(

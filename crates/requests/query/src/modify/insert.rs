@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cql_lite::ast::{self, Identifier, Insert, InsertSource, JsonDefault, JsonValue};
+use cql_lite::ast::{self, Identifier, Insert, InsertSource, JsonDefault};
 use cql_lite::types::{CqlType, cost};
 use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
@@ -72,7 +72,7 @@ impl Assignments {
         &mut self,
         compiler: &mut TermCompiler<'_>,
         table: &Table,
-        value: &JsonValue,
+        value: &ast::Term,
         default: JsonDefault,
     ) -> Result<()> {
         if table.compact == Some(CompactLayout::Static) {
@@ -83,10 +83,8 @@ impl Assignments {
         }
         let receiver = Receiver::new("[json]", CqlType::Text);
         let term = match value {
-            JsonValue::Literal(literal) => {
-                compiler.compile(&ast::Term::Literal(literal.clone()), &receiver)?
-            }
-            JsonValue::Marker(marker) => compiler.compile_marker(marker, &receiver),
+            ast::Term::Marker(marker) => compiler.compile_marker(marker, &receiver),
+            literal => compiler.compile(literal, &receiver)?,
         };
         let mut columns = SortedSet::new();
         let mut type_components = 0;

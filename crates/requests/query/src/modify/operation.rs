@@ -215,9 +215,9 @@ pub(super) fn compile_deletion(
     let name = &column.name;
     let invalid =
         |kind| Error::invalid(format!("Invalid deletion operation for {kind} column {name}"));
-    match target {
-        ast::DeleteTarget::Column(_) => Ok(Action::Delete),
-        ast::DeleteTarget::Element { key, .. } => match &column.ty {
+    match &target.part {
+        ast::ColumnPart::Whole => Ok(Action::Delete),
+        ast::ColumnPart::Element(key) => match &column.ty {
             CqlType::List(_) => {
                 let receiver = Receiver::part("idx", name, &CqlType::Int);
                 Ok(Action::RemoveIndex(compiler.compile(key, &receiver)?))
@@ -229,7 +229,7 @@ pub(super) fn compile_deletion(
             ty if ty.is_collection() => Err(invalid("frozen collection")),
             _ => Err(invalid("non collection")),
         },
-        ast::DeleteTarget::Field { field, .. } => match &column.ty {
+        ast::ColumnPart::Field(field) => match &column.ty {
             CqlType::Udt(udt) => Ok(Action::RemoveField(find_field(column, udt, field)?.0)),
             ty if ty.is_udt() => Err(Error::invalid(format!(
                 "Frozen UDT column {name} does not support field deletions"

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cql_lite::ast::{self, AddIdentity, RoleOption, UserPassword};
+use cql_lite::ast::{self, AddIdentity, RoleOption};
 use helenus_auth::{Permission, Resource, Role, RoleChange, RoleOptions, password};
 use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
@@ -52,15 +52,6 @@ impl<'a> SpecifiedOptions<'a> {
         }
         self.datacenters.get_or_insert_default().extend(names.iter().cloned());
         Ok(())
-    }
-
-    pub(super) fn of_user(password: &'a Option<UserPassword>, superuser: Option<bool>) -> Self {
-        let (password, hashed_password) = match password {
-            Some(UserPassword::Plain(password)) => (Some(password.as_str()), None),
-            Some(UserPassword::Hashed(hash)) => (None, Some(hash.as_str())),
-            None => (None, None),
-        };
-        SpecifiedOptions { password, hashed_password, superuser, ..SpecifiedOptions::default() }
     }
 
     pub(super) fn with_login(self) -> Self {

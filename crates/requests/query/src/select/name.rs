@@ -189,7 +189,7 @@ fn write_type(f: &mut Formatter<'_>, name: &TypeName, keyspace: &str, frozen: bo
         TypeKind::Tuple(types) => {
             write!(f, "tuple<{}>", separated(types, |f, ty| nested(ty, true).fmt(f)))
         }
-        TypeKind::User { name, .. } => write!(f, "{open}{keyspace}.{}{close}", name.as_str()),
+        TypeKind::User(user) => write!(f, "{open}{keyspace}.{}{close}", user.name.as_str()),
         _ => name.fmt(f),
     }
 }

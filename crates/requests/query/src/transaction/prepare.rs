@@ -3,9 +3,7 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use cql_lite::ast::{
-    self, BooleanExpression, InsertSource, Modification, Selection, TransactionCondition,
-};
+use cql_lite::ast::{self, InsertSource, Modification, Selection, TransactionCondition};
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::CqlType;
 use cql_lite::wire::ColumnSpec;
@@ -233,7 +231,8 @@ impl TransactionPlanner<'_, '_> {
     }
 
     fn plan_branch(&mut self, branch: &ast::Branch) -> Result<Branch> {
-        let condition = branch.condition.as_ref().map(|syntax| self.plan_condition(syntax));
+        let mut plan_test = |test| self.plan_condition(test).map(|planned| vec![planned]);
+        let condition = branch.condition.as_ref().map(|syntax| syntax.try_flat_map(&mut plan_test));
         let condition = condition.transpose()?;
         let mut writes = Vec::with_capacity(branch.statements.len());
         for statement in &branch.statements {
@@ -242,20 +241,8 @@ impl TransactionPlanner<'_, '_> {
         Ok(Branch { condition, writes })
     }
 
-    fn plan_condition(
-        &mut self,
-        condition: &TransactionCondition,
-    ) -> Result<BooleanExpression<Condition>> {
-        let mut plan_all = |operands: &[TransactionCondition]| -> Result<Vec<_>> {
-            operands.iter().map(|operand| self.plan_condition(operand)).collect()
-        };
-        let test = match condition {
-            TransactionCondition::And(operands) => {
-                return plan_all(operands).map(BooleanExpression::And);
-            }
-            TransactionCondition::Or(operands) => {
-                return plan_all(operands).map(BooleanExpression::Or);
-            }
+    fn plan_condition(&mut self, condition: &TransactionCondition) -> Result<Condition> {
+        match condition {
             TransactionCondition::Compare { left, operator, right } => {
                 let reference = first_reference(left).or_else(|| first_reference(right));
                 let reference = reference.ok_or_else(|| {
@@ -272,8 +259,7 @@ impl TransactionPlanner<'_, '_> {
                 let table = self.variables.table(reference)?;
                 self.compile(&table, |compiler| compile_null_test(compiler, reference, is_negated))
             }
-        };
-        test.map(BooleanExpression::Leaf)
+        }
     }
 
     fn plan_write(&mut self, statement: &Modification) -> Result<WritePlan> {

@@ -233,7 +233,7 @@ impl Checker<'_> {
                     self.type_name(component);
                 }
             }
-            TypeKind::User { .. } => {
+            TypeKind::User(_) => {
                 let is_empty = self.resolve_type(name) == Some(CqlType::Empty);
                 self.invalid_if(is_empty, "the type name empty");
             }
