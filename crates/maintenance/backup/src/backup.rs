@@ -2,7 +2,7 @@
 //! the coordinator then writes the manifest.
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,14 +23,16 @@ use helenus_platform::io_budget::Work;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
-use helenus_storage::model::{KeyspaceId, Token};
+use helenus_storage::model::{KeyspaceId, TableId, Token};
 use helenus_storage::sstable::{SsTable, Verification, salvage};
-use helenus_storage::{JobKind, Snapshot, SnapshotFile};
+use helenus_storage::{Engine, JobKind, SnapshotFile};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::window::has_transactions;
-use crate::context::{BackupContext, CATCH_UP_TIMEOUT, catch_up, check_cancelled, micros};
+use crate::context::{
+    BackupContext, CATCH_UP_TIMEOUT, catch_up, check_cancelled, micros, participants,
+};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::absent::{AbsentTable, list_names};
@@ -194,7 +196,7 @@ async fn coordinate(
     let mut uploaded_bytes = 0;
     for _ in 0..ATTEMPTS_MAX {
         let flush = BackupStep::Flush { url: url.to_owned(), lease: lease.key.clone() };
-        let members = steps::participants(&metadata.state());
+        let members = participants(&metadata.state());
         let flushed = steps::run(runner, &members, |_| flush.clone(), Some(lease), task).await?;
         let mut skipped_nodes = flushed.failures;
         let members: Vec<Arc<Member>> = flushed.succeeded.into_iter().map(|(m, _)| m).collect();
@@ -294,7 +296,7 @@ fn log_omissions(manifest: &Manifest, skipped_nodes: &[String]) {
 
 /// Compares the members' clocks with this node's.
 async fn clock_spread(context: &BackupContext, state: &ClusterState) -> ClockSpread {
-    let mut peers = steps::participants(state);
+    let mut peers = participants(state);
     peers.retain(|member| member.host_id != context.metadata.host_id());
     let mut pings = Vec::new();
     for peer in &peers {
@@ -414,35 +416,26 @@ fn exclude_uncovered(
         return Ok(());
     }
     if gaps.len() == tables.len() {
-        return check_coverage(manifest, &tables, skipped_nodes, corrupt_files);
+        // The error starts with the failures that caused the gap.
+        let causes = [skipped_nodes, corrupt_files].concat();
+        if causes.is_empty() {
+            let remedy = "No backup was created. Wait for rebuilds and corruption repairs to end";
+            return manifest.check_coverage(&tables, remedy);
+        }
+        let remedy = if corrupt_files.is_empty() {
+            "No backup was created"
+        } else {
+            "No backup was created. Wait for the corrupt files to be recovered or, if they have no \
+             other replica, run `helenus scrub` on their nodes"
+        };
+        let failed = |error| BackupError::NodesFailed(format!("{}\n{error}", causes.join("\n")));
+        return manifest.check_coverage(&tables, remedy).map_err(failed);
     }
     for (table, gap) in gaps {
         manifest.mark_absent(table, Some(gap));
     }
     manifest.define_tables(state);
     Ok(())
-}
-
-/// Checks the manifest's coverage. The error starts with the failures that caused the gap.
-fn check_coverage(
-    manifest: &Manifest,
-    tables: &[Arc<Table>],
-    skipped_nodes: &[String],
-    corrupt_files: &[String],
-) -> Result<()> {
-    let causes = [skipped_nodes, corrupt_files].concat();
-    if causes.is_empty() {
-        let remedy = "No backup was created. Wait for rebuilds and corruption repairs to end";
-        return manifest.check_coverage(tables, remedy);
-    }
-    let remedy = if corrupt_files.is_empty() {
-        "No backup was created"
-    } else {
-        "No backup was created. Wait for the corrupt files to be recovered or, if they have no \
-         other replica, run `helenus scrub` on their nodes"
-    };
-    let result = manifest.check_coverage(tables, remedy);
-    result.map_err(|error| BackupError::NodesFailed(format!("{}\n{error}", causes.join("\n"))))
 }
 
 /// Checks that every file is in the repository, writes the manifest and returns its size.
@@ -605,10 +598,7 @@ async fn snapshot(
         context.create_dir(dir)?;
     }
     // A concurrent DROP fails the snapshot, so its error counts only if nothing has changed.
-    let files = match engine.begin_snapshot(&targets) {
-        Ok(snapshot) => await_links(context, &snapshot, task).await,
-        Err(error) => Err(error.into()),
-    };
+    let files = link_files(engine, &targets, task).await;
     // The engine applies a change before it is published, so wait for the applier to finish.
     let is_unchanged = metadata.with_apply_paused(|current| is_unchanged(&state, current, &tables));
     if !is_unchanged {
@@ -627,14 +617,14 @@ pub(crate) fn is_unchanged(old: &ClusterState, new: &ClusterState, tables: &[Arc
         })
 }
 
-async fn await_links(
-    context: &BackupContext,
-    snapshot: &Snapshot,
+async fn link_files(
+    engine: &Engine,
+    targets: &[(TableId, PathBuf)],
     task: &Task,
 ) -> Result<Vec<SnapshotFile>> {
+    let snapshot = engine.begin_snapshot(targets)?;
     task.set_waiting(Some("memtables to be flushed".to_owned()));
-    let linked =
-        wait_for([context.engine.work_signal(JobKind::Flush)], || snapshot.poll_with_missing());
+    let linked = wait_for([engine.work_signal(JobKind::Flush)], || snapshot.poll_with_missing());
     let files = task.unless_cancelled(linked).await.ok_or(BackupError::Cancelled)?;
     task.set_waiting(None);
     Ok(files?)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_consensus::PaxosRepair;
@@ -137,6 +138,12 @@ pub(crate) async fn catch_up(context: &BackupContext, epoch: u64) -> Result<Arc<
         return Err(BackupError::Rejected(message));
     }
     Ok(context.metadata.state())
+}
+
+/// Returns the members that hold or receive data.
+pub(crate) fn participants(state: &ClusterState) -> Vec<Arc<Member>> {
+    let members = state.members.active();
+    members.filter(|member| member.state != MemberState::Registered).cloned().collect()
 }
 
 /// Converts a duration for arithmetic with times in microseconds.

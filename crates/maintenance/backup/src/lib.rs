@@ -12,8 +12,7 @@
 //! | `schedule` | Periodic backups with retention |
 //! | `status` | A cached summary of the repository, for the console |
 //! | `undrop` | Restores the automatic snapshots of a DROP or TRUNCATE |
-//! | `restore`, `bulk_load` | Creates the schema and imports the SSTables |
-//! | `restore_members` | Selects the members that a restore needs |
+//! | `restore` | Creates the schema and imports the SSTables |
 //! | `restore_roles` | Merges the roles of a backup into the cluster's |
 //! | `backup` | Flushes, snapshots and uploads, then commits the manifest |
 //! | `space` | Checks that a restore fits on every node |
@@ -25,8 +24,9 @@
 //! | `source` | Opens a backup or a set of snapshots |
 //! | `rotation` | Selects the share of the reused files that a backup verifies |
 //! | `repository` | Lists and prunes backups |
-//! | `archive` | Archives the commit log, and finds the restorable window of each table |
 //! | `steps`, `message` | Starts and polls the steps on each node |
+//! | `bulk_load`, `restore_members` | Withdraws views during a load, on the members that it needs |
+//! | `archive` | Archives the commit log, and finds the restorable window of each table |
 //! | `restore_plan` | Maps the tables of a source to those of the cluster |
 //! | `restore_access` | Finds the roles that would gain access to the rows, and keeps their masks |
 //! | `purge_check` | Rejects a merge that could undo purged deletes |

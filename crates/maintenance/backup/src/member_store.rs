@@ -22,7 +22,7 @@ use helenus_replica::ClusterContext;
 use minicbor::{Decode, Encode};
 
 use crate::auto_snapshot::{self, AutoSnapshot};
-use crate::context::BackupContext;
+use crate::context::{BackupContext, participants};
 use crate::error::{BackupError, Result};
 use crate::steps::{self, StepRunner};
 use crate::store::{Chunks, Store, Visitor};
@@ -183,7 +183,7 @@ pub(crate) struct MemberStore {
 
 impl MemberStore {
     pub(crate) fn new(context: &BackupContext) -> MemberStore {
-        let members = steps::participants(&context.metadata.state()).into_iter();
+        let members = participants(&context.metadata.state()).into_iter();
         MemberStore {
             local: LocalSnapshots::new(context),
             cluster: context.cluster.clone(),

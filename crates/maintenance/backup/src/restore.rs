@@ -17,15 +17,15 @@ use helenus_platform::io_budget::Work;
 use helenus_replica::outbox::QueueId;
 use helenus_replica::{LocalReplica, ReplicaError};
 use helenus_schema::{Schema, Table};
+use helenus_storage::IngestOutcome;
 use helenus_storage::model::{TableId, TokenRanges};
-use helenus_storage::{Ingest, IngestOutcome};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::timeline::format_time;
 use crate::backup::is_unchanged;
 use crate::bulk_load::BulkLoads;
 use crate::config::BackupUrl;
-use crate::context::{BackupContext, catch_up, check_cancelled, micros};
+use crate::context::{BackupContext, catch_up, check_cancelled, micros, participants};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
 use crate::manifest::absent::list_names;
@@ -36,7 +36,7 @@ use crate::replay::{self, TableLoad};
 use crate::repository::{self, cluster_of};
 use crate::restore_access::Origin;
 use crate::restore_members;
-use crate::restore_plan::{RestoreOptions, RestorePlan, TableMapping, defines};
+use crate::restore_plan::{RestoreOptions, RestorePlan, defines};
 use crate::restore_point;
 use crate::restore_roles::BackedUpRoles;
 use crate::source::RestoreSource;
@@ -208,7 +208,7 @@ async fn archive_recent_writes(
     let delay = micros(2 * config.archive_interval + write_timeout);
     if (now.saturating_sub(delay)..=now).contains(&at_micros) {
         let step = BackupStep::Archive(at_micros + micros(write_timeout) + 1);
-        let members = steps::participants(&context.metadata.state());
+        let members = participants(&context.metadata.state());
         // The window shows whether enough of them succeeded.
         steps::run(runner, &members, |_| step.clone(), None, task).await?;
     }
@@ -269,7 +269,7 @@ struct Restore<'a> {
     /// The source's schema.
     schema: Schema,
     lease: Option<Lease<'a>>,
-    /// One for each table that the source is merged into.
+    /// One for each table that the source is merged into, unless the operator accepts resurrection.
     purge_checks: Vec<PurgeCheck>,
     /// Whether `--replace` truncates a table.
     truncates: bool,
@@ -287,13 +287,13 @@ impl Restore<'_> {
         let roles = self.selected_roles(&state)?;
         self.truncates = plan.truncates();
         self.purge_checks = self.plan_purge_checks(&state, &plan);
-        self.check_purges_locally()?;
+        purge_check::run(context, &self.purge_checks)?;
         let (skipped, archived_bytes) = self.verify(&state, &plan).await?;
         // Only the verification reveals the tables' share of the archive.
         if !archived_bytes.is_empty() {
             self.check_space(&state, &plan, &archived_bytes).await?;
         }
-        self.check_purges_locally()?;
+        purge_check::run(context, &self.purge_checks)?;
         let mut warnings = self.check_remaining_copies(&plan, &skipped)?;
 
         self.task.set_activity("creating the schema");
@@ -380,7 +380,7 @@ impl Restore<'_> {
         if helenus_platform::fault_injection::InjectedFault::MergeOverPurgedTombstones.is_active() {
             return checks;
         }
-        if self.options.replace {
+        if self.options.replace || self.options.allow_resurrection {
             return checks;
         }
         for (table, target) in plan.sources.iter().zip(&plan.targets) {
@@ -393,33 +393,22 @@ impl Restore<'_> {
         checks
     }
 
-    fn check_purges_locally(&self) -> Result<()> {
-        if self.options.allow_resurrection {
-            return Ok(());
-        }
-        purge_check::run(&self.runner.context, &self.purge_checks)
-    }
-
     /// Returns the checks that `members` must pass.
     fn purge_checks_for_nodes(
         &self,
         state: &ClusterState,
         members: &[Arc<Member>],
     ) -> Option<Vec<PurgeCheck>> {
-        if !self.has_purge_checks() {
+        if self.purge_checks.is_empty() {
             return None;
         }
         let mut checks = self.purge_checks.clone();
-        if members.len() < steps::participants(state).len() {
+        if members.len() < participants(state).len() {
             for check in &mut checks {
                 check.cover_absent_members(state);
             }
         }
         Some(checks)
-    }
-
-    fn has_purge_checks(&self) -> bool {
-        !self.options.allow_resurrection && !self.purge_checks.is_empty()
     }
 
     /// Describes what a finished load did to the tables that existed in `state`, if any.
@@ -543,8 +532,8 @@ impl Restore<'_> {
     fn members(&self, state: &ClusterState, plan: &RestorePlan) -> Result<Vec<Arc<Member>>> {
         let replicas = restore_members::replicas(state, plan.loaded_keyspaces())?;
         let parts = self.source.id.members.as_deref().unwrap_or_default();
-        let asks_former_replicas = self.has_purge_checks()
-            && self.purge_checks.iter().any(|check| check.may_have_former_replicas(state));
+        let asks_former_replicas =
+            self.purge_checks.iter().any(|check| check.may_have_former_replicas(state));
         let mut members = Vec::new();
         for member in restore_members::survivors(state) {
             let is_up = self.runner.context.is_up(&member.host_id);
@@ -741,18 +730,16 @@ pub(crate) async fn load(
     }
     let dir = context.temporary_dir()?;
     let mut bytes = replay::stage(context, &source, &mut loads, task).await?;
-    for (load, files) in loads.into_iter().zip(files) {
-        let TableLoad { mapping, original, target, mut ingest, .. } = load;
-        task.set_activity(target.qualified_name());
-        let importer = Importer { context, source: &source, mapping, original, task };
+    for (mut load, files) in loads.into_iter().zip(files) {
+        task.set_activity(load.target.qualified_name());
         for (_, file, ranges) in files {
-            bytes += importer.import(&mut ingest, file, &ranges, &dir.path).await?;
+            bytes += import(context, &source, &mut load, file, &ranges, &dir.path, task).await?;
         }
         check_cancelled(task)?;
-        if ingest.commit(step.epoch)? != IngestOutcome::Committed {
+        if load.ingest.commit(step.epoch)? != IngestOutcome::Committed {
             return Err(changed_concurrently());
         }
-        let signalled = signal_resync(&context.replica, target.id).await;
+        let signalled = signal_resync(&context.replica, load.target.id).await;
         signalled.map_err(|e| BackupError::Rejected(format!("signalling CDC consumers: {e}")))?;
     }
     Ok(bytes)
@@ -779,44 +766,37 @@ fn local_ranges(context: &BackupContext, state: &ClusterState, table: &Table) ->
     Placement::new(state, keyspace, &host).written_ranges(&host)
 }
 
-struct Importer<'a> {
-    context: &'a BackupContext,
-    source: &'a RestoreSource,
-    mapping: &'a TableMapping,
-    original: &'a Table,
-    task: &'a Task,
-}
-
-impl Importer<'_> {
-    /// Stages `ranges` of `file`. A remote file is first downloaded into `dir`.
-    async fn import(
-        &self,
-        ingest: &mut Ingest,
-        file: &FileEntry,
-        ranges: &TokenRanges,
-        dir: &Path,
-    ) -> Result<u64> {
-        check_cancelled(self.task)?;
-        let spans = ranges.spans();
-        let columns = self.mapping.column_ids();
-        let dropped = self.original.engine_options().dropped_columns;
-        let mut started_at = self.context.clock.monotonic();
-        let bytes = if let Some(path) = self.source.store.local_path(&file.path) {
-            ingest.import(&path, &spans, &columns, &dropped)?
-        } else {
-            let disk = &self.context.disk;
-            let path = dir.join("download.sst");
-            let failed = |error| BackupError::store("write", path.display(), error);
-            let copy = disk.create(&path).map_err(failed)?;
-            let write = |offset, chunk: &[u8]| copy.write_all_at(offset, chunk).map_err(failed);
-            self.source.read(self.context, Work::Restore, file, self.task, write).await?;
-            started_at = self.context.clock.monotonic();
-            let bytes = ingest.import(&path, &spans, &columns, &dropped)?;
-            disk.remove(&path).map_err(failed)?;
-            bytes
-        };
-        self.task.advance(file.bytes);
-        self.context.pace(Work::Restore, started_at, bytes, self.task).await?;
-        Ok(bytes)
-    }
+/// Stages `ranges` of `file`. A remote file is first downloaded into `dir`.
+async fn import(
+    context: &BackupContext,
+    source: &RestoreSource,
+    load: &mut TableLoad<'_>,
+    file: &FileEntry,
+    ranges: &TokenRanges,
+    dir: &Path,
+    task: &Task,
+) -> Result<u64> {
+    let TableLoad { mapping, original, ingest, .. } = load;
+    check_cancelled(task)?;
+    let spans = ranges.spans();
+    let columns = mapping.column_ids();
+    let dropped = original.engine_options().dropped_columns;
+    let mut started_at = context.clock.monotonic();
+    let bytes = if let Some(path) = source.store.local_path(&file.path) {
+        ingest.import(&path, &spans, &columns, &dropped)?
+    } else {
+        let disk = &context.disk;
+        let path = dir.join("download.sst");
+        let failed = |error| BackupError::store("write", path.display(), error);
+        let copy = disk.create(&path).map_err(failed)?;
+        let write = |offset, chunk: &[u8]| copy.write_all_at(offset, chunk).map_err(failed);
+        source.read(context, Work::Restore, file, task, write).await?;
+        started_at = context.clock.monotonic();
+        let bytes = ingest.import(&path, &spans, &columns, &dropped)?;
+        disk.remove(&path).map_err(failed)?;
+        bytes
+    };
+    task.advance(file.bytes);
+    context.pace(Work::Restore, started_at, bytes, task).await?;
+    Ok(bytes)
 }

@@ -9,12 +9,12 @@ use helenus_gossip::HostId;
 use helenus_platform::collections::SortedSet;
 use helenus_schema::Keyspace;
 
+use crate::context::participants;
 use crate::error::{BackupError, Result};
-use crate::steps;
 
 /// Returns the members that may hold data, except the lost ones, which never serve it again.
 pub(crate) fn survivors(state: &ClusterState) -> Vec<Arc<Member>> {
-    let mut members = steps::participants(state);
+    let mut members = participants(state);
     members.retain(|member| !state.lost_members.contains(&member.host_id));
     members
 }

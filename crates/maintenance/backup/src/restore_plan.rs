@@ -144,6 +144,7 @@ impl RestorePlan {
             plan: RestorePlan::default(),
             state,
             origin,
+            options,
             foreign: ForeignTargets::new(),
             random,
             next_keyspace_id: state.schema.next_keyspace_id().0,
@@ -155,7 +156,7 @@ impl RestorePlan {
                 continue;
             }
             let name = rename.map_or(keyspace.name.as_str(), |(name, _)| name);
-            let mut target = planner.keyspace(keyspace, name, options.replication_factor)?;
+            let mut target = planner.keyspace(keyspace, name)?;
             for udt in keyspace.types.values().filter(|_| only_table.is_none()) {
                 planner.user_type(udt, &mut target)?;
             }
@@ -169,7 +170,7 @@ impl RestorePlan {
                     let base = planner.table(table, name, &mut target)?;
                     planner.record_foreign(keyspace, table, &base);
                     for mapping in source.views_of(table.id) {
-                        planner.view(mapping, &base, options.replace, &mut target);
+                        planner.view(mapping, &base, &mut target);
                     }
                     if options.replace {
                         planner.truncate_views(&base, &target);
@@ -229,6 +230,7 @@ struct Planner<'a> {
     plan: RestorePlan,
     state: &'a ClusterState,
     origin: Origin,
+    options: &'a RestoreOptions,
     foreign: ForeignTargets,
     random: &'a dyn Random,
     next_keyspace_id: u32,
@@ -237,17 +239,12 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     /// Returns the target keyspace, planning its creation if it is missing.
-    fn keyspace(
-        &mut self,
-        source: &Keyspace,
-        name: &str,
-        factor: Option<usize>,
-    ) -> Result<Keyspace> {
+    fn keyspace(&mut self, source: &Keyspace, name: &str) -> Result<Keyspace> {
         check_name(name, KEYSPACE_NAME_CHARS_MAX)?;
         let keyspace = match self.state.schema.keyspace(name) {
             Some(existing) => Keyspace::clone(existing),
             None => {
-                let replication = self.replication(source, name, factor)?;
+                let replication = self.replication(source, name)?;
                 let options = KeyspaceOptions { replication, ..source.options.clone() };
                 let id = KeyspaceId(self.next_keyspace_id);
                 self.next_keyspace_id += 1;
@@ -291,15 +288,10 @@ impl Planner<'_> {
 
     /// Returns replication options with no factor above the number of nodes, which would make
     /// quorums unreachable. A single copy satisfies any quorum, so it keeps the source's options.
-    fn replication(
-        &mut self,
-        source: &Keyspace,
-        name: &str,
-        factor: Option<usize>,
-    ) -> Result<SortedMap<String, String>> {
+    fn replication(&mut self, source: &Keyspace, name: &str) -> Result<SortedMap<String, String>> {
         let data_centers = self.state.ring.data_centers();
         let mut options = source.options.replication.clone();
-        let strategy = match factor {
+        let strategy = match self.options.replication_factor {
             Some(factor) => {
                 if let Some((data_center, nodes)) = data_centers.iter().find(|dc| *dc.1 < factor) {
                     return rejected(format!(
@@ -443,13 +435,13 @@ impl Planner<'_> {
         self.plan.changes.push(Change::DropTable { keyspace: keyspace.name.clone(), name, id });
     }
 
-    /// Plans to create a view of the source on `base`, unless its name is taken. With `replace`, a
+    /// Plans to create a view of the source on `base`, unless its name is taken. With `--replace`, a
     /// view of `base` that has the name and another definition is dropped first.
-    fn view(&mut self, source: &ViewMapping, base: &Table, replace: bool, keyspace: &mut Keyspace) {
+    fn view(&mut self, source: &ViewMapping, base: &Table, keyspace: &mut Keyspace) {
         let name = &source.view.name;
         let existing = keyspace.tables.get(name).cloned();
         let is_of_base = |table: &Table| table.view.as_ref().is_some_and(|v| v.base == base.name);
-        if existing.as_deref().is_some_and(is_of_base) && !replace {
+        if existing.as_deref().is_some_and(is_of_base) && !self.options.replace {
             return;
         }
         let skipped = |reason: &str| {

@@ -19,7 +19,6 @@ use helenus_platform::collections::SortedSet;
 use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
-use crate::archive::Archiver;
 use crate::archive::timeline::{Detail, Timeline};
 use crate::backup::{self, Purpose};
 use crate::config::BackupConfig;
@@ -44,7 +43,6 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 #[derive(Clone)]
 pub(crate) struct Schedule {
     runner: Arc<StepRunner>,
-    archiver: Arc<Archiver>,
     last_success: Arc<Gauge>,
     failures: Arc<Counter>,
     missing_tables: Arc<Gauge>,
@@ -57,14 +55,9 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     /// Creates the schedule and registers its metrics.
-    pub(crate) fn new(
-        runner: Arc<StepRunner>,
-        archiver: Arc<Archiver>,
-        registry: &Registry,
-    ) -> Self {
+    pub(crate) fn new(runner: Arc<StepRunner>, registry: &Registry) -> Self {
         Schedule {
             runner,
-            archiver,
             last_success: registry.gauge(
                 "helenus_backup_last_success_timestamp_seconds",
                 "Start time of the latest backup at backup.url. Use the maximum over all nodes.",
@@ -228,7 +221,7 @@ impl Job for Schedule {
 
     async fn step(&mut self, _: &Task) -> Result<Next> {
         let runner = self.runner.clone();
-        let context = &runner.context;
+        let StepRunner { context, archiver, .. } = &*runner;
         let state = context.metadata.state();
         // A new, empty cluster must not hide the backup that it is about to be restored from.
         let has_tables = state.user_keyspaces().any(|keyspace| !keyspace.tables.is_empty());
@@ -238,7 +231,7 @@ impl Job for Schedule {
             self.latest = None;
             return Ok(Next::After(POLL_INTERVAL));
         }
-        if is_restoring(context) || !self.archiver.is_warm(context) {
+        if is_restoring(context) || !archiver.is_warm(context) {
             return Ok(Next::After(POLL_INTERVAL));
         }
         let now = context.clock.monotonic();
@@ -251,7 +244,7 @@ impl Job for Schedule {
         if may_need_backup && (has_loaded || now >= self.next_window_check_at) {
             self.checked_load_epoch = state.repair_reset_epoch;
             if has_loaded {
-                self.archiver.catch_up(context, context.clock.wall_micros(), CHECK_INTERVAL).await;
+                archiver.catch_up(context, context.clock.wall_micros(), CHECK_INTERVAL).await;
             }
             self.next_window_check_at = now + self.back_up_if_needed().await?;
         }

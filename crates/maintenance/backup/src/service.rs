@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 
 use crate::archive::Archiver;
 use crate::backup::{self, BackupSummary, KeyspaceSelection, Purpose};
-use crate::bulk_load::BulkLoads;
 use crate::context::BackupContext;
 use crate::error::Result;
 use crate::member_source;
@@ -38,8 +37,6 @@ const REQUESTED_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(120);
 /// All futures may block on disk I/O, so they must run on a worker thread.
 pub struct BackupService {
     runner: Arc<StepRunner>,
-    archiver: Arc<Archiver>,
-    loads: Arc<BulkLoads>,
     schedule: Schedule,
     status: Arc<Mutex<StatusCache>>,
     partial_requests: Arc<Counter>,
@@ -48,23 +45,17 @@ pub struct BackupService {
 impl BackupService {
     /// Creates the service and registers its metrics.
     pub fn new(context: BackupContext, registry: &Registry) -> Arc<BackupService> {
-        let archiver = Arc::new(Archiver::new(&context, registry));
-        let loads = Arc::<BulkLoads>::default();
-        let step_archiver = archiver.clone();
-        let step_loads = loads.clone();
-        let executor: StepExecutor = Box::new(move |context, step, task| {
-            let archiver = step_archiver.clone();
-            Box::pin(execute(context, archiver, step_loads.clone(), step, task))
-        });
-        let runner = Arc::new(StepRunner::new(context, executor));
-        let schedule = Schedule::new(runner.clone(), archiver.clone(), registry);
+        let archiver = Archiver::new(&context, registry);
+        let executor: StepExecutor = |runner, step, task| Box::pin(execute(runner, step, task));
+        let runner = Arc::new(StepRunner::new(context, archiver, executor));
+        let schedule = Schedule::new(runner.clone(), registry);
         let partial_requests = registry.counter(
             "helenus_backup_partial_requests_total",
             "Backups that were requested on this node and lack a table with too few replicas.",
             Vec::new(),
         );
         let status = Arc::default();
-        Arc::new(BackupService { runner, archiver, loads, schedule, status, partial_requests })
+        Arc::new(BackupService { runner, schedule, status, partial_requests })
     }
 
     /// Returns the node's services, with which an import prepares a snapshot to restore.
@@ -78,20 +69,17 @@ impl BackupService {
         let config = &self.runner.context.config;
         let tasks = &self.runner.context.tasks;
         let runner = self.runner.clone();
-        let loads = self.loads.clone();
-        let record_ends = Box::pin(async move { loads.record_ends(&runner.context).await });
+        let record_ends = Box::pin(async move { runner.loads.record_ends(&runner.context).await });
         tasks.spawn("bulk loads", tasks.cancel_on_stop(record_ends));
         if !config.url.is_empty() {
             self.runner.context.spawn_worker(Box::pin(self.schedule.clone().run()));
         }
         if config.is_archiving() {
             let runner = self.runner.clone();
-            let archiver = self.archiver.clone();
-            let archive = Box::pin(async move { archiver.run(&runner.context).await });
+            let archive = Box::pin(async move { runner.archiver.run(&runner.context).await });
             tasks.spawn_worker("helenus-archive", tasks.cancel_on_stop(archive));
             let runner = self.runner.clone();
-            let archiver = self.archiver.clone();
-            let watch = Box::pin(async move { archiver.watch_clock(&runner.context).await });
+            let watch = Box::pin(async move { runner.archiver.watch_clock(&runner.context).await });
             tasks.spawn_worker("helenus-clock", watch);
         }
     }
@@ -99,8 +87,8 @@ impl BackupService {
     /// Archives everything in the commit log. Waits five seconds at most, and not at all if the
     /// repository is unreachable.
     pub async fn archive_now(&self) {
-        let context = &self.runner.context;
-        self.archiver.catch_up(context, context.clock.wall_micros(), ARCHIVE_NOW_TIMEOUT).await;
+        let StepRunner { context, archiver, .. } = &*self.runner;
+        archiver.catch_up(context, context.clock.wall_micros(), ARCHIVE_NOW_TIMEOUT).await;
     }
 
     /// Registers the handlers for the steps and snapshot files that other nodes request.
@@ -267,13 +255,8 @@ impl BackupService {
 }
 
 /// Performs this node's part of a step.
-async fn execute(
-    context: &BackupContext,
-    archiver: Arc<Archiver>,
-    loads: Arc<BulkLoads>,
-    step: BackupStep,
-    task: &Task,
-) -> Result<StepOutput> {
+async fn execute(runner: &StepRunner, step: BackupStep, task: &Task) -> Result<StepOutput> {
+    let StepRunner { context, archiver, loads, .. } = runner;
     match step {
         BackupStep::Flush { url, lease } => {
             backup::flush(context, &url, &lease, task).await?;
@@ -289,7 +272,7 @@ async fn execute(
             Ok(StepOutput::Archived)
         }
         BackupStep::Load(step) => {
-            Ok(StepOutput::Loaded { bytes: restore::load(context, &loads, &step, task).await? })
+            Ok(StepOutput::Loaded { bytes: restore::load(context, loads, &step, task).await? })
         }
     }
 }

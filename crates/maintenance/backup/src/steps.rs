@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join_all, select};
 use helenus_cluster::health::Condition;
-use helenus_cluster::members::{Member, MemberState};
-use helenus_cluster::state::ClusterState;
+use helenus_cluster::members::Member;
 use helenus_internode::{Failure, VerbRegistry};
 use helenus_jobs::task::{Task, TaskStatus};
 use helenus_jobs::{Job, Next, PolledJobs, Retry};
@@ -22,6 +21,8 @@ use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
 
+use crate::archive::Archiver;
+use crate::bulk_load::BulkLoads;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
@@ -46,25 +47,24 @@ const STEPS_MAX: usize = 16;
 pub(crate) const RESTORE_STEP: &str = "restore step";
 
 /// Performs this node's part of a step.
-pub(crate) type StepExecutor = Box<
-    dyn for<'a> Fn(&'a BackupContext, BackupStep, &'a Task) -> BoxFuture<'a, Result<StepOutput>>
-        + Send
-        + Sync,
->;
+pub(crate) type StepExecutor =
+    for<'a> fn(&'a StepRunner, BackupStep, &'a Task) -> BoxFuture<'a, Result<StepOutput>>;
 
 /// Runs steps on this node and requests them from others.
 pub(crate) struct StepRunner {
     pub(crate) context: BackupContext,
+    pub(crate) archiver: Archiver,
+    pub(crate) loads: BulkLoads,
     executor: StepExecutor,
     /// The steps that this node runs or whose results it still holds, by id.
     steps: PolledJobs<u64, StepOutput>,
 }
 
 impl StepRunner {
-    pub(crate) fn new(context: BackupContext, executor: StepExecutor) -> StepRunner {
+    pub(crate) fn new(context: BackupContext, archiver: Archiver, executor: StepExecutor) -> Self {
         let steps =
             PolledJobs::new(context.task_registry.clone(), context.tasks.clone(), STEPS_MAX);
-        StepRunner { context, executor, steps }
+        StepRunner { context, archiver, loads: BulkLoads::default(), executor, steps }
     }
 }
 
@@ -114,14 +114,8 @@ async fn run_locally(
             context.tasks.runtime().sleep(REQUEST_TIMEOUT).await;
         }
     };
-    let work = context.with_cancellation(&task, (runner.executor)(context, step, &task));
+    let work = context.with_cancellation(&task, (runner.executor)(&runner, step, &task));
     task.cancel_on(abandoned, work).await.map_err(|error| error.to_string())
-}
-
-/// Returns the members that hold or receive data.
-pub(crate) fn participants(state: &ClusterState) -> Vec<Arc<Member>> {
-    let members = state.members.active();
-    members.filter(|member| member.state != MemberState::Registered).cloned().collect()
 }
 
 /// The outcome of a step.

@@ -11,7 +11,7 @@ use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
 use crate::auto_snapshot::{Candidate, HeldSnapshot, candidates};
-use crate::context::{BackupContext, catch_up};
+use crate::context::{BackupContext, catch_up, participants};
 use crate::error::{BackupError, Result};
 use crate::manifest::removal::RemovalKind;
 use crate::member_source;
@@ -274,7 +274,7 @@ fn coverage_remedy(
     candidate: &Candidate<'_>,
 ) -> String {
     let hosts = candidate.hosts();
-    let members = steps::participants(state);
+    let members = participants(state);
     let lacking = members.iter().filter(|member| !hosts.contains(&member.host_id));
     let lacking: Vec<String> = lacking.map(|member| steps::address(member)).collect();
     let mut remedy =

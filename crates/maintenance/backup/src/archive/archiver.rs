@@ -268,21 +268,6 @@ struct Destination {
     published_key: Option<KeyId>,
 }
 
-/// What the chunks of a round share.
-struct OpenRound {
-    until: i64,
-    next_part: u64,
-}
-
-impl OpenRound {
-    fn next_name(&mut self, chunk: BufferedChunk<'_>, end: Option<RoundEnd>) -> ChunkName {
-        let part = self.next_part;
-        self.next_part += 1;
-        let scope = chunk.scope();
-        ChunkName { until: self.until, part, kind: chunk.kind, oldest: chunk.oldest(), end, scope }
-    }
-}
-
 struct Worker<'a> {
     archiver: &'a Archiver,
     context: &'a BackupContext,
@@ -329,6 +314,7 @@ impl Worker<'_> {
                 std::mem::take(&mut self.body_buffer),
             ),
             proposals: RecordBuffer::new(ChunkKind::Proposals, Vec::new()),
+            next_part: 0,
             gap_cause: None,
             tail_micros: context.clock.wall_micros(),
             clock_skew_max: context.clock_skew_max,
@@ -352,10 +338,9 @@ impl Worker<'_> {
             self.report_gap(&"the node may have lost acknowledged writes before it started");
         }
         let mut next = ArchivedPoint { micros: until, ..self.point };
-        let mut round = OpenRound { until, next_part: 0 };
         while next.position != tail.0 {
             if builder.is_full() {
-                self.upload_chunks(&mut builder, &mut round, None).await;
+                self.upload_chunks(&mut builder, None).await;
             }
             let result =
                 context.engine.commit_log().read(LogPosition(next.position), tail, &mut |record| {
@@ -396,7 +381,7 @@ impl Worker<'_> {
             self.report_gap(&cause);
             end.from = until;
         }
-        self.upload_chunks(&mut builder, &mut round, Some(end)).await;
+        self.upload_chunks(&mut builder, Some(end)).await;
         self.body_buffer = builder.mutations.body;
         self.body_buffer.shrink_to(IDLE_BUFFER_BYTES_MAX);
 
@@ -429,14 +414,9 @@ impl Worker<'_> {
         }
     }
 
-    /// Uploads the records of `builder` as the next parts of `round`, and empties it. With `end`,
+    /// Uploads the records of `builder` as the next parts of the round, and empties it. With `end`,
     /// the last part follows once the repository has all others.
-    async fn upload_chunks(
-        &self,
-        builder: &mut ChunkBuilder,
-        round: &mut OpenRound,
-        end: Option<RoundEnd>,
-    ) {
+    async fn upload_chunks(&self, builder: &mut ChunkBuilder, end: Option<RoundEnd>) {
         let mut chunks = builder.mutations.chunks();
         let last = if end.is_some() { chunks.pop() } else { None };
         chunks.extend(builder.proposals.chunks());
@@ -445,20 +425,23 @@ impl Worker<'_> {
             if uploads.len() == UPLOADS_MAX {
                 uploads.next().await;
             }
-            uploads.push(self.upload_chunk(chunk, round.next_name(chunk, None)));
+            uploads.push(self.upload_chunk(chunk, builder.next_part, None));
+            builder.next_part += 1;
         }
         while uploads.next().await.is_some() {}
         drop(uploads);
         if end.is_some() {
-            let chunk = last.unwrap_or(BufferedChunk::EMPTY);
-            self.upload_chunk(chunk, round.next_name(chunk, end)).await;
+            self.upload_chunk(last.unwrap_or(BufferedChunk::EMPTY), builder.next_part, end).await;
         }
         builder.mutations.clear();
         builder.proposals.clear();
     }
 
-    async fn upload_chunk(&self, chunk: BufferedChunk<'_>, name: ChunkName) {
+    async fn upload_chunk(&self, chunk: BufferedChunk<'_>, part: u64, end: Option<RoundEnd>) {
         yield_cpu();
+        let until = self.point.last_round;
+        let scope = chunk.scope();
+        let name = ChunkName { until, part, kind: chunk.kind, oldest: chunk.oldest(), end, scope };
         let key = name.key(&self.cluster, &self.host);
         let object = object::encode_chunk(&*self.context.disk, &key, &chunk.body());
         self.upload(&key, object.into()).await;
@@ -517,6 +500,8 @@ struct ChunkBuilder {
     schema: Arc<Schema>,
     mutations: RecordBuffer,
     proposals: RecordBuffer,
+    /// The index of the next chunk in the round.
+    next_part: u64,
     /// Set if the log has a record that cannot be archived.
     gap_cause: Option<&'static str>,
     /// Every record was logged before this time.
@@ -643,6 +628,7 @@ mod tests {
             schema: Arc::new(Schema::new()),
             mutations: RecordBuffer::new(ChunkKind::Mutations, Vec::new()),
             proposals: RecordBuffer::new(ChunkKind::Proposals, Vec::new()),
+            next_part: 0,
             gap_cause: None,
             tail_micros: 5,
             clock_skew_max: Duration::ZERO,
