@@ -147,7 +147,7 @@ impl RepairService {
 
     async fn ping(&self, peer: &HostId) -> bool {
         let Some(target) = self.target(peer) else { return false };
-        self.internode.ping(&target, PING_TIMEOUT).await
+        self.context.internode.ping(&target, PING_TIMEOUT).await
     }
 
     /// Readmits the unresponsive peers once they answer a ping. Never completes.

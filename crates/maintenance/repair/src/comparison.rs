@@ -95,6 +95,8 @@ struct LevelCursor {
     remaining: Vec<TableSpan>,
     /// The first local nodes of `remaining`, computed while the replicas hashed the previous ones.
     next_nodes: Option<ScannedNodes>,
+    /// The ranges that the task has yet to count.
+    uncounted: Vec<Tokens>,
 }
 
 /// The result of comparing consecutive nodes.
@@ -114,6 +116,8 @@ pub(super) struct Comparison<'a> {
     pub(super) mode: Mode,
     /// Shown as the activity of `task`, unless that belongs to another operation.
     pub(super) kind: Option<RepairKind>,
+    /// Whether `task` advances with each range that has been passed.
+    pub(super) counts_ranges: bool,
     pub(super) will_record: bool,
     pub(super) options: ScanOptions,
     /// The comparison fails if the ring changes from this epoch.
@@ -124,28 +128,23 @@ pub(super) struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// Compares the ranges. Calls `on_progress` with each number of ranges that it has passed.
-    pub(super) async fn run(
-        &self,
-        tokens: &[Tokens],
-        on_progress: impl Fn(u64) + Sync,
-    ) -> Result<()> {
-        let mut cursor = LevelCursor::new(LEVEL_BYTES[0], TokenRanges::new(tokens).spans());
-        let mut passed = 0;
-        let mut report =
-            |cursor: &LevelCursor| on_progress(cursor.newly_passed(tokens, &mut passed));
-        while let Some(batch) = self.next_batch(&mut cursor, &mut report).await? {
+    /// Compares the ranges.
+    pub(super) async fn run(&self, tokens: &[Tokens]) -> Result<()> {
+        let mut cursor = self.top_level(tokens);
+        while let Some(batch) = self.next_batch(&mut cursor).await? {
             self.resolve(&batch).await?;
         }
         Ok(())
     }
 
+    fn top_level(&self, tokens: &[Tokens]) -> LevelCursor {
+        let uncounted = if self.counts_ranges { tokens.to_vec() } else { Vec::new() };
+        let spans = TokenRanges::new(tokens).spans();
+        LevelCursor { uncounted, ..LevelCursor::new(LEVEL_BYTES[0], spans) }
+    }
+
     /// Compares top-level nodes until their mismatches fill a batch. Returns `None` at the end.
-    async fn next_batch(
-        &self,
-        cursor: &mut LevelCursor,
-        mut on_segment: impl FnMut(&LevelCursor),
-    ) -> Result<Option<Vec<Vec<Mismatch>>>> {
+    async fn next_batch(&self, cursor: &mut LevelCursor) -> Result<Option<Vec<Vec<Mismatch>>>> {
         let is_full = |mismatches: &Vec<Mismatch>| {
             mismatches.len() >= BATCH_SPANS
                 || mismatches.iter().map(Mismatch::bytes).sum::<u64>() >= BATCH_BYTES
@@ -161,9 +160,9 @@ impl Comparison<'_> {
             if cursor.remaining.is_empty() || batch.iter().any(is_full) {
                 return Ok(Some(batch));
             }
-            on_segment(cursor);
+            self.task.advance(cursor.newly_passed());
         }
-        on_segment(cursor);
+        self.task.advance(cursor.newly_passed());
         Ok(None)
     }
 
@@ -444,14 +443,13 @@ impl Comparison<'_> {
 impl LevelCursor {
     fn new(node_bytes: u64, spans: impl IntoIterator<Item = TableSpan>) -> LevelCursor {
         let remaining = TableSpan::normalize(spans);
-        LevelCursor { node_bytes, remaining, next_nodes: None }
+        LevelCursor { node_bytes, remaining, next_nodes: None, uncounted: Vec::new() }
     }
 
-    /// Updates the number of `tokens` that lie before the cursor, and returns its increase.
-    fn newly_passed(&self, tokens: &[Tokens], passed: &mut u64) -> u64 {
+    /// Removes the uncounted ranges that lie before the cursor, and returns their number.
+    fn newly_passed(&mut self) -> u64 {
         let next = self.remaining.iter().find_map(TableSpan::token_range);
-        let is_passed = |range: &&Tokens| next.is_none_or(|(first, _)| range.1 < first);
-        let count = tokens.iter().filter(is_passed).count() as u64;
-        count - std::mem::replace(passed, count)
+        let is_passed = |range: &mut Tokens| next.is_none_or(|(first, _)| range.1 < first);
+        self.uncounted.extract_if(.., is_passed).count() as u64
     }
 }

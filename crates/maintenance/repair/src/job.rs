@@ -51,7 +51,7 @@ pub(super) struct ReplicatedRange {
 }
 
 /// Tables and token ranges that are repaired together.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RepairJob {
     /// Of one keyspace, and not empty.
     pub(super) tables: TableSet,
@@ -90,7 +90,7 @@ impl RepairJob {
         let current = FullRepair::new(now, &self.replicas);
         let mut tables = state.repairs.without_full_repair(&self.tables, &self.tokens, |repair| {
             repair.replicas_hash == current.replicas_hash
-                && now.abs_diff(repair.repaired_at) < service.config.full_interval.as_secs()
+                && now.abs_diff(repair.repaired_at) < service.context.config.full_interval.as_secs()
         });
         for job in self.split_by_history(state) {
             let repaired_at = job.repaired_at(state);
@@ -199,7 +199,7 @@ pub(super) fn jobs(
         let bytes = service.table_bytes(table);
         match batches.last_mut() {
             Some((batch, total))
-                if batch.len() < JOB_TABLES_MAX && *total + bytes <= service.part_bytes =>
+                if batch.len() < JOB_TABLES_MAX && *total + bytes <= service.context.part_bytes =>
             {
                 batch.push(table);
                 *total += bytes;
@@ -210,7 +210,7 @@ pub(super) fn jobs(
     let mut jobs = Vec::new();
     for (batch, bytes) in batches {
         let tables = TableSet::from_iter(batch);
-        let ranges_per_job = if bytes > service.part_bytes { 1 } else { ITEMS_MAX };
+        let ranges_per_job = if bytes > service.context.part_bytes { 1 } else { ITEMS_MAX };
         for ((replicas, _), tokens) in &groups {
             for tokens in tokens.chunks(ranges_per_job) {
                 jobs.push(RepairJob {

@@ -35,7 +35,7 @@ mod state_file;
 pub mod streaming;
 mod table_ranges;
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -178,7 +178,8 @@ pub type PaxosTombstoneBound =
 
 /// Dependencies of the [`RepairService`].
 #[expect(missing_docs, reason = "the types describe the fields")]
-pub struct RepairContext<'a> {
+pub struct RepairContext {
+    pub config: RepairConfig,
     pub cluster: ClusterContext,
     pub paxos_tombstone_bound: PaxosTombstoneBound,
     pub internode: Arc<Internode>,
@@ -186,9 +187,8 @@ pub struct RepairContext<'a> {
     pub streams: Arc<StreamService>,
     pub task_registry: Arc<TaskRegistry>,
     pub disk: Arc<dyn Disk>,
-    pub registry: &'a Registry,
     /// The directory of the `REPAIR` file.
-    pub data_dir: &'a Path,
+    pub data_dir: PathBuf,
     /// A number that differs in every run of this node.
     pub generation: u64,
     /// The approximate bytes that a repair compares between two records of its progress.
@@ -217,14 +217,7 @@ struct FirstSeen {
 pub struct RepairService {
     // Immutable.
     cluster: ClusterContext,
-    paxos_tombstone_bound: PaxosTombstoneBound,
-    internode: Arc<Internode>,
-    hints: Arc<Hints>,
-    streams: Arc<StreamService>,
-    task_registry: Arc<TaskRegistry>,
-    config: RepairConfig,
-    generation: u64,
-    part_bytes: u64,
+    context: RepairContext,
     // Internally synchronized.
     metrics: RepairMetrics,
     reports: Arc<ActivityLog<RepairReport>>,
@@ -246,9 +239,9 @@ impl RepairService {
     /// # Errors
     ///
     /// Fails if the `REPAIR` file is unreadable.
-    pub fn open(context: RepairContext<'_>, config: RepairConfig) -> Result<Arc<RepairService>> {
-        let RepairContext { cluster, internode, hints, streams, task_registry, .. } = context;
-        let state_file = RepairStateFile::open(context.disk, context.data_dir)?;
+    pub fn open(context: RepairContext, registry: &Registry) -> Result<Arc<RepairService>> {
+        let cluster = context.cluster.clone();
+        let state_file = RepairStateFile::open(context.disk.clone(), &context.data_dir)?;
         let pool = BlockingPool::new(
             cluster.tasks.runtime().clone(),
             cluster.clock.clone(),
@@ -260,15 +253,8 @@ impl RepairService {
             reports: ActivityLog::new(cluster.clock.clone(), REPORTS_MAX),
             job_reports: ActivityLog::new(cluster.clock.clone(), JOB_REPORTS_MAX),
             cluster,
-            paxos_tombstone_bound: context.paxos_tombstone_bound,
-            internode,
-            hints,
-            streams,
-            task_registry,
-            config,
-            generation: context.generation,
-            part_bytes: context.part_bytes,
-            metrics: RepairMetrics::new(context.registry),
+            context,
+            metrics: RepairMetrics::new(registry),
             pool,
             running_work: RwLock::new(()),
             state_file,
@@ -288,7 +274,7 @@ impl RepairService {
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let scheduler = async {
-                if self.config.enabled {
+                if self.context.config.enabled {
                     self.cluster.run_job(Scheduler::new(&self)).await;
                 }
             };
@@ -324,7 +310,7 @@ impl RepairService {
             let is_stopping = self.cluster.tasks.is_stopping();
             let interruption =
                 if is_stopping { RepairError::Stopping } else { RepairError::Cancelled };
-            repair.finish(outcome.unwrap_or(Err(interruption)))
+            repair.session.finish(outcome.unwrap_or(Err(interruption)))
         })
     }
 
@@ -358,13 +344,14 @@ impl RepairService {
                     peers: &peers,
                     mode: Mode::Pull,
                     kind: None,
+                    counts_ranges: false,
                     will_record: false,
                     options: self.scan_options(table, tokens),
                     ring_epoch: None,
                     throughput: None,
                     summary: &summary,
                 };
-                comparison.run(tokens, drop).await?;
+                comparison.run(tokens).await?;
                 // Matching local data may not be durable yet.
                 self.run_blocking(|service| Ok(service.engine().sync_log()?)).await?;
             }
@@ -483,7 +470,7 @@ impl RepairService {
     fn verify_directory(&self) -> Result<()> {
         match self.check_sequence(0) {
             Err(RepairError::StaleDirectory { recorded, .. })
-                if self.config.allow_stale_directory =>
+                if self.context.config.allow_stale_directory =>
             {
                 tracing::warn!("serving from a stale data directory; deleted data may reappear");
                 self.engine().require_full_repair()?;
@@ -571,9 +558,9 @@ impl RepairService {
         let request_bytes = request.len();
         let failed = |source| RepairError::Request { peer: self.describe(host), source };
         let malformed = |source| RepairError::Malformed { peer: self.describe(host), source };
-        let deadline = self.internode.deadline(timeout);
+        let deadline = self.context.internode.deadline(timeout);
         let response =
-            self.internode.call(&target, request, deadline, None).await.map_err(failed)?;
+            self.context.internode.call(&target, request, deadline, None).await.map_err(failed)?;
         let message_bytes = (request_bytes + response.len()) as u64;
         let response = response.decode().map_err(malformed)?;
         self.metrics.digest_bytes.add(message_bytes);
@@ -590,19 +577,20 @@ impl RepairService {
         task: &Task,
     ) -> Result<u64> {
         self.check_running()?;
-        let bytes = if will_record {
+        let purpose = if will_record { Purpose::RecordedRepair } else { Purpose::Repair };
+        let fetch = self.context.streams.fetch_for(source, table, spans, purpose, task);
+        let result = if will_record {
             // A fetch waits for disk space, while the comparison suspends the purging that
             // could free it.
-            let fetch = self.streams.fetch_for(source, table, spans, Purpose::RecordedRepair, task);
-            let Some(result) = self.cluster.tasks.runtime().timeout(FETCH_TIMEOUT, fetch).await
-            else {
-                task.set_waiting(None);
-                return Err(RepairError::FetchTimeout(self.describe(&source)));
-            };
-            result?
+            self.cluster.tasks.runtime().timeout(FETCH_TIMEOUT, fetch).await
         } else {
-            self.streams.fetch_for(source, table, spans, Purpose::Repair, task).await?
+            Some(fetch.await)
         };
+        let Some(result) = result else {
+            task.set_waiting(None);
+            return Err(RepairError::FetchTimeout(self.describe(&source)));
+        };
+        let bytes = result?;
         self.metrics.received_bytes.add(bytes);
         Ok(bytes)
     }

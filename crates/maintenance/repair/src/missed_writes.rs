@@ -30,14 +30,14 @@ pub(super) async fn run(service: &RepairService) {
         let schema = service.metadata().schema();
         service.track_tables(&tracked_schema, &schema);
         tracked_schema = schema;
-        let lost = service.hints.take_lost_targets();
+        let lost = service.context.hints.take_lost_targets();
         let stored = service.state_file.update(|state| state.unreported.extend(&lost));
         if let Err(error) = &stored {
             if !is_failing {
                 tracing::warn!(%error, "cannot store which replicas need repair, retrying");
             }
             for host in lost.iter() {
-                service.hints.record_lost(*host);
+                service.context.hints.record_lost(*host);
             }
         }
         is_failing = stored.is_err();

@@ -209,12 +209,12 @@ impl RepairService {
         // shadow it must stay until then.
         for keyspace in keyspaces.into_iter().filter_map(|name| state.schema.keyspace(name)) {
             if let Some(seconds) =
-                (self.paxos_tombstone_bound)(&state, keyspace.id, &request.tokens)
+                (self.context.paxos_tombstone_bound)(&state, keyspace.id, &request.tokens)
             {
                 started_at = started_at.min(seconds);
             }
         }
-        Ok(Response::Prepared(Prepared { generation: self.generation, started_at, tables }))
+        Ok(Response::Prepared(Prepared { generation: self.context.generation, started_at, tables }))
     }
 
     fn prepare_table(&self, table: TableId, request: &Prepare) -> Result<PreparedTable> {
@@ -355,7 +355,7 @@ impl RepairService {
     fn finish(&self) -> Result<Response> {
         self.engine().sync_log()?;
         let state = self.state_file.update(|state| state.sequence += 1)?;
-        Ok(Response::Finished { generation: self.generation, sequence: state.sequence })
+        Ok(Response::Finished { generation: self.context.generation, sequence: state.sequence })
     }
 }
 

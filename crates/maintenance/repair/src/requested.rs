@@ -21,7 +21,7 @@ use super::message::ITEMS_MAX;
 use super::session::RepairSession;
 use super::state_file::FullRepairCheckpoint;
 use super::table_ranges::TableRanges;
-use super::{RepairScope, RepairService, RepairSummary};
+use super::{RepairScope, RepairService};
 
 /// After this long without progress, a full repair counts as abandoned.
 const CHECKPOINT_AGE_MAX_SECONDS: u64 = 24 * 3600;
@@ -30,7 +30,7 @@ pub(super) struct RequestedRepair<'a> {
     service: &'a Arc<RepairService>,
     scope: &'a RepairScope,
     tables: TableSet,
-    session: RepairSession<'a>,
+    pub(super) session: RepairSession<'a>,
     remaining: VecDeque<(RepairJob, RepairKind)>,
     /// The replicas of the current plan.
     replicas: SortedSet<HostId>,
@@ -103,10 +103,6 @@ impl<'a> RequestedRepair<'a> {
         };
         repair.plan();
         repair
-    }
-
-    pub(super) fn finish(self, outcome: Result<()>) -> Result<RepairSummary> {
-        self.session.finish(outcome)
     }
 
     /// Plans the ranges that the session has not finished. It must have nothing to commit.

@@ -22,7 +22,7 @@ use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
 
 use super::error::{RepairError, Result};
-use super::job::{RepairJob, RepairKind, Tokens, jobs, replicated_ranges};
+use super::job::{RepairJob, RepairKind, jobs, replicated_ranges};
 use super::session::RepairSession;
 use super::{RepairScope, RepairService, RepairSummary};
 
@@ -49,12 +49,6 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 const BLOCKED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// A session starts no job after this time, so that urgent work waits for no long session.
 const SESSION_TIME: Duration = Duration::from_secs(60);
-
-type JobKey = (TableSet, Vec<Tokens>, SortedSet<HostId>);
-
-fn job_key(job: &RepairJob) -> JobKey {
-    (job.tables.clone(), job.tokens.clone(), job.replicas.clone())
-}
 
 pub(super) fn departed_members(state: &ClusterState) -> Vec<HostId> {
     let departed = state.members.all().filter(|member| member.state == MemberState::Left);
@@ -102,7 +96,7 @@ struct Blockage {
 pub(super) struct Scheduler<'a> {
     service: &'a Arc<RepairService>,
     /// A job whose tables, ranges or replicas change starts afresh.
-    history: SortedMap<JobKey, JobHistory>,
+    history: SortedMap<RepairJob, JobHistory>,
     blockage: Option<Blockage>,
     /// Those of the last plan.
     inputs: PlanInputs,
@@ -179,8 +173,8 @@ impl<'a> Scheduler<'a> {
             return Plan::default();
         }
         let jobs = self.coordinated_jobs(state);
-        let keys: SortedSet<JobKey> = jobs.iter().map(|(job, _)| job_key(job)).collect();
-        self.history.retain(|key, _| keys.contains(key));
+        let current: SortedSet<&RepairJob> = jobs.iter().map(|(job, _)| job).collect();
+        self.history.retain(|job, _| current.contains(job));
         let departed = departed_members(state);
         let mut candidates = Vec::new();
         let mut blockers = SortedMap::new();
@@ -197,7 +191,7 @@ impl<'a> Scheduler<'a> {
             } else if !down.is_empty() && due_in <= 0.0 {
                 continue;
             }
-            let not_before = self.history.get(&job_key(&job)).map(|job| job.not_before);
+            let not_before = self.history.get(&job).map(|job| job.not_before);
             let backoff = not_before.unwrap_or_default().saturating_sub(self.now());
             // Jobs that are due soon join a session, which keeps log entries few.
             let can_join = down.is_empty() && due_in <= period.as_secs_f64() / 4.0;
@@ -263,7 +257,7 @@ impl<'a> Scheduler<'a> {
 
     /// Returns the time between repairs of a table.
     fn period(&self, table: &Table) -> Duration {
-        let config = &self.service.config;
+        let config = &self.service.context.config;
         let rate = if config.throughput == 0 { ASSUMED_THROUGHPUT } else { config.throughput };
         let scan_seconds = self.service.table_bytes(table.id) / rate;
         let grace = u64::try_from(i64::from(table.options.gc_grace_seconds)).unwrap_or(0);
@@ -284,7 +278,7 @@ impl<'a> Scheduler<'a> {
             let delay = period.min(FIRST_REPAIR_DELAY).as_secs_f64() * spread;
             return delay - age_of(service.first_seen(job.oldest_table()).at);
         };
-        let last_run = self.history.get(&job_key(job)).and_then(|job| job.completed_run);
+        let last_run = self.history.get(job).and_then(|job| job.completed_run);
         let run_age = last_run.map(|start| self.now().saturating_sub(start).as_secs_f64());
         period.as_secs_f64() * spread - age_of(repaired_at).min(run_age.unwrap_or(f64::INFINITY))
     }
@@ -303,7 +297,7 @@ impl<'a> Scheduler<'a> {
             Some(time) => (time <= self.service.now_seconds()).then_some(time),
             None => first_seen.is_new.then_some(first_seen.at),
         };
-        let last_run = self.history.get(&job_key(job)).and_then(|job| job.synchronized.as_ref());
+        let last_run = self.history.get(job).and_then(|job| job.synchronized.as_ref());
         let covered = last_run.filter(|(participants, _)| live.is_subset(participants));
         live.iter().chain(departed).any(|host| {
             let needed_at = state.replica_repairs.needed_at(host);
@@ -337,7 +331,8 @@ impl<'a> Scheduler<'a> {
         let blockage = self.blockage.get_or_insert(Blockage { task: None, next_warning: now });
         if now >= blockage.next_warning {
             blockage.next_warning = now + BLOCKED_WARNING_INTERVAL;
-            let start = || service.task_registry.start(Self::KIND, "blocked ranges".to_owned());
+            let start =
+                || service.context.task_registry.start(Self::KIND, "blocked ranges".to_owned());
             blockage.task.get_or_insert_with(start);
             if blockers.is_empty() {
                 tracing::info!("scheduled repair waits for a leader of the metadata log");
@@ -365,8 +360,9 @@ impl<'a> Scheduler<'a> {
         let service = self.service;
         let tables: TableSet = jobs.iter().flat_map(|job| job.tables.iter()).collect();
         let noun = if tables.len() == 1 { "table" } else { "tables" };
-        let task = service.task_registry.start(Self::KIND, format!("{} {noun}", tables.len()));
-        let throughput = Some(service.config.throughput).filter(|rate| *rate > 0);
+        let task =
+            service.context.task_registry.start(Self::KIND, format!("{} {noun}", tables.len()));
+        let throughput = Some(service.context.config.throughput).filter(|rate| *rate > 0);
         let scope = RepairScope::default();
         let mut session =
             RepairSession::new(service, state.clone(), &task, Self::KIND, scope, throughput);
@@ -412,11 +408,11 @@ impl<'a> Scheduler<'a> {
         let committed = session.commit().await;
         for (job, live, times, is_success) in runs {
             let now = self.now();
-            let history = self.history.entry(job_key(job)).or_default();
+            let history = self.history.entry(job.clone()).or_default();
             if is_success && !session.has_lost_jobs {
                 history.backoff.reset();
                 // On a busy cluster, a job takes days and consists mostly of pauses already.
-                let idle_max = service.config.interval.max(RETRY_DELAY_MAX);
+                let idle_max = service.context.config.interval.max(RETRY_DELAY_MAX);
                 history.not_before = now + ((times.end - times.start) * IDLE_FACTOR).min(idle_max);
                 if live == job.replicas {
                     history.completed_run = Some(times.start);
@@ -430,7 +426,7 @@ impl<'a> Scheduler<'a> {
             // Leave the operator time to act on whatever made them cancel.
             let not_before = self.now() + RETRY_DELAY_MAX;
             for job in jobs.iter() {
-                self.history.entry(job_key(job)).or_default().not_before = not_before
+                self.history.entry(job.clone()).or_default().not_before = not_before
             }
         }
         let result = session.finish(failure.map_or(committed, Err));

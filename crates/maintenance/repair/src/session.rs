@@ -265,14 +265,14 @@ impl<'a> RepairSession<'a> {
         let service = self.service;
         let table = job.oldest_table();
         let [(first, last)] = job.tokens[..] else { return Ok(None) };
-        if job.tables.len() > 1 || service.table_bytes(table) <= service.part_bytes {
+        if job.tables.len() > 1 || service.table_bytes(table) <= service.context.part_bytes {
             return Ok(None);
         }
         let estimate = service.estimate_bytes(table, (first, last));
         let Some(bytes) = service.unless_cancelled(self.task, estimate).await? else {
             return Ok(None);
         };
-        let count = (bytes / service.part_bytes as f64).ceil() as u64;
+        let count = (bytes / service.context.part_bytes as f64).ceil() as u64;
         Ok((count > 1).then(|| last.0.abs_diff(first.0) / count + 1))
     }
 
@@ -401,13 +401,14 @@ impl<'a> RepairSession<'a> {
             peers: &peers,
             mode: self.mode,
             kind: Some(if is_full { RepairKind::Full } else { RepairKind::Incremental }),
+            counts_ranges: !job.has_parts,
             will_record: request.will_record,
             options: service.scan_options(table, &tokens),
             ring_epoch: Some(self.state.ring_epoch),
             throughput: self.throughput,
             summary: &self.summary,
         };
-        comparison.run_unrepaired(&tokens, &unrepaired, |count| self.advance(job, count)).await?;
+        comparison.run_unrepaired(&tokens, &unrepaired).await?;
         Ok(tokens)
     }
 
@@ -478,7 +479,7 @@ impl<'a> RepairSession<'a> {
     fn is_commit_due(&self) -> bool {
         let (committed_at, committed_bytes) = self.last_commit;
         // Parts are somewhat smaller than their limit.
-        self.work_bytes() - committed_bytes >= self.service.part_bytes / 2
+        self.work_bytes() - committed_bytes >= self.service.context.part_bytes / 2
             || self.service.clock().monotonic() >= committed_at + COMMIT_INTERVAL
             || self.completed.iter().map(|job| job.tokens.len()).sum::<usize>() >= COMMIT_RANGES_MAX
     }

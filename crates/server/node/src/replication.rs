@@ -106,7 +106,8 @@ impl Replication {
         let rollback = rollback_recovery(config, store, messaging, tasks, &locator, &paxos, &hints);
         let repair_paxos = paxos.clone();
         let repair_context = RepairContext {
-            data_dir: &config.data_dir,
+            config: config.repair.clone(),
+            data_dir: config.data_dir.clone(),
             cluster: topology.clone(),
             paxos_tombstone_bound: Box::new(move |state, keyspace, tokens| {
                 repair_paxos.store.earliest_needed_tombstone(state, keyspace, tokens)
@@ -116,11 +117,10 @@ impl Replication {
             streams: streams.clone(),
             task_registry: store.task_registry.clone(),
             disk: platform.disk.clone(),
-            registry,
             generation: store.identity.get().gossip_generation,
             part_bytes: config.repair_part_size,
         };
-        let repair = RepairService::open(repair_context, config.repair.clone())
+        let repair = RepairService::open(repair_context, registry)
             .map_err(|error| OpenError::Service(error.into()))?;
         let paxos_repair = Arc::new(PaxosRepair {
             cluster: topology,

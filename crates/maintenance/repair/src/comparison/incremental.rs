@@ -18,13 +18,11 @@ use crate::message::{Request, Response};
 const SEEK_BYTES: f64 = 32_768.0;
 
 impl Comparison<'_> {
-    /// Compares the part of the ranges that some replica has reported as unrepaired. Calls
-    /// `on_progress` with each number of ranges that it has passed.
+    /// Compares the part of the ranges that some replica has reported as unrepaired.
     pub(crate) async fn run_unrepaired(
         &self,
         tokens: &[Tokens],
         unrepaired: &UnrepairedData,
-        on_progress: impl Fn(u64) + Sync,
     ) -> Result<()> {
         let mut late_tokens = Vec::new();
         let mut late_since = i64::MAX;
@@ -35,35 +33,29 @@ impl Comparison<'_> {
                 late_since = late_since.min(timestamp);
             }
         }
-        self.run_since(&late_tokens, late_since, drop).await?;
+        Comparison { counts_ranges: false, ..*self }.run_since(&late_tokens, late_since).await?;
         if let Some(since) = unrepaired.since {
-            return self.run_since(tokens, since, on_progress).await;
+            return self.run_since(tokens, since).await;
         }
-        on_progress(tokens.len() as u64);
+        if self.counts_ranges {
+            self.task.advance(tokens.len() as u64);
+        }
         Ok(())
     }
 
-    async fn run_since(
-        &self,
-        tokens: &[Tokens],
-        since: i64,
-        on_progress: impl Fn(u64) + Sync,
-    ) -> Result<()> {
+    async fn run_since(&self, tokens: &[Tokens], since: i64) -> Result<()> {
         if since == i64::MIN {
-            return self.run(tokens, on_progress).await;
+            return self.run(tokens).await;
         }
         // No tombstone may be omitted, since the data that would reveal its absence is not read.
         let options = ScanOptions { since, gc_before: i64::MIN, ..self.options };
         let recent = Comparison { options, ..*self };
-        let mut cursor = LevelCursor::new(LEVEL_BYTES[0], TokenRanges::new(tokens).spans());
-        let mut passed = 0;
-        let mut report =
-            |cursor: &LevelCursor| on_progress(cursor.newly_passed(tokens, &mut passed));
-        while let Some(batch) = recent.next_batch(&mut cursor, &mut report).await? {
+        let mut cursor = self.top_level(tokens);
+        while let Some(batch) = recent.next_batch(&mut cursor).await? {
             for leaves in recent.expand_together(batch).await?.chunks(BATCH_SPANS) {
                 let spans = recent.narrow(leaves).await?.into_iter().map(with_deleted_rows);
                 let mut cursor = LevelCursor::new(LEVEL_BYTES[0], spans);
-                while let Some(batch) = self.next_batch(&mut cursor, |_| {}).await? {
+                while let Some(batch) = self.next_batch(&mut cursor).await? {
                     self.resolve(&batch).await?;
                 }
             }
