@@ -110,7 +110,7 @@ impl RangeMovementDriver {
     }
 
     async fn clean_table(&self, table: &Table, task: &Task) -> Result<u64> {
-        let context = &*self.context;
+        let context = &self.context;
         let replica = &self.context.replica;
         let engine = replica.engine();
         let size = || engine.statistics().sstable_bytes(table.id);

@@ -48,7 +48,7 @@ use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedSet;
+use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_repair::RepairService;
 use helenus_repair::streaming::StreamService;
 use helenus_replica::{ClusterContext, failure};
@@ -60,7 +60,7 @@ use crate::cleanup::{AutomaticCleanup, PlacementVersion};
 use crate::disk_usage::{ClusterUsage, GetDiskUsage, NodeUsage};
 use crate::driver::Leader;
 use crate::error::{Result, TopologyError};
-use crate::receiver::{RangeReceiver, StreamingProgress, StreamingStats};
+use crate::receiver::{StreamingProgress, StreamingStats};
 
 const FORCED_OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that a leaving node gives its peers to ask whether it has published the changes that
@@ -114,12 +114,18 @@ const GOSSIP_SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Drives the range movements that involve this node.
 pub struct RangeMovementDriver {
     pub(crate) config: RangeMovementConfig,
-    pub(crate) context: Arc<ClusterContext>,
+    pub(crate) context: ClusterContext,
     /// Closed and drained before this node leaves.
     pub(crate) coordinator: Arc<Coordinator>,
     hints: Arc<Hints>,
     paxos_repair: Arc<PaxosRepair>,
-    receiver: RangeReceiver,
+    pub(crate) streams: Arc<StreamService>,
+    pub(crate) repair: Arc<RepairService>,
+    /// The monotonic time at which each giver was first found down.
+    pub(crate) givers_down_since: Mutex<SortedMap<HostId, Duration>>,
+    /// Collects the progress of all attempts, and keeps the reason of the last failure.
+    pub(crate) streaming_task: Mutex<Option<Task>>,
+    pub(crate) stats: StreamingStats,
     estimate: Mutex<Option<Estimate>>,
     /// How much more this node can store before it rejects writes.
     available_bytes: Arc<AtomicU64>,
@@ -196,14 +202,16 @@ impl RangeMovementDriver {
         repair: Arc<RepairService>,
         available_bytes: Arc<AtomicU64>,
     ) -> RangeMovementDriver {
-        let context = Arc::new(paxos_repair.cluster.clone());
-        let giver_timeout = config.bootstrap_timeout;
         RangeMovementDriver {
+            context: paxos_repair.cluster.clone(),
+            givers_down_since: Mutex::default(),
+            streaming_task: Mutex::new(None),
+            stats: StreamingStats::default(),
             estimate: Mutex::new(None),
-            receiver: RangeReceiver::new(context.clone(), streams, repair, giver_timeout),
             observed_placement: Mutex::new(None),
             config,
-            context,
+            streams,
+            repair,
             coordinator,
             hints,
             paxos_repair,
@@ -211,14 +219,9 @@ impl RangeMovementDriver {
         }
     }
 
-    /// Returns the streaming progress, or `None` if this node has nothing to stream.
-    pub fn progress(&self) -> Option<StreamingProgress> {
-        self.receiver.progress()
-    }
-
     /// Returns the counters since startup.
     pub fn stats(&self) -> &StreamingStats {
-        &self.receiver.stats
+        &self.stats
     }
 
     pub(crate) async fn disk_usage(&self) -> ClusterUsage {
@@ -348,7 +351,7 @@ impl RangeMovementDriver {
     }
 
     async fn step(&self, state: &Arc<ClusterState>) -> Result<Next> {
-        let context = &*self.context;
+        let context = &self.context;
         let metadata = self.context.metadata();
         let host = metadata.host_id();
         let ring_epoch = state.ring_epoch;
@@ -388,7 +391,7 @@ impl RangeMovementDriver {
         }
         // The progress covers all steps.
         if state.members.active().all(|member| member.token_steps.is_empty()) {
-            self.receiver.clear_progress();
+            self.clear_progress();
             *self.estimate.lock() = None;
         }
         if member.state != MemberState::LeftRing || state.transition.is_some() {
@@ -443,7 +446,7 @@ impl RangeMovementDriver {
             std::future::pending::<()>().await;
         });
         let superseded = select(superseded, estimate);
-        let received = pin!(self.receiver.receive(state, rebuild));
+        let received = pin!(self.receive_ranges(state, rebuild));
         match self.context.tasks.unless_stopped(select(superseded, received)).await? {
             Either::Left(_) => Ok(false),
             Either::Right((outcome, _)) => outcome.map(|()| true),
@@ -453,7 +456,7 @@ impl RangeMovementDriver {
     /// Waits until this node has published its captured changes. Gives up if the operation is
     /// forced, or leaves a keyspace with too few replicas to ever write its change logs.
     async fn drain_outbox(&self) -> Result<()> {
-        let context = &*self.context;
+        let context = &self.context;
         let host = self.context.metadata().host_id();
         let Some(outbox) = context.replica.outbox() else { return Ok(()) };
         let give_up = async {

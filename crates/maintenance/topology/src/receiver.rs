@@ -27,15 +27,14 @@ use helenus_platform::collections::{SortedMap, SortedSet};
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::signal::wait_for;
-use helenus_repair::RepairService;
-use helenus_repair::streaming::{Purpose, StreamService};
-use helenus_replica::ClusterContext;
+use helenus_repair::streaming::Purpose;
 use helenus_schema::{Keyspace, Table};
 use helenus_storage::model::{TableId, Token, TokenRanges};
 use parking_lot::Mutex;
 
 use crate::cleanup::wait_for_cleanup;
 use crate::error::{Result, TopologyError};
+use crate::range_movement::RangeMovementDriver;
 use crate::sources::{RangeReplicas, Sources};
 
 /// Larger batches yield fewer SSTables, but more is repeated after a failure.
@@ -142,33 +141,10 @@ struct Attempt<'a> {
     unrecorded: Mutex<UnrecordedCheckpoints>,
 }
 
-/// Streams the ranges that this node gains or rebuilds.
-pub(crate) struct RangeReceiver {
-    context: Arc<ClusterContext>,
-    streams: Arc<StreamService>,
-    repair: Arc<RepairService>,
-    /// How long to wait for a giver that is down.
-    giver_timeout: Duration,
-    /// The monotonic time at which each giver was first found down.
-    givers_down_since: Mutex<SortedMap<HostId, Duration>>,
-    /// Collects the progress of all attempts, and keeps the reason of the last failure.
-    task: Mutex<Option<Task>>,
-    pub(crate) stats: StreamingStats,
-}
-
-impl RangeReceiver {
-    pub(crate) fn new(
-        context: Arc<ClusterContext>,
-        streams: Arc<StreamService>,
-        repair: Arc<RepairService>,
-        giver_timeout: Duration,
-    ) -> RangeReceiver {
-        let (givers_down_since, task, stats) = Default::default();
-        RangeReceiver { context, streams, repair, giver_timeout, givers_down_since, task, stats }
-    }
-
-    pub(crate) fn progress(&self) -> Option<StreamingProgress> {
-        let status = self.task.lock().as_ref()?.status();
+impl RangeMovementDriver {
+    /// Returns the streaming progress, or `None` if this node has nothing to stream.
+    pub fn progress(&self) -> Option<StreamingProgress> {
+        let status = self.streaming_task.lock().as_ref()?.status();
         Some(StreamingProgress {
             ranges_total: status.total.unwrap_or(0),
             ranges_completed: status.completed,
@@ -179,13 +155,13 @@ impl RangeReceiver {
     }
 
     pub(crate) fn clear_progress(&self) {
-        *self.task.lock() = None;
+        *self.streaming_task.lock() = None;
         self.givers_down_since.lock().clear();
     }
 
     /// Durably receives this node's ranges of the range movements in `state` or, if given, of
     /// `rebuild`. The caller must drop the future when the ring changes.
-    pub(crate) async fn receive(
+    pub(crate) async fn receive_ranges(
         &self,
         state: &Arc<ClusterState>,
         rebuild: Option<&TopologyOperation>,
@@ -196,7 +172,7 @@ impl RangeReceiver {
         if plan.groups.is_empty() && plan.error.is_none() {
             return Ok(());
         }
-        let task = self.task.lock().get_or_insert_with(Task::detached).clone();
+        let task = self.streaming_task.lock().get_or_insert_with(Task::detached).clone();
         let bytes_before = task.status().bytes;
         let ranges = plan.ranges_total - plan.ranges_completed;
         if !plan.groups.is_empty() {
@@ -322,7 +298,7 @@ impl RangeReceiver {
         let mut down_since = self.givers_down_since.lock();
         let givers = range.absent_givers(&|host| self.context.is_up(host));
         let awaited = givers.into_iter().filter(|_| rebuild.is_none()).find(|giver| {
-            now < *down_since.entry(giver.host_id).or_insert(now) + self.giver_timeout
+            now < *down_since.entry(giver.host_id).or_insert(now) + self.config.bootstrap_timeout
         });
         awaited.map_or(Ok(()), |giver| Err(TopologyError::GiverDown(giver.target.address)))
     }
