@@ -61,6 +61,7 @@ struct DeferredBatch {
 }
 
 /// The outcome of reading and encoding a range of the queue.
+#[derive(Default)]
 struct Batch {
     /// The range was read up to here.
     end: Sequence,
@@ -70,7 +71,7 @@ struct Batch {
     mutations: Append,
     event_count: usize,
     /// The state after the mutations.
-    stream: Stream,
+    stream: Option<Stream>,
     generation: u64,
     first_captured_micros: Option<i64>,
     /// The published changes that each replica, including this one, has captured.
@@ -206,70 +207,62 @@ impl Publisher<'_> {
         &mut self,
         state: &Arc<ClusterState>,
         schema: &Arc<LogSchema>,
-        range: Range<Sequence>,
+        mut range: Range<Sequence>,
         may_defer: bool,
     ) -> Result<(Sequence, Vec<ChangeId>)> {
-        let mut batch = self.publish_batch(state, schema, range.clone(), may_defer, None).await?;
-        let mut deferred = std::mem::take(&mut batch.deferred);
-        while batch.remainder.is_some() {
-            let rest = batch.end..range.end;
-            batch = self.publish_batch(state, schema, rest, may_defer, batch.remainder).await?;
-            deferred.append(&mut batch.deferred);
-        }
-        Ok((batch.end, deferred))
-    }
-
-    async fn publish_batch(
-        &mut self,
-        state: &Arc<ClusterState>,
-        schema: &Arc<LogSchema>,
-        range: Range<Sequence>,
-        may_defer: bool,
-        remainder: Option<Remainder>,
-    ) -> Result<Batch> {
         let service = self.service;
         let table = self.queue.table;
-        let placement = service.local.locator.placement(state, schema.keyspace)?;
-        let LocalServices { clock, random, .. } = &service.local;
-        let stream = self.stream.filter(|old| old.log == schema.log.id && old.ttl == schema.ttl());
-        let stream =
-            stream.unwrap_or_else(|| Stream::new(schema, clock.wall_micros(), random.next_u64()));
-        let reader = BatchReader {
-            service: service.clone(),
-            schema: schema.clone(),
-            placement: placement.clone(),
-            stream,
-            generation: self.generation,
-            truncated_at: state.truncated_at(table),
-            may_defer,
-            remainder,
-        };
-        let range_end = range.end;
-        let mut batch = service.on_worker(move |_| reader.read(range)).await?;
-        service.set_backlog(table, batch.first_captured_micros);
-        // An event must not describe a write that a power loss could revert.
-        service.local.replica.wait_until_logged(batch.position).await?;
-        let is_last = batch.end == range_end && batch.remainder.is_none();
-        self.write(schema, std::mem::take(&mut batch.mutations), is_last).await?;
-        service.events_published.add(batch.event_count as u64);
-        service.stalls.clear(self.queue);
-        self.stream = Some(batch.stream);
-        if batch.generation > self.generation {
-            self.generation = batch.generation;
-            // After a failure, a restart publishes the truncation again, which consumers ignore.
-            drop(service.outbox.raise(Watermark::Generation(table), batch.generation));
-        }
-        for (node, ids) in std::mem::take(&mut batch.published) {
-            match (placement.node(node), service.coordinator.peers()) {
-                (Some(node), Some(peers)) if !node.is_self => {
-                    let report = Published { is_backlogged: batch.end < range_end, ids };
-                    // A lost report only causes duplicates.
-                    drop(peers.internode.send(&node.target, report));
-                }
-                _ => service.published.lock().extend(&ids),
+        let mut deferred = Vec::new();
+        let mut remainder = None;
+        loop {
+            let placement = service.local.locator.placement(state, schema.keyspace)?;
+            let LocalServices { clock, random, .. } = &service.local;
+            let stream =
+                self.stream.filter(|old| old.log == schema.log.id && old.ttl == schema.ttl());
+            let stream = stream
+                .unwrap_or_else(|| Stream::new(schema, clock.wall_micros(), random.next_u64()));
+            let reader = BatchReader {
+                service: service.clone(),
+                schema: schema.clone(),
+                placement: placement.clone(),
+                stream,
+                generation: self.generation,
+                truncated_at: state.truncated_at(table),
+                may_defer,
+                remainder,
+            };
+            let unread = range.clone();
+            let batch = service.on_worker(move |_| reader.read(unread)).await?;
+            service.set_backlog(table, batch.first_captured_micros);
+            // An event must not describe a write that a power loss could revert.
+            service.local.replica.wait_until_logged(batch.position).await?;
+            let is_last = batch.end == range.end && batch.remainder.is_none();
+            self.write(schema, batch.mutations, is_last).await?;
+            service.events_published.add(batch.event_count as u64);
+            service.stalls.clear(self.queue);
+            self.stream = batch.stream;
+            if batch.generation > self.generation {
+                self.generation = batch.generation;
+                // After a failure, a restart publishes the truncation again, which consumers ignore.
+                drop(service.outbox.raise(Watermark::Generation(table), batch.generation));
             }
+            for (node, ids) in batch.published {
+                match (placement.node(node), service.coordinator.peers()) {
+                    (Some(node), Some(peers)) if !node.is_self => {
+                        let report = Published { is_backlogged: batch.end < range.end, ids };
+                        // A lost report only causes duplicates.
+                        drop(peers.internode.send(&node.target, report));
+                    }
+                    _ => service.published.lock().extend(&ids),
+                }
+            }
+            deferred.extend(batch.deferred);
+            remainder = batch.remainder;
+            if remainder.is_none() {
+                return Ok((batch.end, deferred));
+            }
+            range.start = batch.end;
         }
-        Ok(batch)
     }
 
     /// Writes the rows and then the end offset, retrying for a small part of the retention period.
@@ -319,18 +312,7 @@ impl BatchReader {
         let row_bytes_max =
             service.coordinator.write_bytes_max().saturating_sub(MUTATION_OVERHEAD_BYTES);
         let mut encoder = Encoder::new(&schema, now_micros, row_bytes_max);
-        let mut batch = Batch {
-            end: range.end,
-            position: LogPosition::START,
-            remainder: None,
-            mutations: Append::default(),
-            event_count: 0,
-            stream: self.stream,
-            generation: self.generation,
-            first_captured_micros: None,
-            published: SortedMap::new(),
-            deferred: Vec::new(),
-        };
+        let mut batch = Batch::default();
         let mut entry_count = 0;
         let mut result = Ok(());
         let mut is_up = SortedMap::new();
@@ -361,8 +343,9 @@ impl BatchReader {
         (batch.generation, batch.event_count) = (self.generation, encoder.rows.len());
         if !encoder.rows.is_empty() {
             let host = service.metadata.host_id();
-            batch.mutations = batch.stream.append(&encoder, self.generation, host)?;
+            batch.mutations = self.stream.append(&encoder, self.generation, host)?;
         }
+        batch.stream = Some(self.stream);
         Ok(batch)
     }
 

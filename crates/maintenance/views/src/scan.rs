@@ -116,7 +116,7 @@ impl Job for LocalScan<'_> {
         // The wait may be long, and the runner records nothing after an error.
         if has_unrecorded && let Err(ViewError::Blocked(reason)) = &result {
             task.set_waiting(Some(reason.clone()));
-            if let Err(error) = self.record().await {
+            if let Err(error) = self.checkpoint(task).await {
                 self.service.report_failure(Some(self.view), &error);
             }
         }
@@ -152,7 +152,38 @@ impl Job for LocalScan<'_> {
     }
 
     async fn checkpoint(&mut self, _: &Task) -> Result<()> {
-        self.record().await
+        let context = &self.service.context;
+        if self.recorded(&context.metadata.state()).is_none() {
+            return Ok(());
+        }
+        self.unrecorded.updated_at_micros = context.clock.wall_micros();
+        let LocalScan { view, kind, .. } = *self;
+        let progress = self.unrecorded.clone();
+        let plan = move |state: &ClusterState| -> Vec<Change> {
+            let recorded = state.view_build(view).running(kind);
+            let recorded = recorded.filter(|scan| scan.start_epoch == progress.start_epoch);
+            let finished = progress.finished();
+            if state.schema.view_mapping(view).is_none()
+                || recorded.is_none_or(|scan| finished.difference(&scan.finished()).is_empty())
+            {
+                return Vec::new();
+            }
+            vec![BuildChange::RangesScanned { view, kind, progress: progress.clone() }.into()]
+        };
+        let is_new = context.metadata.commit_in_batch(plan).await?;
+        // Within one large partition, the counts grow without a further token.
+        if !is_new {
+            return Ok(());
+        }
+        if self.kind == ScanKind::Fill && self.unrecorded.discarded > 0 {
+            tracing::warn!(
+                view = self.service.view_name(self.view),
+                rows = self.unrecorded.discarded,
+                "left out base rows whose key in the view would be too long"
+            );
+        }
+        self.unrecorded = ViewScan::new(self.unrecorded.start_epoch);
+        Ok(())
     }
 }
 
@@ -186,41 +217,6 @@ impl LocalScan<'_> {
         self.unrecorded.add(&outcome.counts);
         self.steps_done += 1;
         self.from = outcome.next;
-        Ok(())
-    }
-
-    async fn record(&mut self) -> Result<()> {
-        let context = &self.service.context;
-        if self.recorded(&context.metadata.state()).is_none() {
-            return Ok(());
-        }
-        self.unrecorded.updated_at_micros = context.clock.wall_micros();
-        let LocalScan { view, kind, .. } = *self;
-        let progress = self.unrecorded.clone();
-        let plan = move |state: &ClusterState| -> Vec<Change> {
-            let recorded = state.view_build(view).running(kind);
-            let recorded = recorded.filter(|scan| scan.start_epoch == progress.start_epoch);
-            let finished = progress.finished();
-            if state.schema.view_mapping(view).is_none()
-                || recorded.is_none_or(|scan| finished.difference(&scan.finished()).is_empty())
-            {
-                return Vec::new();
-            }
-            vec![BuildChange::RangesScanned { view, kind, progress: progress.clone() }.into()]
-        };
-        let is_new = context.metadata.commit_in_batch(plan).await?;
-        // Within one large partition, the counts grow without a further token.
-        if !is_new {
-            return Ok(());
-        }
-        if self.kind == ScanKind::Fill && self.unrecorded.discarded > 0 {
-            tracing::warn!(
-                view = self.service.view_name(self.view),
-                rows = self.unrecorded.discarded,
-                "left out base rows whose key in the view would be too long"
-            );
-        }
-        self.unrecorded = ViewScan::new(self.unrecorded.start_epoch);
         Ok(())
     }
 }

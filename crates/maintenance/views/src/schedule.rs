@@ -158,23 +158,6 @@ enum Uncounted {
     Expiries,
 }
 
-/// The last fill that a [`Tracker`] has seen.
-struct SeenFill {
-    start_epoch: u64,
-    /// Whether the base table may have changed since then. That is unknown after a restart.
-    has_base_changed: bool,
-}
-
-impl SeenFill {
-    /// Returns whether `fill` is new.
-    fn observe(&mut self, fill: &ViewScan, has_base_writes: bool) -> bool {
-        let is_new = self.start_epoch != fill.start_epoch;
-        self.start_epoch = fill.start_epoch;
-        self.has_base_changed = has_base_writes || (self.has_base_changed && !is_new);
-        is_new
-    }
-}
-
 /// What writes pointers besides the clients.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Activity {
@@ -211,7 +194,10 @@ struct Tracker {
     written_at: Duration,
     /// The view's state at the last sample.
     activity: Activity,
-    fill: SeenFill,
+    /// The epoch at which the last fill that has been seen started.
+    fill_epoch: u64,
+    /// Whether the base table may have changed since then. That is unknown after a restart.
+    has_base_changed: bool,
     /// The epoch at which the last sweep that has been seen started.
     sweep_epoch: Option<u64>,
     /// The same for refills.
@@ -245,7 +231,8 @@ impl Tracker {
             uncompacted: sample.tombstones.max(sample.pointers - size),
             written_at: now,
             activity: Activity::of(build),
-            fill: SeenFill { start_epoch: build.fill().start_epoch, has_base_changed: true },
+            fill_epoch: build.fill().start_epoch,
+            has_base_changed: true,
             sweep_epoch: sweep.map(|sweep| sweep.start_epoch),
             refill_epoch: build.scan(ScanKind::Refill).map(|refill| refill.start_epoch),
             is_sweep_blocked: false,
@@ -259,7 +246,9 @@ impl Tracker {
         let previous = std::mem::replace(&mut self.sample, sample);
         let previous_activity = std::mem::replace(&mut self.activity, Activity::of(build));
         let base_rows = sample.base_rows_written.saturating_sub(previous.base_rows_written);
-        let is_new_fill = self.fill.observe(build.fill(), base_rows > 0);
+        let fill_epoch = build.fill().start_epoch;
+        let is_new_fill = std::mem::replace(&mut self.fill_epoch, fill_epoch) != fill_epoch;
+        self.has_base_changed = base_rows > 0 || (self.has_base_changed && !is_new_fill);
         let sweep = build.scan(ScanKind::Sweep);
         let sweep_epoch = sweep.map(|sweep| sweep.start_epoch);
         let is_new_sweep = std::mem::replace(&mut self.sweep_epoch, sweep_epoch) != sweep_epoch;
@@ -368,8 +357,8 @@ impl Tracker {
     fn needs_fill(&self, build: &ViewBuild, config: &ViewConfig, clock: &dyn Clock) -> bool {
         let fill = build.fill();
         fill.is_complete()
-            && self.fill.start_epoch == fill.start_epoch
-            && self.fill.has_base_changed
+            && self.fill_epoch == fill.start_epoch
+            && self.has_base_changed
             && time_since(fill.updated_at_micros, clock.wall_micros()) >= config.rebuild_interval
     }
 }
