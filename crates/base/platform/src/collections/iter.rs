@@ -1,6 +1,29 @@
-//! The iterators of a [`SortedMap`](super::SortedMap) and a [`SortedSet`](super::SortedSet).
+//! The iterators of a [`LeafMap`](super::sorted_map::LeafMap) and a [`SortedSet`](super::SortedSet).
 
 use std::{slice, vec};
+
+/// Like [`IntoIterator`] for a leaf, which a reference to a shared leaf does not implement.
+pub(super) trait IntoEntries<I> {
+    fn into_entries(self) -> I;
+}
+
+impl<'a, T, L: AsRef<Vec<T>>> IntoEntries<slice::Iter<'a, T>> for &'a L {
+    fn into_entries(self) -> slice::Iter<'a, T> {
+        L::as_ref(self).iter()
+    }
+}
+
+impl<'a, T> IntoEntries<slice::IterMut<'a, T>> for &'a mut Vec<T> {
+    fn into_entries(self) -> slice::IterMut<'a, T> {
+        self.iter_mut()
+    }
+}
+
+impl<T> IntoEntries<vec::IntoIter<T>> for Vec<T> {
+    fn into_entries(self) -> vec::IntoIter<T> {
+        self.into_iter()
+    }
+}
 
 /// The entries of consecutive leaves. It is [`std::iter::Flatten`] in a fraction of the code.
 #[derive(Clone)]
@@ -16,11 +39,7 @@ impl<Leaves, Leaf: Default> Entries<Leaves, Leaf> {
     }
 }
 
-impl<Leaves, Leaf> Iterator for Entries<Leaves, Leaf>
-where
-    Leaves: Iterator<Item: IntoIterator<IntoIter = Leaf>>,
-    Leaf: Iterator,
-{
+impl<Leaves: Iterator<Item: IntoEntries<Leaf>>, Leaf: Iterator> Iterator for Entries<Leaves, Leaf> {
     type Item = Leaf::Item;
 
     #[inline]
@@ -30,7 +49,7 @@ where
                 return Some(entry);
             }
             match self.middle.next() {
-                Some(leaf) => self.front = leaf.into_iter(),
+                Some(leaf) => self.front = leaf.into_entries(),
                 None => return self.back.next(),
             }
         }
@@ -39,7 +58,7 @@ where
 
 impl<Leaves, Leaf> DoubleEndedIterator for Entries<Leaves, Leaf>
 where
-    Leaves: DoubleEndedIterator<Item: IntoIterator<IntoIter = Leaf>>,
+    Leaves: DoubleEndedIterator<Item: IntoEntries<Leaf>>,
     Leaf: DoubleEndedIterator,
 {
     fn next_back(&mut self) -> Option<Leaf::Item> {
@@ -48,32 +67,37 @@ where
                 return Some(entry);
             }
             match self.middle.next_back() {
-                Some(leaf) => self.back = leaf.into_iter(),
+                Some(leaf) => self.back = leaf.into_entries(),
                 None => return self.front.next_back(),
             }
         }
     }
 }
 
-pub(super) type Shared<'a, K, V> = Entries<slice::Iter<'a, Vec<(K, V)>>, slice::Iter<'a, (K, V)>>;
+pub(super) type Shared<'a, K, V, L> = Entries<slice::Iter<'a, L>, slice::Iter<'a, (K, V)>>;
 pub(super) type Exclusive<'a, K, V> =
     Entries<slice::IterMut<'a, Vec<(K, V)>>, slice::IterMut<'a, (K, V)>>;
 type Owned<K, V> = Entries<vec::IntoIter<Vec<(K, V)>>, vec::IntoIter<(K, V)>>;
 
-/// Defines an iterator over a whole map, which yields `$item` for each `$entry`.
+/// Defines an iterator over a whole map, which yields `$item` for each `$entry`. One that has the
+/// parameter `$leaf` works with any type of leaf.
 macro_rules! iterator {
     (
         $(#[$attribute:meta])*
-        $name:ident<$($life:lifetime)?>($entries:ty) -> $item_type:ty { $entry:pat => $item:expr }
+        $name:ident<$($life:lifetime)? $(, $leaf:ident)?>($entries:ty) -> $item_type:ty {
+            $entry:pat => $item:expr
+        }
     ) => {
         $(#[$attribute])*
         #[must_use]
-        pub struct $name<$($life,)? K, V> {
+        pub struct $name<$($life,)? K, V $(, $leaf = Vec<(K, V)>)?> {
             pub(super) entries: $entries,
             pub(super) len: usize,
         }
 
-        impl<$($life,)? K, V> Iterator for $name<$($life,)? K, V> {
+        impl<$($life,)? K, V $(, $leaf: AsRef<Vec<(K, V)>>)?> Iterator
+            for $name<$($life,)? K, V $(, $leaf)?>
+        {
             type Item = $item_type;
 
             #[inline]
@@ -88,7 +112,9 @@ macro_rules! iterator {
             }
         }
 
-        impl<$($life,)? K, V> DoubleEndedIterator for $name<$($life,)? K, V> {
+        impl<$($life,)? K, V $(, $leaf: AsRef<Vec<(K, V)>>)?> DoubleEndedIterator
+            for $name<$($life,)? K, V $(, $leaf)?>
+        {
             fn next_back(&mut self) -> Option<$item_type> {
                 let $entry = self.entries.next_back()?;
                 self.len -= 1;
@@ -96,24 +122,27 @@ macro_rules! iterator {
             }
         }
 
-        impl<$($life,)? K, V> ExactSizeIterator for $name<$($life,)? K, V> {}
+        impl<$($life,)? K, V $(, $leaf: AsRef<Vec<(K, V)>>)?> ExactSizeIterator
+            for $name<$($life,)? K, V $(, $leaf)?>
+        {
+        }
     };
 }
 
 iterator! {
     /// Borrows the entries, in the order of their keys, as do the iterators below.
     #[derive(Clone)]
-    Iter<'a>(Shared<'a, K, V>) -> (&'a K, &'a V) { (key, value) => (key, value) }
+    Iter<'a, L>(Shared<'a, K, V, L>) -> (&'a K, &'a V) { (key, value) => (key, value) }
 }
 iterator! {
     /// Borrows the keys.
     #[derive(Clone)]
-    Keys<'a>(Shared<'a, K, V>) -> &'a K { (key, _) => key }
+    Keys<'a, L>(Shared<'a, K, V, L>) -> &'a K { (key, _) => key }
 }
 iterator! {
     /// Borrows the values.
     #[derive(Clone)]
-    Values<'a>(Shared<'a, K, V>) -> &'a V { (_, value) => value }
+    Values<'a, L>(Shared<'a, K, V, L>) -> &'a V { (_, value) => value }
 }
 iterator! {
     /// Borrows the entries in order to change their values.

@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
+use std::marker::PhantomData;
 use std::ops::{Bound, Index, RangeBounds};
 
 use super::iter::{Entries, Exclusive, Shared};
@@ -15,11 +16,36 @@ use super::{LEAF_ENTRIES_MAX, search};
 /// It is a B+tree of two levels. A lookup takes logarithmic time. An update moves the entries of one
 /// leaf, and adding or removing a leaf moves the list of leaves. That suits up to a few million
 /// entries; the memtables use `BTreeMap`.
+pub type SortedMap<K, V> = LeafMap<K, V, Vec<(K, V)>>;
+
+/// The tree of a [`SortedMap`] or a [`PersistentMap`](super::PersistentMap), with leaves of type `L`.
 #[derive(Clone)]
-pub struct SortedMap<K, V> {
+pub struct LeafMap<K, V, L> {
     /// Ascending, and none is empty.
-    leaves: Vec<Vec<(K, V)>>,
+    pub(super) leaves: Vec<L>,
     len: usize,
+    entries: PhantomData<(K, V)>,
+}
+
+const HALF: usize = LEAF_ENTRIES_MAX / 2;
+
+/// A leaf whose entries can be changed.
+pub trait Leaf<T>: AsRef<Vec<T>> + Default {
+    /// Returns the entries, after copying them if another map shares them.
+    fn entries_mut(&mut self) -> &mut Vec<T>;
+
+    /// Splits a full leaf.
+    fn take_upper_half(&mut self) -> Self;
+}
+
+impl<T> Leaf<T> for Vec<T> {
+    fn entries_mut(&mut self) -> &mut Vec<T> {
+        self
+    }
+
+    fn take_upper_half(&mut self) -> Self {
+        self.split_off(HALF)
+    }
 }
 
 /// The place of an entry. The index may be the length of the leaf.
@@ -33,10 +59,10 @@ impl Position {
     const FIRST: Position = Position { leaf: 0, index: 0 };
 }
 
-impl<K, V> SortedMap<K, V> {
+impl<K, V, L> LeafMap<K, V, L> {
     /// Creates an empty map, without allocating.
     pub const fn new() -> Self {
-        SortedMap { leaves: Vec::new(), len: 0 }
+        LeafMap { leaves: Vec::new(), len: 0, entries: PhantomData }
     }
 
     /// Returns the number of entries.
@@ -48,15 +74,143 @@ impl<K, V> SortedMap<K, V> {
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
+}
 
+impl<K, V, L: AsRef<Vec<(K, V)>>> LeafMap<K, V, L> {
+    /// Iterates over the entries in ascending order.
+    pub fn iter(&self) -> Iter<'_, K, V, L> {
+        Iter { entries: Entries::new(self.leaves.iter()), len: self.len }
+    }
+
+    /// Iterates over the keys in ascending order.
+    pub fn keys(&self) -> Keys<'_, K, V, L> {
+        Keys { entries: Entries::new(self.leaves.iter()), len: self.len }
+    }
+
+    /// Iterates over the values in the order of their keys.
+    pub fn values(&self) -> Values<'_, K, V, L> {
+        Values { entries: Entries::new(self.leaves.iter()), len: self.len }
+    }
+
+    /// Returns the position of `key`, or as the error the position at which it belongs.
+    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Position, Position>
+    where
+        K: Borrow<Q>,
+    {
+        let leaves = self.leaves.as_slice();
+        if leaves.is_empty() {
+            return Err(Position::FIRST);
+        }
+        // The last leaf that starts at or before the key, or else the first.
+        let mut leaf = 0;
+        let mut end = leaves.len();
+        while leaf + 1 < end {
+            let middle = (leaf + end) / 2;
+            match leaves[middle].as_ref()[0].0.borrow().cmp(key) {
+                Ordering::Greater => end = middle,
+                Ordering::Less | Ordering::Equal => leaf = middle,
+            }
+        }
+        match search(leaves[leaf].as_ref(), key) {
+            Ok(index) => Ok(Position { leaf, index }),
+            Err(index) => Err(Position { leaf, index }),
+        }
+    }
+
+    fn at(&self, position: Position) -> &(K, V) {
+        &self.leaves[position.leaf].as_ref()[position.index]
+    }
+
+    /// Looks up a key.
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        let Ok(position) = self.find(key) else { return None };
+        Some(&self.at(position).1)
+    }
+
+    /// Returns whether the map has the key.
+    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
+        self.find(key).is_ok()
+    }
+}
+
+impl<K, V, L: Leaf<(K, V)>> LeafMap<K, V, L> {
+    fn value_at(&mut self, position: Position) -> &mut V {
+        &mut self.leaves[position.leaf].entries_mut()[position.index].1
+    }
+
+    fn insert_at(&mut self, mut position: Position, key: K, value: V) -> &mut V {
+        if self.leaves.is_empty() {
+            self.leaves = Vec::with_capacity(1);
+            self.leaves.insert(0, L::default());
+        }
+        if self.leaves[position.leaf].as_ref().len() == LEAF_ENTRIES_MAX {
+            let upper_half = self.leaves[position.leaf].take_upper_half();
+            self.leaves.insert(position.leaf + 1, upper_half);
+            if position.index > HALF {
+                position = Position { leaf: position.leaf + 1, index: position.index - HALF };
+            }
+        }
+        self.leaves[position.leaf].entries_mut().insert(position.index, (key, value));
+        self.len += 1;
+        self.value_at(position)
+    }
+
+    fn remove_at(&mut self, position: Position) -> (K, V) {
+        let leaf = self.leaves[position.leaf].entries_mut();
+        let entry = leaf.remove(position.index);
+        if leaf.is_empty() {
+            self.leaves.remove(position.leaf);
+        } else if leaf.len() < leaf.capacity() / 8 {
+            // Leaves are never merged, so this bounds the unused memory.
+            leaf.shrink_to_fit();
+        }
+        self.len -= 1;
+        entry
+    }
+
+    /// Looks up a key in order to change its value.
+    pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
+    where
+        K: Borrow<Q>,
+    {
+        let Ok(position) = self.find(key) else { return None };
+        Some(self.value_at(position))
+    }
+
+    /// Removes a key, and returns its value.
+    pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
+    where
+        K: Borrow<Q>,
+    {
+        let Ok(position) = self.find(key) else { return None };
+        Some(self.remove_at(position).1)
+    }
+
+    /// Inserts an entry, and returns the key's previous value. An equal key is not replaced.
+    pub fn insert(&mut self, key: K, value: V) -> Option<V>
+    where
+        K: Ord,
+    {
+        match self.find(&key) {
+            Ok(position) => Some(std::mem::replace(self.value_at(position), value)),
+            Err(position) => {
+                self.insert_at(position, key, value);
+                None
+            }
+        }
+    }
+}
+
+impl<K, V> SortedMap<K, V> {
     /// Removes all entries.
     pub fn clear(&mut self) {
         *self = SortedMap::new();
-    }
-
-    /// Iterates over the entries in ascending order.
-    pub fn iter(&self) -> Iter<'_, K, V> {
-        Iter { entries: Entries::new(self.leaves.iter()), len: self.len }
     }
 
     /// Like [`iter`](Self::iter), with mutable values.
@@ -64,19 +218,9 @@ impl<K, V> SortedMap<K, V> {
         IterMut { entries: Entries::new(self.leaves.iter_mut()), len: self.len }
     }
 
-    /// Iterates over the keys in ascending order.
-    pub fn keys(&self) -> Keys<'_, K, V> {
-        Keys { entries: Entries::new(self.leaves.iter()), len: self.len }
-    }
-
     /// Like [`keys`](Self::keys), and consumes the map.
     pub fn into_keys(self) -> IntoKeys<K, V> {
         IntoKeys { entries: Entries::new(self.leaves.into_iter()), len: self.len }
-    }
-
-    /// Iterates over the values in the order of their keys.
-    pub fn values(&self) -> Values<'_, K, V> {
-        Values { entries: Entries::new(self.leaves.iter()), len: self.len }
     }
 
     /// Like [`values`](Self::values), with mutable values.
@@ -152,79 +296,6 @@ impl<K, V> SortedMap<K, V> {
         }
     }
 
-    /// Returns the position of `key`, or as the error the position at which it belongs.
-    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Position, Position>
-    where
-        K: Borrow<Q>,
-    {
-        let leaves = self.leaves.as_slice();
-        if leaves.is_empty() {
-            return Err(Position::FIRST);
-        }
-        // The last leaf that starts at or before the key, or else the first.
-        let mut leaf = 0;
-        let mut end = leaves.len();
-        while leaf + 1 < end {
-            let middle = (leaf + end) / 2;
-            match leaves[middle][0].0.borrow().cmp(key) {
-                Ordering::Greater => end = middle,
-                Ordering::Less | Ordering::Equal => leaf = middle,
-            }
-        }
-        match search(&leaves[leaf], key) {
-            Ok(index) => Ok(Position { leaf, index }),
-            Err(index) => Err(Position { leaf, index }),
-        }
-    }
-
-    fn at(&self, position: Position) -> &(K, V) {
-        &self.leaves[position.leaf][position.index]
-    }
-
-    fn value_at(&mut self, position: Position) -> &mut V {
-        &mut self.leaves[position.leaf][position.index].1
-    }
-
-    fn insert_at(&mut self, mut position: Position, key: K, value: V) -> &mut V {
-        const HALF: usize = LEAF_ENTRIES_MAX / 2;
-        if self.leaves.is_empty() {
-            self.leaves = Vec::with_capacity(1);
-            self.leaves.insert(0, Vec::new());
-        }
-        if self.leaves[position.leaf].len() == LEAF_ENTRIES_MAX {
-            let upper_half = self.leaves[position.leaf].split_off(HALF);
-            self.leaves.insert(position.leaf + 1, upper_half);
-            if position.index > HALF {
-                position = Position { leaf: position.leaf + 1, index: position.index - HALF };
-            }
-        }
-        self.leaves[position.leaf].insert(position.index, (key, value));
-        self.len += 1;
-        self.value_at(position)
-    }
-
-    fn remove_at(&mut self, position: Position) -> (K, V) {
-        let leaf = &mut self.leaves[position.leaf];
-        let entry = leaf.remove(position.index);
-        if leaf.is_empty() {
-            self.leaves.remove(position.leaf);
-        } else if leaf.len() < leaf.capacity() / 8 {
-            // Leaves are never merged, so this bounds the unused memory.
-            leaf.shrink_to_fit();
-        }
-        self.len -= 1;
-        entry
-    }
-
-    /// Looks up a key.
-    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
-    where
-        K: Borrow<Q>,
-    {
-        let Ok(position) = self.find(key) else { return None };
-        Some(&self.at(position).1)
-    }
-
     /// Looks up a key, and also returns the stored one.
     pub fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
     where
@@ -233,32 +304,6 @@ impl<K, V> SortedMap<K, V> {
         let Ok(position) = self.find(key) else { return None };
         let (key, value) = self.at(position);
         Some((key, value))
-    }
-
-    /// Looks up a key in order to change its value.
-    pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
-    where
-        K: Borrow<Q>,
-    {
-        let Ok(position) = self.find(key) else { return None };
-        Some(self.value_at(position))
-    }
-
-    /// Returns whether the map has the key.
-    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
-    where
-        K: Borrow<Q>,
-    {
-        self.find(key).is_ok()
-    }
-
-    /// Removes a key, and returns its value.
-    pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
-    where
-        K: Borrow<Q>,
-    {
-        let Ok(position) = self.find(key) else { return None };
-        Some(self.remove_at(position).1)
     }
 
     /// Removes a key, and returns its entry.
@@ -280,7 +325,7 @@ impl<K, V> SortedMap<K, V> {
     }
 
     fn between(&self, span: Option<(Position, Position)>) -> Range<'_, K, V> {
-        let mut entries: Shared<'_, K, V> = Entries::new([].iter());
+        let mut entries: Shared<'_, K, V, Vec<(K, V)>> = Entries::new([].iter());
         if let Some((start, end)) = span {
             let first = &self.leaves[start.leaf];
             if start.leaf == end.leaf {
@@ -353,17 +398,6 @@ impl<K, V> SortedMap<K, V> {
 }
 
 impl<K: Ord, V> SortedMap<K, V> {
-    /// Inserts an entry, and returns the key's previous value. An equal key is not replaced.
-    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        match self.find(&key) {
-            Ok(position) => Some(std::mem::replace(self.value_at(position), value)),
-            Err(position) => {
-                self.insert_at(position, key, value);
-                None
-            }
-        }
-    }
-
     /// Looks up a key in order to insert, change or remove its entry.
     pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {
         match self.find(&key) {
@@ -394,14 +428,14 @@ impl<K: Ord, V> SortedMap<K, V> {
         }
         let len = leaves.iter().map(Vec::len).sum();
         self.len -= len;
-        SortedMap { leaves, len }
+        SortedMap { leaves, len, entries: PhantomData }
     }
 }
 
 /// An iterator over some entries of a [`SortedMap`].
 #[derive(Clone)]
 #[must_use]
-pub struct Range<'a, K, V>(Shared<'a, K, V>);
+pub struct Range<'a, K, V>(Shared<'a, K, V, Vec<(K, V)>>);
 
 impl<'a, K, V> Iterator for Range<'a, K, V> {
     type Item = (&'a K, &'a V);
@@ -517,11 +551,11 @@ impl<K, V> IntoIterator for SortedMap<K, V> {
     }
 }
 
-impl<'a, K, V> IntoIterator for &'a SortedMap<K, V> {
+impl<'a, K, V, L: AsRef<Vec<(K, V)>>> IntoIterator for &'a LeafMap<K, V, L> {
     type Item = (&'a K, &'a V);
-    type IntoIter = Iter<'a, K, V>;
+    type IntoIter = Iter<'a, K, V, L>;
 
-    fn into_iter(self) -> Iter<'a, K, V> {
+    fn into_iter(self) -> Iter<'a, K, V, L> {
         self.iter()
     }
 }
@@ -535,7 +569,7 @@ impl<'a, K, V> IntoIterator for &'a mut SortedMap<K, V> {
     }
 }
 
-impl<K: Ord, V> Extend<(K, V)> for SortedMap<K, V> {
+impl<K: Ord, V, L: Leaf<(K, V)>> Extend<(K, V)> for LeafMap<K, V, L> {
     fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
         for (key, value) in entries {
             self.insert(key, value);
@@ -551,9 +585,9 @@ impl<'a, K: Ord + Copy, V: Copy> Extend<(&'a K, &'a V)> for SortedMap<K, V> {
     }
 }
 
-impl<K: Ord, V> FromIterator<(K, V)> for SortedMap<K, V> {
+impl<K: Ord, V, L: Leaf<(K, V)>> FromIterator<(K, V)> for LeafMap<K, V, L> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
-        let mut map = SortedMap::new();
+        let mut map = Self::new();
         map.extend(entries);
         map
     }
@@ -565,7 +599,7 @@ impl<K: Ord, V, const N: usize> From<[(K, V); N]> for SortedMap<K, V> {
     }
 }
 
-impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Index<&Q> for SortedMap<K, V> {
+impl<K: Borrow<Q>, V, Q: Ord + ?Sized, L: AsRef<Vec<(K, V)>>> Index<&Q> for LeafMap<K, V, L> {
     type Output = V;
 
     #[track_caller]
@@ -575,14 +609,14 @@ impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Index<&Q> for SortedMap<K, V> {
     }
 }
 
-impl<K, V> Default for SortedMap<K, V> {
+impl<K, V, L> Default for LeafMap<K, V, L> {
     fn default() -> Self {
-        SortedMap::new()
+        Self::new()
     }
 }
 
 // Equal maps may have different leaves, so none of these traits can be derived.
-impl<K: PartialEq, V: PartialEq> PartialEq for SortedMap<K, V> {
+impl<K: PartialEq, V: PartialEq, L: AsRef<Vec<(K, V)>>> PartialEq for LeafMap<K, V, L> {
     fn eq(&self, other: &Self) -> bool {
         if self.len != other.len {
             return false;
@@ -597,7 +631,7 @@ impl<K: PartialEq, V: PartialEq> PartialEq for SortedMap<K, V> {
     }
 }
 
-impl<K: Eq, V: Eq> Eq for SortedMap<K, V> {}
+impl<K: Eq, V: Eq, L: AsRef<Vec<(K, V)>>> Eq for LeafMap<K, V, L> {}
 
 impl<K: PartialOrd, V: PartialOrd> PartialOrd for SortedMap<K, V> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
@@ -620,7 +654,7 @@ impl<K: Hash, V: Hash> Hash for SortedMap<K, V> {
     }
 }
 
-impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SortedMap<K, V> {
+impl<K: fmt::Debug, V: fmt::Debug, L: AsRef<Vec<(K, V)>>> fmt::Debug for LeafMap<K, V, L> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_map().entries(self).finish()
     }

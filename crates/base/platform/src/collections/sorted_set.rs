@@ -53,11 +53,6 @@ impl<T> SortedSet<T> {
         Some(self.0.pop_first()?.0)
     }
 
-    /// Removes the highest element.
-    pub fn pop_last(&mut self) -> Option<T> {
-        Some(self.0.pop_last()?.0)
-    }
-
     /// Keeps the elements for which `keep` returns true. Visits them in ascending order.
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         self.0.retain(|element, ()| keep(element));
@@ -95,16 +90,6 @@ impl<T: Ord> SortedSet<T> {
     /// Adds an element, and returns whether the set lacked it.
     pub fn insert(&mut self, element: T) -> bool {
         self.0.insert(element, ()).is_none()
-    }
-
-    /// Moves all elements of `other` into this set.
-    pub fn append(&mut self, other: &mut Self) {
-        self.0.append(&mut other.0);
-    }
-
-    /// Removes and returns the elements from `first` on.
-    pub fn split_off(&mut self, first: &T) -> Self {
-        SortedSet(self.0.split_off(first))
     }
 
     /// Iterates in ascending order over the elements that `other` lacks.
