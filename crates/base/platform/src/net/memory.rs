@@ -1,15 +1,20 @@
 //! An in-process network: a table of listeners, with each connection a pair of bounded pipes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use super::{Listener, Network, Stream};
+use crate::channel::{self, Receiver, Sender};
 use crate::runtime::BoxFuture;
 
 /// Bytes buffered per direction before the writer blocks.
@@ -17,44 +22,14 @@ const PIPE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of connections waiting to be accepted.
 const BACKLOG_MAX: usize = 128;
 
-#[derive(Default)]
-struct Pipe {
-    bytes: VecDeque<u8>,
-    /// The writer was dropped or shut down.
-    write_closed: bool,
-    /// The reader was dropped.
-    read_closed: bool,
-    reader: Option<Waker>,
-    writer: Option<Waker>,
-}
-
-impl Pipe {
-    /// Returns the reader to wake once the pipe is unlocked.
-    fn close_write(&mut self) -> Option<Waker> {
-        self.write_closed = true;
-        self.reader.take()
-    }
-}
-
 type Shared<T> = Arc<Mutex<T>>;
-
-fn wake(waker: Option<Waker>) {
-    if let Some(waker) = waker {
-        waker.wake();
-    }
-}
-
-#[derive(Default)]
-struct Backlog {
-    pending: VecDeque<(MemoryStream, SocketAddr)>,
-    acceptor: Option<Waker>,
-    closed: bool,
-}
+/// The server's end of a connection, and the address of its client.
+type Accepted = (DuplexStream, SocketAddr);
 
 /// An in-process network. Clones share their state.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
-    listeners: Shared<BTreeMap<SocketAddr, Shared<Backlog>>>,
+    listeners: Shared<BTreeMap<SocketAddr, Sender<Accepted>>>,
     next_port: Shared<u16>,
 }
 
@@ -79,12 +54,12 @@ impl Network for MemoryNetwork {
             if address.port() == 0 {
                 address.set_port(self.free_port());
             }
-            let backlog = Shared::<Backlog>::default();
+            let (sender, backlog) = channel::bounded(BACKLOG_MAX);
             let mut listeners = self.listeners.lock();
-            if listeners.get(&address).is_some_and(|existing| !existing.lock().closed) {
+            if listeners.get(&address).is_some_and(|existing| !existing.is_closed()) {
                 return Err(io::ErrorKind::AddrInUse.into());
             }
-            listeners.insert(address, backlog.clone());
+            listeners.insert(address, sender);
             Ok(Box::new(MemoryListener { address, backlog }) as Box<dyn Listener>)
         })
     }
@@ -93,20 +68,9 @@ impl Network for MemoryNetwork {
         Box::pin(async move {
             let backlog = self.listeners.lock().get(&address).cloned();
             let backlog = backlog.ok_or(io::ErrorKind::ConnectionRefused)?;
-            let outbound = Shared::<Pipe>::default();
-            let inbound = Shared::<Pipe>::default();
-            let client = MemoryStream { input: inbound.clone(), output: outbound.clone() };
-            let server = MemoryStream { input: outbound, output: inbound };
+            let (client, server) = tokio::io::duplex(PIPE_BYTES_MAX);
             let from = SocketAddr::new(address.ip(), self.free_port());
-            let acceptor = {
-                let mut backlog = backlog.lock();
-                if backlog.closed || backlog.pending.len() >= BACKLOG_MAX {
-                    return Err(io::ErrorKind::ConnectionRefused.into());
-                }
-                backlog.pending.push_back((server, from));
-                backlog.acceptor.take()
-            };
-            wake(acceptor);
+            backlog.try_send((server, from)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
             Ok(Box::new(client) as Box<dyn Stream>)
         })
     }
@@ -114,7 +78,7 @@ impl Network for MemoryNetwork {
 
 struct MemoryListener {
     address: SocketAddr,
-    backlog: Shared<Backlog>,
+    backlog: Receiver<Accepted>,
 }
 
 impl Listener for MemoryListener {
@@ -126,92 +90,48 @@ impl Listener for MemoryListener {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(Box<dyn Stream>, SocketAddr)>> {
-        let mut backlog = self.backlog.lock();
-        match backlog.pending.pop_front() {
+        match ready!(self.backlog.poll_recv(context)) {
             Some((stream, from)) => Poll::Ready(Ok((Box::new(stream), from))),
-            None => {
-                backlog.acceptor = Some(context.waker().clone());
-                Poll::Pending
-            }
+            // The network has been dropped, so nobody can connect any more.
+            None => Poll::Pending,
         }
     }
 }
 
-impl Drop for MemoryListener {
-    fn drop(&mut self) {
-        let unaccepted = {
-            let mut backlog = self.backlog.lock();
-            backlog.closed = true;
-            std::mem::take(&mut backlog.pending)
-        };
-        drop(unaccepted);
-    }
-}
-
-struct MemoryStream {
-    input: Shared<Pipe>,
-    output: Shared<Pipe>,
-}
-
-impl Stream for MemoryStream {
+impl Stream for DuplexStream {
     fn poll_read(
         &mut self,
         context: &mut Context<'_>,
         buffer: &mut BytesMut,
         max: usize,
     ) -> Poll<io::Result<usize>> {
-        let mut pipe = self.input.lock();
-        if pipe.bytes.is_empty() {
-            if pipe.write_closed {
-                return Poll::Ready(Ok(0));
-            }
-            pipe.reader = Some(context.waker().clone());
-            return Poll::Pending;
-        }
-        let count = pipe.bytes.len().min(max);
-        buffer.extend(pipe.bytes.drain(..count));
-        let writer = pipe.writer.take();
-        drop(pipe);
-        wake(writer);
-        Poll::Ready(Ok(count))
+        // `buffer` grows only by what has arrived, so that idle connections hold none.
+        let mut space = [const { MaybeUninit::uninit() }; PIPE_BYTES_MAX];
+        let mut read = ReadBuf::uninit(&mut space[..max.min(PIPE_BYTES_MAX)]);
+        ready!(poll_unconstrained(context, |context| {
+            AsyncRead::poll_read(Pin::new(&mut *self), context, &mut read)
+        }))?;
+        buffer.extend_from_slice(read.filled());
+        Poll::Ready(Ok(read.filled().len()))
     }
 
     fn poll_write(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut pipe = self.output.lock();
-        if pipe.read_closed || pipe.write_closed {
-            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
-        }
-        let capacity = PIPE_BYTES_MAX.saturating_sub(pipe.bytes.len());
-        if capacity == 0 && !bytes.is_empty() {
-            pipe.writer = Some(context.waker().clone());
-            return Poll::Pending;
-        }
-        let count = capacity.min(bytes.len());
-        pipe.bytes.extend(bytes.iter().take(count));
-        let reader = pipe.reader.take();
-        drop(pipe);
-        wake(reader);
-        Poll::Ready(Ok(count))
+        poll_unconstrained(context, |context| {
+            AsyncWrite::poll_write(Pin::new(&mut *self), context, bytes)
+        })
     }
 
-    fn poll_shutdown(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let reader = self.output.lock().close_write();
-        wake(reader);
-        Poll::Ready(Ok(()))
+    fn poll_shutdown(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        AsyncWrite::poll_shutdown(Pin::new(self), context)
     }
 }
 
-impl Drop for MemoryStream {
-    fn drop(&mut self) {
-        let reader = self.output.lock().close_write();
-        let writer = {
-            let mut pipe = self.input.lock();
-            pipe.read_closed = true;
-            pipe.writer.take()
-        };
-        wake(reader);
-        wake(writer);
-    }
+/// Polls outside of tokio's budget, so that only an empty or full pipe makes a task wait.
+fn poll_unconstrained<T>(
+    context: &mut Context<'_>,
+    poll: impl FnMut(&mut Context<'_>) -> Poll<T> + Unpin,
+) -> Poll<T> {
+    tokio::task::unconstrained(std::future::poll_fn(poll)).poll_unpin(context)
 }
 
 #[cfg(test)]
