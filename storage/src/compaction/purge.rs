@@ -122,7 +122,6 @@ pub(crate) fn min_overlap_timestamp(
     let tables = view
         .sstables
         .near(key.token)
-        .iter()
         .filter(|table| inputs.binary_search(&table.id()).is_err())
         .filter(|table| has_live_data(table, now) && may_contain(table))
         .map(|table| table.stats().min_timestamp);

@@ -64,11 +64,7 @@ pub(crate) struct ReadOrder {
 }
 
 /// Some of a set's indexed files, followed by its recent ones.
-#[derive(Clone, Copy)]
-pub(crate) struct SsTableList<'a> {
-    indexed: &'a [Arc<SsTable>],
-    recent: &'a [Arc<SsTable>],
-}
+type SsTableList<'a> = Chain<Iter<'a, Arc<SsTable>>, Iter<'a, Arc<SsTable>>>;
 
 impl SsTableSet {
     pub(super) fn new(files: Vec<Arc<SsTable>>) -> SsTableSet {
@@ -81,13 +77,18 @@ impl SsTableSet {
         if self.recent.is_empty() {
             return &self.indexed.files;
         }
-        self.all.get_or_init(|| sorted_by_id(self.list().iter().cloned().collect()))
+        self.all.get_or_init(|| sorted_by_id(self.list().cloned().collect()))
     }
 
     /// Returns all files in constant time, but not sorted.
     #[inline]
     pub(crate) fn list(&self) -> SsTableList<'_> {
-        SsTableList { indexed: &self.indexed.files, recent: &self.recent }
+        self.indexed.files.iter().chain(&self.recent)
+    }
+
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.indexed.files.len() + self.recent.len()
     }
 
     /// Returns the small files that were added since the index was built.
@@ -100,7 +101,7 @@ impl SsTableSet {
     pub(crate) fn near(&self, token: Token) -> SsTableList<'_> {
         let IndexedFiles { files, bucket_starts, buckets, .. } = &*self.indexed;
         let indexed = buckets.get(bucket_index(bucket_starts, token)).unwrap_or(files);
-        SsTableList { indexed, recent: &self.recent }
+        indexed.iter().chain(&self.recent)
     }
 
     /// Returns the files of [`SsTableSet::near`] that are not recent. If there are several, also returns
@@ -201,28 +202,6 @@ impl ReadOrder {
             if reversed { order.reverse() } else { order }
         });
         ReadOrder { with_headers, by_position }
-    }
-}
-
-impl<'a> SsTableList<'a> {
-    #[inline]
-    pub(crate) fn len(self) -> usize {
-        self.indexed.len() + self.recent.len()
-    }
-
-    #[inline]
-    pub(crate) fn iter(self) -> Chain<Iter<'a, Arc<SsTable>>, Iter<'a, Arc<SsTable>>> {
-        self.indexed.iter().chain(self.recent)
-    }
-}
-
-impl<'a> IntoIterator for SsTableList<'a> {
-    type Item = &'a Arc<SsTable>;
-    type IntoIter = Chain<Iter<'a, Arc<SsTable>>, Iter<'a, Arc<SsTable>>>;
-
-    #[inline]
-    fn into_iter(self) -> Self::IntoIter {
-        self.iter()
     }
 }
 

@@ -89,7 +89,7 @@ impl TableView {
             Partitions::Single(key) => self.sstables.near(key.token),
             _ => self.sstables.list(),
         };
-        files.iter().filter(move |sstable| match (partitions, &sstable.stats().keys) {
+        files.filter(move |sstable| match (partitions, &sstable.stats().keys) {
             (Partitions::Range { start, end }, Some((first, last))) => {
                 start.is_before(last.as_ref()) && !end.is_before(first.as_ref())
             }

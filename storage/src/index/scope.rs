@@ -464,7 +464,7 @@ impl KeyScan {
             let key = keys.key(segment, row_id, access)?;
             let near = view.sstables.near(key.partition.token);
             if view.memtables().any(|memtable| memtable.partition(&key.partition).is_some())
-                || near.iter().filter(|base| base.may_contain(&key.partition)).count() > 1
+                || near.filter(|base| base.may_contain(&key.partition)).count() > 1
             {
                 self.shared.push(key.detach());
             }

@@ -173,7 +173,7 @@ impl RowGroup<'_> {
             |table: &SsTable, key: &RowKeyRef<'_>| table.stats().spans_token(key.partition.token);
         finders.retain(|finder| keys.iter().any(|key| spans(finder.table(), key)));
         for key in keys.iter() {
-            if finders.len() == view.sstables.list().len() {
+            if finders.len() == view.sstables.len() {
                 break;
             }
             for table in view.sstables.near(key.partition.token) {

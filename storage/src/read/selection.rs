@@ -137,7 +137,7 @@ impl<'a> PartitionSelector<'a> {
         }
         let recent = view.sstables.recent();
         let (files, order) = view.sstables.in_read_order(key.token, command.reversed);
-        let by_key = (view.sstables.list().len() - recent.len() - files.len()) as u64;
+        let by_key = (view.sstables.len() - recent.len() - files.len()) as u64;
         let mut skipped = SkippedFiles { by_key, ..SkippedFiles::default() };
         let unordered = if order.is_some() { &[] } else { files };
         for table in recent.iter().chain(unordered) {
