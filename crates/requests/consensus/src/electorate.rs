@@ -18,7 +18,7 @@ use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, Replicas};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::speculative_retry::SpeculativeRetry;
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::Partition;
+use helenus_coordinator::{Partition, response_counts};
 use helenus_internode::{Call, Encoded, Failure, RequestError};
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
@@ -289,12 +289,8 @@ impl Electorate {
     }
 
     pub(super) fn counts(&self, nodes: &[NodeIndex]) -> ResponseCounts {
-        let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
-        ResponseCounts {
-            consistency: self.consistency,
-            received: to_i32(self.placement.count_toward(&self.block_for, nodes)),
-            block_for: to_i32(self.block_for.total()),
-        }
+        let received = self.placement.count_toward(&self.block_for, nodes);
+        response_counts(self.consistency, received, self.block_for.total())
     }
 
     pub(super) fn request(

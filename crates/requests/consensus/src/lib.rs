@@ -73,7 +73,7 @@ pub use helenus_replica::paxos_table::Ballot;
 pub use metrics::{PaxosMetrics, TransactionMetrics};
 pub use paxos_repair::{PaxosRepair, PaxosRepairError};
 pub use serial_read::remove_filter_for_paxos;
-pub use store::{AcceptedProposal, Bounds, PaxosStore, Scope, StoredPartition, accepted_proposal};
+pub use store::{Bounds, PaxosStore, Scope, StoredPartition, logged_state};
 pub use transaction::{TransactionAccess, TransactionRequest, transaction_commit_level};
 pub use transaction_mode::{RepairTable, TransactionModeService};
 

@@ -882,7 +882,7 @@ impl PaxosRepair {
             }
             let session = Session::begin(self, &state).await;
             session.check_all_covered(false)?;
-            repair_old_ballots_in(session).await?;
+            repair_old_ballots_where(session, |_| true).await?;
             Ok(metadata.state().ring_epoch == state.ring_epoch)
         })
     }
@@ -911,10 +911,6 @@ impl PaxosRepair {
 }
 
 /// Repairs the ballots that are too old to belong to a running transaction.
-async fn repair_old_ballots_in(session: Session<'_>) -> Result<()> {
-    repair_old_ballots_where(session, |_| true).await
-}
-
 async fn repair_old_ballots_where(
     session: Session<'_>,
     is_selected: impl Fn(&KeyspaceId) -> bool,
@@ -997,7 +993,8 @@ impl Job for PeriodicRepair<'_> {
         let state = metadata.state();
         let mut reason = None;
         if metadata.raft_status().role == Role::Leader {
-            let result = repair_old_ballots_in(Session::begin(self.context, &state).await).await;
+            let session = Session::begin(self.context, &state).await;
+            let result = repair_old_ballots_where(session, |_| true).await;
             reason = result.err().map(|error| error.describe_wait());
         }
         self.report_wait(reason.as_deref());

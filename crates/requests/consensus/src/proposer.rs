@@ -11,10 +11,11 @@ use helenus_cluster::placement::{NodeIndex, NodeIndexes};
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::read::{
     PLAIN_PAGE_BYTES_MAX, QuorumPages, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
+    Turn,
 };
 use helenus_coordinator::{
-    CATCH_UP_TIMEOUT, Coordinator, Partition, PartitionGuard, PartitionRows, SelectedRows, Update,
-    WriteMode, WriteOptions,
+    CATCH_UP_TIMEOUT, Partition, PartitionGuard, PartitionRows, SelectedRows, Update, WriteMode,
+    WriteOptions,
 };
 use helenus_platform::collections::IndirectSort;
 #[cfg(feature = "fault-injection")]
@@ -26,7 +27,6 @@ use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_schema::ReadRepair;
 use helenus_storage::model::{ColumnSet, KeyspaceId, LogPosition, Slice};
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Budget, Downtime, ReadCommand, ReadStatus};
@@ -176,9 +176,9 @@ pub(crate) struct Proposer {
     /// The highest bound of a Paxos repair that an acceptor has reported.
     repaired: Ballot,
     /// The locks up to this ballot are dead, unless an acceptor has their commit.
-    resolved_locks: Ballot,
+    pub(super) resolved_locks: Ballot,
     /// The number of timestamps that the value takes below its ballot.
-    extra_timestamps: i64,
+    pub(super) extra_timestamps: i64,
     retries: Retries,
 }
 
@@ -238,11 +238,6 @@ impl Proposer {
         resolver
     }
 
-    /// Replaces the request by that of a group, whose members are known only once it has its turn.
-    pub(super) fn adopt_request(&mut self, context: RequestContext) {
-        self.context = context;
-    }
-
     /// Makes its ballots leave room for all timestamps of `update`.
     pub(super) fn reserve_timestamps(&mut self, update: &impl Update) {
         self.extra_timestamps = update.timestamp_count() - 1;
@@ -252,20 +247,11 @@ impl Proposer {
         );
     }
 
-    #[inline]
-    pub(super) fn extra_timestamps(&self) -> i64 {
-        self.extra_timestamps
-    }
-
     /// Records the ballot that a transaction has chosen for all its partitions.
     #[inline]
     pub(super) fn adopt_ballot(&mut self, ballot: Ballot) {
         debug_assert!(ballot >= self.highest, "a proposer's ballots never decrease");
         self.highest = ballot;
-    }
-
-    pub(super) fn resolved_locks(&self) -> Ballot {
-        self.resolved_locks
     }
 
     /// Records that the locks up to `ballot` are dead, unless an acceptor has their commit.
@@ -377,7 +363,6 @@ impl Proposer {
     ) -> impl Future<Output = Result<LogPosition>> + use<> {
         debug_assert!(!mutation.is_empty(), "an empty proposal is never committed");
         self.context.trace_event(|| format!("Paxos commit of ballot {}", ballot.0));
-        let options = WriteOptions::new(consistency, WriteType::Simple, 1);
         let options = WriteOptions {
             // Every commit of a value has the same time, which follows that of the values it read.
             mode: WriteMode::Commit { ballot, request_micros: proposal.origin.0 },
@@ -385,7 +370,7 @@ impl Proposer {
             pointer_epoch: proposal.write_epoch,
             space,
             pointer_quorum: Some(write_quorum(self.consistency)),
-            ..options
+            ..WriteOptions::new(consistency, WriteType::Simple, 1)
         };
         // The commit has a timeout of its own. That of a read may be too long for a write.
         let timeout = self.context.timeout.filter(|_| self.kind == TransactionKind::Write);
@@ -648,7 +633,7 @@ impl Proposer {
             &self.context,
             *keyspace,
             command.clone(),
-            read_params(self.consistency),
+            ReadParams::new(self.consistency),
             Some(self.take_pages(prepared)),
         )?;
         Box::pin(self.collect(read, partition)).await
@@ -660,7 +645,7 @@ impl Proposer {
         command: ReadCommand,
         partition: PartitionRows,
     ) -> Result<SelectedRows> {
-        let params = read_params(write_quorum(self.consistency));
+        let params = ReadParams::new(write_quorum(self.consistency));
         let read =
             self.paxos.coordinator.read(&self.context, self.partition.keyspace, command, params)?;
         self.collect(read, partition).await
@@ -672,8 +657,8 @@ impl Proposer {
         let coordinator = &paxos.coordinator;
         let meter = Meter::new(WorkClass::Exempt, context.account.clone());
         let mut task = Box::new(RowsRead { read, partition, meter });
-        let status =
-            task.advance(coordinator, context, &mut (), &mut Budget::new(SMALL_BUDGET_UNITS))?;
+        let mut budget = Budget::new(SMALL_BUDGET_UNITS);
+        let status = task.advance(&mut (), Turn { coordinator, context, budget: &mut budget })?;
         let task = coordinator.complete_read(context, task, status, &mut ()).await?;
         let RowsRead { read, partition, meter } = *task;
         let mut rows = SelectedRows::default();
@@ -1068,18 +1053,6 @@ pub(super) fn name_keyspace(state: &ClusterState, keyspace: KeyspaceId, mut erro
     error
 }
 
-fn read_params(consistency: Consistency) -> ReadParams<'static> {
-    ReadParams {
-        consistency,
-        speculative_retry: "99p",
-        read_repair: ReadRepair::Blocking,
-        resume_point: None,
-        rows_hint: u64::MAX,
-        yield_per_page: false,
-        deferred: false,
-    }
-}
-
 /// A read of the rows that a condition depends on.
 struct RowsRead {
     read: Read,
@@ -1092,13 +1065,8 @@ impl ReadTask<()> for Box<RowsRead> {
         Some(&mut self.read)
     }
 
-    fn advance(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        _: &RequestContext,
-        (): &mut (),
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
+    fn advance(&mut self, (): &mut (), turn: Turn<'_>) -> Result<Poll<ReadStatus>> {
+        let Turn { coordinator, budget, .. } = turn;
         match self.partition.collect(coordinator, &mut self.read, &self.meter, budget)? {
             Poll::Ready(ReadStatus::TombstoneLimit) => {
                 Err(coordinator.too_many_tombstones(Consistency::Serial))

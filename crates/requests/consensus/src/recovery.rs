@@ -35,7 +35,7 @@ impl Proposer {
             return Ok(());
         }
         if let Role::Lock { primary } = &proposal.role
-            && proposal.origin > self.resolved_locks()
+            && proposal.origin > self.resolved_locks
         {
             let primary = primary.clone();
             let lock = Lock { ballot: proposal.origin, primary, epoch: proposal.write_epoch };

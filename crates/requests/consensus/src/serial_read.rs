@@ -11,7 +11,6 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_request::context::RequestContext;
 use helenus_request::error::Result;
-use helenus_schema::ReadRepair;
 use helenus_storage::model::KeyspaceId;
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Partitions, ReadCommand, RowSelection};
@@ -117,13 +116,11 @@ impl Paxos {
                 ResumePoint { key, position: position.as_ref(), rows_returned: *rows_returned }
             });
             let params = ReadParams {
-                consistency,
                 speculative_retry: &speculative_retry,
-                read_repair: ReadRepair::Blocking,
                 resume_point,
                 rows_hint,
                 yield_per_page,
-                deferred: false,
+                ..ReadParams::new(consistency)
             };
             if wants_snapshot
                 && let Some(rows) = paxos.read_snapshot(&context, keyspace, &command).await?
@@ -144,12 +141,11 @@ impl Paxos {
                 && let Some(partition) = partitions.pop()
             {
                 let first_page = ReplicaCommand {
-                    digest_until: None,
-                    read: command.clone(),
                     resume_from: params.paging_position(&command),
                     rows_max: rows_hint.max(1),
                     bytes_max: PAGE_BYTES_MAX,
                     work_max: page_work_max(context.timeout_or(coordinator.timeouts().read)),
+                    ..ReplicaCommand::new(command.clone())
                 };
                 let pages = proposer(partition).read(Some(first_page)).await?;
                 return coordinator.read_replicas(&context, keyspace, command, params, Some(pages));

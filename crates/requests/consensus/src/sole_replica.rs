@@ -11,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, WriteType};
 use futures_util::future::Either;
-use helenus_coordinator::read::{Read, ReadTask, RequestMonitor, SMALL_BUDGET_UNITS};
+use helenus_coordinator::read::{Read, ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, Turn};
 use helenus_coordinator::{
     Coordinator, LockKey, Partition, PartitionGuard, PartitionRead, PartitionRows, SelectedRows,
-    Update, UpdateOutcome, UpdateParams, WriteOptions, WriteStart, lock_timeout,
+    Update, UpdateOutcome, UpdateParams, WriteOptions, WriteStart,
 };
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_request::context::RequestContext;
@@ -158,7 +158,7 @@ impl<U: Update> SoleReplicaUpdate<U> {
     #[cold]
     fn lock_timeout(&self, coordinator: &Coordinator) -> Error {
         let consistency = self.request.access.serial_consistency();
-        lock_timeout(coordinator, &self.request.selection, consistency, WriteType::Cas)
+        coordinator.lock_timeout(&self.request.selection, consistency, WriteType::Cas)
     }
 
     /// Plans the reads under `locks`. Returns `false` if a partition needs Paxos.
@@ -353,13 +353,7 @@ impl<U: Update, M> ReadTask<M> for SoleReplicaTask<U> {
         self.update.current_read.as_mut().map(|(read, ..)| read)
     }
 
-    fn advance(
-        &mut self,
-        _: &Arc<Coordinator>,
-        context: &RequestContext,
-        _: &mut M,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        self.update.advance(&self.paxos, context, budget)
+    fn advance(&mut self, _: &mut M, turn: Turn<'_>) -> Result<Poll<ReadStatus>> {
+        self.update.advance(&self.paxos, turn.context, turn.budget)
     }
 }

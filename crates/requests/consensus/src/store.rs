@@ -285,7 +285,9 @@ pub struct StoredPartition {
     state: AcceptorState,
     promise_scope: Scope,
     proposal_scope: Scope,
-    accepted_early_at: Option<i64>,
+    /// This node's time when it accepted, in microseconds since the Unix epoch, if the value's first
+    /// ballot was over a second ahead of that.
+    pub accepted_early_at: Option<i64>,
 }
 
 impl StoredPartition {
@@ -347,32 +349,19 @@ impl StoredPartition {
     }
 }
 
-/// A proposal that this node has accepted.
-#[derive(Debug)]
-pub struct AcceptedProposal {
-    /// The accepted value.
-    pub proposal: Proposal,
-    /// This node's time when it accepted, in microseconds since the Unix epoch, if the value's first
-    /// ballot was over a second ahead of that.
-    pub accepted_early_at: Option<i64>,
-}
-
-/// Returns the proposal that a mutation from the commit log stores as accepted, if it stores one.
+/// Returns the Paxos state that a mutation from the commit log stores, if it stores any.
 ///
 /// # Errors
 ///
 /// Fails if the mutation is malformed.
-pub fn accepted_proposal(mutation: &MutationRef<'_>) -> Result<Option<AcceptedProposal>> {
+pub fn logged_state(mutation: &MutationRef<'_>) -> Result<Option<StoredPartition>> {
     for update in mutation.tables() {
         let update = update.map_err(ReplicaError::Read)?;
         if update.table() == TABLE
             && let Some(row) = update.rows().next()
         {
             let (_, row) = row.map_err(ReplicaError::Read)?;
-            let StoredPartition { state, accepted_early_at, .. } =
-                StoredPartition::decode(row.bytes())?;
-            let accepted = |(_, proposal)| AcceptedProposal { proposal, accepted_early_at };
-            return Ok(state.accepted.map(accepted));
+            return StoredPartition::decode(row.bytes()).map(Some);
         }
     }
     Ok(None)
@@ -793,7 +782,8 @@ impl PaxosStore {
         let command = ReadCommand::new(TABLE, partitions, 0);
         let mut cursor = Cursor::new(&command);
         let mut sink = RowVisitor { visit, key: None, result: Ok(true) };
-        let status = self.replica.read_rows_blocking(&command, &mut cursor, &mut sink)?;
+        let status = self.replica.engine().read_blocking(&command, &mut cursor, &mut sink);
+        let status = status.map_err(ReplicaError::Read)?;
         sink.result?;
         let is_complete = matches!(status, ReadStatus::Done);
         Ok((sink.key.filter(|_| !is_complete), cursor.newest_log_position()))

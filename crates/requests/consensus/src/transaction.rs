@@ -219,36 +219,30 @@ impl Paxos {
         context: &'a RequestContext,
         request: TransactionRequest<AnyUpdate>,
     ) -> BoxFuture<'a, Result<UpdateOutcome<AnyUpdate>>> {
-        Box::pin(self.transact_and_record(context, request))
-    }
+        Box::pin(async move {
+            let access = request.access;
+            let started_at = self.clock.monotonic();
+            let result = if self.should_group(context, &request) {
+                Box::pin(self.transact_in_group(context, request)).await
+            } else {
+                self.transact_alone(context, request).await
+            };
 
-    async fn transact_and_record(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        request: TransactionRequest<AnyUpdate>,
-    ) -> Result<UpdateOutcome<AnyUpdate>> {
-        let access = request.access;
-        let started_at = self.clock.monotonic();
-        let result = if self.should_group(context, &request) {
-            Box::pin(self.transact_in_group(context, request)).await
-        } else {
-            self.transact_alone(context, request).await
-        };
-
-        let metrics = &self.metrics.transactions;
-        let is_read_only = access == TransactionAccess::ReadOnly;
-        let latency = if is_read_only { &metrics.read_latency } else { &metrics.write_latency };
-        latency.record(self.clock.monotonic().saturating_sub(started_at));
-        let Failure { error, may_be_applied } = match result {
-            Ok(outcome) => return Ok(outcome),
-            Err(failure) => failure,
-        };
-        if may_be_applied {
-            metrics.unknown_outcomes.increment();
-        } else if !matches!(*error.kind, ErrorKind::Invalid) {
-            metrics.failures.increment();
-        }
-        Err(error)
+            let metrics = &self.metrics.transactions;
+            let is_read_only = access == TransactionAccess::ReadOnly;
+            let latency = if is_read_only { &metrics.read_latency } else { &metrics.write_latency };
+            latency.record(self.clock.monotonic().saturating_sub(started_at));
+            let Failure { error, may_be_applied } = match result {
+                Ok(outcome) => return Ok(outcome),
+                Err(failure) => failure,
+            };
+            if may_be_applied {
+                metrics.unknown_outcomes.increment();
+            } else if !matches!(*error.kind, ErrorKind::Invalid) {
+                metrics.failures.increment();
+            }
+            Err(error)
+        })
     }
 
     async fn transact_in_group(
@@ -370,7 +364,7 @@ impl Participant {
         if undecided.iter().any(may_be_chosen) || self.lacks_timestamps(&prepared) {
             return Ok((prepared, rows));
         }
-        let earliest = ballot.map_or(i64::MAX, |ballot| ballot.0 - proposer.extra_timestamps());
+        let earliest = ballot.map_or(i64::MAX, |ballot| ballot.0 - proposer.extra_timestamps);
         for (index, read) in self.reads.iter().enumerate() {
             let collector = read.collector(earliest, self.keeps_rows);
             let mut result = if index == 0 {
@@ -389,7 +383,7 @@ impl Participant {
     /// covers only the last one.
     #[inline]
     fn lacks_timestamps(&self, prepared: &Prepared) -> bool {
-        let extra = self.proposer.extra_timestamps();
+        let extra = self.proposer.extra_timestamps;
         extra > 0
             && prepared.ballot.is_some_and(|ballot| ballot.0 - extra <= prepared.timestamp_max)
     }
@@ -506,7 +500,7 @@ impl Transaction {
     pub(super) fn adopt_request(&mut self, context: RequestContext) {
         debug_assert!(self.access.is_conditional(), "a transaction has its request from the start");
         self.guard = Some(self.paxos().coordinator.begin_write());
-        self.members[0].proposer.adopt_request(context);
+        self.members[0].proposer.context = context;
     }
 
     /// Repeats attempts until the result of `request` is committed, or has nothing to write.
@@ -733,7 +727,7 @@ impl Transaction {
             return Err(vec![(0, Interruption::Restart)]);
         }
 
-        let timestamp = ballot.0 - self.first().extra_timestamps();
+        let timestamp = ballot.0 - self.first().extra_timestamps;
         let (primary, writes, output) = match self.evaluate(&state, request, &rows, timestamp) {
             Ok((Some(primary), writes, output)) => (primary, writes, output),
             Ok((None, _, output)) => {

@@ -63,7 +63,6 @@ pub struct TransactionModeService {
     context: ClusterContext,
     paxos_repair: PaxosRepair,
     repair: Option<RepairTable>,
-    task_registry: Arc<TaskRegistry>,
     /// The repairs that this member has started for the leader.
     repairs: PolledJobs<(TableId, RepairVersion), ()>,
 }
@@ -157,17 +156,9 @@ impl TransactionModeService {
         task_registry: Arc<TaskRegistry>,
     ) -> Arc<TransactionModeService> {
         let tasks = context.tasks.clone();
-        Arc::new(TransactionModeService {
-            paxos_repair: PaxosRepair {
-                cluster: context.clone(),
-                paxos,
-                task_registry: task_registry.clone(),
-            },
-            context,
-            repair,
-            repairs: PolledJobs::new(task_registry.clone(), tasks, CONCURRENT_REPAIRS_MAX),
-            task_registry,
-        })
+        let repairs = PolledJobs::new(task_registry.clone(), tasks, CONCURRENT_REPAIRS_MAX);
+        let paxos_repair = PaxosRepair { cluster: context.clone(), paxos, task_registry };
+        Arc::new(TransactionModeService { context, paxos_repair, repair, repairs })
     }
 
     /// Drives all tables while this node is the metadata leader, and reports those that are
@@ -309,7 +300,10 @@ impl TransactionModeService {
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
     ) -> Progress<SortedSet<HostId>> {
-        check_no_transition(state)?;
+        // During an ownership transition, the previous replicas may still serve reads.
+        if state.transition.is_some() {
+            return Err(TRANSITION_REASON.to_owned());
+        }
         let placement = self.context.locator.placement(state, keyspace);
         let placement = placement.map_err(|error| error.to_string())?;
         for range in placement.ranges() {
@@ -343,6 +337,7 @@ impl TransactionModeService {
     /// Shows each table whose change of mode has been waiting as a task.
     async fn report(&self) {
         let metadata = self.context.metadata();
+        let registry = &self.paxos_repair.task_registry;
         let mut waits: SortedMap<(TableId, Direction), Wait<'_>> = SortedMap::new();
         loop {
             let state = metadata.state();
@@ -358,7 +353,7 @@ impl TransactionModeService {
                 let Some(direction) = Direction::of(transactions) else { continue };
                 let Some(reason) = &transactions.blocked_on else { continue };
                 let Some(table) = state.schema.table_by_id(id) else { continue };
-                let start = || direction.start_wait(&self.task_registry, &table.qualified_name());
+                let start = || direction.start_wait(registry, &table.qualified_name());
                 let wait = waits.entry((id, direction)).or_insert_with(start);
                 wait.task().set_activity(transactions.phase.name());
                 wait.set_reason(reason.clone());
@@ -398,12 +393,4 @@ impl Direction {
         );
         Wait::start(registry, kind, format!("{kind} on {table}"), remedy)
     }
-}
-
-/// Fails during an ownership transition, whose previous replicas may still serve reads.
-fn check_no_transition(state: &ClusterState) -> Progress {
-    if state.transition.is_some() {
-        return Err(TRANSITION_REASON.to_owned());
-    }
-    Ok(())
 }

@@ -73,7 +73,8 @@ impl From<CoordinatorError> for Error {
     }
 }
 
-pub(crate) fn response_counts(
+/// Returns the counts that the error of a request reports to its client.
+pub fn response_counts(
     consistency: Consistency,
     received: usize,
     block_for: usize,

@@ -31,15 +31,14 @@ pub use batchlog_replay::BatchlogReplayer;
 pub use counter_id::LocalCounterId;
 pub use counters::{CounterUpdate, CounterWriter, unassigned_counter_id};
 pub use drain::{DrainProgress, WriteGuard};
-pub use error::CoordinatorError;
+pub use error::{CoordinatorError, response_counts};
 pub use locks::{LockKey, PartitionGuard, PartitionLocks};
 pub use requests::{Coordinator, LocalServices, Peers};
 pub use selection::{
     Partition, PartitionRead, PartitionRows, ReadSelection, RowSelection, SelectedRows,
 };
 pub use timestamps::TimestampGenerator;
-pub use truncate::Truncation;
-pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart, lock_timeout};
+pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart};
 pub use write::{
     CATCH_UP_TIMEOUT, ReplicatedWrite, WriteMode, WriteOptions, WriteRoute, WriteStart,
     indeterminate_error,

@@ -78,6 +78,7 @@ pub use metrics::ReadMetrics;
 pub use plan::{ReadPlanner, ScanRange};
 pub use point::PLAIN_PAGE_BYTES_MAX;
 pub(crate) use probe::Verification;
+pub(crate) use response_queue::RemoteResult;
 pub use scan_digest::DigestCheck;
 pub use source::{QuorumPages, Read, ReadParams, ResumePoint, SerialReader};
 pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, Turn, is_finished, pool_error};

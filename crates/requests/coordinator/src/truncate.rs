@@ -25,39 +25,30 @@ use super::requests::Coordinator;
 /// Time for a member that is considered up to respond before a truncation starts.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// One `TRUNCATE` statement.
-#[derive(Clone, Copy)]
-#[expect(missing_docs, reason = "the types describe the fields")]
-pub struct Truncation<'a> {
-    pub coordinator: &'a Coordinator,
-    pub table: &'a Table,
-    /// Replaces the configured timeout.
-    pub timeout: Option<Duration>,
-}
-
-impl Truncation<'_> {
+impl Coordinator {
     /// Commits the truncation produced by `plan` and waits for all serving members to apply it.
+    /// `timeout` replaces the configured one.
     ///
     /// # Errors
     ///
     /// Propagates errors from `plan`. Returns Unavailable, with nothing committed, if such a member
     /// does not respond. Returns a truncate error if the commit times out or a member does not
     /// confirm it; each node may then apply the truncation at any later time.
-    pub async fn run(
-        self,
+    pub async fn truncate(
+        &self,
+        table: &Table,
+        timeout: Option<Duration>,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
     ) -> Result<ChangeOutcome> {
-        let table = self.table;
-        let timeout = self.timeout.unwrap_or(self.coordinator.timeouts.truncate);
-        let started_at = self.coordinator.clock.monotonic();
+        let timeout = timeout.unwrap_or(self.timeouts.truncate);
+        let started_at = self.clock.monotonic();
         // The failure detector takes seconds to notice a partition.
         let probe_deadline = started_at + timeout.min(PROBE_TIMEOUT);
-        let absent =
-            self.await_serving_members(self.coordinator.metadata.epoch(), probe_deadline).await?;
+        let absent = self.await_serving_members(self.metadata.epoch(), probe_deadline).await?;
         if !absent.is_empty() {
-            return Err(unavailable_error(&self.coordinator.metadata.state(), table, &absent));
+            return Err(unavailable_error(&self.metadata.state(), table, &absent));
         }
-        let changed = self.coordinator.metadata.change_with_timeout(timeout, plan).await;
+        let changed = self.metadata.change_with_timeout(timeout, plan).await;
         let changed = changed.map_err(to_truncate_error)?;
         let epoch = changed.state.truncated_at(table.id);
         let absent = self.await_serving_members(epoch, started_at + timeout).await?;
@@ -73,16 +64,16 @@ impl Truncation<'_> {
 
     /// Waits until all serving members confirm `epoch`. Returns the members that prevent it.
     async fn await_serving_members(
-        self,
+        &self,
         epoch: u64,
         deadline: Duration,
     ) -> Result<Vec<SocketAddr>> {
-        let mut confirmed = SortedSet::from([self.coordinator.metadata.host_id()]);
+        let mut confirmed = SortedSet::from([self.metadata.host_id()]);
         let mut backoff = Backoff::up_to(Duration::from_millis(200));
         let mut has_asked = false;
         loop {
-            let is_late = has_asked && self.coordinator.clock.monotonic() >= deadline;
-            let mut members = serving_members(&self.coordinator.metadata.state());
+            let is_late = has_asked && self.clock.monotonic() >= deadline;
+            let mut members = serving_members(&self.metadata.state());
             members.retain(|member| !confirmed.contains(&member.host_id));
             if members.is_empty() {
                 return Ok(Vec::new());
@@ -92,16 +83,16 @@ impl Truncation<'_> {
                 return Ok(members.iter().map(|member| member.internode_address).collect());
             }
             if has_asked {
-                self.coordinator.runtime.sleep(backoff.next_delay()).await;
+                self.runtime.sleep(backoff.next_delay()).await;
             }
-            confirmed.extend(self.coordinator.metadata.applied_by(epoch).await?);
+            confirmed.extend(self.metadata.applied_by(epoch).await?);
             has_asked = true;
         }
     }
 
-    fn can_truncate(self, host: &HostId) -> bool {
-        let conditions = self.coordinator.locator.conditions(host);
-        self.coordinator.locator.is_member_up(host)
+    fn can_truncate(&self, host: &HostId) -> bool {
+        let conditions = self.locator.conditions(host);
+        self.locator.is_member_up(host)
             && !conditions.contains(Condition::DiskStalled)
             && !conditions.contains(Condition::DiskFailed)
     }

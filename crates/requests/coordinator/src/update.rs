@@ -18,7 +18,7 @@ use helenus_storage::{Budget, ReadStatus};
 use crate::drain::WriteGuard;
 use crate::error::response_counts;
 use crate::locks::{LockKey, PartitionGuard};
-use crate::read::{Read, ReadParams, ReadTask, RequestMonitor};
+use crate::read::{Read, ReadParams, ReadTask, RequestMonitor, Turn};
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
 use crate::write::{WriteOptions, WriteStart};
@@ -142,13 +142,33 @@ impl Coordinator {
         context.trace_event(|| "Acquiring partition locks for read-before-write".to_owned());
         pending.locks = self.locks.try_lock(pending.selection.lock_keys());
         if pending.locks.is_some() {
-            pending.status = pending.read_and_write(self, context, budget)?;
+            pending.status = pending.read_and_write(Turn { coordinator: self, context, budget })?;
         }
         if pending.result.is_some() {
             return pending.into_outcome().map(UpdateStart::Ready);
         }
         pending.guard = Some(self.in_flight_writes.enter());
         Ok(UpdateStart::Deferred(Box::new(pending)))
+    }
+
+    /// Returns the error for an update whose locks on `selection` were not granted in time.
+    #[cold]
+    pub fn lock_timeout(
+        &self,
+        selection: &ReadSelection,
+        consistency: Consistency,
+        write_type: WriteType,
+    ) -> Error {
+        let state = self.metadata.state();
+        let keyspace = selection.first().map(|partition| partition.keyspace);
+        let placement = keyspace.and_then(|id| self.locator.placement(&state, id).ok());
+        let required = placement.map_or(1, |placement| placement.block_for(consistency).total());
+        let kind = ErrorKind::WriteTimeout {
+            counts: response_counts(consistency, 0, required),
+            write_type,
+            contentions: (write_type == WriteType::Cas).then_some(0),
+        };
+        Error::new(kind, "Operation timed out while waiting for a partition lock")
     }
 }
 
@@ -181,12 +201,7 @@ impl<U: Update> PendingUpdate<U> {
                 let granted = coordinator.runtime.timeout(remaining, coordinator.locks.lock(&keys));
                 let Some(locks) = granted.await else {
                     let UpdateParams { consistency, write_type, .. } = self.params;
-                    return Err(lock_timeout(
-                        coordinator,
-                        &self.selection,
-                        consistency,
-                        write_type,
-                    ));
+                    return Err(coordinator.lock_timeout(&self.selection, consistency, write_type));
                 };
                 self.locks = Some(locks);
             }
@@ -197,12 +212,8 @@ impl<U: Update> PendingUpdate<U> {
     }
 
     /// Advances the reads without blocking. After the last one, submits the mutations.
-    fn read_and_write(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        context: &RequestContext,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
+    fn read_and_write(&mut self, turn: Turn<'_>) -> Result<Poll<ReadStatus>> {
+        let Turn { coordinator, context, budget } = turn;
         let UpdateParams { consistency, write_type, now_seconds, tombstones_max, .. } = self.params;
         // This node updates only its own shards.
         let is_local = write_type == WriteType::Counter;
@@ -280,38 +291,12 @@ fn read_params(
     Ok(ReadParams { speculative_retry, ..ReadParams::new(consistency) })
 }
 
-/// Returns the error for an update whose locks on `selection` were not granted in time.
-#[cold]
-pub fn lock_timeout(
-    coordinator: &Coordinator,
-    selection: &ReadSelection,
-    consistency: Consistency,
-    write_type: WriteType,
-) -> Error {
-    let state = coordinator.metadata.state();
-    let keyspace = selection.first().map(|partition| partition.keyspace);
-    let placement = keyspace.and_then(|id| coordinator.locator.placement(&state, id).ok());
-    let required = placement.map_or(1, |placement| placement.block_for(consistency).total());
-    let kind = ErrorKind::WriteTimeout {
-        counts: response_counts(consistency, 0, required),
-        write_type,
-        contentions: (write_type == WriteType::Cas).then_some(0),
-    };
-    Error::new(kind, "Operation timed out while waiting for a partition lock")
-}
-
 impl<U: Update, M> ReadTask<M> for Box<PendingUpdate<U>> {
     fn read(&mut self) -> Option<&mut Read> {
         self.current_read.as_mut().map(|(read, _)| read)
     }
 
-    fn advance(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        context: &RequestContext,
-        _: &mut M,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        self.read_and_write(coordinator, context, budget)
+    fn advance(&mut self, _: &mut M, turn: Turn<'_>) -> Result<Poll<ReadStatus>> {
+        self.read_and_write(turn)
     }
 }

@@ -7,7 +7,6 @@ use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
 use helenus_cluster::members::{FILTER_LEVEL, SEARCH_LEVEL};
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::Truncation;
 use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::BoxFuture;
@@ -119,8 +118,7 @@ impl SchemaChange {
             let commit_result = match &self.prepared.plan {
                 Plan::Truncate(table) => {
                     check_drop_table(limits)?;
-                    let coordinator = &services.coordinator;
-                    Truncation { coordinator, table, timeout: self.timeout }.run(plan).await?
+                    services.coordinator.truncate(table, self.timeout, plan).await?
                 }
                 _ => services.metadata.change_with_drops(plan).await?,
             };

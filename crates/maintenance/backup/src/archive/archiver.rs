@@ -16,7 +16,7 @@ use futures_util::lock::Mutex;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
-use helenus_consensus::{AcceptedProposal, accepted_proposal};
+use helenus_consensus::logged_state;
 use helenus_platform::backoff::{Backoff, retry_delay};
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::Disk;
@@ -543,17 +543,18 @@ impl ChunkBuilder {
 
     /// The Paxos table has the parts of a transaction that have not been committed.
     fn add_proposal(&mut self, mutation: &MutationRef<'_>) {
-        let Ok(accepted) = accepted_proposal(mutation) else {
+        let Ok(stored) = logged_state(mutation) else {
             self.gap_cause = Some("the log has Paxos state that cannot be decoded");
             return;
         };
-        let Some(AcceptedProposal { proposal, accepted_early_at }) = accepted else { return };
-        if let Some(accepted_at) = accepted_early_at
+        let Some(stored) = stored else { return };
+        let Some(proposal) = stored.proposal() else { return };
+        if let Some(accepted_at) = stored.accepted_early_at
             && !proposal.mutation.is_empty()
         {
             self.check_lead(proposal.origin.0, accepted_at);
         }
-        match ArchivedProposal::new(&proposal) {
+        match ArchivedProposal::new(proposal) {
             Ok(Some(archived)) => self.proposals.add(archived.stamp, &archived.encode()),
             Ok(None) => {}
             Err(_) => self.gap_cause = Some("the log has a Paxos value that cannot be decoded"),

@@ -62,28 +62,20 @@ pub enum AcceptResult {
     TooLarge,
 }
 
-/// A mutation to store as a hint.
-#[derive(Clone, Copy, Debug)]
-pub struct NewHint<'a> {
-    /// Serialized mutation.
-    pub mutation: &'a [u8],
+/// A stored hint awaiting delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hint<M = Vec<u8>> {
     /// Creation time in microseconds since the Unix epoch.
     pub created_micros: i64,
     /// Metadata epoch at which the mutation was created. Updates to tables truncated later are
     /// discarded.
     pub write_epoch: u64,
+    /// Serialized mutation.
+    pub mutation: M,
 }
 
-/// A stored hint awaiting delivery.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hint {
-    /// Creation time in microseconds since the Unix epoch.
-    pub created_micros: i64,
-    /// Metadata epoch at which the mutation was created.
-    pub write_epoch: u64,
-    /// Serialized mutation.
-    pub mutation: Vec<u8>,
-}
+/// A mutation to store as a hint.
+pub type NewHint<'a> = Hint<&'a [u8]>;
 
 impl Hint {
     pub(super) fn as_new(&self) -> NewHint<'_> {

@@ -35,23 +35,19 @@ pub enum ReadError {
     },
     /// Too many replicas rejected the read because they are overloaded.
     Overloaded,
-    /// The ring changed and replanning failed.
-    ReplanFailed(Error),
-    /// The local replica failed.
-    Local(ReplicaError),
-    /// A replica sent a malformed page.
-    Engine(helenus_storage::Error),
+    /// Replanning or the local replica failed, or a replica sent a malformed page.
+    Other(Error),
 }
 
 impl From<helenus_storage::Error> for ReadError {
     fn from(error: helenus_storage::Error) -> ReadError {
-        ReadError::Engine(error)
+        ReadError::Other(storage_error(error))
     }
 }
 
 impl From<ReplicaError> for ReadError {
     fn from(error: ReplicaError) -> ReadError {
-        ReadError::Local(error)
+        ReadError::Other(error.into())
     }
 }
 
@@ -77,9 +73,7 @@ impl ReadError {
                 Error::new(ErrorKind::ReadFailure { counts, failures, data_present }, message)
             }
             ReadError::Overloaded => Error::overloaded("too many replicas are overloaded"),
-            ReadError::ReplanFailed(error) => error,
-            ReadError::Local(error) => error.into(),
-            ReadError::Engine(error) => storage_error(error),
+            ReadError::Other(error) => error,
         }
     }
 }

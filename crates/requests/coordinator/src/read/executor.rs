@@ -816,7 +816,7 @@ impl ReadExecutor {
             Some(error)
                 if error.code() == OVERLOADED || block_for == 1 && self.failures.len() == 1 =>
             {
-                ReadError::Local(error)
+                error.into()
             }
             _ if self.failures.is_empty() => {
                 ReadError::Timeout { received, block_for, data_present }

@@ -108,6 +108,19 @@ impl ReplicaGroup {
         }
         is_extended
     }
+
+    /// Returns the part of `command` that reads these partitions.
+    fn into_subread(
+        self,
+        command: &ReadCommand,
+        placement: &Placement,
+        block_for: &BlockFor,
+        rank: &dyn Fn(&ReplicaNode) -> ReplicaRank,
+    ) -> Subread {
+        let affinity = affinity_key(&self.partitions);
+        let contacts = order_candidates(placement, block_for, self.nodes, affinity, rank);
+        Subread { command: command.for_partitions(self.partitions), contacts }
+    }
 }
 
 type ReplicaGroups = SmallVec<ReplicaGroup, 1>;
@@ -277,12 +290,8 @@ impl ReadPlanner {
         let now = self.clock.monotonic();
         let rank = |node: &ReplicaNode| self.replica_rank(node, now);
         let to_subread = |group: ReplicaGroup| {
-            let affinity = affinity_key(&group.partitions);
             let block_for = BlockFor::Any(group.nodes.len());
-            Subread {
-                command: command.for_partitions(group.partitions),
-                contacts: order_candidates(placement, &block_for, group.nodes, affinity, &rank),
-            }
+            group.into_subread(command, placement, &block_for, &rank)
         };
         let subreads = groups.into_iter().map(to_subread).collect();
         ReadPlan { keyspace: scan.keyspace, subreads, epoch: scan.epoch }
@@ -394,13 +403,8 @@ impl ReadPlanner {
         };
         let now = self.clock.monotonic();
         let rank = |node: &ReplicaNode| self.read_rank(node, prefer_local, now);
-        let to_subread = |group: ReplicaGroup| {
-            let affinity = affinity_key(&group.partitions);
-            Subread {
-                command: command.for_partitions(group.partitions),
-                contacts: order_candidates(placement, &block_for, group.nodes, affinity, &rank),
-            }
-        };
+        let to_subread =
+            |group: ReplicaGroup| group.into_subread(command, placement, &block_for, &rank);
         let mut subreads = Vec::with_capacity(groups.len());
         subreads.extend(groups.into_iter().map(to_subread));
         Ok(subreads)
@@ -440,16 +444,14 @@ impl ReadPlanner {
         let now = self.clock.monotonic();
         let rank = |node: &ReplicaNode| self.read_rank(node, prefer_local, now);
         let to_subread = |(group, tokens): (ReplicaGroup, Vec<_>)| {
-            let affinity = affinity_key(&group.partitions);
-            let mut command = command.for_partitions(group.partitions);
+            let mut subread = group.into_subread(command, placement, &block_for, &rank);
             if tokens.len() > 1 {
                 let Some(filter) = filter.rank_within(tokens) else {
                     unreachable!("the filter has a ranking");
                 };
-                command.selection = RowSelection::Filter(filter);
+                subread.command.selection = RowSelection::Filter(filter);
             }
-            let contacts = order_candidates(placement, &block_for, group.nodes, affinity, &rank);
-            Subread { command, contacts }
+            subread
         };
         Ok(groups.into_iter().map(to_subread).collect())
     }

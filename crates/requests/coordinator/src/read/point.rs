@@ -139,12 +139,10 @@ impl PointRead {
     ) -> Option<Poll<ReadStatus>> {
         let timeout = self.request.deadline.saturating_sub(self.plan.started_at);
         let command = ReplicaCommand {
-            digest_until: None,
-            read: command.clone(),
-            resume_from: None,
             rows_max: self.rows_hint,
             bytes_max: PAGE_BYTES_MAX,
             work_max: page_work_max(timeout),
+            ..ReplicaCommand::new(command.clone())
         };
         for tag in 1..self.plan.block_for as u32 {
             self.request_digest(services, &command, tag, timeout);

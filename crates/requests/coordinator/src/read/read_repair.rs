@@ -291,7 +291,7 @@ impl PartitionRepair {
     fn replan(&mut self, context: &mut ReadContext, key: &PartitionKey) -> Result<(), ReadError> {
         let command = ReadCommand::new(self.table, Partitions::Single(key.clone()), 0);
         let plan = context.planner.plan(context.keyspace, context.consistency, vec![command]);
-        let ReadPlan { mut subreads, epoch, .. } = plan.map_err(ReadError::ReplanFailed)?;
+        let ReadPlan { mut subreads, epoch, .. } = plan.map_err(ReadError::Other)?;
         let Some(subread) = subreads.pop() else { return Err(self.fail(context)) };
         self.candidates = Arc::new(subread.contacts);
         self.epoch = epoch;
@@ -319,7 +319,7 @@ impl PartitionRepair {
         context.services.metrics.read_repair_failures.increment();
         for recipient in &mut self.recipients {
             if let Some(error) = recipient.local_error.take() {
-                return ReadError::Local(error);
+                return error.into();
             }
         }
         ReadError::read_repair_timeout(self.candidates.block_for)

@@ -296,7 +296,7 @@ impl ReplicatedRead {
         commands.extend(self.prefetched.drain(..).map(|subread| subread.command()));
         commands.extend(self.remaining_subreads.by_ref().map(|subread| subread.command));
         let plan = context.planner.plan(context.keyspace, context.consistency, commands);
-        let ReadPlan { subreads, epoch, .. } = plan.map_err(ReadError::ReplanFailed)?;
+        let ReadPlan { subreads, epoch, .. } = plan.map_err(ReadError::Other)?;
         context.placement_epoch = epoch;
         context.services.metrics.retries.increment();
         self.is_split = true;

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::local::LocalRead;
 
 /// Result of one internode request.
-pub(super) type RemoteResult = Result<Bytes, RequestError>;
+pub(crate) type RemoteResult = Result<Bytes, RequestError>;
 
 /// The response to one request.
 pub(super) enum ReplicaResponse {

@@ -125,14 +125,6 @@ pub struct QuorumPages {
     pub pages: Vec<Slice>,
 }
 
-impl QuorumPages {
-    /// Returns whether the replicas agree.
-    #[inline]
-    pub fn are_equal(&self) -> bool {
-        self.pages.windows(2).all(|pair| pair[0] == pair[1])
-    }
-}
-
 /// Runs the reads at a serial level that the coordinator starts itself: those of a view's base
 /// rows.
 pub trait SerialReader: Send + Sync {

@@ -43,13 +43,7 @@ pub trait ReadTask<M>: Send + 'static {
     /// # Errors
     ///
     /// An error ends the task.
-    fn advance(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        context: &RequestContext,
-        monitor: &mut M,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>>;
+    fn advance(&mut self, monitor: &mut M, turn: Turn<'_>) -> Result<Poll<ReadStatus>>;
 
     /// Returns whether the next [`Self::advance`] may compute for long without yielding, so that it
     /// must run on the workers for expensive requests.
@@ -96,7 +90,7 @@ impl RequestMonitor for () {
     fn take(&mut self) {}
 }
 
-/// What one turn of [`Read::run`] works with. The context has the class of the current thread.
+/// What one turn of a [`ReadTask`] works with. The context has the class of the current thread.
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct Turn<'a> {
     pub coordinator: &'a Arc<Coordinator>,
@@ -122,15 +116,9 @@ where
         Some(&mut self.0)
     }
 
-    fn advance(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        context: &RequestContext,
-        (): &mut (),
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        let (read, sink, turn) = &mut **self;
-        turn(read, sink, Turn { coordinator, context, budget })
+    fn advance(&mut self, (): &mut (), turn: Turn<'_>) -> Result<Poll<ReadStatus>> {
+        let (read, sink, run_turn) = &mut **self;
+        run_turn(read, sink, turn)
     }
 
     fn may_filter(&self) -> bool {
@@ -248,10 +236,11 @@ impl Coordinator {
         monitor: &mut M,
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>> {
+        let turn = Turn { coordinator: self, context, budget };
         if !task.may_filter() {
-            return task.advance(self, context, monitor, budget);
+            return task.advance(monitor, turn);
         }
-        context.meter().enter(|| task.advance(self, context, monitor, budget))?
+        context.meter().enter(|| task.advance(monitor, turn))?
     }
 
     /// Runs one round of work on a pool thread, which may block on disk I/O.

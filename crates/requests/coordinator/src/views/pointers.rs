@@ -89,13 +89,6 @@ pub(crate) enum WriteStage {
     Started,
 }
 
-/// Bounds the pointers that are held and written at once.
-#[derive(Clone, Copy)]
-pub(crate) struct PointerLimits {
-    pub(crate) count_max: usize,
-    pub(crate) bytes_max: usize,
-}
-
 /// Pointers that are written together.
 pub(crate) struct Pointers {
     /// One for each partition of a view.
@@ -118,7 +111,9 @@ pub(crate) struct PointerSource<'a> {
     pub(crate) state: &'a ClusterState,
     pub(crate) records: &'a [&'a [u8]],
     pub(crate) stage: WriteStage,
-    pub(crate) limits: PointerLimits,
+    /// Bound the pointers that are held and written at once.
+    pub(crate) count_max: usize,
+    pub(crate) bytes_max: usize,
     /// It has no limits for a write that is [`WriteStage::Started`].
     pub(crate) meter: &'a Meter,
 }
@@ -133,7 +128,7 @@ impl PointerSource<'_> {
         let mut pointers = SmallVec::new();
         let next = self.collect(start, &mut pointers)?;
         if next.is_some() && self.stage == WriteStage::New {
-            let PointerLimits { count_max, bytes_max } = self.limits;
+            let PointerSource { count_max, bytes_max, .. } = self;
             return Err(Error::invalid(format!(
                 "The write changes too many rows of materialized views: the maximum is {count_max} \
                  rows, with {bytes_max} bytes of keys. Split it"
@@ -171,8 +166,7 @@ impl PointerSource<'_> {
                         };
                         bytes +=
                             POINTER_OVERHEAD_BYTES + key.partition.len() + key.clustering.len();
-                        let is_full =
-                            out.len() == self.limits.count_max || bytes > self.limits.bytes_max;
+                        let is_full = out.len() == self.count_max || bytes > self.bytes_max;
                         if is_full && !out.is_empty() {
                             return Ok(Some(index));
                         }

@@ -17,7 +17,8 @@ use helenus_internode::{
 use helenus_platform::random::Random;
 use helenus_replica::mutation_message::Mutation;
 
-use super::response_handler::{RemoteResult, WriteResponseHandler, decode_tag, encode_tag};
+use super::response_handler::{WriteResponseHandler, decode_tag, encode_tag};
+use crate::read::RemoteResult;
 
 /// Replicas that have not responded within this fraction of the remaining timeout are contacted
 /// directly.

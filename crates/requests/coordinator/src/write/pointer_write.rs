@@ -26,7 +26,7 @@ use super::{
 };
 use crate::locks::PartitionGuard;
 use crate::requests::Coordinator;
-use crate::views::pointers::{PointerLimits, PointerSource, Pointers, WriteStage};
+use crate::views::pointers::{PointerSource, Pointers, WriteStage};
 
 impl Coordinator {
     /// Writes the view pointers of `records`, which are to be written later with `options`.
@@ -212,10 +212,10 @@ impl WriteAttempt<'_> {
     /// Returns as many pointers from `start` on as one write can hold.
     fn pointers(&self, state: &ClusterState, stage: WriteStage, start: usize) -> Result<Pointers> {
         let WriteAttempt { coordinator, context, records, .. } = *self;
-        let limits =
-            PointerLimits { count_max: MUTATIONS_MAX, bytes_max: coordinator.write_bytes_max() };
+        let count_max = MUTATIONS_MAX;
+        let bytes_max = coordinator.write_bytes_max();
         let derive = |meter: &Meter| {
-            let source = PointerSource { state, records, stage, limits, meter };
+            let source = PointerSource { state, records, stage, count_max, bytes_max, meter };
             source.pointers(start, coordinator.clock.wall_micros())
         };
         match stage {

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, Replicas};
@@ -22,10 +21,7 @@ use smallvec::SmallVec;
 
 use crate::error::{response_counts, write_timeout};
 use crate::hints::{Hints, NewHint};
-use crate::read::ReadServices;
-
-/// Result of one internode request.
-pub(super) type RemoteResult = std::result::Result<Bytes, RequestError>;
+use crate::read::{ReadServices, RemoteResult};
 
 /// A list with one item per mutation. Most requests have a single mutation.
 pub(super) type PerMutation<T> = SmallVec<T, 1>;

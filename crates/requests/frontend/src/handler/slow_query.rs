@@ -2,7 +2,6 @@
 //!
 //! Only deferred requests are timed: the fast path's work budget is a few hundred microseconds.
 
-use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,18 +47,14 @@ fn value_sizes(values: &Values<'_>) -> ValueSizes {
 }
 
 fn format_sizes(sizes: &[i32], value_count: usize) -> String {
-    let mut text = String::new();
-    for size in sizes {
-        let separator = if text.is_empty() { "" } else { ", " };
-        // Writing to a string cannot fail.
-        let _ = match size {
-            -1 => write!(text, "{separator}null"),
-            -2 => write!(text, "{separator}unset"),
-            size => write!(text, "{separator}{size}"),
-        };
-    }
+    let describe = |size: &i32| match size {
+        -1 => "null".to_owned(),
+        -2 => "unset".to_owned(),
+        size => size.to_string(),
+    };
+    let mut text = sizes.iter().map(describe).collect::<Vec<_>>().join(", ");
     if value_count > sizes.len() {
-        let _ = write!(text, ", {} more", value_count - sizes.len());
+        text += &format!(", {} more", value_count - sizes.len());
     }
     text
 }

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{Consistency, ResponseWriter};
-use helenus_coordinator::Coordinator;
-use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_finished};
+use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, Turn, is_finished};
 use helenus_platform::codec::Reader;
 use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::Meter;
@@ -719,13 +718,8 @@ impl<O: DeferredOutput> ReadTask<O> for SelectTask {
         }
     }
 
-    fn advance(
-        &mut self,
-        _: &Arc<Coordinator>,
-        context: &RequestContext,
-        output: &mut O,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
+    fn advance(&mut self, output: &mut O, turn: Turn<'_>) -> Result<Poll<ReadStatus>> {
+        let Turn { context, budget, .. } = turn;
         let response = output.response();
         let status = response.with_writer(|writer| {
             // The response's buffer may have doubled.
