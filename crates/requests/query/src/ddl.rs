@@ -46,6 +46,7 @@ use helenus_schema::{
 };
 
 use crate::guardrails::definition::DefinitionGuard;
+use crate::term::TermCompiler;
 
 /// Cassandra's limit.
 const KEYSPACE_NAME_CHARS_MAX: usize = 48;
@@ -84,6 +85,11 @@ impl DdlContext<'_> {
         let keyspace = resolve_keyspace(name, self.keyspace)?;
         check_modifiable(self.schema, keyspace)?;
         Ok((keyspace, name.name.as_str()))
+    }
+
+    /// Returns a compiler for terms on `table`.
+    fn compiler<'t>(&'t self, table: &'t Table) -> TermCompiler<'t> {
+        TermCompiler::new(self.schema, &table.keyspace, &table.name, self.dialect, self.meter)
     }
 
     /// Resolves a type name. A short name can denote a type with thousands of components, which

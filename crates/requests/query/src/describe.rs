@@ -6,7 +6,6 @@ use cql_lite::types::serialization::CollectionBuilder;
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
 use helenus_platform::collections::SortedMap;
 
-use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
 use helenus_schema::describe::{
     Element, describe_keyspace, describe_table, index_element, is_system, keyspace_element,
@@ -16,6 +15,7 @@ use helenus_schema::{Keyspace, Schema};
 
 use super::services::Services;
 use crate::names::system_column_spec;
+use crate::request::Request;
 
 /// The cost of printing a column, in nanoseconds.
 const COLUMN_COST: usize = 500;
@@ -25,12 +25,8 @@ const COLUMN_BYTES: usize = 128;
 const COLUMNS_PER_TABLE: usize = 32;
 
 /// Charges for a DESCRIBE by the size of the keyspaces that it may print.
-pub(super) fn charge(
-    schema: &Schema,
-    current_keyspace: Option<&str>,
-    describe: &Describe,
-    meter: &Meter,
-) -> Result<()> {
+fn charge(request: &Request<'_>, describe: &Describe) -> Result<()> {
+    let Request { schema, keyspace: current_keyspace, meter, .. } = *request;
     let only_keyspace = match &describe.target {
         DescribeTarget::Cluster | DescribeTarget::Keyspaces => return Ok(()),
         DescribeTarget::Table(name) => {
@@ -54,16 +50,15 @@ pub(super) fn charge(
 
 /// Writes the result of a DESCRIBE.
 pub(super) fn execute(
-    services: &Services,
-    schema: &Schema,
-    current_keyspace: Option<&str>,
+    request: &Request<'_>,
     describe: &Describe,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<()> {
+    charge(request, describe)?;
     if describe.target == DescribeTarget::Cluster {
-        return describe_cluster(services, schema, current_keyspace, writer);
+        return describe_cluster(request, writer);
     }
-    let (elements, is_listing) = describe_elements(schema, current_keyspace, describe)?;
+    let (elements, is_listing) = describe_elements(request, describe)?;
     let mut names = vec!["keyspace_name", "type", "name"];
     if !is_listing {
         names.push("create_statement");
@@ -96,23 +91,16 @@ fn find_keyspace<'s>(schema: &'s Schema, name: &str) -> Result<&'s Keyspace> {
 }
 
 /// Finds the keyspace `name`, or else the current one.
-fn resolve_keyspace<'s>(
-    schema: &'s Schema,
-    current_keyspace: Option<&str>,
-    name: Option<&Identifier>,
-) -> Result<&'s Keyspace> {
-    match name.map(Identifier::as_str).or(current_keyspace) {
-        Some(keyspace) => find_keyspace(schema, keyspace),
+fn resolve_keyspace<'s>(request: &Request<'s>, name: Option<&Identifier>) -> Result<&'s Keyspace> {
+    match name.map(Identifier::as_str).or(request.keyspace) {
+        Some(keyspace) => find_keyspace(request.schema, keyspace),
         None => Err(Error::invalid("No keyspace specified and no current keyspace")),
     }
 }
 
 /// Returns the described elements, and whether the result is a name-only listing.
-fn describe_elements(
-    schema: &Schema,
-    current_keyspace: Option<&str>,
-    describe: &Describe,
-) -> Result<(Vec<Element>, bool)> {
+fn describe_elements(request: &Request<'_>, describe: &Describe) -> Result<(Vec<Element>, bool)> {
+    let Request { schema, keyspace: current_keyspace, .. } = *request;
     let mut out = Vec::new();
     let with_internals = describe.with_internals;
     let keyspaces_in_scope = || -> Result<Vec<&Keyspace>> {
@@ -121,8 +109,7 @@ fn describe_elements(
             None => Ok(schema.keyspaces().values().map(AsRef::as_ref).collect()),
         }
     };
-    let keyspace_of =
-        |name: &QualifiedName| resolve_keyspace(schema, current_keyspace, name.keyspace.as_ref());
+    let keyspace_of = |name: &QualifiedName| resolve_keyspace(request, name.keyspace.as_ref());
     match &describe.target {
         DescribeTarget::Keyspaces => {
             out.extend(schema.keyspaces().values().map(|ks| keyspace_element(ks, false)));
@@ -153,7 +140,7 @@ fn describe_elements(
             }
         }
         DescribeTarget::Keyspace { only, name } => {
-            let keyspace = resolve_keyspace(schema, current_keyspace, name.as_ref())?;
+            let keyspace = resolve_keyspace(request, name.as_ref())?;
             if *only {
                 out.push(keyspace_element(keyspace, true));
             } else {
@@ -238,12 +225,8 @@ fn describe_by_name(
 }
 
 /// Handles `DESCRIBE CLUSTER`, using `system.local` and the ring.
-fn describe_cluster(
-    services: &Services,
-    schema: &Schema,
-    current_keyspace: Option<&str>,
-    writer: &mut ResponseWriter<'_>,
-) -> Result<()> {
+fn describe_cluster(request: &Request<'_>, writer: &mut ResponseWriter<'_>) -> Result<()> {
+    let Request { services, schema, keyspace: current_keyspace, .. } = *request;
     let table = schema
         .table("system", "local")
         .ok_or_else(|| Error::server("table system.local is missing"))?;

@@ -68,7 +68,7 @@ pub(crate) fn execute_plan(
         }
         Plan::Modify(plan) => {
             let statements = [WriteStatement { plan, bindings }];
-            start_write(request, &statements, None, masks, budget, writer)
+            start_write(request, &statements, None, None, masks, budget, writer)
         }
         Plan::Batch(batch) => {
             let to_write_statement = |plan| WriteStatement { plan, bindings: bindings.clone() };
@@ -77,8 +77,7 @@ pub(crate) fn execute_plan(
                 Some(term) => modify::timestamp_value(term, &request.environment(&bindings))?,
                 None => None,
             };
-            let batch = BatchOptions { kind: batch.kind, timestamp };
-            start_write(request, &statements, Some(batch), masks, budget, writer)
+            start_write(request, &statements, Some(batch.kind), timestamp, masks, budget, writer)
         }
         Plan::Transaction(plan) => transaction::start(request, prepared, plan, &bindings, writer),
         Plan::Explain(plan) => {
@@ -95,8 +94,7 @@ pub(crate) fn execute_plan(
             Ok(Execution::COMPLETE)
         }
         Plan::Describe(describe) => {
-            describe::charge(schema, request.keyspace, describe, request.meter)?;
-            describe::execute(services, schema, request.keyspace, describe, writer)?;
+            describe::execute(request, describe, writer)?;
             Ok(Execution::COMPLETE)
         }
         Plan::Role(_) => Ok(Execution::deferred(RemainingWork::Role(Box::new(RoleStatement {
@@ -156,35 +154,28 @@ pub fn execute_batch(
         let writes = write_statements.iter().map(|write| (write.plan, &write.bindings));
         rate_limit::admit_writes(request, writes)?;
     }
-    let batch = BatchOptions { kind, timestamp: None };
-    if let Some(timeout) = request.context.timeout {
-        return start_batch_in_level(request, timeout, kind, &plans, |request| {
-            start_write(request, &write_statements, Some(batch), masks, budget, writer)
-        });
+    let start = |request: &Request<'_>| {
+        start_write(request, &write_statements, Some(kind), None, masks, budget, writer)
+    };
+    match request.context.timeout {
+        Some(timeout) => start_batch_in_level(request, timeout, kind, &plans, start),
+        None => start(request),
     }
-    start_write(request, &write_statements, Some(batch), masks, budget, writer)
-}
-
-#[derive(Clone, Copy)]
-struct BatchOptions {
-    kind: BatchKind,
-    timestamp: Option<i64>,
 }
 
 fn start_write(
     request: &Request<'_>,
     statements: &[WriteStatement<'_>],
-    batch: Option<BatchOptions>,
+    batch: Option<BatchKind>,
+    batch_timestamp: Option<i64>,
     masks: Option<Arc<ColumnMasks>>,
     budget: &mut Budget,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Execution> {
     let Request { services, context, .. } = *request;
-    let timestamp = batch.and_then(|batch| batch.timestamp);
-    let timestamp = check_write(request, statements, timestamp, writer)?;
+    let timestamp = check_write(request, statements, batch_timestamp, writer)?;
     let timestamp =
         timestamp.unwrap_or_else(|| services.timestamps.next_from(context.timestamp_micros));
-    let batch = batch.map(|batch| batch.kind);
     WriteRequest { request, statements, batch, timestamp, masks }.start(budget, writer)
 }
 

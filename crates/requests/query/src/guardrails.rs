@@ -119,29 +119,25 @@ impl Guardrail {
         Err(self.error(&format!("{feature} is not allowed")))
     }
 
-    /// Rejects disallowed values.
-    fn reject_disallowed(self, values: &[&str], disallowed: &[&str], subject: &str) -> Result<()> {
-        match format_intersection(values, disallowed) {
-            None => Ok(()),
-            Some(matches) => Err(self.error(&format!(
-                "Provided values {matches} are not allowed for {subject} (disallowed values are: {})",
-                format_list(disallowed)
-            ))),
-        }
-    }
-
-    /// Returns a warning if any value is discouraged.
-    fn warn_discouraged(
+    /// Rejects disallowed values. Returns a warning if any value is discouraged.
+    fn check_values(
         self,
         values: &[&str],
+        disallowed: &[&str],
         discouraged: &[&str],
         subject: &str,
-    ) -> Option<String> {
-        let matches = format_intersection(values, discouraged)?;
-        Some(self.format_message(&format!(
+    ) -> Result<Option<String>> {
+        if let Some(matches) = format_intersection(values, disallowed) {
+            return Err(self.error(&format!(
+                "Provided values {matches} are not allowed for {subject} (disallowed values are: {})",
+                format_list(disallowed)
+            )));
+        }
+        let Some(matches) = format_intersection(values, discouraged) else { return Ok(None) };
+        Ok(Some(self.format_message(&format!(
             "Provided values {matches} are not recommended for {subject} (warned values are: {})",
             format_list(discouraged)
-        )))
+        ))))
     }
 }
 

@@ -5,6 +5,7 @@
 mod audit;
 mod authorize;
 mod bindings;
+mod collection;
 mod constraint;
 pub mod ddl;
 mod deferred;

@@ -38,7 +38,7 @@ pub(crate) use delete::prepare as prepare_delete;
 pub(crate) use execute::{WriteRequest, WriteStatement};
 pub(crate) use explain::push_statement;
 pub(crate) use insert::prepare as prepare_insert;
-pub(crate) use plan::{ModifyPlan, compile_attributes};
+pub(crate) use plan::{ModifyKind, ModifyPlan, compile_attributes};
 pub(crate) use previous_rows::previous_row_specs;
 pub(crate) use sequence::{WriteSequence, WriteTime};
 pub(crate) use transactional::{TransactionalBatch, check_batch_timestamp};

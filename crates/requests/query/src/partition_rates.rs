@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use helenus_schema::Table;
+use helenus_request::workload::PartitionAccess;
 use helenus_storage::model::{TableId, Token};
 use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
@@ -16,28 +16,12 @@ const SLOT_BITS: u32 = 14;
 /// 2^64 divided by the golden ratio, for multiplicative hashing.
 const HASH_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
-    Read,
-    Write,
-}
-
-impl Access {
-    pub(crate) fn limit(self, table: &Table) -> Option<u32> {
-        let limits = table.options.per_partition_rate_limit?;
-        match self {
-            Access::Read => limits.max_reads_per_second,
-            Access::Write => limits.max_writes_per_second,
-        }
-    }
-}
-
 /// The requests that are counted together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RateKey {
     pub(crate) table: TableId,
     pub(crate) token: Token,
-    pub(crate) access: Access,
+    pub(crate) access: PartitionAccess,
     /// A request that restarts on the pool for expensive ones may have been counted before, so its
     /// second attempt must not add to the same count.
     pub(crate) is_expensive: bool,
@@ -103,7 +87,7 @@ mod tests {
         let key = RateKey {
             table: TableId(1),
             token: Token(0),
-            access: Access::Read,
+            access: PartitionAccess::Read,
             is_expensive: false,
         };
         let count = |second, token| rates.count(second, RateKey { token: Token(token), ..key });

@@ -382,7 +382,11 @@ fn parse_and_plan(
         Dialect::Cassandra5 => planner.plan_as_cassandra(text, statement)?,
         Dialect::ScyllaDb => planner.plan_as_scylla(statement)?,
     };
-    let signature = planner.signature;
+    let mut signature = planner.signature;
+    // A plan with a rate limit gets an extension, so that no other statement checks for one.
+    if rate_limit::applies_to(&plan) {
+        signature.extension.get_or_insert_default();
+    }
     let id = statement_id(keyspace, text, dialect);
     Ok(Prepared {
         id,
@@ -399,7 +403,7 @@ fn parse_and_plan(
         metadata_id: metadata_id(signature.columns.as_deref()),
         has_changeable_columns: signature.has_changeable_columns,
         columns: signature.columns,
-        extension: Extension::with_rate_limit(signature.extension, &plan),
+        extension: signature.extension,
         plan,
         schema_version: schema.epoch,
         encoded_columns_by_version: [const { OnceLock::new() }; 3],
@@ -747,16 +751,6 @@ pub(crate) struct Extension {
     pub(crate) warning: Option<&'static str>,
     /// Whether replicas may be sent a `LIKE` pattern with wildcards anywhere.
     pub(crate) may_have_wildcards: bool,
-}
-
-impl Extension {
-    /// Gives `plan` an extension if it has a rate limit, so that no other statement checks for one.
-    fn with_rate_limit(extension: Option<Box<Extension>>, plan: &Plan) -> Option<Box<Extension>> {
-        if extension.is_none() && rate_limit::applies_to(plan) {
-            return Some(Box::default());
-        }
-        extension
-    }
 }
 
 pub(crate) fn batch_member_timeout_error() -> Error {

@@ -4,21 +4,30 @@ use std::sync::Arc;
 
 use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
+use helenus_request::workload::PartitionAccess::{self, Read, Write};
 use helenus_schema::Table;
 use helenus_storage::model::PartitionKey;
 
 use crate::bindings::Bindings;
 use crate::modify::ModifyPlan;
 use crate::names::table_name;
-use crate::partition_rates::{Access, RateKey};
+use crate::partition_rates::RateKey;
 use crate::prepared::Plan;
 use crate::request::Request;
 
+fn limit(table: &Table, access: PartitionAccess) -> Option<u32> {
+    let limits = table.options.per_partition_rate_limit?;
+    match access {
+        Read => limits.max_reads_per_second,
+        Write => limits.max_writes_per_second,
+    }
+}
+
 /// Returns whether executions of `plan` must pass [`admit`].
 pub(crate) fn applies_to(plan: &Plan) -> bool {
-    let limits_writes = |plan: &Arc<ModifyPlan>| Access::Write.limit(&plan.table).is_some();
+    let limits_writes = |plan: &Arc<ModifyPlan>| limit(&plan.table, Write).is_some();
     match plan {
-        Plan::Select(plan) => plan.selects_keys() && Access::Read.limit(&plan.table).is_some(),
+        Plan::Select(plan) => plan.selects_keys() && limit(&plan.table, Read).is_some(),
         Plan::Modify(plan) => limits_writes(plan),
         Plan::Batch(batch) => batch.statements.iter().any(limits_writes),
         _ => false,
@@ -30,7 +39,7 @@ pub(crate) fn admit(request: &Request<'_>, plan: &Plan, bindings: &Bindings<'_>)
     match plan {
         Plan::Select(plan) => {
             for key in plan.listed_partitions(&request.environment(bindings))? {
-                admit_partition(request, &plan.table, &key, Access::Read)?;
+                admit_partition(request, &plan.table, &key, Read)?;
             }
             Ok(())
         }
@@ -50,12 +59,12 @@ pub(crate) fn admit_writes<'a>(
 ) -> Result<()> {
     let mut counted = SortedSet::new();
     for (plan, bindings) in statements {
-        if Access::Write.limit(&plan.table).is_none() {
+        if limit(&plan.table, Write).is_none() {
             continue;
         }
         for key in plan.partition_keys(&request.environment(bindings))? {
             if counted.insert((plan.table.id, key.token)) {
-                admit_partition(request, &plan.table, &key, Access::Write)?;
+                admit_partition(request, &plan.table, &key, Write)?;
             }
         }
     }
@@ -66,9 +75,9 @@ fn admit_partition(
     request: &Request<'_>,
     table: &Table,
     key: &PartitionKey,
-    access: Access,
+    access: PartitionAccess,
 ) -> Result<()> {
-    let Some(limit) = access.limit(table) else { return Ok(()) };
+    let Some(limit) = limit(table, access) else { return Ok(()) };
     let rates = &request.services.partition_rates;
     let second = request.services.clock.monotonic().as_secs();
     let is_expensive = request.context.is_expensive();
@@ -77,7 +86,7 @@ fn admit_partition(
         return Ok(());
     }
     rates.rejections.add(1);
-    let requests = if access == Access::Read { "reads" } else { "writes" };
+    let requests = if access == Read { "reads" } else { "writes" };
     let message = format!(
         "A partition of {} has exceeded its per_partition_rate_limit of {limit} {requests} per \
          second; retry later, or raise the limit",

@@ -23,6 +23,7 @@ use cql_lite::ast::BooleanExpression;
 use cql_lite::types::normalize::try_normalize;
 use cql_lite::types::validate::validate;
 use cql_lite::types::{CqlType, cost};
+use cql_lite::wire::BoundValue;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
@@ -30,9 +31,9 @@ use helenus_schema::{Column, ColumnKind, Table};
 use super::term::{Environment, Term, TermValue};
 use crate::names::column_names;
 
-pub(crate) use build::{RestrictionsBuilder, StatementKind};
+pub(crate) use build::RestrictionsBuilder;
 pub(crate) use filter::{Filter, FilterPredicate, LEGACY_VALUE_BYTES_MAX, evaluate_operand};
-pub(crate) use index::without_excluded_indexes;
+pub(crate) use index::{SearchIndex, without_excluded_indexes};
 pub use keys::decorate_key;
 pub(crate) use keys::{
     check_single_component_key, partition_keys, read_partition_keys, retain_within, token_range,
@@ -40,7 +41,7 @@ pub(crate) use keys::{
 pub(crate) use ranking::{RankedBy, RankedOrdering, check_vector, vector_components};
 pub(crate) use relation::{TupleTerm, element_receiver, find_column, in_terms, scalar_predicates};
 pub(crate) use slices::{ClusteringRestriction, ClusteringRestrictionKind, row_keys, slices};
-pub(crate) use text::{TextIndex, parse_text_query};
+pub(crate) use text::parse_text_query;
 pub(crate) use view::view_restrictions;
 
 /// Identifies a column by its kind and index.
@@ -79,8 +80,8 @@ pub(crate) enum InTerms {
     List(Vec<Term>),
     /// One marker for a list of values.
     Marker {
-        /// The marker.
-        term: Term,
+        /// The marker's index in the statement.
+        index: usize,
         /// The type of the list's elements.
         element: CqlType,
     },
@@ -104,16 +105,16 @@ impl InTerms {
                     value.copy(environment.meter)
                 })
                 .collect(),
-            InTerms::Marker { term, element } => match term.evaluate_unchecked(environment) {
-                TermValue::Unset => Err(unset_value_error(column)),
-                TermValue::Null => Err(Error::invalid(format!(
+            InTerms::Marker { index, element } => match environment.bindings.get(*index) {
+                BoundValue::Unset => Err(unset_value_error(column)),
+                BoundValue::Null => Err(Error::invalid(format!(
                     "Invalid null value for IN restriction on {column}"
                 ))),
-                TermValue::Bytes(bytes) => {
-                    check_in_values(&bytes, column)?;
+                BoundValue::Bytes(bytes) => {
+                    check_in_values(bytes, column)?;
                     environment.meter.charge(8 * bytes.len() + cost::scan(element, bytes.len()))?;
                     environment.meter.allocate(2 * bytes.len())?;
-                    let elements = cql_lite::types::serialization::nullable_list_elements(&bytes)?;
+                    let elements = cql_lite::types::serialization::nullable_list_elements(bytes)?;
                     let validated = elements.into_iter().map(|value| {
                         let Some(value) = value else { return Ok(None) };
                         validate(element, value)?;

@@ -48,6 +48,7 @@ use helenus_request::error::Result;
 use helenus_request::workload::StatementStats;
 use helenus_schema::{ColumnKind, Table};
 use helenus_storage::model::PartitionKey;
+use scan::ScanLimit;
 use selector::Selector;
 use sort::{SortColumn, SortKey};
 
@@ -55,7 +56,7 @@ use super::restriction::{ColumnRef, PartitionRestriction, Restrictions, read_par
 use super::row::RowProjection;
 use super::term::{Environment, Term};
 
-pub(crate) use evaluate::{collection_element, udt_field};
+pub(crate) use evaluate::{collection_element, list_index, udt_field};
 pub(crate) use execute::SelectExecution;
 pub(crate) use explain::explain;
 pub(crate) use filter_cost::metered_error;
@@ -64,13 +65,6 @@ pub(crate) use prepare::prepare;
 pub use statistics::TextStatisticsRequest;
 pub use step::{AggregateMetrics, register_verbs, validate_partial_aggregate};
 pub use step_message::{AggregateRequest, AggregateResponse};
-
-/// The `USING` clause.
-#[derive(Debug)]
-enum ScanLimitTerm {
-    Sample(Term),
-    Time(Term),
-}
 
 /// A planned SELECT.
 #[derive(Debug)]
@@ -96,7 +90,7 @@ pub(crate) struct SelectPlan {
     row_weight: u64,
     /// Present if there are aggregates, groups or top rows.
     aggregates: Option<Arc<Aggregates>>,
-    scan_limit: Option<ScanLimitTerm>,
+    scan_limit: Option<ScanLimit<Term, Term>>,
     bypass_cache: bool,
     /// Whether the query may read at another consistency level than the requested one.
     adjusts_consistency: bool,

@@ -9,12 +9,12 @@ use cql_lite::types::key::clustering::{
 };
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, partition_key, serialization};
+use helenus_coordinator::PartitionRows;
 use helenus_platform::collections::SortedMap;
 use helenus_replica::storage_error;
 use helenus_schema::system::rows::SchemaSelection;
 use helenus_storage::model::{
-    Cell, ColumnId, Liveness, PartitionBound, PartitionKey, PositionRange, RowBuilder, RowRef,
-    Slice,
+    Cell, ColumnId, Liveness, PartitionBound, PartitionKey, PositionRange, RowBuilder, Slice,
 };
 use helenus_storage::{Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
@@ -23,6 +23,7 @@ use helenus_schema::{Column, Table};
 
 use super::request::Request;
 use super::restriction::decorate_key;
+use crate::collection::entries;
 use crate::row::key_columns;
 use crate::virtual_table::VirtualRow;
 
@@ -92,18 +93,11 @@ fn first_clustering_values(table: &Table, slices: &[PositionRange]) -> Option<Ve
     Some(values)
 }
 
-/// One partition of a virtual table.
-#[derive(Debug, Default)]
-struct VirtualPartition {
-    static_row: Option<Vec<u8>>,
-    rows: SortedMap<Vec<u8>, Vec<u8>>,
-}
-
 /// A virtual table's rows in storage order and format, with the resume position.
 #[derive(Debug)]
 pub(crate) struct VirtualTableRead {
     command: ReadCommand,
-    partitions: SortedMap<PartitionKey, VirtualPartition>,
+    partitions: SortedMap<PartitionKey, PartitionRows>,
     /// Resume after this partition or, if there is a position, after that row.
     resume_after: Option<(PartitionKey, Option<Slice>)>,
 }
@@ -135,7 +129,8 @@ impl VirtualTableRead {
     }
 
     /// Passes the selected rows to `sink` in one call.
-    pub(crate) fn read(&self, sink: &mut dyn Sink) -> Result<ReadStatus> {
+    pub(crate) fn read(&mut self, sink: &mut dyn Sink) -> Result<ReadStatus> {
+        self.remove_returned_rows();
         let command = &self.command;
         let selected: Vec<&PartitionKey> = match &command.partitions {
             Partitions::Single(key) => vec![key],
@@ -151,61 +146,31 @@ impl VirtualTableRead {
                 self.partitions.keys().filter(is_in_range).filter(is_unread).collect()
             }
         };
-        let mut resume_key = self.resume_after.as_ref();
+        let resume_key = self.resume_after.as_ref();
         let start_index = resume_key
             .and_then(|(key, _)| selected.iter().position(|selected_key| *selected_key == key));
         for key in selected.into_iter().skip(start_index.unwrap_or(0)) {
             let Some(partition) = self.partitions.get(key) else { continue };
-            let resume_position = resume_key
-                .take_if(|(resume_key, _)| resume_key == key)
-                .map(|(_, position)| position.as_ref());
-            if resume_position != Some(None)
-                && partition.read(key, command, resume_position.flatten(), sink)? == Flow::Stop
-            {
+            if partition.emit(key, command, sink)? == Flow::Stop {
                 return Ok(ReadStatus::Stopped);
             }
         }
         Ok(ReadStatus::Done)
     }
-}
 
-impl VirtualPartition {
-    fn read(
-        &self,
-        key: &PartitionKey,
-        command: &ReadCommand,
-        resume_position: Option<&Slice>,
-        sink: &mut dyn Sink,
-    ) -> Result<Flow> {
-        let is_selected = |position| command.slices.iter().any(|range| range.contains(position));
-        let mut rows: Vec<_> =
-            self.rows.iter().filter(|(position, _)| is_selected(position.as_slice())).collect();
-        if command.reversed {
-            rows.reverse();
+    /// Reduces the partition in which the previous page ended to its remaining rows.
+    fn remove_returned_rows(&mut self) {
+        let Some((key, last)) = &self.resume_after else { return };
+        let Some(partition) = self.partitions.get_mut(key) else { return };
+        let ReadCommand { slices, reversed, .. } = &self.command;
+        partition.rows.retain(|position, _| {
+            let position = position.as_slice();
+            let follows = |last: &[u8]| if *reversed { position < last } else { position > last };
+            last.as_deref().is_some_and(follows) && slices.iter().any(|s| s.contains(position))
+        });
+        if partition.rows.is_empty() {
+            partition.static_row = None;
         }
-        if let Some(resume_position) = resume_position {
-            rows.retain(|(position, _)| {
-                let order = position.as_slice().cmp(resume_position);
-                if command.reversed { order.is_lt() } else { order.is_gt() }
-            });
-        }
-        if rows.is_empty() && (self.static_row.is_none() || resume_position.is_some()) {
-            return Ok(Flow::Continue);
-        }
-        let static_row = self.static_row.as_deref().map(RowRef::parse).transpose();
-        let mut flow = sink.partition(key, static_row.map_err(storage_error)?);
-        if flow == Flow::Continue && !command.distinct {
-            for (position, row) in rows.into_iter().take(command.rows_per_partition_max as usize) {
-                flow = sink.row(position, RowRef::parse(row).map_err(storage_error)?);
-                if flow != Flow::Continue {
-                    break;
-                }
-            }
-        }
-        if flow == Flow::Stop {
-            return Ok(Flow::Stop);
-        }
-        Ok(sink.end_partition())
     }
 }
 
@@ -255,14 +220,10 @@ fn put_cells(row: &mut RowBuilder, columns: &[Column], values: &[Option<&[u8]>])
 fn put_elements(row: &mut RowBuilder, id: ColumnId, ty: &CqlType, value: &[u8]) -> Result<()> {
     let cell = |value| Cell::live(id, 0, value);
     match ty {
-        CqlType::Set(element) => {
-            for bytes in serialization::set_elements(value)? {
-                row.cell(cell(&[]).with_path(&path::element(element, bytes?)?));
-            }
-        }
-        CqlType::Map(key, _) => {
-            for (k, v) in serialization::map_entries(value)? {
-                row.cell(cell(v).with_path(&path::element(key, k)?));
+        CqlType::Set(key_type) | CqlType::Map(key_type, _) => {
+            for entry in entries(ty, value)? {
+                let (key, value) = entry?;
+                row.cell(cell(value.unwrap_or_default()).with_path(&path::element(key_type, key)?));
             }
         }
         CqlType::List(_) => {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use cql_lite::ast::{NativeType, TypeKind, TypeName};
-use cql_lite::types::{CqlType, NESTING_DEPTH_MAX};
+use cql_lite::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
 use cql_lite::wire::class_name;
 
 use helenus_request::error::{Error, Result};
@@ -43,6 +43,26 @@ pub(crate) fn check_size(ty: &CqlType) -> Result<()> {
         ty.children().into_iter().try_for_each(|child| check(child, depth - 1, remaining))
     }
     check(ty, NESTING_DEPTH_MAX, &mut { TYPE_COMPONENTS_MAX })
+}
+
+/// Returns `ty` with `replace` applied to its outermost user-defined types.
+pub(crate) fn map_user_types<E>(
+    ty: &CqlType,
+    replace: &impl Fn(&Arc<UdtType>) -> std::result::Result<CqlType, E>,
+) -> std::result::Result<CqlType, E> {
+    let map = |ty: &CqlType| map_user_types(ty, replace);
+    Ok(match ty {
+        CqlType::List(element) => CqlType::List(map(element)?.into()),
+        CqlType::Set(element) => CqlType::Set(map(element)?.into()),
+        CqlType::Map(key, value) => CqlType::Map(map(key)?.into(), map(value)?.into()),
+        CqlType::Tuple(parts) => {
+            CqlType::Tuple(parts.iter().map(map).collect::<std::result::Result<_, E>>()?)
+        }
+        CqlType::Vector(element, length) => CqlType::Vector(map(element)?.into(), *length),
+        CqlType::Frozen(inner) => CqlType::Frozen(map(inner)?.into()),
+        CqlType::Udt(udt) => replace(udt)?,
+        other => other.clone(),
+    })
 }
 
 /// Returns whether `name` is a user-defined type that is not wrapped in `frozen<…>`.

@@ -9,7 +9,7 @@ use helenus_schema::{ColumnMask, Table};
 use super::DdlContext;
 use crate::bindings::Bindings;
 use crate::function::native_name;
-use crate::term::{Environment, Receiver, TermCompiler};
+use crate::term::{Environment, Receiver};
 
 /// Replaces the mask of `column`, or removes it if `mask` is `None`.
 pub(super) fn set_mask(
@@ -35,13 +35,7 @@ pub(super) fn set_mask(
             "Not-masking function {name} cannot be used for masking table columns"
         )));
     }
-    let mut compiler = TermCompiler::new(
-        context.schema,
-        &table.keyspace,
-        &table.name,
-        context.dialect,
-        context.meter,
-    );
+    let mut compiler = context.compiler(table);
     let kind = ArgumentKind::Typed(column.ty.clone());
     let mut described = vec![Argument { kind, text: column.name.clone() }];
     for term in &mask.arguments {

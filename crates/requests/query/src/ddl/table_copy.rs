@@ -12,13 +12,13 @@ use helenus_schema::{Index, IndexClass, Keyspace, KeyspaceKind, Table};
 use super::index::{check_index_name, default_name};
 use super::table_alter::set_options;
 use super::table_create::{check_name, plan_for_existing};
-use super::user_type::map_user_types;
 use super::{
     DdlContext, DdlPlan, TYPE_COMPONENT_COST, existing_keyspace, native_table_properties,
     properties, resolve_keyspace,
 };
 use crate::guardrails::definition::DefinitionGuard;
 use crate::names::table_name;
+use crate::type_name::map_user_types;
 
 pub(super) fn create(context: &DdlContext<'_>, statement: &CreateTableLike) -> Result<DdlPlan> {
     let (keyspace_name, name) = context.resolve_target(&statement.table)?;
@@ -102,16 +102,13 @@ fn empty_copy(source: &Table, context: &DdlContext<'_>, keyspace: &str, name: &s
 
 /// Replaces the user-defined types in `ty` with the equal ones of `keyspace`.
 fn type_in_keyspace(ty: &CqlType, keyspace: &Keyspace) -> Result<CqlType> {
-    map_user_types(ty, &|udt| {
-        if udt.keyspace == keyspace.name {
-            Ok(Arc::clone(udt))
-        } else {
-            equal_user_type(udt, keyspace)
-        }
-    })
+    map_user_types(ty, &|udt| equal_user_type(udt, keyspace).map(CqlType::Udt))
 }
 
-fn equal_user_type(source: &UdtType, keyspace: &Keyspace) -> Result<Arc<UdtType>> {
+fn equal_user_type(source: &Arc<UdtType>, keyspace: &Keyspace) -> Result<Arc<UdtType>> {
+    if source.keyspace == keyspace.name {
+        return Ok(Arc::clone(source));
+    }
     let Some(target) = keyspace.types.get(&source.name) else {
         return Err(Error::invalid(format!(
             "UDT {} does not exist in target keyspace '{}'; create it there first",

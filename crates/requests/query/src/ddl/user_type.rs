@@ -18,7 +18,7 @@ use super::annotation::remove_type_annotations;
 use super::{DdlContext, DdlPlan, existing_keyspace};
 use crate::guardrails::definition::DefinitionGuard;
 use crate::names::table_name;
-use crate::type_name;
+use crate::type_name::{self, map_user_types};
 
 pub(super) fn create(context: &DdlContext<'_>, statement: &CreateType) -> Result<DdlPlan> {
     let (keyspace, name) = context.resolve_target(&statement.name)?;
@@ -252,28 +252,9 @@ fn replace_in_udt(udt: &Arc<UdtType>, new: &Arc<UdtType>) -> Arc<UdtType> {
 
 /// Returns `ty` with every occurrence of the user-defined type replaced by `new`.
 fn replace_udt(ty: &CqlType, new: &Arc<UdtType>) -> CqlType {
-    let Ok(ty) = map_user_types::<Infallible>(ty, &|udt| Ok(replace_in_udt(udt, new)));
+    let Ok(ty) =
+        map_user_types::<Infallible>(ty, &|udt| Ok(CqlType::Udt(replace_in_udt(udt, new))));
     ty
-}
-
-/// Returns `ty` with `replace` applied to its outermost user-defined types.
-pub(super) fn map_user_types<E>(
-    ty: &CqlType,
-    replace: &impl Fn(&Arc<UdtType>) -> std::result::Result<Arc<UdtType>, E>,
-) -> std::result::Result<CqlType, E> {
-    let map = |ty: &CqlType| map_user_types(ty, replace);
-    Ok(match ty {
-        CqlType::List(element) => CqlType::List(map(element)?.into()),
-        CqlType::Set(element) => CqlType::Set(map(element)?.into()),
-        CqlType::Map(key, value) => CqlType::Map(map(key)?.into(), map(value)?.into()),
-        CqlType::Tuple(parts) => {
-            CqlType::Tuple(parts.iter().map(map).collect::<std::result::Result<_, E>>()?)
-        }
-        CqlType::Vector(element, length) => CqlType::Vector(map(element)?.into(), *length),
-        CqlType::Frozen(inner) => CqlType::Frozen(map(inner)?.into()),
-        CqlType::Udt(udt) => CqlType::Udt(replace(udt)?),
-        other => other.clone(),
-    })
 }
 
 pub(super) fn drop(context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {

@@ -25,7 +25,7 @@ use crate::bindings::Bindings;
 use crate::guardrails::definition::DefinitionGuard;
 use crate::names::column_names;
 use crate::restriction::{find_column, view_restrictions};
-use crate::term::{Environment, TermCompiler};
+use crate::term::Environment;
 
 /// Maximum size of a view's `WHERE` clause, and of its values. Every write evaluates it.
 const WHERE_BYTES_MAX: usize = 32 << 10;
@@ -321,13 +321,7 @@ fn view_definition(
     if where_clause.len() > WHERE_BYTES_MAX {
         return Err(too_large());
     }
-    let mut compiler = TermCompiler::new(
-        context.schema,
-        &base.keyspace,
-        &base.name,
-        context.dialect,
-        context.meter,
-    );
+    let mut compiler = context.compiler(base);
     // Planning is a pure function of the context.
     let random = &SeededRandom::new(u128::from_le_bytes(context.uuid) as u64);
     let bindings = Bindings::EMPTY;

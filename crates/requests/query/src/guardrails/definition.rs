@@ -190,7 +190,7 @@ impl<'a> DefinitionGuard<'a> {
         let ignored = as_strs(&self.limits.table_properties_ignored);
         let warned = as_strs(&self.limits.table_properties_warned);
         let provided: Vec<&str> = properties.names().collect();
-        PROPERTIES.reject_disallowed(&provided, &disallowed, subject)?;
+        let warning = PROPERTIES.check_values(&provided, &disallowed, &warned, subject)?;
         if let Some(matches) = super::format_intersection(&provided, &ignored) {
             self.warnings.push(PROPERTIES.format_message(&format!(
                 "Ignoring provided values {matches} as they are not supported for {subject} (ignored \
@@ -198,7 +198,7 @@ impl<'a> DefinitionGuard<'a> {
                 super::format_list(&ignored)
             )));
         }
-        self.warnings.extend(PROPERTIES.warn_discouraged(&provided, &warned, subject));
+        self.warnings.extend(warning);
         for name in ignored.iter() {
             properties.remove(name);
         }

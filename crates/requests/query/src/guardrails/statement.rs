@@ -16,8 +16,8 @@ const ALLOW_FILTERING: Guardrail = Guardrail::with_reason(
      performance.",
 );
 const GROUP_BY: Guardrail = Guardrail::new("group_by");
-const READ_CONSISTENCY_LEVELS: Guardrail = Guardrail::new("read_consistency_levels");
-const WRITE_CONSISTENCY_LEVELS: Guardrail = Guardrail::new("write_consistency_levels");
+const READ_LEVELS: Guardrail = Guardrail::new("read_consistency_levels");
+const WRITE_LEVELS: Guardrail = Guardrail::new("write_consistency_levels");
 const PAGE_SIZE: Guardrail = Guardrail::new("page_size");
 const PARTITION_KEYS: Guardrail = Guardrail::new("partition_keys_in_select");
 const CARTESIAN: Guardrail = Guardrail::new("in_select_cartesian_product");
@@ -58,9 +58,8 @@ pub(crate) fn check_select(
     let subject = "read consistency levels";
     let provided = [consistency.name()];
     let disallowed = consistency_names(&limits.read_consistency_levels_disallowed);
-    READ_CONSISTENCY_LEVELS.reject_disallowed(&provided, &disallowed, subject)?;
     let warned = consistency_names(&limits.read_consistency_levels_warned);
-    if let Some(warning) = READ_CONSISTENCY_LEVELS.warn_discouraged(&provided, &warned, subject) {
+    if let Some(warning) = READ_LEVELS.check_values(&provided, &disallowed, &warned, subject)? {
         writer.warn(warning);
     }
     Ok(())
@@ -146,9 +145,8 @@ pub(crate) fn check_modifications(
     let subject = "write consistency levels";
     let provided = [options.consistency.name(), serial_consistency.name()];
     let disallowed = consistency_names(&limits.write_consistency_levels_disallowed);
-    WRITE_CONSISTENCY_LEVELS.reject_disallowed(&provided, &disallowed, subject)?;
     let warned = consistency_names(&limits.write_consistency_levels_warned);
-    if let Some(warning) = WRITE_CONSISTENCY_LEVELS.warn_discouraged(&provided, &warned, subject) {
+    if let Some(warning) = WRITE_LEVELS.check_values(&provided, &disallowed, &warned, subject)? {
         writer.warn(warning);
     }
     for WriteStatement { plan, bindings } in statements {

@@ -11,6 +11,7 @@ use helenus_request::error::Result;
 use helenus_schema::Column;
 
 use super::Guardrail;
+use crate::collection::entries;
 
 const COLUMN_VALUE_SIZE: Guardrail = Guardrail::new("column_value_size");
 const COLLECTION_SIZE: Guardrail = Guardrail::new("collection_size");
@@ -82,17 +83,28 @@ impl<'a> ValueGuard<'a> {
         value: &[u8],
     ) -> Result<()> {
         let ty = &column.ty;
-        let visit = |element: &[u8]| {
-            if ty.is_multi_cell() { self.check_element(column, element) } else { Ok(()) }
-        };
-        let Some(CollectionStats { items, bytes }) = collection_stats(ty, value, &visit)? else {
+        if let CqlType::Udt(udt) = ty {
+            let mut fields = serialization::udt_fields(value, udt)?.into_iter().flatten();
+            return fields.try_for_each(|field| self.check_element(column, field));
+        }
+        if !ty.is_collection() {
             return self.check_element(column, value);
-        };
+        }
+        let mut items = 0;
+        // The size of keys and values, excluding length prefixes.
+        let mut bytes = 0;
+        for entry in entries(ty, value)? {
+            let (key, value) = entry?;
+            items += 1;
+            for element in [key].into_iter().chain(value) {
+                bytes += element.len() as u64;
+                if ty.is_multi_cell() {
+                    self.check_element(column, element)?;
+                }
+            }
+        }
         if !ty.is_multi_cell() {
             self.check_element(column, value)?;
-        }
-        if matches!(ty.unfrozen(), CqlType::Udt(_)) {
-            return Ok(());
         }
         let name = &column.name;
         self.warn(ITEMS.check_max(limits.items_per_collection, items, |violation| {
@@ -125,51 +137,4 @@ impl<'a> ValueGuard<'a> {
             warnings.push(warning);
         }
     }
-}
-
-/// The element count and size of a collection or UDT value.
-struct CollectionStats {
-    items: u64,
-    /// Size of keys and values, excluding length prefixes.
-    bytes: u64,
-}
-
-/// Measures a collection or multi-cell UDT, and returns `None` for other types. Calls `visit` with
-/// every key, value and field.
-fn collection_stats(
-    ty: &CqlType,
-    value: &[u8],
-    visit: &dyn Fn(&[u8]) -> Result<()>,
-) -> Result<Option<CollectionStats>> {
-    let mut stats = CollectionStats { items: 0, bytes: 0 };
-    let mut record = |items: u64, bytes: &[u8]| {
-        stats.items += items;
-        stats.bytes += bytes.len() as u64;
-        visit(bytes)
-    };
-    match ty.unfrozen() {
-        CqlType::List(_) => {
-            for element in serialization::list_elements(value)? {
-                record(1, element?)?;
-            }
-        }
-        CqlType::Set(_) => {
-            for element in serialization::set_elements(value)? {
-                record(1, element?)?;
-            }
-        }
-        CqlType::Map(..) => {
-            for (key, value) in serialization::map_entries(value)? {
-                record(1, key)?;
-                record(0, value)?;
-            }
-        }
-        CqlType::Udt(udt) if ty.is_multi_cell() => {
-            for field in serialization::udt_fields(value, udt)?.into_iter().flatten() {
-                record(1, field)?;
-            }
-        }
-        _ => return Ok(None),
-    }
-    Ok(Some(stats))
 }

@@ -40,10 +40,9 @@ pub(super) fn apply(
                 None => evaluate(term).map(drop),
             }
         }
-        Action::Append(term) | Action::Put(term) => writer.add_elements(&evaluate(term)?, false),
+        Action::Add(term) => writer.add_elements(&evaluate(term)?, false),
         Action::Prepend(term) => writer.add_elements(&evaluate(term)?, true),
         Action::SetEntry(key, term) => writer.set_entry(&evaluate(key)?, &evaluate(term)?),
-        Action::RemoveKey(key) => writer.set_entry(&evaluate(key)?, &TermValue::Null),
         Action::RemoveKeys(term) => {
             let TermValue::Bytes(keys) = evaluate(term)? else { return Ok(()) };
             serialization::set_elements(&keys)?.try_for_each(|key| {
@@ -52,9 +51,6 @@ pub(super) fn apply(
         }
         Action::SetField(index, term) => {
             writer.set_element(&field_path(*index), None, &evaluate(term)?)
-        }
-        Action::RemoveField(index) => {
-            writer.set_element(&field_path(*index), None, &TermValue::Null)
         }
         // Whether the index is in bounds depends on the stored list.
         Action::SetIndex(index, term) if reads.is_skipped => {

@@ -3,12 +3,13 @@
 use std::borrow::Cow;
 
 use cql_lite::ast::{self, ColumnPart, CompareOperator, Predicate};
+use cql_lite::types::CqlType;
 use cql_lite::types::order::{try_compare, try_equal};
-use cql_lite::types::{CqlType, serialization};
 use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
+use crate::collection::entries;
 use crate::names::duration_subject;
 use crate::restriction::{ColumnRef, InTerms, element_receiver, find_column, in_terms};
 use crate::select;
@@ -358,24 +359,17 @@ fn contains(
     meter: &Meter,
 ) -> Result<bool> {
     let Some(value) = value else { return Ok(false) };
-    match (ty, search_keys) {
-        (CqlType::Map(key_type, value_type), _) => {
-            for (key, value) in serialization::map_entries(value)? {
-                let (ty, item) = if search_keys { (key_type, key) } else { (value_type, value) };
-                if try_equal(ty, item, needle, meter)? {
-                    return Ok(true);
-                }
-            }
-            Ok(false)
+    let item_type = match (ty, search_keys) {
+        (CqlType::Map(ty, _), true)
+        | (CqlType::List(ty) | CqlType::Set(ty) | CqlType::Map(_, ty), false) => ty,
+        _ => return Ok(false),
+    };
+    for entry in entries(ty, value)? {
+        let (key, value) = entry?;
+        let item = if search_keys { key } else { value.unwrap_or(key) };
+        if try_equal(item_type, item, needle, meter)? {
+            return Ok(true);
         }
-        (CqlType::List(element) | CqlType::Set(element), false) => {
-            for item in serialization::list_elements(value)? {
-                if try_equal(element, item?, needle, meter)? {
-                    return Ok(true);
-                }
-            }
-            Ok(false)
-        }
-        _ => Ok(false),
     }
+    Ok(false)
 }

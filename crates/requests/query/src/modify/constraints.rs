@@ -121,22 +121,19 @@ impl WriteConstraints {
     ) -> Result<()> {
         let components = partition_key::split(key, table.partition_key.len());
         let components = components.map_err(|error| Error::invalid(error.to_string()))?;
-        for (column, value) in table.partition_key.iter().zip(components) {
-            self.check(column.id, Some(value), meter)?;
-        }
-        Ok(())
+        self.check_key(&table.partition_key, &components, meter)
     }
 
-    /// Checks the clustering values of a row. In a compact table, they may be a prefix.
+    /// Checks the values of key columns. In a compact table, the clustering values may be a prefix.
     #[cold]
-    pub(super) fn check_clustering(
+    pub(super) fn check_key(
         &self,
-        table: &Table,
-        values: &[Vec<u8>],
+        columns: &[Column],
+        values: &[impl AsRef<[u8]>],
         meter: &Meter,
     ) -> Result<()> {
-        for (column, value) in table.clustering.iter().zip(values) {
-            self.check(column.id, Some(value), meter)?;
+        for (column, value) in columns.iter().zip(values) {
+            self.check(column.id, Some(value.as_ref()), meter)?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use super::condition;
 use super::constraints::check_deletable;
 use super::operation::compile_deletion;
 use super::plan::{ModifyKind, ModifyPlan, Target, check_counter_attributes, compile_attributes};
-use crate::restriction::{StatementKind, find_column, missing_clustering_error};
+use crate::restriction::{find_column, missing_clustering_error};
 use crate::term::TermCompiler;
 
 /// Plans a `DELETE`.
@@ -41,8 +41,7 @@ pub(crate) fn prepare(
     // A `DELETE` without a column list removes rows, whichever columns its conditions name.
     let deletes_regular = !plan.regulars.is_empty() || plan.statics.is_empty();
     let only_static = !deletes_regular && !plan.conditions.has_regular_columns();
-    let clustering_restrictions =
-        plan.restrict(compiler, StatementKind::Delete, &statement.relations, only_static)?;
+    let clustering_restrictions = plan.restrict(compiler, &statement.relations, only_static)?;
     let restricted_columns = clustering_restrictions.last().map_or(0, |part| part.end());
     let is_range = clustering_restrictions.iter().any(|part| part.is_slice());
     let selects_single_rows = restricted_columns == table.clustering.len() && !is_range;

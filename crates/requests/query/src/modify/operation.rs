@@ -30,8 +30,8 @@ pub(crate) enum Action {
     /// Applies the type's `+` or `-` to the current number or string. Only in conditional updates
     /// and transactions.
     Arithmetic(Function, Term),
-    /// Appends elements to a list.
-    Append(Term),
+    /// Appends elements to a list, or adds set elements or map entries.
+    Add(Term),
     /// Prepends elements to a list.
     Prepend(Term),
     /// Sets the list element at an index. Null removes it.
@@ -40,18 +40,12 @@ pub(crate) enum Action {
     RemoveIndex(Term),
     /// Removes all list elements equal to any of these values.
     RemoveValues(Term),
-    /// Adds set elements or map entries.
-    Put(Term),
     /// Removes set elements or map keys. The term is a set.
     RemoveKeys(Term),
-    /// Sets a map entry. Null removes it.
+    /// Sets a map entry. Null removes it, or a set element.
     SetEntry(Term, Term),
-    /// Removes one set element or map key.
-    RemoveKey(Term),
     /// Sets a UDT field. Null removes it.
     SetField(usize, Term),
-    /// Removes a UDT field.
-    RemoveField(usize),
     /// Increments a counter, or decrements it if the flag is set.
     Increment(Term, bool),
 }
@@ -154,9 +148,10 @@ fn compile_change(
             }
             delta => Ok(Action::Increment(delta, is_subtraction)),
         },
-        (CqlType::List(_), false) => compile(ty).map(Action::Append),
+        (CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..), false) => {
+            compile(ty).map(Action::Add)
+        }
         (CqlType::List(_), true) => compile(ty).map(Action::RemoveValues),
-        (CqlType::Set(_) | CqlType::Map(..), false) => compile(ty).map(Action::Put),
         (CqlType::Set(_), true) => compile(ty).map(Action::RemoveKeys),
         // The operand of a map subtraction is a set of keys.
         (CqlType::Map(key, _), true) => {
@@ -215,6 +210,7 @@ pub(super) fn compile_deletion(
     let name = &column.name;
     let invalid =
         |kind| Error::invalid(format!("Invalid deletion operation for {kind} column {name}"));
+    let null = Term::Constant(None);
     match &target.part {
         ast::ColumnPart::Whole => Ok(Action::Delete),
         ast::ColumnPart::Element(key) => match &column.ty {
@@ -224,13 +220,13 @@ pub(super) fn compile_deletion(
             }
             CqlType::Set(_) | CqlType::Map(..) => {
                 let receiver = element_receiver(column, matches!(column.ty, CqlType::Map(..)));
-                Ok(Action::RemoveKey(compiler.compile(key, &receiver)?))
+                Ok(Action::SetEntry(compiler.compile(key, &receiver)?, null))
             }
             ty if ty.is_collection() => Err(invalid("frozen collection")),
             _ => Err(invalid("non collection")),
         },
         ast::ColumnPart::Field(field) => match &column.ty {
-            CqlType::Udt(udt) => Ok(Action::RemoveField(find_field(column, udt, field)?.0)),
+            CqlType::Udt(udt) => Ok(Action::SetField(find_field(column, udt, field)?.0, null)),
             ty if ty.is_udt() => Err(Error::invalid(format!(
                 "Frozen UDT column {name} does not support field deletions"
             ))),

@@ -13,7 +13,6 @@ use super::constraints::WriteConstraints;
 use super::operation::{Action, Operation};
 use crate::restriction::{
     ClusteringRestriction, KeyComponentRestriction, PartitionRestriction, RestrictionsBuilder,
-    StatementKind,
 };
 use crate::term::{Receiver, Term, TermCompiler, TermSize};
 
@@ -40,6 +39,17 @@ pub(crate) enum ModifyKind {
     Update,
     /// Deletes columns, rows, ranges or partitions.
     Delete,
+}
+
+impl ModifyKind {
+    /// Returns the keyword used in error messages.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            ModifyKind::Insert => "INSERT",
+            ModifyKind::Update => "UPDATE",
+            ModifyKind::Delete => "DELETE",
+        }
+    }
 }
 
 /// A planned INSERT, UPDATE or DELETE.
@@ -142,17 +152,17 @@ impl ModifyPlan {
     pub(super) fn restrict(
         &mut self,
         compiler: &mut TermCompiler<'_>,
-        kind: StatementKind,
         relations: &[ast::Relation],
         only_static: bool,
     ) -> Result<Vec<ClusteringRestriction>> {
-        let mut builder = RestrictionsBuilder::new(&self.table, kind, false);
+        let mut builder = RestrictionsBuilder::new(&self.table, Some(self.kind), false);
         for relation in relations {
             builder.add(compiler, relation)?;
         }
         let restrictions = builder.finish(only_static, false)?;
         let PartitionRestriction::Keys(partition) = restrictions.partition else {
-            return Err(Error::server(format!("{} has no partition key restriction", kind.name())));
+            let name = self.kind.name();
+            return Err(Error::server(format!("{name} has no partition key restriction")));
         };
         self.partition = partition;
         Ok(restrictions.clustering)

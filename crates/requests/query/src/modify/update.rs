@@ -9,7 +9,7 @@ use helenus_schema::Table;
 use super::condition;
 use super::operation::compile_assignment;
 use super::plan::{ModifyKind, ModifyPlan, Target, check_counter_attributes, compile_attributes};
-use crate::restriction::{StatementKind, find_column};
+use crate::restriction::find_column;
 use crate::term::TermCompiler;
 
 /// Plans an `UPDATE`.
@@ -38,8 +38,7 @@ pub(crate) fn prepare(
     let only_static = plan.regulars.is_empty()
         && !plan.statics.is_empty()
         && !plan.conditions.has_regular_columns();
-    let clustering =
-        plan.restrict(compiler, StatementKind::Update, &statement.relations, only_static)?;
+    let clustering = plan.restrict(compiler, &statement.relations, only_static)?;
     if !(only_static && clustering.is_empty() && table.is_clustered()) {
         plan.target = Target::Rows(clustering);
     }

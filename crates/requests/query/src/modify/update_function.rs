@@ -53,9 +53,10 @@ pub(crate) struct Modification {
 }
 
 /// The result of evaluating a [`Modification`]. Only ScyllaDB's dialect has `previous` rows.
-pub(crate) enum Evaluation {
-    Applied { warnings: Vec<String>, previous: Option<Box<PreviousRows>> },
-    ConditionFailed { previous: Option<Box<PreviousRows>> },
+pub(crate) struct Evaluation {
+    is_applied: bool,
+    warnings: Vec<String>,
+    previous: Option<Box<PreviousRows>>,
 }
 
 impl Update for Modification {
@@ -72,10 +73,11 @@ impl Update for Modification {
             previous = self.previous_rows(rows, meter)?;
         }
         if self.conditional_key.is_some() && !self.conditions_satisfied(rows, meter)? {
-            return Ok((Vec::new(), Evaluation::ConditionFailed { previous }));
+            let evaluation = Evaluation { is_applied: false, warnings: Vec::new(), previous };
+            return Ok((Vec::new(), evaluation));
         }
         let (mutations, warnings) = self.build_mutations(ReadSet::new(rows), timestamp, meter)?;
-        Ok((mutations, Evaluation::Applied { warnings, previous }))
+        Ok((mutations, Evaluation { is_applied: true, warnings, previous }))
     }
 }
 
@@ -138,26 +140,20 @@ impl Modification {
         writer: &mut ResponseWriter<'_>,
     ) -> Result<(WriteStart, Option<LogPosition>)> {
         let UpdateOutcome { update, rows, output, write } = updated;
-        match output {
-            Evaluation::Applied { warnings, previous } => {
-                for warning in warnings {
-                    writer.warn(warning);
-                }
-                match (previous, update.statements.first()) {
-                    (Some(previous), _) => previous.respond(true, writer),
-                    (None, Some((plan, ..))) if update.conditional_key.is_some() => {
-                        Self::respond_applied_only(&plan.table, true, writer);
-                    }
-                    (None, _) => writer.void(),
-                }
+        let Evaluation { is_applied, warnings, previous } = output;
+        for warning in warnings {
+            writer.warn(warning);
+        }
+        if !is_applied {
+            context.trace_event(|| "CAS precondition does not match current values".to_owned());
+        }
+        match (previous, update.statements.first()) {
+            (Some(previous), _) => previous.respond(is_applied, writer),
+            (None, _) if !is_applied => update.respond_not_applied(&rows, writer)?,
+            (None, Some((plan, ..))) if update.conditional_key.is_some() => {
+                Self::respond_applied_only(&plan.table, true, writer);
             }
-            Evaluation::ConditionFailed { previous } => {
-                context.trace_event(|| "CAS precondition does not match current values".to_owned());
-                match previous {
-                    Some(previous) => previous.respond(false, writer),
-                    None => update.respond_not_applied(&rows, writer)?,
-                }
-            }
+            (None, _) => writer.void(),
         }
         Ok((write?, Some(rows.newest_position())))
     }

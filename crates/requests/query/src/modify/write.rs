@@ -415,7 +415,7 @@ impl ModifyPlan {
             compact::check_clustering(&self.table, values)?;
         }
         if let Some(constraints) = &self.constraints {
-            constraints.check_clustering(&self.table, values, context.environment.meter)?;
+            constraints.check_key(&self.table.clustering, values, context.environment.meter)?;
         }
         Ok(())
     }

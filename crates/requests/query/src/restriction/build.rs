@@ -19,35 +19,15 @@ use super::{
     ColumnRef, IndexUsage, KeyComponentRestriction, PartitionRestriction, RankedBy, RankedOrdering,
     Restrictions, TokenBounds, missing_clustering_error, missing_partition_key_error,
 };
+use crate::modify::ModifyKind;
 use crate::names::column_names;
 use crate::term::TermCompiler;
-
-/// The type of statement that contains a `WHERE` clause.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StatementKind {
-    /// SELECT
-    Select,
-    /// UPDATE
-    Update,
-    /// DELETE
-    Delete,
-}
-
-impl StatementKind {
-    /// Returns the keyword used in error messages.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            StatementKind::Select => "SELECT",
-            StatementKind::Update => "UPDATE",
-            StatementKind::Delete => "DELETE",
-        }
-    }
-}
 
 /// Collects the relations of one WHERE clause.
 pub(crate) struct RestrictionsBuilder<'t> {
     table: &'t Table,
-    kind: StatementKind,
+    /// `None` for a `SELECT`.
+    kind: Option<ModifyKind>,
     allow_filtering: bool,
     partition: Vec<ColumnRestriction>,
     token: ColumnRestriction,
@@ -64,7 +44,7 @@ pub(crate) struct RestrictionsBuilder<'t> {
 
 impl<'t> RestrictionsBuilder<'t> {
     /// Creates a builder with no restrictions.
-    pub(crate) fn new(table: &'t Table, kind: StatementKind, allow_filtering: bool) -> Self {
+    pub(crate) fn new(table: &'t Table, kind: Option<ModifyKind>, allow_filtering: bool) -> Self {
         RestrictionsBuilder {
             table,
             kind,
@@ -93,18 +73,20 @@ impl<'t> RestrictionsBuilder<'t> {
             ast::Relation::Predicate {
                 predicate: ast::Predicate::IsNull | ast::Predicate::IsNotNull,
                 ..
-            } if self.kind == StatementKind::Select => {
+            } if self.kind.is_none() => {
                 return self.add_null_test(compiler, relation);
             }
-            _ if self.kind == StatementKind::Select => {}
+            _ if self.kind.is_none() => {}
             ast::Relation::CustomIndex { .. } => {
                 return Err(Error::invalid(
                     "Custom index expressions cannot be used in WHERE clauses for UPDATE or DELETE \
                      statements",
                 ));
             }
-            ast::Relation::Predicate { predicate: ast::Predicate::Like(_), .. } => {
-                return Err(Error::invalid(format!("Cannot use {} with LIKE", self.kind.name())));
+            ast::Relation::Predicate { predicate: ast::Predicate::Like(_), .. }
+                if let Some(kind) = self.kind =>
+            {
+                return Err(Error::invalid(format!("Cannot use {} with LIKE", kind.name())));
             }
             ast::Relation::Predicate { .. } | ast::Relation::Disjunction(_) => {}
         }
@@ -161,7 +143,7 @@ impl<'t> RestrictionsBuilder<'t> {
 
     fn add_single(&mut self, column: ColumnRef, predicate: FilterPredicate) -> Result<()> {
         let name = self.column_name(column);
-        let is_read = self.kind == StatementKind::Select;
+        let is_read = self.kind.is_none();
         match column.kind {
             ColumnKind::PartitionKey => self.partition[column.index].add(&name, predicate),
             ColumnKind::Clustering => {
@@ -191,8 +173,8 @@ impl<'t> RestrictionsBuilder<'t> {
     fn check_clustering_order(&self, new_restriction: &ClusteringRestriction) -> Result<()> {
         let Some(last) = self.clustering.last() else { return Ok(()) };
         let mut columns = self.restricted_clustering_columns(new_restriction);
-        let has_index = self.kind == StatementKind::Select
-            && columns.any(|column| column.has_supporting_index(self.table));
+        let has_index =
+            self.kind.is_none() && columns.any(|column| column.has_supporting_index(self.table));
         if self.allow_filtering || has_index {
             return Ok(());
         }
@@ -248,7 +230,7 @@ impl<'t> RestrictionsBuilder<'t> {
     /// Determines the role of indexes, and rejects restrictions that cannot be combined with them.
     fn index_usage(&self) -> Result<IndexUsage> {
         let table = self.table;
-        if table.indexes.is_empty() || self.kind != StatementKind::Select {
+        if table.indexes.is_empty() || self.kind.is_some() {
             return Ok(IndexUsage::None);
         }
         let key_columns = |kind, restrictions: &[ColumnRestriction]| {
@@ -301,7 +283,10 @@ impl<'t> RestrictionsBuilder<'t> {
             return Ok(IndexUsage::None);
         }
         let has_token_bounds = is_range_read && !self.token.is_empty();
-        let has_in = self.partition.iter().any(|part| part.in_values.is_some());
+        let has_in = self
+            .partition
+            .iter()
+            .any(|part| matches!(part.values, Some(KeyComponentRestriction::In(_))));
         if has_in && !has_token_bounds && !is_search {
             return Err(Error::invalid(
                 "Select on indexed columns and with IN clause for the PRIMARY KEY are not \
@@ -388,18 +373,18 @@ impl<'t> RestrictionsBuilder<'t> {
         if self.token.is_empty() {
             return Ok(None);
         }
-        if self.kind != StatementKind::Select {
+        if let Some(kind) = self.kind {
             return Err(Error::invalid(format!(
                 "The token function cannot be used in WHERE clauses for {} statements",
-                self.kind.name()
+                kind.name()
             )));
         }
-        let ColumnRestriction { equal, lower, upper, .. } = std::mem::take(&mut self.token);
-        Ok(Some(match equal {
-            Some(term) => {
+        let ColumnRestriction { values, lower, upper, .. } = std::mem::take(&mut self.token);
+        Ok(Some(match values {
+            Some(KeyComponentRestriction::Equal(term)) => {
                 TokenBounds { lower: Some((term.clone(), true)), upper: Some((term, true)) }
             }
-            None => TokenBounds { lower, upper },
+            _ => TokenBounds { lower, upper },
         }))
     }
 
@@ -408,28 +393,25 @@ impl<'t> RestrictionsBuilder<'t> {
         may_filter: bool,
         filters: &mut Vec<Filter>,
     ) -> Result<PartitionRestriction> {
-        let is_modification = self.kind != StatementKind::Select;
         let columns = self.table.partition_key.iter().zip(&self.partition);
         let missing = columns.filter(|(_, restriction)| restriction.is_empty());
         let missing: Vec<_> = missing.map(|(column, _)| column).collect();
         let has_slice = self.partition.iter().any(ColumnRestriction::is_slice);
-        if is_modification && !missing.is_empty() {
+        if self.kind.is_some() && !missing.is_empty() {
             return Err(missing_partition_key_error(missing));
         }
-        if is_modification && has_slice {
+        if has_slice && let Some(kind) = self.kind {
             return Err(Error::invalid(format!(
                 "Only EQ and IN relation are supported on the partition key (unless you use the \
                  token() function) for {} statements",
-                self.kind.name()
+                kind.name()
             )));
         }
         if missing.len() == self.partition.len() {
             return Ok(PartitionRestriction::None);
         }
         if self.partition.iter().all(ColumnRestriction::lists_values) {
-            let components = std::mem::take(&mut self.partition)
-                .into_iter()
-                .filter_map(key_component_restriction);
+            let components = self.partition.drain(..).filter_map(|restriction| restriction.values);
             return Ok(PartitionRestriction::Keys(components.collect()));
         }
         if !may_filter {
@@ -449,7 +431,7 @@ impl<'t> RestrictionsBuilder<'t> {
         filters: &mut Vec<Filter>,
     ) -> Result<Vec<ClusteringRestriction>> {
         let mut restrictions = std::mem::take(&mut self.clustering);
-        if self.kind == StatementKind::Update {
+        if self.kind == Some(ModifyKind::Update) {
             if restrictions.iter().any(ClusteringRestriction::is_slice) {
                 return Err(Error::invalid(
                     "Slice restrictions are not supported on the clustering columns in UPDATE \
@@ -509,7 +491,7 @@ impl<'t> RestrictionsBuilder<'t> {
         if self.non_key_columns.is_empty() {
             return Ok(());
         }
-        if self.kind != StatementKind::Select {
+        if self.kind.is_some() {
             let columns = self.non_key_columns.iter();
             let names =
                 column_names(columns.filter_map(|(column, _)| column.definition(self.table)));
@@ -529,25 +511,15 @@ impl<'t> RestrictionsBuilder<'t> {
 }
 
 /// Returns the error for clustering restrictions in a statement that touches only static columns.
-fn static_only_clustering_error(kind: StatementKind) -> Error {
+fn static_only_clustering_error(kind: Option<ModifyKind>) -> Error {
     Error::invalid(match kind {
-        StatementKind::Select => {
-            "Cannot restrict clustering columns when selecting only static columns".to_owned()
-        }
-        StatementKind::Update | StatementKind::Delete => format!(
+        None => "Cannot restrict clustering columns when selecting only static columns".to_owned(),
+        Some(kind) => format!(
             "Invalid restrictions on clustering columns since the {} statement modifies only \
              static columns",
             kind.name()
         ),
     })
-}
-
-fn key_component_restriction(restriction: ColumnRestriction) -> Option<KeyComponentRestriction> {
-    match (restriction.equal, restriction.in_values) {
-        (Some(term), _) => Some(KeyComponentRestriction::Equal(term)),
-        (None, Some(values)) => Some(KeyComponentRestriction::In(values)),
-        (None, None) => None,
-    }
 }
 
 /// Returns the number of restrictions that form a gapless clustering prefix, up to and including

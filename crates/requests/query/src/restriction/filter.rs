@@ -10,14 +10,13 @@ use helenus_platform::collections::IndirectSort;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
-    BoundFilter, Column, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget,
-    LikeKind, PATTERN_TOKENS_MAX, Predicate, Table,
+    BoundFilter, Column, ColumnReader, Condition, IndexClass, IndexOperator, IndexTarget, LikeKind,
+    PATTERN_TOKENS_MAX, Predicate, Table,
 };
-use helenus_storage::index::IndexId;
 use helenus_storage::read::RowFilter;
 
 use super::slices::{ClusteringRestriction, matching_tuples};
-use super::{ColumnRef, InTerms, null_value_error, parse_text_query};
+use super::{ColumnRef, InTerms, SearchIndex, null_value_error, parse_text_query};
 use crate::dialect::{cassandra, scylla};
 use crate::term::{Environment, Term, TermValue};
 
@@ -33,15 +32,8 @@ pub(crate) struct Filter {
     /// The reader to use if no index supports the predicate.
     reader: Arc<ColumnReader>,
     /// In order of preference.
-    indexes: Vec<SupportingIndex>,
+    indexes: Vec<SearchIndex>,
     predicate: FilterPredicate,
-}
-
-#[derive(Debug, Clone)]
-struct SupportingIndex {
-    definition: Index,
-    id: IndexId,
-    reader: Arc<ColumnReader>,
 }
 
 /// The predicate of a relation or a filter on its column.
@@ -172,29 +164,6 @@ impl Filter {
         column: ColumnRef,
         predicate: FilterPredicate,
     ) -> Option<Filter> {
-        let operator = predicate.operator();
-        Filter::with_operator(table, column, predicate, operator)
-    }
-
-    /// Lets `IN` use an index that compares whole values. Cassandra never does, so only a ranked
-    /// search, which it would reject, asks for it.
-    pub(super) fn index_in_list(&mut self, table: &Table) {
-        let operator = Some(IndexOperator::Equal(IndexTarget::Simple));
-        if matches!(self.predicate, FilterPredicate::In(_))
-            && let Some(filter) =
-                Filter::with_operator(table, self.column, self.predicate.clone(), operator)
-        {
-            self.indexes = filter.indexes;
-            self.indexes.retain(|index| index.reader == self.reader);
-        }
-    }
-
-    fn with_operator(
-        table: &Table,
-        column: ColumnRef,
-        predicate: FilterPredicate,
-        operator: Option<IndexOperator>,
-    ) -> Option<Filter> {
         let definition = column.definition(table)?.clone();
         let target = match &predicate {
             FilterPredicate::Equal(target, _) | FilterPredicate::NotContains(target, _) => *target,
@@ -202,17 +171,28 @@ impl Filter {
             _ => IndexTarget::Simple,
         };
         let reader = Arc::new(ColumnReader::new(table, &definition, target));
-        let mut indexes: Vec<SupportingIndex> = (table.indexes.iter())
-            .filter(|index| operator.is_some_and(|operator| index.supports(&definition, operator)))
-            .filter_map(|index| {
-                let id = index.engine_options(table)?.id;
-                let reader = index.reader(table)?.into();
-                Some(SupportingIndex { definition: index.clone(), id, reader })
-            })
-            .collect();
+        let mut filter = Filter { column, definition, reader, indexes: Vec::new(), predicate };
+        if let Some(operator) = filter.predicate.operator() {
+            filter.find_indexes(table, operator);
+        }
+        Some(filter)
+    }
+
+    fn find_indexes(&mut self, table: &Table, operator: IndexOperator) {
+        let indexes =
+            table.indexes.iter().filter(|index| index.supports(&self.definition, operator));
+        self.indexes = indexes.filter_map(|index| SearchIndex::new(table, index)).collect();
         // Cassandra prefers other classes to SAI, which matters if their analyzers differ.
-        indexes.sort_indirect_by_key(|index| index.definition.class == IndexClass::Sai);
-        Some(Filter { column, definition, reader, indexes, predicate })
+        self.indexes.sort_indirect_by_key(|index| index.definition.class == IndexClass::Sai);
+    }
+
+    /// Lets `IN` use an index that compares whole values. Cassandra never does, so only a ranked
+    /// search, which it would reject, asks for it.
+    pub(super) fn index_in_list(&mut self, table: &Table) {
+        if self.is_in_list() {
+            self.find_indexes(table, IndexOperator::Equal(IndexTarget::Simple));
+            self.indexes.retain(|index| index.reader == self.reader);
+        }
     }
 
     /// Makes the index `name` the first choice. Returns `false` if it does not support this filter.

@@ -2,13 +2,30 @@
 //! index hints.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use cql_lite::ast::{QualifiedName, Select};
 
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Column, Index, IndexClass, IndexOperator, Table};
+use helenus_schema::{Column, ColumnReader, Index, IndexClass, IndexOperator, Table};
+use helenus_storage::index::IndexId;
 
 use super::Restrictions;
+
+/// An index with what a search of it needs.
+#[derive(Debug, Clone)]
+pub(crate) struct SearchIndex {
+    pub(super) definition: Index,
+    pub(crate) id: IndexId,
+    pub(crate) reader: Arc<ColumnReader>,
+}
+
+impl SearchIndex {
+    pub(super) fn new(table: &Table, index: &Index) -> Option<SearchIndex> {
+        let id = index.engine_options(table)?.id;
+        Some(SearchIndex { definition: index.clone(), id, reader: index.reader(table)?.into() })
+    }
+}
 
 /// The relations on one column.
 pub(super) struct RestrictedColumn<'t> {

@@ -3,18 +3,18 @@
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, IndexTarget};
 
-use super::InTerms;
 use super::filter::FilterPredicate;
 use super::relation::TupleTerm;
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
+use super::{InTerms, KeyComponentRestriction};
 use crate::names::column_names;
 use crate::term::Term;
 
 /// The combined relations on one column.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ColumnRestriction {
-    pub(super) equal: Option<Term>,
-    pub(super) in_values: Option<InTerms>,
+    /// `=` or `IN`.
+    pub(super) values: Option<KeyComponentRestriction>,
     pub(super) lower: Option<(Term, bool)>,
     pub(super) upper: Option<(Term, bool)>,
     /// The operands of `!=` and `NOT IN`.
@@ -33,8 +33,7 @@ impl ColumnRestriction {
     }
 
     fn has_only_texts(&self) -> bool {
-        self.equal.is_none()
-            && self.in_values.is_none()
+        self.values.is_none()
             && self.likes.is_empty()
             && !self.is_slice()
             && self.elements.is_empty()
@@ -47,16 +46,20 @@ impl ColumnRestriction {
 
     /// Returns whether the relations name the column's values, with `=` or `IN`.
     pub(super) fn lists_values(&self) -> bool {
-        self.equal.is_some() || self.in_values.is_some()
+        self.values.is_some()
     }
 
     /// Converts the relations to filter predicates, merging the two bounds of a slice.
     pub(super) fn into_predicates(self) -> impl Iterator<Item = FilterPredicate> {
-        let equal = self.equal.map(|term| FilterPredicate::Equal(IndexTarget::Simple, term));
+        let values = self.values.map(|values| match values {
+            KeyComponentRestriction::Equal(term) => {
+                FilterPredicate::Equal(IndexTarget::Simple, term)
+            }
+            KeyComponentRestriction::In(terms) => FilterPredicate::In(terms),
+        });
         let has_bound = self.lower.is_some() || self.upper.is_some();
         let range = has_bound.then_some(FilterPredicate::Range(self.lower, self.upper));
-        (equal.into_iter())
-            .chain(self.in_values.map(FilterPredicate::In))
+        (values.into_iter())
             .chain(range)
             .chain(self.excluded.into_iter().map(FilterPredicate::NotIn))
             .chain(self.likes.into_iter().map(FilterPredicate::Like))
@@ -68,8 +71,10 @@ impl ColumnRestriction {
     pub(super) fn add(&mut self, name: &str, predicate: FilterPredicate) -> Result<()> {
         self.check_compatible(name, &predicate)?;
         match predicate {
-            FilterPredicate::Equal(IndexTarget::Simple, term) => self.equal = Some(term),
-            FilterPredicate::In(values) => self.in_values = Some(values),
+            FilterPredicate::Equal(IndexTarget::Simple, term) => {
+                self.values = Some(KeyComponentRestriction::Equal(term))
+            }
+            FilterPredicate::In(values) => self.values = Some(KeyComponentRestriction::In(values)),
             FilterPredicate::Range(lower, upper) => {
                 if lower.is_some() && self.lower.is_some() {
                     return Err(duplicate_bound_error("start", name));
@@ -92,11 +97,9 @@ impl ColumnRestriction {
         if self.has_only_texts() || matches!(predicate, FilterPredicate::Text { .. }) {
             return Ok(());
         }
-        if self.equal.is_some() {
-            return Err(multiple_relations_error(name, "an Equal"));
-        }
-        if self.in_values.is_some() {
-            return Err(multiple_relations_error(name, "a IN"));
+        if let Some(values) = &self.values {
+            let is_in = matches!(values, KeyComponentRestriction::In(_));
+            return Err(multiple_relations_error(name, if is_in { "a IN" } else { "an Equal" }));
         }
         if self.elements.is_empty() {
             return match predicate {

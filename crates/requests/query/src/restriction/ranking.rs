@@ -7,7 +7,7 @@ use helenus_schema::Table;
 use helenus_storage::index::{IndexId, Similarity};
 
 use super::filter::evaluate_operand;
-use super::{ColumnRef, TextIndex, find_column};
+use super::{ColumnRef, SearchIndex, find_column};
 use crate::term::{Environment, Receiver, Term, TermCompiler};
 
 /// Maximum magnitude of a vector component, so that sums of products stay finite.
@@ -29,7 +29,7 @@ pub(crate) struct RankedOrdering {
 pub(crate) enum RankedBy {
     /// The storage engine's index, if it has one for this kind of column, and its function.
     Vector(Option<IndexId>, Similarity),
-    Text(TextIndex),
+    Text(SearchIndex),
 }
 
 impl RankedOrdering {
@@ -98,10 +98,10 @@ impl RankedOrdering {
             return Err(Error::invalid("Ascending BM25 ordering is not supported; remove ASC"));
         }
         let (column, definition) = find_column(table, name.as_str())?;
-        let index = TextIndex::of(table, definition)?;
+        let index = SearchIndex::for_text(table, definition)?;
         let column_name = definition.name.clone();
         let query = compiler.compile(query, &Receiver::new(&column_name, CqlType::Text))?;
-        let index_name = index.name.clone();
+        let index_name = index.definition.name.clone();
         Ok(RankedOrdering { column, column_name, index_name, by: RankedBy::Text(index), query })
     }
 

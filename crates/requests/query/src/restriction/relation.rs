@@ -12,7 +12,7 @@ use helenus_schema::{Column, ColumnKind, IndexTarget, Table};
 use super::filter::{Filter, FilterPredicate};
 use super::index::custom_expression_error;
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind as Kind, TupleBound};
-use super::{ColumnRef, InTerms, TextIndex};
+use super::{ColumnRef, InTerms, SearchIndex};
 use crate::names::{duration_subject, table_name};
 use crate::term::{Receiver, Term, TermCompiler};
 
@@ -213,7 +213,7 @@ fn compile_single_column(
         }
         Predicate::Like(term) => vec![FilterPredicate::Like(compiler.compile(term, &receiver)?)],
         Predicate::MatchesAny(query) | Predicate::MatchesAll(query) => {
-            TextIndex::of(table, column)?;
+            SearchIndex::for_text(table, column)?;
             let query = compiler.compile(query, &Receiver::new(&column.name, CqlType::Text))?;
             let requires_all = matches!(predicate, Predicate::MatchesAll(_));
             vec![FilterPredicate::Text { query, requires_all }]
@@ -292,8 +292,8 @@ pub(crate) fn in_terms(
         InValues::Marker(marker) => {
             let list = CqlType::List(Box::new(receiver.ty.clone())).canonical();
             let list = Receiver::new(format!("in({})", receiver.name), list);
-            let term = compiler.compile_marker(marker, &list);
-            InTerms::Marker { term, element: receiver.ty.clone() }
+            compiler.compile_marker(marker, &list);
+            InTerms::Marker { index: marker.index, element: receiver.ty.clone() }
         }
     })
 }

@@ -5,30 +5,20 @@ use std::sync::Arc;
 use cql_lite::types::names::maybe_quote;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnReader, QUERY_WORDS_MAX, Table, TextQuery};
-use helenus_storage::index::IndexId;
 
+use super::SearchIndex;
 use crate::names::table_name;
 use crate::term::Environment;
 
 /// The cost of analyzing a byte of a query, in nanoseconds.
 const QUERY_BYTE_COST: usize = 100;
 
-/// The text index of a column.
-#[derive(Debug, Clone)]
-pub(crate) struct TextIndex {
-    pub(crate) name: String,
-    pub(crate) id: IndexId,
-    pub(crate) reader: Arc<ColumnReader>,
-}
-
-impl TextIndex {
-    /// Fails with the remedy if `column` has no text index.
-    pub(crate) fn of(table: &Table, column: &Column) -> Result<TextIndex> {
+impl SearchIndex {
+    /// Returns the text index of `column`. Fails with the remedy if it has none.
+    pub(crate) fn for_text(table: &Table, column: &Column) -> Result<SearchIndex> {
         let mut indexes = table.indexes.iter().filter(|index| index.column == column.id);
-        let found = indexes.find(|index| index.word_analyzer().is_some()).and_then(|index| {
-            let id = index.engine_options(table)?.id;
-            Some(TextIndex { name: index.name.clone(), id, reader: index.reader(table)?.into() })
-        });
+        let found = indexes.find(|index| index.word_analyzer().is_some());
+        let found = found.and_then(|index| SearchIndex::new(table, index));
         found.ok_or_else(|| {
             let name = maybe_quote(&column.name);
             if let Err(error) = crate::ddl::check_text_column(column) {

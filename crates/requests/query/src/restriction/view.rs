@@ -9,7 +9,7 @@ use helenus_schema::{Column, ColumnKind, LikeKind, Table, ViewOperator, ViewRest
 
 use super::filter::parse_pattern;
 use super::relation::element_receiver;
-use super::{RestrictionsBuilder, StatementKind, find_column};
+use super::{RestrictionsBuilder, find_column};
 use crate::term::{Environment, Receiver, TermCompiler};
 
 /// The evaluated `WHERE` clause of a view.
@@ -33,7 +33,7 @@ pub(crate) fn view_restrictions(
 ) -> Result<ViewClause> {
     // An index must not decide whether the output of `DESCRIBE` is valid.
     let unindexed = Table { indexes: Default::default(), ..base.clone() };
-    let mut builder = RestrictionsBuilder::new(&unindexed, StatementKind::Select, true);
+    let mut builder = RestrictionsBuilder::new(&unindexed, None, true);
     let mut restricted = SortedSet::new();
     let mut tests = Vec::new();
     let mut not_null_tests = Vec::new();

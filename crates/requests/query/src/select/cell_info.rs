@@ -10,6 +10,7 @@ use super::evaluate::{
     Evaluator, SelectorValue, collection_element, collection_slice, list_index, udt_field,
 };
 use super::selector::Selector;
+use crate::collection::entries;
 use crate::row::CellMetadata;
 
 /// A selected column or sub-value, with the metadata of its cells.
@@ -123,24 +124,15 @@ fn matching_indexes(
     value: Option<&[u8]>,
     predicate: &dyn Fn(&CqlType, &[u8]) -> Result<bool>,
 ) -> Result<Vec<usize>> {
-    let Some(bytes) = value else { return Ok(Vec::new()) };
+    let (Some(bytes), CqlType::Set(key_type) | CqlType::Map(key_type, _)) = (value, ty.unfrozen())
+    else {
+        return Ok(Vec::new());
+    };
     let mut indexes = Vec::new();
-    match ty.unfrozen() {
-        CqlType::Map(key_type, _) => {
-            for (index, (key, _)) in serialization::map_entries(bytes)?.into_iter().enumerate() {
-                if predicate(key_type, key)? {
-                    indexes.push(index);
-                }
-            }
+    for (index, entry) in entries(ty, bytes)?.enumerate() {
+        if predicate(key_type, entry?.0)? {
+            indexes.push(index);
         }
-        CqlType::Set(element_type) => {
-            for (index, element) in serialization::set_elements(bytes)?.enumerate() {
-                if predicate(element_type, element?)? {
-                    indexes.push(index);
-                }
-            }
-        }
-        _ => {}
     }
     Ok(indexes)
 }

@@ -14,8 +14,9 @@ use helenus_schema::TextScorer;
 use helenus_storage::index::IndexId;
 
 use super::selector::Selector;
+use crate::collection::entries;
 use crate::masks::ColumnMasks;
-use crate::restriction::{TextIndex, evaluate_operand, parse_text_query};
+use crate::restriction::{SearchIndex, evaluate_operand, parse_text_query};
 use crate::row::{CurrentRow, RowProjection};
 use crate::term::{Environment, Term, TermValue, charge_composite, serialize_components};
 
@@ -39,14 +40,14 @@ pub(super) struct BoundSearch {
 const SEARCHES_MAX: usize = 16;
 
 impl BoundTerms {
-    fn find_search(&self, index: &TextIndex, text: &[u8]) -> Option<usize> {
+    fn find_search(&self, index: &SearchIndex, text: &[u8]) -> Option<usize> {
         self.searches.iter().position(|search| search.index == index.id && search.text == text)
     }
 
     /// Returns the index of a query in `searches`, adding it if it is new.
     pub(super) fn add_search(
         &mut self,
-        index: &TextIndex,
+        index: &SearchIndex,
         text: &[u8],
         environment: &Environment<'_>,
     ) -> Result<usize> {
@@ -341,19 +342,11 @@ pub(crate) fn collection_element<'a>(
 ) -> Result<SelectorValue<'a>> {
     let (Some(bytes), Some(key)) = (value, key) else { return Ok(None) };
     match ty.unfrozen() {
-        CqlType::Map(key_type, _) => {
-            for (candidate, value) in serialization::map_entries(&bytes)? {
+        CqlType::Set(key_type) | CqlType::Map(key_type, _) => {
+            for entry in entries(ty, &bytes)? {
+                let (candidate, value) = entry?;
                 if try_equal(key_type, candidate, key, meter)? {
-                    return Ok(Some(Cow::Owned(value.to_vec())));
-                }
-            }
-            Ok(None)
-        }
-        CqlType::Set(element) => {
-            for candidate in serialization::set_elements(&bytes)? {
-                let candidate = candidate?;
-                if try_equal(element, candidate, key, meter)? {
-                    return Ok(Some(Cow::Owned(candidate.to_vec())));
+                    return Ok(Some(Cow::Owned(value.unwrap_or(candidate).to_vec())));
                 }
             }
             Ok(None)
@@ -368,7 +361,7 @@ pub(crate) fn collection_element<'a>(
 }
 
 /// Decodes an `int` that selects an element of a list. Returns `None` if it is empty or negative.
-pub(super) fn list_index(key: &[u8]) -> Option<usize> {
+pub(crate) fn list_index(key: &[u8]) -> Option<usize> {
     usize::try_from(i32::from_be_bytes(key.try_into().ok()?)).ok()
 }
 
@@ -401,27 +394,20 @@ pub(super) fn collection_slice<'a>(
     meter: &Meter,
 ) -> Result<SelectorValue<'a>> {
     let Some(bytes) = value else { return Ok(None) };
+    let (CqlType::Set(key_type) | CqlType::Map(key_type, _)) = ty.unfrozen() else {
+        return Ok(None);
+    };
     let mut is_empty = true;
     let mut builder = serialization::CollectionBuilder::new();
-    match ty.unfrozen() {
-        CqlType::Map(key_type, _) => {
-            for (key, value) in serialization::map_entries(&bytes)? {
-                if bounds.contains(key_type, key, meter)? {
-                    is_empty = false;
-                    builder.entry(key, value);
-                }
+    for entry in entries(ty, &bytes)? {
+        let (key, value) = entry?;
+        if bounds.contains(key_type, key, meter)? {
+            is_empty = false;
+            match value {
+                Some(value) => builder.entry(key, value),
+                None => builder.element(key),
             }
         }
-        CqlType::Set(element_type) => {
-            for element in serialization::set_elements(&bytes)? {
-                let element = element?;
-                if bounds.contains(element_type, element, meter)? {
-                    is_empty = false;
-                    builder.element(element);
-                }
-            }
-        }
-        _ => return Ok(None),
     }
     Ok((!(is_multi_cell && is_empty)).then(|| Cow::Owned(builder.finish())))
 }

@@ -24,6 +24,7 @@ use helenus_storage::model::{
 use helenus_storage::read::RowFilter;
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
+use super::SelectPlan;
 use super::aggregate::Grouping;
 use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
 use super::deadline::{Deadline, local_timeout};
@@ -32,13 +33,12 @@ use super::evaluate::BoundTerms;
 use super::filter_cost::FilterCost;
 use super::groups::{TopLimit, groups_too_large};
 use super::paging::PagingState;
-use super::read_stats::{AGGREGATE_PAGE_ROWS, InternalPages, ReadStats, SinkProgress};
+use super::read_stats::{AGGREGATE_PAGE_ROWS, InternalPages, ReadStats};
 use super::scan::{RangeScan, ScanLimit};
 use super::sink::{BoundRanking, RowSink, SelectLimits, SelectProgress};
 use super::sort::Sorter;
 use super::statistics;
 use super::step::AggregateStep;
-use super::{ScanLimitTerm, SelectPlan};
 use crate::authorize::RowVisibility;
 use crate::bindings::Bindings;
 use crate::deferred::{Execution, RemainingWork};
@@ -279,6 +279,7 @@ impl SelectExecution {
         };
         warn_about_aggregation(plan, writer);
         let may_hand_over = aggregation.is_some() && may_hand_over(plan, &source, consistency);
+        let pages = InternalPages::new(if aggregation.is_some() { page_size } else { u64::MAX });
         let mut select = SelectExecution {
             plan: plan.local().clone(),
             source,
@@ -299,7 +300,7 @@ impl SelectExecution {
             }),
             consistency,
             page_size,
-            pages: InternalPages::default(),
+            pages,
             deadline: None,
             rows_returned: 0,
         };
@@ -487,14 +488,12 @@ impl SelectExecution {
         self.check_result_size(services)?;
         if let RowSource::Stored(read) = &mut self.source {
             let aggregator = self.aggregator.as_ref();
-            let sink = SinkProgress {
-                rows_read: self.progress.rows_read,
-                page_rows: if aggregator.is_some() { self.page_size } else { u64::MAX },
-                has_reached_limit: aggregator
-                    .map_or(self.progress.has_reached_limit, |a| a.has_reached_limit),
-            };
+            let rows_read = self.progress.rows_read;
+            let is_limited =
+                aggregator.map_or(self.progress.has_reached_limit, |a| a.has_reached_limit);
             let tombstones_max = services.guardrails.limits.tombstone.fail();
-            if self.pages.end_turn(&self.plan, read, &status, sink, tombstones_max) {
+            if self.pages.end_turn(&self.plan, read, &status, rows_read, is_limited, tombstones_max)
+            {
                 return Err(coordinator.too_many_tombstones(self.consistency));
             }
         }
@@ -895,8 +894,7 @@ pub(super) fn evaluate_scan_limit(
     plan: &SelectPlan,
     environment: &Environment<'_>,
 ) -> Result<Option<ScanLimit>> {
-    let Some(limit @ (ScanLimitTerm::Sample(term) | ScanLimitTerm::Time(term))) = &plan.scan_limit
-    else {
+    let Some(limit @ (ScanLimit::Sample(term) | ScanLimit::Time(term))) = &plan.scan_limit else {
         return Ok(None);
     };
     let value = term.evaluate(environment)?;
@@ -905,11 +903,11 @@ pub(super) fn evaluate_scan_limit(
     }
     let bytes = value.bytes().unwrap_or_default();
     Ok(Some(match limit {
-        ScanLimitTerm::Sample(_) => match Reader::new(bytes).f64_be() {
+        ScanLimit::Sample(_) => match Reader::new(bytes).f64_be() {
             Ok(fraction) if fraction > 0.0 && fraction <= 1.0 => ScanLimit::Sample(fraction),
             _ => return Err(Error::invalid("SAMPLE must be greater than 0 and at most 1")),
         },
-        ScanLimitTerm::Time(_) => match CqlDuration::from_bytes(bytes) {
+        ScanLimit::Time(_) => match CqlDuration::from_bytes(bytes) {
             Ok(CqlDuration { months: 0, days: 0, nanoseconds: nanos @ 1.. }) => {
                 ScanLimit::Time(Duration::from_nanos(nanos.unsigned_abs()))
             }

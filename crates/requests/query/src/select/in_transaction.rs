@@ -212,22 +212,21 @@ impl TransactionRead {
     }
 
     /// Returns the first row of the query's result.
-    pub(crate) fn first_row(
-        &self,
+    pub(crate) fn first_row<'a>(
+        &'a self,
         rows: &SelectedRows,
-        environment: &Environment<'_>,
-    ) -> Result<Option<VariableRow<'_>>> {
+        environment: &Environment<'a>,
+    ) -> Result<Option<VariableRow<'a>>> {
         let meter = environment.meter;
         let progress = self.progress(environment)?;
-        let variable = VariableRow { plan: &self.plan, progress, row: Vec::new() };
-        let mut sink = FirstRowSink { variable, meter, is_found: false };
-        self.emit(rows, meter, &mut sink)?;
-        let FirstRowSink { mut variable, is_found, .. } = sink;
+        let mut variable =
+            VariableRow { plan: &self.plan, progress, row: Vec::new(), meter, is_found: false };
+        self.emit(rows, meter, &mut variable)?;
         if let Some(error) = variable.progress.failure.take() {
             return Err(error);
         }
         meter.allocate(variable.progress.current.value_bytes())?;
-        Ok(is_found.then_some(variable))
+        Ok(variable.is_found.then_some(variable))
     }
 
     /// Writes the rows of a result that the caller has begun.
@@ -261,12 +260,14 @@ impl TransactionRead {
     }
 }
 
-/// The row that a `LET` has read.
+/// The row that a `LET` has read. As a sink, it keeps the first row that [`RowSink`] would write.
 pub(crate) struct VariableRow<'p> {
     plan: &'p SelectPlan,
     progress: SelectProgress,
     /// The encoded row. Empty if the partition has only static columns.
     row: Vec<u8>,
+    meter: &'p Meter,
+    is_found: bool,
 }
 
 impl VariableRow<'_> {
@@ -274,22 +275,13 @@ impl VariableRow<'_> {
     pub(crate) fn value(&self, column: ColumnRef) -> Option<&[u8]> {
         self.progress.current.value(&self.plan.projection, &self.row, column)
     }
-}
 
-/// Keeps the first row that [`RowSink`] would write.
-struct FirstRowSink<'p, 'm> {
-    variable: VariableRow<'p>,
-    meter: &'m Meter,
-    is_found: bool,
-}
-
-impl FirstRowSink<'_, '_> {
     fn enter_partition(
         &mut self,
         key: &PartitionKey,
         static_row: Option<RowRef<'_>>,
     ) -> Result<Flow> {
-        let VariableRow { plan, progress, .. } = &mut self.variable;
+        let VariableRow { plan, progress, .. } = self;
         let static_bytes = static_row.map_or(&[][..], |row| row.bytes());
         self.meter.charge(ROW_BYTE_COST * static_bytes.len())?;
         progress.current.enter_partition(&plan.projection, key, static_row, self.meter)?;
@@ -299,7 +291,7 @@ impl FirstRowSink<'_, '_> {
     }
 
     fn process_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
-        let VariableRow { plan, progress, row: encoded } = &mut self.variable;
+        let VariableRow { plan, progress, row: encoded, .. } = self;
         progress.partition_has_rows = true;
         if !progress.accepts(position, row, self.meter)? {
             return Ok(Flow::Continue);
@@ -312,19 +304,19 @@ impl FirstRowSink<'_, '_> {
     }
 }
 
-impl Sink for FirstRowSink<'_, '_> {
+impl Sink for VariableRow<'_> {
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
         let result = self.enter_partition(key, static_row);
-        self.variable.progress.stop_on_error(result)
+        self.progress.stop_on_error(result)
     }
 
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
         let result = self.process_row(position, row);
-        self.variable.progress.stop_on_error(result)
+        self.progress.stop_on_error(result)
     }
 
     fn end_partition(&mut self) -> Flow {
-        let VariableRow { plan, progress, .. } = &self.variable;
+        let VariableRow { plan, progress, .. } = self;
         self.is_found |=
             !progress.partition_has_rows && plan.restrictions.selects_whole_partitions();
         Flow::Stop

@@ -8,16 +8,17 @@ use cql_lite::wire::ColumnSpec;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, KeyspaceKind, Table, TableSource};
 
+use super::SelectPlan;
 use super::aggregate::{Aggregates, Grouping};
 use super::columns::NeededColumns;
 use super::elements::element_selectors;
+use super::scan::ScanLimit;
 use super::selector::{Selector, SelectorCompiler, has_alias};
 use super::sort::{SortColumn, SortKey};
-use super::{ScanLimitTerm, SelectPlan};
 use crate::names::column_spec;
 use crate::restriction::{
-    ColumnRef, IndexUsage, RankedOrdering, Restrictions, RestrictionsBuilder, StatementKind,
-    find_column, without_excluded_indexes,
+    ColumnRef, IndexUsage, RankedOrdering, Restrictions, RestrictionsBuilder, find_column,
+    without_excluded_indexes,
 };
 use crate::row::RowProjection;
 use crate::term::{Receiver, Term, TermCompiler};
@@ -182,8 +183,7 @@ fn compile_restrictions(
         compiler.meter.charge(20 * names.len() * searched + 100 * table.column_count())?;
     }
     let table = without_excluded_indexes(table, statement)?;
-    let mut builder =
-        RestrictionsBuilder::new(&table, StatementKind::Select, statement.allow_filtering);
+    let mut builder = RestrictionsBuilder::new(&table, None, statement.allow_filtering);
     for relation in &statement.relations {
         builder.add(compiler, relation)?;
     }
@@ -300,7 +300,7 @@ fn compile_scan_limit(
     statement: &ast::Select,
     aggregates: Option<&Aggregates>,
     is_scan: bool,
-) -> Result<Option<ScanLimitTerm>> {
+) -> Result<Option<ScanLimit<Term, Term>>> {
     let Some(limit) = &statement.scan_limit else { return Ok(None) };
     let requirement = match aggregates.map(|aggregates| aggregates.grouping) {
         None | Some(Grouping::Top) => "require aggregates or GROUP BY",
@@ -309,10 +309,10 @@ fn compile_scan_limit(
             let mut compile = |name, ty| compiler.compile(limit.term(), &Receiver::new(name, ty));
             return Ok(Some(match limit {
                 ast::ScanLimit::Sample(_) => {
-                    ScanLimitTerm::Sample(compile("[sample]", CqlType::Double)?)
+                    ScanLimit::Sample(compile("[sample]", CqlType::Double)?)
                 }
                 ast::ScanLimit::Time(_) => {
-                    ScanLimitTerm::Time(compile("[time_limit]", CqlType::Duration)?)
+                    ScanLimit::Time(compile("[time_limit]", CqlType::Duration)?)
                 }
             }));
         }

@@ -37,48 +37,44 @@ impl ReadStats {
     }
 }
 
-/// What the sink of a read has seen.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct SinkProgress {
-    pub(super) rows_read: u64,
-    /// The size of an internal page, in rows.
-    pub(super) page_rows: u64,
-    /// Whether some partition has reached the `PER PARTITION LIMIT`.
-    pub(super) has_reached_limit: bool,
-}
-
 /// Divides a read into internal pages, each with its own tombstone count.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct InternalPages {
+    /// The size of an internal page, in rows.
+    page_rows: u64,
     /// The rows read before the current page.
     earlier_rows: u64,
     max_page_tombstones: u64,
 }
 
 impl InternalPages {
+    pub(super) fn new(page_rows: u64) -> InternalPages {
+        InternalPages { page_rows, earlier_rows: 0, max_page_tombstones: 0 }
+    }
+
     /// Starts a new page if the current one has reached `page_rows` rows.
     #[inline]
-    fn update(&mut self, read: &mut Read, rows_read: u64, page_rows: u64) {
-        if page_rows == u64::MAX {
+    fn update(&mut self, read: &mut Read, rows_read: u64) {
+        if self.page_rows == u64::MAX {
             self.max_page_tombstones = self.max_page_tombstones.max(read.tombstones());
         } else {
-            self.update_paged(read, rows_read, page_rows);
+            self.update_paged(read, rows_read);
         }
     }
 
-    fn update_paged(&mut self, read: &mut Read, rows_read: u64, page_rows: u64) {
+    fn update_paged(&mut self, read: &mut Read, rows_read: u64) {
         let rows = rows_read - self.earlier_rows;
         // A replica stops at the last row of a page. A local read goes on, so its last page may
         // have only tombstones.
         let pages = if read.is_local() {
-            rows / page_rows.max(1) + 1
+            rows / self.page_rows.max(1) + 1
         } else {
-            rows.div_ceil(page_rows.max(1)).max(1)
+            rows.div_ceil(self.page_rows.max(1)).max(1)
         };
         // One turn can read several pages. At least one of them has their average count.
         let tombstones = read.tombstones() / pages;
         self.max_page_tombstones = self.max_page_tombstones.max(tombstones);
-        if rows >= page_rows {
+        if rows >= self.page_rows {
             self.earlier_rows = rows_read;
             read.begin_page();
         }
@@ -96,19 +92,20 @@ impl InternalPages {
         plan: &SelectPlan,
         read: &mut Read,
         status: &Poll<ReadStatus>,
-        sink: SinkProgress,
+        rows_read: u64,
+        has_reached_limit: bool,
         tombstones_max: u64,
     ) -> bool {
         if !plan.reads_past_limit() {
-            self.update(read, sink.rows_read, sink.page_rows);
+            self.update(read, rows_read);
             return matches!(status, Poll::Ready(ReadStatus::TombstoneLimit));
         }
         // A view counts the tombstones among its pointers before it reads their rows.
         let is_consumed = is_finished(status) || (read.has_continued() && !plan.table.is_view());
-        if !read.is_direct() && (sink.has_reached_limit || !is_consumed) {
+        if !read.is_direct() && (has_reached_limit || !is_consumed) {
             return false;
         }
-        self.update(read, sink.rows_read, sink.page_rows);
+        self.update(read, rows_read);
         self.max_page_tombstones.max(read.replica_page_tombstones()) > tombstones_max
     }
 

@@ -60,12 +60,12 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 /// A longer statement runs on its coordinator, because each remote step would parse it again.
 const REMOTE_STATEMENT_BYTES_MAX: usize = 64 << 10;
 
-/// The evaluated `USING` clause.
+/// The `USING` clause, which is evaluated unless its values are terms.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum ScanLimit {
+pub(super) enum ScanLimit<F = f64, T = Duration> {
     /// A fraction in (0, 1].
-    Sample(f64),
-    Time(Duration),
+    Sample(F),
+    Time(T),
 }
 
 enum SplitState {

@@ -15,7 +15,7 @@ use helenus_schema::Table;
 
 use crate::dialect::cassandra;
 use crate::function::{Call, cast_function, format_argument, native_name};
-use crate::restriction::{ColumnRef, TextIndex, find_column};
+use crate::restriction::{ColumnRef, SearchIndex, find_column};
 use crate::term::{Receiver, Term, TermCompiler};
 
 /// A compiled expression over columns.
@@ -51,7 +51,7 @@ pub(crate) enum Selector {
         /// The text column.
         column: ColumnRef,
         /// Its text index.
-        index: Box<TextIndex>,
+        index: Box<SearchIndex>,
         /// The text to search for.
         query: Term,
     },
@@ -395,7 +395,7 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
             ));
         };
         let (column, definition) = find_column(self.table, name.as_str())?;
-        let index = Box::new(TextIndex::of(self.table, definition)?);
+        let index = Box::new(SearchIndex::for_text(self.table, definition)?);
         let query = self.terms.compile(query, &Receiver::new(&definition.name, CqlType::Text))?;
         Ok(Selector::Score { column, index, query })
     }

@@ -35,7 +35,7 @@ use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
 use super::evaluate::BoundTerms;
 use super::filter_cost::FilterCost;
 use super::groups::{Groups, malformed};
-use super::read_stats::{InternalPages, ReadStats, SinkProgress};
+use super::read_stats::{InternalPages, ReadStats};
 use super::step_message::{AggregateRequest, AggregateResponse};
 
 /// The failure code of a step that the receiver could not complete.
@@ -220,9 +220,9 @@ impl AggregateStep {
         aggregator.bytes_max = STEP_BYTES;
         aggregator.groups_remaining = self.groups_max;
         aggregator.top_limit.rows = self.groups_max;
+        let pages = InternalPages::new(self.page_rows);
         // The permit covers the groups.
-        let sink =
-            (aggregator, InternalPages::default(), services.memory.empty_permit(), (false, 0u64));
+        let sink = (aggregator, pages, services.memory.empty_permit(), (false, 0u64));
         let weight = self.query.plan.row_weight + self.query.filter_cost.weight;
         let tombstones_max = services.guardrails.limits.tombstone.fail();
         let mut pause_at = None;
@@ -256,12 +256,9 @@ impl AggregateStep {
                 aggregator.rows_max = 0;
             }
             let status = aggregator.failure.take().map_or(status, Err)?;
-            let progress = SinkProgress {
-                rows_read: aggregator.rows_read,
-                page_rows: self.page_rows,
-                has_reached_limit: aggregator.has_reached_limit,
-            };
-            if pages.end_turn(&self.query.plan, read, &status, progress, tombstones_max) {
+            let Aggregator { rows_read, has_reached_limit, .. } = *aggregator;
+            let plan = &self.query.plan;
+            if pages.end_turn(plan, read, &status, rows_read, has_reached_limit, tombstones_max) {
                 return Err(coordinator.too_many_tombstones(self.consistency));
             }
             if aggregator.key.is_some() || is_view {

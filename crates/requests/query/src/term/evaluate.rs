@@ -79,19 +79,6 @@ impl<'a> TermValue<'a> {
 }
 
 impl Term {
-    /// Returns a marker's bound value without validating it. Other terms are evaluated normally,
-    /// and callers must pass only terms whose evaluation cannot fail.
-    pub(crate) fn evaluate_unchecked<'a>(&'a self, environment: &Environment<'a>) -> TermValue<'a> {
-        match self {
-            Term::Marker { index, .. } => match environment.bindings.get(*index) {
-                BoundValue::Null => TermValue::Null,
-                BoundValue::Unset => TermValue::Unset,
-                BoundValue::Bytes(bytes) => TermValue::Bytes(Cow::Borrowed(bytes)),
-            },
-            other => other.evaluate(environment).unwrap_or(TermValue::Unset),
-        }
-    }
-
     /// Evaluates the new value of a column of type `column`. In the literal for a non-frozen UDT,
     /// an unset field is the same as an omitted one.
     pub(crate) fn evaluate_assigned<'a>(

@@ -4,17 +4,15 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use cql_lite::ast::{self, PathStep};
-use cql_lite::types::{CqlType, cost, serialization};
+use cql_lite::types::{CqlType, cost};
 use helenus_platform::collections::{SortedMap, SortedSet};
-use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 use crate::function::format_argument;
 use crate::masks::ColumnMasks;
-use crate::number::to_i64;
 use crate::restriction::ColumnRef;
-use crate::select::{SelectPlan, VariableRow, collection_element, udt_field};
+use crate::select::{SelectPlan, VariableRow, collection_element, list_index, udt_field};
 use crate::term::{Environment, Receiver, Term, TermCompiler};
 
 /// The value of a reference to a whole row that exists.
@@ -317,30 +315,16 @@ impl Reference {
                             "Invalid null or unset value for an element of a reference to a {ty}"
                         )));
                     };
-                    element(ty, value, key, meter)?
+                    if matches!(ty.unfrozen(), CqlType::List(_)) && list_index(key).is_none() {
+                        return Err(Error::invalid(
+                            "Invalid negative or empty list index in a reference",
+                        ));
+                    }
+                    collection_element(ty, value, Some(key), meter)?
                 }
             };
             meter.allocate(value.as_deref().map_or(0, <[u8]>::len))?;
         }
         Ok(value)
     }
-}
-
-/// Returns the element of a collection with this key or index.
-fn element<'v>(
-    ty: &CqlType,
-    collection: Option<Cow<'v, [u8]>>,
-    key: &[u8],
-    meter: &Meter,
-) -> Result<Option<Cow<'v, [u8]>>> {
-    if !matches!(ty.unfrozen(), CqlType::List(_)) {
-        return collection_element(ty, collection, Some(key), meter);
-    }
-    let index = match usize::try_from(to_i64(key)) {
-        Ok(index) if !key.is_empty() => index,
-        _ => return Err(Error::invalid("Invalid negative or empty list index in a reference")),
-    };
-    let Some(list) = collection else { return Ok(None) };
-    let element = serialization::list_elements(&list)?.nth(index).transpose()?;
-    Ok(element.map(|bytes| Cow::Owned(bytes.to_vec())))
 }
