@@ -406,7 +406,7 @@ impl Engine {
         if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended)
             && let Some(tracker) = cursor.tracker.end(cursor.scanned())
         {
-            let sstables = cursor.iterator.sstable_count();
+            let sstables = cursor.iterator.progress().sstable_count;
             let scanned = cursor.take_unrecorded();
             table.record_read(tracker, scanned, &command.partitions, sstables, &*inner.clock);
         }
@@ -472,7 +472,7 @@ impl Engine {
             && let Some(tracker) = tracker.end(read.scanned())
         {
             let partitions = &read.command().read.partitions;
-            let sstables = read.iterator.sstable_count();
+            let sstables = read.iterator.progress().sstable_count;
             table.record_read(tracker, read.scanned(), partitions, sstables, &*inner.clock);
         }
         read.tracker = tracker;

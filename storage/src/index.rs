@@ -41,7 +41,7 @@ pub(crate) use file::{DIRECTORY_NAME, IndexFile, IndexVersion};
 pub(crate) use memtable::MemtableIndexes;
 pub(crate) use proposals::Proposals;
 pub(crate) use scope::{Estimate, Scope};
-pub(crate) use search::{IndexAccess, IndexSearch, Suspend, reads_small_partitions};
+pub(crate) use search::{IndexSearch, ReadAccess, Suspend, reads_small_partitions};
 pub(crate) use spill::SPILL_SUFFIX;
 pub(crate) use statistics::text_statistics;
 pub(crate) use vector::decode_vector;

@@ -32,10 +32,10 @@ pub use deletion::Deletion;
 pub use dropped_columns::{ColumnDrop, DroppedColumns};
 pub use ids::{ColumnId, KeyspaceId, LogPosition, SsTableId, TableId, Token};
 pub use key::{MAX_KEY_BYTES, PartitionBound, PartitionKey, PartitionKeyRef, PartitionLabel};
-pub use merge::{
-    CanonicalRowStats, LiveRowStats, ReadTime, canonical_row, live_row, merge_rows, purge_row,
+pub(crate) use merge::{
+    CanonicalRowStats, ReadScope, canonical_row, is_permanently_live, live_row_ref,
 };
-pub(crate) use merge::{ReadScope, is_permanently_live, live_row_ref};
+pub use merge::{LiveRowStats, ReadTime, live_row, merge_rows, purge_row};
 pub use mutation::{MutationBuilder, MutationRef, RequestStamp, TableUpdateRef};
 pub use position::PositionRange;
 pub use range_tombstones::{Markers, RangeTombstones};

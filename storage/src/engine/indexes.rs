@@ -15,7 +15,7 @@ use helenus_platform::disk::Disk;
 use super::{Engine, EngineInner, JobStep, Table, TableView};
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::{
-    DIRECTORY_NAME, IndexAccess, IndexBuilder, IndexFile, IndexId, IndexOptions, IndexVersion,
+    DIRECTORY_NAME, IndexBuilder, IndexFile, IndexId, IndexOptions, IndexVersion, ReadAccess,
     SPILL_SUFFIX, Suspend, TextStatistics, text_statistics,
 };
 use crate::model::{SsTableId, TableId};
@@ -347,9 +347,9 @@ impl Engine {
         let cached = CacheAccess::new(&self.inner.cache);
         let blocking = BlockingAccess::new(Some(&self.inner.cache));
         let blocks: &dyn BlockAccess = if may_block { &blocking } else { &cached };
-        let sources = &mut SourceAccess { blocks, missing: &mut BlockList::default() };
-        let access = &mut IndexAccess { sources, budget, has_advanced: &mut false };
-        match text_statistics(&view, index, terms, !may_block, access) {
+        let sources = SourceAccess { blocks, missing: &mut BlockList::default() };
+        let access = &mut ReadAccess { view: &view, sources, budget, has_advanced: false };
+        match text_statistics(index, terms, !may_block, access) {
             Ok(statistics) => Ok(Some(statistics)),
             Err(Suspend::NeedsBlocks | Suspend::Yield) => Ok(None),
             Err(Suspend::Failed(error)) => Err(error),

@@ -15,8 +15,8 @@ use crate::error::{Error, Result, table_not_found};
 use crate::memtable::Memtable;
 use crate::model::{
     Cell, ColumnId, ColumnSet, Deletion, DroppedColumns, Entry, LogPosition, PartitionBound,
-    PartitionHeader, PositionRange, ReadTime, RowBuilder, RowRef, Slice, SpanBound, TableId,
-    TableSpan, TokenRanges, UnfilteredRef, canonical_row, is_permanently_live,
+    PartitionHeader, PositionRange, ReadScope, ReadTime, RowBuilder, RowRef, Slice, SpanBound,
+    TableId, TableSpan, TokenRanges, UnfilteredRef, canonical_row, is_permanently_live,
 };
 use crate::read::{
     BlockList, Budget, PartitionScanner, Partitions, ReadCommand, RowMerger, SeekStatus,
@@ -470,10 +470,9 @@ impl RowFilter {
         if !is_unchanged {
             scratch.clear();
             let ScanOptions { now, gc_before, .. } = *options;
-            let all = &ColumnSet::All;
             let time = ReadTime::at(now);
-            let stats =
-                canonical_row(row, covering, time, gc_before, all, dropped_columns, scratch)?;
+            let scope = ReadScope { time, columns: &ColumnSet::All, dropped_columns };
+            let stats = canonical_row(row, covering, scope, gc_before, scratch)?;
             if !stats.is_non_empty {
                 return Ok(None);
             }

@@ -16,14 +16,12 @@ use roaring::RoaringBitmap;
 use super::block_starts::{BLOCK_KEYS, BlockStarts, read_key};
 use super::legacy::{self, SegmentGraph};
 use super::options::{IndexId, IndexKind, IndexOptions, truncate_term};
-use super::row_set::{RowSet, WORD_ROWS};
-use super::search::{IndexAccess, Suspend};
+use super::row_set::{RowIds, RowSet, WORD_ROWS};
+use super::search::{ReadAccess, Suspend};
 use crate::error::{Error, Result};
 use crate::model::{Entry, PartitionKey, PositionRange, RowRef, Slice, Token, Unfiltered};
 use crate::read::RowKey;
-use crate::sstable::{
-    BlockAccess, BlockingAccess, IsolatedValue, ReadStop, SsTable, SsTableCursor,
-};
+use crate::sstable::{BlockAccess, BlockingAccess, ReadStop, SsTable, SsTableCursor};
 use crate::worklist::Worklists;
 
 /// The subdirectory of a table's directory that holds its index files.
@@ -174,46 +172,6 @@ pub(super) fn put_postings(
         bitmap.optimize();
         // Writing to a vector cannot fail.
         let _ = bitmap.serialize_into(out);
-    }
-}
-
-/// A set to which postings can be added.
-pub(super) trait RowIds {
-    fn add(&mut self, id: u32) -> Result<()>;
-    fn add_bitmap(&mut self, ids: RoaringBitmap) -> Result<()>;
-    fn add_bits(&mut self, bits: &[u8]) -> Result<()>;
-}
-
-impl RowIds for RoaringBitmap {
-    fn add(&mut self, id: u32) -> Result<()> {
-        self.insert(id);
-        Ok(())
-    }
-
-    fn add_bitmap(&mut self, ids: RoaringBitmap) -> Result<()> {
-        *self |= ids;
-        Ok(())
-    }
-
-    fn add_bits(&mut self, bits: &[u8]) -> Result<()> {
-        if bits.len() > u32::MAX as usize / 8 {
-            return Err(Error::corrupt("index file has postings beyond the last row id"));
-        }
-        self.add_bitmap(RoaringBitmap::from_lsb0_bytes(0, bits))
-    }
-}
-
-impl RowIds for RowSet {
-    fn add(&mut self, id: u32) -> Result<()> {
-        self.insert(id)
-    }
-
-    fn add_bitmap(&mut self, ids: RoaringBitmap) -> Result<()> {
-        ids.iter().try_for_each(|id| self.insert(id))
-    }
-
-    fn add_bits(&mut self, bits: &[u8]) -> Result<()> {
-        self.insert_bits(bits)
     }
 }
 
@@ -408,18 +366,6 @@ impl IndexFile {
         Ok(value_of(&row.ok_or_else(|| Error::corrupt("index file lacks a vector index"))?)?)
     }
 
-    /// Returns a page of a vector index, given the location that the root lists for it.
-    #[inline]
-    pub(super) fn page(
-        &self,
-        blocks: &dyn BlockAccess,
-        id: PagesId,
-        page: u32,
-        location: (u64, u32),
-    ) -> Result<IsolatedValue, ReadStop> {
-        self.sstable.read_isolated(blocks, location, &id.page_key(page))
-    }
-
     /// Returns the memory held outside the block cache, in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
         let segment_bytes = |segment: &Segment| {
@@ -563,7 +509,7 @@ impl KeyReader {
     pub(super) fn search_block_starts<T>(
         &mut self,
         segment: usize,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
         search: impl FnOnce(&BlockStarts) -> Result<T>,
     ) -> Result<T, Suspend> {
         let resident = self.file.segments.get(segment).and_then(|s| s.block_starts.as_ref());
@@ -588,7 +534,7 @@ impl KeyReader {
         &mut self,
         segment: usize,
         row_id: u32,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<RowKey, Suspend> {
         let key = self.find_key(segment, row_id, access)?;
         let missing = || Error::corrupt("index file has a row id without a key").into();
@@ -600,7 +546,7 @@ impl KeyReader {
         &mut self,
         segment: usize,
         row_id: u32,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Option<RowKey>, Suspend> {
         let number = row_id / BLOCK_KEYS;
         let block = match &mut self.block {

@@ -27,10 +27,6 @@ impl SegmentGraph {
     pub(super) fn heap_bytes(&self) -> usize {
         self.graph.heap_bytes() + 4 * self.row_ids.len()
     }
-
-    fn with_row_ids(&self, found: Vec<(f32, u32)>) -> Vec<(f32, u32)> {
-        found.into_iter().map(|(score, node)| (score, self.row_ids[node as usize])).collect()
-    }
 }
 
 /// Loads the segment that has the catalog entry `entry`. `ids` lists the indexes of the file.
@@ -85,5 +81,6 @@ pub(super) fn search(
         return Vec::new();
     };
     let node_at = |row_id: u32| vectors.row_ids.partition_point(|id| *id < row_id) as u32;
-    vectors.with_row_ids(vectors.graph.search(query, count, node_at(rows.start)..node_at(rows.end)))
+    let found = vectors.graph.search(query, count, node_at(rows.start)..node_at(rows.end));
+    found.into_iter().map(|(score, node)| (score, vectors.row_ids[node as usize])).collect()
 }

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::options::{IndexKind, IndexOptions, IndexedRow};
 use super::postings::TermQuery;
-use super::search::{IndexAccess, Suspend};
+use super::search::{ReadAccess, Suspend};
 use super::text::{TextPostings, TextSet};
 use super::vector::{VectorSet, decode_vector};
 use crate::error::{Error, Result};
@@ -216,7 +216,7 @@ impl MemtableIndex {
     pub(super) fn open(
         memtable: &Memtable,
         options: &IndexOptions,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Arc<MemtableIndex>, Suspend> {
         let index = memtable.indexes().get_or_create(options);
         loop {
@@ -239,7 +239,7 @@ impl MemtableIndex {
         &self,
         memtable: &Memtable,
         from: &RowKey,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Option<RowKey>> {
         const STEP_ROWS: usize = 64;
         let bound = PartitionBound::AtKey(from.partition.clone());

@@ -12,13 +12,13 @@ use roaring::RoaringBitmap;
 
 use super::block_starts::BlockStarts;
 use super::file::{
-    self, IndexFile, IndexVersion, KeyReader, RowIds, Summary, UNBUCKETED_TERMS_MAX, read_postings,
+    self, IndexFile, IndexVersion, KeyReader, Summary, UNBUCKETED_TERMS_MAX, read_postings,
     term_position,
 };
 use super::memtable::{MemtableIndex, SHARDS, TermEntry, shard_of};
 use super::options::{IndexKind, IndexOptions, TERM_BYTES_MAX, truncate_term};
-use super::row_set::RowSet;
-use super::search::{IndexAccess, Suspend};
+use super::row_set::{RowIds, RowSet};
+use super::search::{ReadAccess, Suspend};
 use super::text::TextPostings;
 use crate::engine::TableView;
 use crate::error::Error;
@@ -152,7 +152,7 @@ impl TermReader {
         segment: usize,
         query: &TermQuery,
         rows: &mut RowSet,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<bool, Suspend> {
         let file = self.file.clone();
         let may_read_buckets = query.ranges.len() == 1 && query.infix.is_empty();
@@ -166,7 +166,7 @@ impl TermReader {
                 let bytes = value.len();
                 if self.reads_buckets {
                     for row_id in value.as_chunks().0 {
-                        rows.insert(u32::from_le_bytes(*row_id))?;
+                        rows.add(u32::from_le_bytes(*row_id))?;
                     }
                     let bucket_of = |last| Summary::Bucket(self.ordinal, last).position();
                     if query.ranges[0]
@@ -234,7 +234,7 @@ impl Postings {
         query: &TermQuery,
         target: &RowKey,
         end: &PartitionBound,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Option<RowKey>, Suspend> {
         match self {
             Postings::Memtable(postings) => postings.seek(query, target, access),
@@ -251,11 +251,11 @@ impl Postings {
 fn next_row(
     cursor: &mut SsTableCursor,
     target: &RowKey,
-    access: &mut IndexAccess<'_, '_>,
+    access: &mut ReadAccess<'_>,
 ) -> Result<Option<RowKey>, Suspend> {
-    let base = cursor.table().clone();
     access.budget.spend(4);
-    access.read_sstable(&base, |blocks| {
+    let blocks = access.sources.blocks;
+    let mut read = || {
         let bound = PartitionBound::AtKey(target.partition.clone());
         let mut header = cursor.next_partition(blocks, &bound)?;
         let is_target = header.as_ref().is_some_and(|header| header.key == target.partition);
@@ -270,7 +270,9 @@ fn next_row(
             header = cursor.advance_partition(blocks)?.cloned();
         }
         Ok(header.map(|header| RowKey::for_partition(header.key)))
-    })
+    };
+    let result = read();
+    access.sources.unwrap_or_record_miss(cursor.table(), result)?.ok_or(Suspend::NeedsBlocks)
 }
 
 pub(super) struct MemtablePostings {
@@ -339,7 +341,7 @@ impl MemtablePostings {
         &mut self,
         query: &TermQuery,
         target: &RowKey,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Option<RowKey>, Suspend> {
         let index = match &mut self.index {
             Some(index) => index,
@@ -439,7 +441,7 @@ impl FilePostings {
         query: &TermQuery,
         target: &RowKey,
         end: &PartitionBound,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Option<RowKey>, Suspend> {
         let file: Arc<IndexFile> = self.keys.file.clone();
         let after = file.segments.partition_point(|segment| segment.first_key <= *target);

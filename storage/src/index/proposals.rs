@@ -8,7 +8,7 @@ use super::memtable::RankedValues;
 use super::options::IndexOptions;
 use super::row_set::RowSet;
 use super::scope::Scope;
-use super::search::{IndexAccess, Suspend};
+use super::search::{ReadAccess, Suspend};
 use super::text::{TextRanking, TextScan};
 use super::vector::{GraphSearch, ListSearch, Neighbor, keep_nearest};
 use crate::model::Slice;
@@ -20,6 +20,7 @@ const RESULT_UNITS: u64 = 32;
 const SCORED_PER_UNIT: usize = 16;
 
 /// Finds the keys of the `count` best indexed values. A row may since have been deleted or changed.
+#[derive(Default)]
 pub(crate) struct Proposals {
     /// One more than are proposed. The score of that one bounds all others.
     count: usize,
@@ -56,8 +57,8 @@ impl TextSearch {
     fn open(
         &mut self,
         ranking: &TextRanking,
-        access: &mut IndexAccess<'_, '_>,
-        mut find: impl FnMut(&[u8], &mut IndexAccess<'_, '_>) -> Result<Option<Slice>, Suspend>,
+        access: &mut ReadAccess<'_>,
+        mut find: impl FnMut(&[u8], &mut ReadAccess<'_>) -> Result<Option<Slice>, Suspend>,
     ) -> Result<(), Suspend> {
         if self.scan.is_some() {
             return Ok(());
@@ -109,15 +110,7 @@ impl TextSearch {
 
 impl Proposals {
     pub(crate) fn new(count: usize) -> Proposals {
-        Proposals {
-            count: count + 1,
-            searched_memtables: 0,
-            searched_segments: 0,
-            graph: None,
-            text: None,
-            lists: None,
-            results: Vec::new(),
-        }
+        Proposals { count: count + 1, ..Proposals::default() }
     }
 
     /// Returns the memory that grows with the rows of the sources, or with the rounds of a search.
@@ -134,7 +127,7 @@ impl Proposals {
         scope: &mut Scope,
         index: &IndexOptions,
         order: &RankBy,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<(Vec<RowKey>, Option<f32>), Suspend> {
         while self.searched_memtables < scope.memtables.len() {
             self.search_memtable(scope, order, access)?;
@@ -143,10 +136,7 @@ impl Proposals {
             access.advance()?;
         }
         while let Some(part) = scope.segments.get(self.searched_segments) {
-            let found = match order {
-                RankBy::Vector(query) => self.search_vectors(scope, index, query, access)?,
-                RankBy::Text(ranking) => self.search_texts(scope, index, ranking, access)?,
-            };
+            let found = self.search_segment(scope, index, order, access)?;
             let to_row = |row_id| Proposal::Row { file: part.file, segment: part.number, row_id };
             self.merge(found.into_iter().map(|(score, row_id)| (score, to_row(row_id))));
             self.searched_segments += 1;
@@ -184,7 +174,7 @@ impl Proposals {
         &mut self,
         scope: &Scope,
         order: &RankBy,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<(), Suspend> {
         let memtable = &scope.memtables[self.searched_memtables];
         let ranked = memtable.index.ranked_rows()?;
@@ -215,42 +205,14 @@ impl Proposals {
         Ok(())
     }
 
-    /// Returns the scores and row ids of the best rows of the next segment.
-    fn search_texts(
+    /// Returns the scores and row ids of the best rows of the next segment. An inverted file joins
+    /// [`Self::lists`] instead.
+    fn search_segment(
         &mut self,
         scope: &Scope,
         index: &IndexOptions,
-        ranking: &TextRanking,
-        access: &mut IndexAccess<'_, '_>,
-    ) -> Result<Vec<(f32, u32)>, Suspend> {
-        let part = &scope.segments[self.searched_segments];
-        if part.hull().is_empty() {
-            return Ok(Vec::new());
-        }
-        let file = &scope.files[part.file].file;
-        let ordinal = file.expect_ordinal(index.id)?;
-        let new_search =
-            || Box::new(TextSearch { rows: scope.rows(part), ..TextSearch::default() });
-        let search = self.text.get_or_insert_with(new_search);
-        search.open(ranking, access, |term, access| {
-            access.read_index(file, |blocks| file.postings(blocks, part.number, ordinal, term))
-        })?;
-        while let Some(units) =
-            access.read_index(file, |_| Ok(search.step(ranking, self.count, |_| true)?))?
-        {
-            access.budget.spend(units);
-            access.advance()?;
-        }
-        Ok(search.results())
-    }
-
-    /// Like [`Self::search_texts`] for a graph. An inverted file joins [`Self::lists`] instead.
-    fn search_vectors(
-        &mut self,
-        scope: &Scope,
-        index: &IndexOptions,
-        query: &[f32],
-        access: &mut IndexAccess<'_, '_>,
+        order: &RankBy,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Vec<(f32, u32)>, Suspend> {
         if let Some(search) = &mut self.graph {
             return search.run(access);
@@ -261,8 +223,25 @@ impl Proposals {
         if rows.is_empty() {
             return Ok(Vec::new());
         }
-        match file.version {
-            IndexVersion::Ranked => {
+        match (order, file.version) {
+            (RankBy::Text(ranking), _) => {
+                let ordinal = file.expect_ordinal(index.id)?;
+                let new_search = || TextSearch { rows: scope.rows(part), ..TextSearch::default() };
+                let search = self.text.get_or_insert_with(|| Box::new(new_search()));
+                search.open(ranking, access, |term, access| {
+                    access.read_index(file, |blocks| {
+                        file.postings(blocks, part.number, ordinal, term)
+                    })
+                })?;
+                while let Some(units) =
+                    access.read_index(file, |_| Ok(search.step(ranking, self.count, |_| true)?))?
+                {
+                    access.budget.spend(units);
+                    access.advance()?;
+                }
+                Ok(search.results())
+            }
+            (RankBy::Vector(query), IndexVersion::Ranked) => {
                 let new_search = || (Box::new(ListSearch::new(self.count)), Vec::new());
                 let (search, files) = self.lists.get_or_insert_with(new_search);
                 if files.last() != Some(&part.file) {
@@ -271,12 +250,12 @@ impl Proposals {
                 }
                 Ok(Vec::new())
             }
-            IndexVersion::Paged => {
+            (RankBy::Vector(query), IndexVersion::Paged) => {
                 let search =
                     GraphSearch::start(file, part.number, index, query, self.count, rows, access)?;
                 self.graph.insert(Box::new(search)).run(access)
             }
-            IndexVersion::Resident => {
+            (RankBy::Vector(query), IndexVersion::Resident) => {
                 let segment = &file.segments[part.number];
                 let found = legacy::search(segment, index.id, query, self.count, rows);
                 access.budget.spend(RESULT_UNITS * found.len() as u64);

@@ -3,6 +3,8 @@
 
 use std::ops::Range;
 
+use roaring::RoaringBitmap;
+
 use crate::error::{Error, Result};
 
 /// The ids in one word of a set.
@@ -31,26 +33,6 @@ impl RowSet {
             }
         }
         set
-    }
-
-    /// Adds an id that was read from a file.
-    #[inline]
-    pub(super) fn insert(&mut self, id: u32) -> Result<()> {
-        let word = self.0.get_mut((id / WORD_ROWS) as usize);
-        *word.ok_or_else(out_of_bounds)? |= 1 << (id % WORD_ROWS);
-        Ok(())
-    }
-
-    /// Adds the ids of a bit string that starts with the lowest bit of its first byte.
-    pub(super) fn insert_bits(&mut self, bytes: &[u8]) -> Result<()> {
-        let (words, tail) = bytes.as_chunks();
-        if !tail.is_empty() || words.len() > self.0.len() {
-            return Err(out_of_bounds());
-        }
-        for (word, bytes) in self.0.iter_mut().zip(words) {
-            *word |= u64::from_le_bytes(*bytes);
-        }
-        Ok(())
     }
 
     #[inline]
@@ -110,6 +92,58 @@ impl RowSet {
     }
 }
 
+/// A set to which postings can be added.
+pub(super) trait RowIds {
+    fn add(&mut self, id: u32) -> Result<()>;
+    fn add_bitmap(&mut self, ids: RoaringBitmap) -> Result<()>;
+    fn add_bits(&mut self, bits: &[u8]) -> Result<()>;
+}
+
+impl RowIds for RoaringBitmap {
+    fn add(&mut self, id: u32) -> Result<()> {
+        self.insert(id);
+        Ok(())
+    }
+
+    fn add_bitmap(&mut self, ids: RoaringBitmap) -> Result<()> {
+        *self |= ids;
+        Ok(())
+    }
+
+    fn add_bits(&mut self, bits: &[u8]) -> Result<()> {
+        if bits.len() > u32::MAX as usize / 8 {
+            return Err(Error::corrupt("index file has postings beyond the last row id"));
+        }
+        self.add_bitmap(RoaringBitmap::from_lsb0_bytes(0, bits))
+    }
+}
+
+impl RowIds for RowSet {
+    /// Adds an id that was read from a file.
+    #[inline]
+    fn add(&mut self, id: u32) -> Result<()> {
+        let word = self.0.get_mut((id / WORD_ROWS) as usize);
+        *word.ok_or_else(out_of_bounds)? |= 1 << (id % WORD_ROWS);
+        Ok(())
+    }
+
+    fn add_bitmap(&mut self, ids: RoaringBitmap) -> Result<()> {
+        ids.iter().try_for_each(|id| self.add(id))
+    }
+
+    /// Adds the ids of a bit string that starts with the lowest bit of its first byte.
+    fn add_bits(&mut self, bytes: &[u8]) -> Result<()> {
+        let (words, tail) = bytes.as_chunks();
+        if !tail.is_empty() || words.len() > self.0.len() {
+            return Err(out_of_bounds());
+        }
+        for (word, bytes) in self.0.iter_mut().zip(words) {
+            *word |= u64::from_le_bytes(*bytes);
+        }
+        Ok(())
+    }
+}
+
 #[cold]
 fn out_of_bounds() -> Error {
     Error::corrupt("index file has a row id beyond its segment")
@@ -131,10 +165,10 @@ mod tests {
             let mut is_member = true;
             for id in 0..320 {
                 if random.below(1 + seed) == 0 {
-                    starts.insert(id).unwrap();
+                    starts.add(id).unwrap();
                     is_member = random.below(2) == 0;
                     if is_member {
-                        members.insert(id).unwrap();
+                        members.add(id).unwrap();
                     }
                 }
                 expected.extend(is_member.then_some(id));

@@ -15,7 +15,7 @@ use super::memtable::{KeyHashes, MemtableIndex, SHARDS, column_bit, hash_key};
 use super::options::{IndexKind, IndexOptions};
 use super::postings::{TermQuery, TermReader};
 use super::row_set::RowSet;
-use super::search::{IndexAccess, Suspend};
+use super::search::{ReadAccess, Suspend};
 use crate::engine::TableView;
 use crate::model::Token;
 use crate::read::{IndexLookup, Partitions, RowKey};
@@ -26,6 +26,7 @@ const SAMPLE_ROWS: u64 = 64;
 const SAMPLE_SHARED_MAX: usize = 8;
 
 /// Determines the rows to rank, and then holds them.
+#[derive(Default)]
 pub(crate) struct Scope {
     queries: Vec<TermQuery>,
     /// The inclusive token ranges of the read, ascending.
@@ -47,6 +48,7 @@ pub(crate) struct Scope {
     orphans: Vec<RowKey>,
 }
 
+#[derive(Default)]
 pub(super) struct SegmentScope {
     pub(super) file: usize,
     pub(super) number: usize,
@@ -58,6 +60,7 @@ pub(super) struct SegmentScope {
 }
 
 /// The effect of the first `evaluated` lookups on a segment.
+#[derive(Default)]
 struct Sets {
     evaluated: usize,
     /// The terms and matches of the next lookup.
@@ -113,14 +116,8 @@ impl Scope {
             let keys_max = sstable.stats().rows + sstable.stats().partitions;
             for (number, segment) in file.segments.iter().enumerate() {
                 let capacity = segment.row_count.unwrap_or(keys_max.min(u32::MAX.into()) as u32);
-                let ranges = Vec::new();
-                segments.push(SegmentScope {
-                    file: files.len(),
-                    number,
-                    capacity,
-                    ranges,
-                    sets: None,
-                });
+                let file = files.len();
+                segments.push(SegmentScope { file, number, capacity, ..SegmentScope::default() });
             }
             files.push(KeyReader::new(file));
         }
@@ -135,15 +132,9 @@ impl Scope {
             has_several_sources: files.len() + memtables > 1,
             files,
             segments,
-            memtables: Vec::new(),
-            filtered_segments: 0,
-            sampled_segments: 0,
-            resolved_segments: 0,
-            searched_shards: 0,
             match_counts: vec![0; queries.len()],
             queries,
-            is_filtering: None,
-            orphans: Vec::new(),
+            ..Scope::default()
         })
     }
 
@@ -169,10 +160,9 @@ impl Scope {
     /// Completes the scope of a search for `count` rows, and returns its orphans.
     pub(crate) fn run(
         &mut self,
-        view: &TableView,
         index: &IndexOptions,
         count: usize,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Vec<RowKey>, Suspend> {
         while self.filtered_segments < self.segments.len() {
             if self.filter_segment(index, access)? {
@@ -180,18 +170,18 @@ impl Scope {
             }
             access.advance()?;
         }
-        while let Some(memtable) = view.memtables().nth(self.memtables.len()) {
+        while let Some(memtable) = access.view.memtables().nth(self.memtables.len()) {
             let index = MemtableIndex::open(memtable, index, access)?;
             let matches = vec![KeyHashes::default(); self.queries.len()];
             self.memtables.push(MemtableScope { index, matches });
         }
         while self.searched_shards < self.memtables.len() * self.queries.len() * SHARDS {
-            self.filter_memtable(view, access)?;
+            self.filter_memtable(access)?;
             self.searched_shards += 1;
             access.advance()?;
         }
         if self.is_filtering.is_none() {
-            self.sample_matches(view, access)?;
+            self.sample_matches(access)?;
             // Without the lookups, a search reads this many rows to find enough that match.
             let Estimate { rows, matches, .. } = self.estimate();
             let unfiltered_reads = count as u64 * (1 + rows / (1 + matches.unwrap_or(0)));
@@ -206,7 +196,7 @@ impl Scope {
         while let Some(segment) = self.segments.get_mut(self.resolved_segments) {
             if let Some(sets) = &mut segment.sets {
                 let keys = (&mut self.files[segment.file], segment.number);
-                sets.scan.run(view, keys, &sets.orphans, usize::MAX, access)?;
+                sets.scan.run(keys, &sets.orphans, usize::MAX, access)?;
                 self.orphans.append(&mut sets.scan.shared);
                 sets.orphans = RowSet::default();
             }
@@ -219,7 +209,7 @@ impl Scope {
     fn filter_segment(
         &mut self,
         index: &IndexOptions,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<bool, Suspend> {
         let segment = &mut self.segments[self.filtered_segments];
         let keys = &mut self.files[segment.file];
@@ -234,8 +224,12 @@ impl Scope {
         let file = keys.file.clone();
         let SegmentScope { number, capacity, ranges, sets, .. } = segment;
         let in_range = || RowSet::of_ranges(*capacity, ranges);
-        let sets = sets.get_or_insert_with(|| Sets::new(in_range(), *capacity));
-        let summary = |summary, access: &mut IndexAccess<'_, '_>| {
+        let sets = sets.get_or_insert_with(|| {
+            let matching = in_range();
+            let orphans = RowSet::empty(*capacity);
+            Box::new(Sets { admitted: matching.clone(), matching, orphans, ..Sets::default() })
+        });
+        let summary = |summary, access: &mut ReadAccess<'_>| {
             access.budget.spend(u64::from(*capacity) / 4096);
             access.read_index(&file, |blocks| file.summary_rows(blocks, *number, summary))
         };
@@ -291,11 +285,7 @@ impl Scope {
     /// Stops admitting the unknown rows if they outnumber the matches, of which few have another
     /// version. Their filtered columns are then null rather than elsewhere. A match that does have a
     /// newer value is ranked by its older one.
-    fn sample_matches(
-        &mut self,
-        view: &TableView,
-        access: &mut IndexAccess<'_, '_>,
-    ) -> Result<(), Suspend> {
+    fn sample_matches(&mut self, access: &mut ReadAccess<'_>) -> Result<(), Suspend> {
         if !self.has_several_sources {
             return Ok(());
         }
@@ -308,7 +298,7 @@ impl Scope {
             if let Some(sets) = &mut segment.sets {
                 let count = (SAMPLE_ROWS * sets.matching.len()).div_ceil(matching.max(1));
                 let keys = (&mut self.files[segment.file], segment.number);
-                sets.scan.run(view, keys, &sets.matching, count as usize, access)?;
+                sets.scan.run(keys, &sets.matching, count as usize, access)?;
             }
             self.sampled_segments += 1;
         }
@@ -326,15 +316,12 @@ impl Scope {
     }
 
     /// Evaluates one lookup in one shard of a memtable.
-    fn filter_memtable(
-        &mut self,
-        view: &TableView,
-        access: &mut IndexAccess<'_, '_>,
-    ) -> Result<(), Suspend> {
+    fn filter_memtable(&mut self, access: &mut ReadAccess<'_>) -> Result<(), Suspend> {
         let shard = self.searched_shards % SHARDS;
         let lookup = self.searched_shards / SHARDS % self.queries.len();
         let number = self.searched_shards / SHARDS / self.queries.len();
-        let Some(memtable) = view.memtables().nth(number).filter(|table| !table.is_empty()) else {
+        let memtable = access.view.memtables().nth(number);
+        let Some(memtable) = memtable.filter(|table| !table.is_empty()) else {
             self.searched_shards += SHARDS - 1 - shard;
             return Ok(());
         };
@@ -437,33 +424,19 @@ impl SegmentScope {
     }
 }
 
-impl Sets {
-    fn new(in_range: RowSet, capacity: u32) -> Box<Sets> {
-        Box::new(Sets {
-            evaluated: 0,
-            next: None,
-            matching: in_range.clone(),
-            admitted: in_range,
-            orphans: RowSet::empty(capacity),
-            scan: KeyScan::default(),
-        })
-    }
-}
-
 impl KeyScan {
     /// Visits the first `count` of `rows`.
     fn run(
         &mut self,
-        view: &TableView,
         (keys, segment): (&mut KeyReader, usize),
         rows: &RowSet,
         count: usize,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<(), Suspend> {
         for row_id in rows.range(self.from..u32::MAX).take(count - self.visited) {
             let key = keys.key(segment, row_id, access)?;
-            let near = view.sstables.near(key.partition.token);
-            if view.memtables().any(|memtable| memtable.partition(&key.partition).is_some())
+            let near = access.view.sstables.near(key.partition.token);
+            if access.view.memtables().any(|memtable| memtable.partition(&key.partition).is_some())
                 || near.filter(|base| base.may_contain(&key.partition)).count() > 1
             {
                 self.shared.push(key.detach());
@@ -487,7 +460,7 @@ fn locate(
     keys: &mut KeyReader,
     segment: usize,
     (first, last): (Token, Token),
-    access: &mut IndexAccess<'_, '_>,
+    access: &mut ReadAccess<'_>,
 ) -> Result<Range<u32>, Suspend> {
     let file: Arc<IndexFile> = keys.file.clone();
     let file::Segment { first_key, last_token, .. } = &file.segments[segment];

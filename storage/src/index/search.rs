@@ -15,54 +15,42 @@ use crate::error::Error;
 use crate::metrics::Metrics;
 use crate::model::PartitionBound;
 use crate::read::{Budget, IndexLookup, Partitions, ReadCommand, RowKey, SourceAccess};
-use crate::sstable::{BlockAccess, ReadStop, SsTable};
+use crate::sstable::{BlockAccess, ReadStop};
 
 const SMALL_PARTITION_BYTES_MAX: u64 = 1 << 20;
 /// The keys that a join rejects before it proposes one anyway. A read can end its page only at a
 /// candidate, so lookups that rarely intersect would otherwise hold it for the whole range.
 const REJECTED_KEYS_MAX: u32 = 64;
 
-/// The reason that a search returned early. Unless it failed, repeating the call resumes it.
+/// The reason that a read returned early. Unless it failed, repeating the call resumes it.
 pub(crate) enum Suspend {
     NeedsBlocks,
     Yield,
     Failed(Error),
 }
 
-impl From<Error> for Suspend {
-    fn from(error: Error) -> Suspend {
-        Suspend::Failed(error)
+impl<E: Into<Error>> From<E> for Suspend {
+    fn from(error: E) -> Suspend {
+        Suspend::Failed(error.into())
     }
 }
 
-/// The resources of one run of a search.
-pub(crate) struct IndexAccess<'a, 'b> {
-    pub(crate) sources: &'a mut SourceAccess<'b>,
+/// The resources of one run of a read.
+pub(crate) struct ReadAccess<'a> {
+    /// The snapshot of the table, which is the same in all runs until the read ends.
+    pub(crate) view: &'a Arc<TableView>,
+    pub(crate) sources: SourceAccess<'a>,
     pub(crate) budget: &'a mut Budget,
     /// Set once a step is complete, so that the blocks fetched for it can be released.
-    pub(crate) has_advanced: &'a mut bool,
+    pub(crate) has_advanced: bool,
 }
 
-impl IndexAccess<'_, '_> {
+impl ReadAccess<'_> {
     /// Records a completed step, and yields if the budget is exhausted.
     pub(crate) fn advance(&mut self) -> Result<(), Suspend> {
-        *self.has_advanced = true;
+        self.has_advanced = true;
         self.budget.spend(1);
         if self.budget.is_exhausted() { Err(Suspend::Yield) } else { Ok(()) }
-    }
-
-    pub(super) fn read_sstable<T>(
-        &mut self,
-        sstable: &Arc<SsTable>,
-        read: impl FnOnce(&dyn BlockAccess) -> Result<T, ReadStop>,
-    ) -> Result<T, Suspend> {
-        read(self.sources.blocks).map_err(|stop| match stop {
-            ReadStop::Error(error) => Suspend::Failed(error),
-            ReadStop::Missing(block) => {
-                self.sources.missing.push(Arc::clone(sstable).into(), block);
-                Suspend::NeedsBlocks
-            }
-        })
     }
 
     /// Reads from an index file. An error takes the file out of service and yields, so that the
@@ -107,7 +95,7 @@ impl Union {
         &mut self,
         target: &RowKey,
         end: &PartitionBound,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Option<RowKey>, Suspend> {
         if self.query.index.kind == IndexKind::Partitions && !target.position.is_empty() {
             let next = self.seek(&RowKey::for_partition(target.partition.clone()), end, access)?;
@@ -123,7 +111,7 @@ impl Union {
         for (postings, head) in &mut self.sources {
             if head.as_ref().is_none_or(|head| head.as_ref().is_some_and(|key| key < target)) {
                 *head = Some(postings.seek(&self.query, target, end, access)?);
-                *access.has_advanced = true;
+                access.has_advanced = true;
             }
             // No source has an earlier result, so the others need not read terms for a guess.
             if !self.query.is_single_term()
@@ -199,7 +187,7 @@ impl IndexSearch {
         &mut self,
         target: &RowKey,
         end: &PartitionBound,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Option<RowKey>, Suspend> {
         let (_, candidate) = match &mut self.skipped {
             Some(skipped) if skipped.0 <= *target && *target <= skipped.1 => skipped,

@@ -5,9 +5,8 @@ use helenus_platform::codec::Reader;
 use super::file::Summary;
 use super::memtable::{MemtableIndex, RankedValues};
 use super::options::IndexOptions;
-use super::search::{IndexAccess, Suspend};
+use super::search::{ReadAccess, Suspend};
 use super::text::{TextPostings, TextStatistics};
-use crate::engine::TableView;
 use crate::error::Error;
 
 /// Counts the texts that contain each of `terms`. SSTables that lack the index are left out.
@@ -15,14 +14,13 @@ use crate::error::Error;
 /// A suspended call starts anew, but keeps its progress in indexing the memtables. After that, the
 /// budget is only spent on SSTables if `is_bounded`.
 pub(crate) fn text_statistics(
-    view: &TableView,
     index: &IndexOptions,
     terms: &[Vec<u8>],
     is_bounded: bool,
-    access: &mut IndexAccess<'_, '_>,
+    access: &mut ReadAccess<'_>,
 ) -> Result<TextStatistics, Suspend> {
     let mut total = TextStatistics { texts_with_term: vec![0; terms.len()], ..Default::default() };
-    for memtable in view.memtables() {
+    for memtable in access.view.memtables() {
         let opened = MemtableIndex::open(memtable, index, access)?;
         let RankedValues::Texts(set) = &opened.ranked_rows()?.values else {
             return Err(Error::invalid("the index has no texts").into());
@@ -33,7 +31,7 @@ pub(crate) fn text_statistics(
             *count += set.count(term);
         }
     }
-    for file in view.sstables().iter().filter_map(|sstable| sstable.index_file()) {
+    for file in access.view.sstables().iter().filter_map(|sstable| sstable.index_file()) {
         let Some(ordinal) = file.ordinal(index.id) else { continue };
         for segment in 0..file.segments.len() {
             if is_bounded {

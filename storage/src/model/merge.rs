@@ -25,8 +25,10 @@ mod filter;
 mod tests;
 mod tombstones;
 
-pub use filter::{CanonicalRowStats, LiveRowStats, canonical_row, live_row, purge_row};
-pub(crate) use filter::{ReadScope, is_permanently_live, live_row_ref};
+pub(crate) use filter::{
+    CanonicalRowStats, ReadScope, canonical_row, is_permanently_live, live_row_ref,
+};
+pub use filter::{LiveRowStats, live_row, purge_row};
 pub use tombstones::ReadTime;
 
 /// Number of versions that can be merged without allocating.

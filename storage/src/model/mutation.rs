@@ -354,13 +354,7 @@ impl<'a> MutationRef<'a> {
         check_size(bytes.len())?;
         let (_, unstamped) = RequestStamp::split(bytes);
         let mut reader = Reader::new(unstamped);
-        let version = reader.u8()?;
-        if version != VERSION {
-            return Err(Error::new(
-                if version > VERSION { ErrorKind::NewerFormat } else { ErrorKind::Corrupt },
-                format!("mutation has format version {version}, expected {VERSION}"),
-            ));
-        }
+        check_version("mutation", reader.u8()?, VERSION)?;
         let keyspace = KeyspaceId(read_u32(&mut reader)?);
         let token = Token(reader.i64_be()?);
         let key = reader.bytes_varint(MAX_KEY_BYTES)?;
@@ -553,6 +547,15 @@ fn until_error<T>(mut next: impl FnMut() -> Option<Result<T>>) -> impl Iterator<
         failed = matches!(item, Some(Err(_)));
         item
     })
+}
+
+#[inline]
+pub(crate) fn check_version(format: &str, version: u8, expected: u8) -> Result<()> {
+    if version == expected {
+        return Ok(());
+    }
+    let kind = if version > expected { ErrorKind::NewerFormat } else { ErrorKind::Corrupt };
+    Err(Error::new(kind, format!("{format} has format version {version}, expected {expected}")))
 }
 
 fn check_size(bytes: usize) -> Result<()> {

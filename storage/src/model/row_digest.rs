@@ -104,14 +104,12 @@ pub(crate) fn row_digest(
     position: &[u8],
     row: RowRef<'_>,
     covering: Deletion,
-    ReadScope { time, columns, dropped_columns }: ReadScope<'_>,
+    scope: ReadScope<'_>,
     scratch: &mut Vec<u8>,
 ) -> Result<u64> {
     scratch.clear();
-    let gc_before = time.counted_from;
-    if !canonical_row(row, covering, time, gc_before, columns, dropped_columns, scratch)?
-        .is_non_empty
-    {
+    let ReadScope { time, columns, .. } = scope;
+    if !canonical_row(row, covering, scope, time.counted_from, scratch)?.is_non_empty {
         return Ok(0);
     }
     let row = RowRef::parse(scratch)?;

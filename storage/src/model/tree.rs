@@ -79,13 +79,13 @@ impl<T: TreeItem> Tree<T> {
 
     /// Returns the last item with a key at or below `key`.
     pub(crate) fn floor(&self, key: &[u8]) -> Option<&T> {
-        let (leaf, index) = self.seek_back(key, true)?;
+        let (leaf, index) = self.seek(key, true, true)?;
         leaf.items().get(index)
     }
 
     /// Returns the last item with a key below `key`.
     pub(crate) fn predecessor(&self, key: &[u8]) -> Option<&T> {
-        let (leaf, index) = self.seek_back(key, false)?;
+        let (leaf, index) = self.seek(key, false, true)?;
         leaf.items().get(index)
     }
 
@@ -152,68 +152,34 @@ impl<T: TreeItem> Tree<T> {
         self.root.into_iter().for_each(free);
     }
 
-    /// Returns the leaf and index of the first item above `key`, or at it if `inclusive`.
-    fn seek(&self, key: &[u8], inclusive: bool) -> Option<(&Arc<Node<T>>, usize)> {
+    /// Returns the leaf and index of the first item above `key`, or at it if `inclusive`. If
+    /// `reversed`, it is the last item below `key` instead.
+    #[inline]
+    fn seek(&self, key: &[u8], inclusive: bool, reversed: bool) -> Option<(&Arc<Node<T>>, usize)> {
+        // A step beyond either end yields an index that is out of range.
+        let step = |index: usize| if reversed { index.wrapping_sub(1) } else { index + 1 };
         let mut node = self.root.as_ref()?;
-        let mut right_sibling = None;
-        loop {
-            match &**node {
-                Node::Inner { separators, children } => {
-                    let index = child_index(separators, key);
-                    right_sibling = children.get(index + 1).or(right_sibling);
-                    node = &children[index];
-                }
-                Node::Leaf(items) => {
-                    prefetch_leaf(items);
-                    let index = match find(items, key) {
-                        Ok(index) if inclusive => index,
-                        Ok(index) => index + 1,
-                        Err(index) => index,
-                    };
-                    if index < items.len() {
-                        return Some((node, index));
-                    }
-                    node = right_sibling?;
-                    while let Node::Inner { children, .. } = &**node {
-                        node = children.first()?;
-                    }
-                    prefetch_leaf(node.items());
-                    return Some((node, 0));
-                }
-            }
+        let mut sibling = None;
+        while let Node::Inner { separators, children } = &**node {
+            let index = child_index(separators, key);
+            sibling = children.get(step(index)).or(sibling);
+            node = &children[index];
         }
-    }
-
-    /// Returns the leaf and index of the last item below `key`, or at it if `inclusive`.
-    fn seek_back(&self, key: &[u8], inclusive: bool) -> Option<(&Arc<Node<T>>, usize)> {
-        let mut node = self.root.as_ref()?;
-        let mut left_sibling = None;
-        loop {
-            match &**node {
-                Node::Inner { separators, children } => {
-                    let index = child_index(separators, key);
-                    left_sibling =
-                        index.checked_sub(1).and_then(|index| children.get(index)).or(left_sibling);
-                    node = &children[index];
-                }
-                Node::Leaf(items) => {
-                    prefetch_leaf(items);
-                    let upper = match find(items, key) {
-                        Ok(index) if inclusive => index + 1,
-                        Ok(index) | Err(index) => index,
-                    };
-                    if let Some(index) = upper.checked_sub(1) {
-                        return Some((node, index));
-                    }
-                    node = left_sibling?;
-                    while let Node::Inner { children, .. } = &**node {
-                        node = children.last()?;
-                    }
-                    prefetch_leaf(node.items());
-                    return Some((node, node.items().len().checked_sub(1)?));
-                }
-            }
+        prefetch_leaf(node.items());
+        let index = match find(node.items(), key) {
+            Ok(index) if inclusive => index,
+            Err(index) if !reversed => index,
+            Ok(index) | Err(index) => step(index),
+        };
+        if index < node.items().len() {
+            return Some((node, index));
         }
+        node = sibling?;
+        while let Node::Inner { children, .. } = &**node {
+            node = if reversed { children.last()? } else { children.first()? };
+        }
+        prefetch_leaf(node.items());
+        Some((node, if reversed { node.items().len().checked_sub(1)? } else { 0 }))
     }
 }
 

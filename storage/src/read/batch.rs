@@ -365,15 +365,15 @@ pub(crate) struct ColumnScan {
 
 impl ColumnScan {
     /// Returns `None` if `command` cannot, or gains nothing if it does, read by columns. `batches` are
-    /// the options of its sink.
+    /// the options of its sink. `filter` applies if the command has none.
     pub(crate) fn new(
         command: &ReadCommand,
-        time: ReadTime,
-        dropped_columns: &DroppedColumns,
+        ReadScope { time, dropped_columns, .. }: ReadScope<'_>,
+        filter: Option<&Arc<dyn RowFilter>>,
         batches: Option<&BatchOptions>,
     ) -> Option<ColumnScan> {
         let filter = match &command.selection {
-            RowSelection::All => None,
+            RowSelection::All => filter,
             RowSelection::Filter(filter) if !uses_index(&**filter) => Some(filter),
             // These count only the tombstones of matching rows.
             RowSelection::Filter(_) | RowSelection::Listed(_) => return None,

@@ -146,19 +146,8 @@ impl PinnedBlocks {
 
 /// Non-blocking block access that checks the pinned blocks before the cache.
 pub(crate) struct PinnedAccess<'a> {
-    pinned: &'a PinnedBlocks,
-    cache: CacheAccess<'a>,
-}
-
-impl<'a> PinnedAccess<'a> {
-    pub(crate) fn new(
-        pinned: &'a PinnedBlocks,
-        cache: &'a BlockCache,
-        admission: Admission,
-        columns: &'a ColumnSet,
-    ) -> PinnedAccess<'a> {
-        PinnedAccess { pinned, cache: CacheAccess::for_read(cache, admission, columns) }
-    }
+    pub(super) pinned: &'a PinnedBlocks,
+    pub(super) cache: CacheAccess<'a>,
 }
 
 impl BlockAccess for PinnedAccess<'_> {

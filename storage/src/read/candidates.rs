@@ -2,11 +2,8 @@
 
 use std::sync::Arc;
 
-use super::command::ReadCommand;
-use super::filter::{RowFilter, RowKey, RowList};
-use crate::engine::TableView;
-use crate::index::{IndexAccess, IndexSearch, Suspend};
-use crate::metrics::Metrics;
+use super::filter::{RowKey, RowList};
+use crate::index::{IndexSearch, ReadAccess, Suspend};
 use crate::model::{PartitionBound, PartitionKey, PositionRange, Slice};
 
 /// A superset of the rows that a read selects.
@@ -16,16 +13,6 @@ pub(super) enum Candidates {
 }
 
 impl Candidates {
-    /// Returns the candidates of a filter's lookups, or `None` if the read must scan.
-    pub(super) fn for_filter(
-        view: &TableView,
-        command: &ReadCommand,
-        filter: &dyn RowFilter,
-        metrics: &Metrics,
-    ) -> Option<Candidates> {
-        IndexSearch::new(view, command, filter.lookups(), metrics).map(Candidates::Index)
-    }
-
     /// Lists `rows`, which may be in any order.
     pub(super) fn listed(mut rows: Vec<RowKey>) -> Candidates {
         rows.sort_unstable();
@@ -45,7 +32,7 @@ impl Candidates {
         &mut self,
         start: &PartitionBound,
         end: &PartitionBound,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Option<PartitionKey>, Suspend> {
         let Some(target) = RowKey::after_bound(start) else { return Ok(None) };
         Ok(match self {
@@ -72,7 +59,7 @@ impl Candidates {
         partition: &PartitionKey,
         range: &PositionRange,
         reversed: bool,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Option<PositionRange>, Suspend> {
         let at =
             |position: &Slice| RowKey { partition: partition.clone(), position: position.clone() };

@@ -8,7 +8,8 @@ use super::filter::RowSelection;
 use super::recent_writes::RecentWrites;
 use crate::error::{Error, Result};
 use crate::model::{
-    ColumnSet, PartitionBound, PartitionKey, PositionRange, RowRef, Slice, TableId, Token,
+    ColumnSet, DroppedColumns, PartitionBound, PartitionKey, PositionRange, ReadScope, ReadTime,
+    RowRef, Slice, TableId, Token,
 };
 
 /// A read of one table.
@@ -90,6 +91,16 @@ impl ReadCommand {
     #[inline]
     pub(crate) fn allows_batches(&self) -> bool {
         !self.reversed && !self.distinct && self.rows_per_partition_max == u32::MAX
+    }
+
+    /// Returns what the read sees of each row at `time`.
+    #[inline]
+    pub(crate) fn scope<'a>(
+        &'a self,
+        time: ReadTime,
+        dropped_columns: &'a DroppedColumns,
+    ) -> ReadScope<'a> {
+        ReadScope { time, columns: &self.columns, dropped_columns }
     }
 
     /// Validates the command.
@@ -200,13 +211,17 @@ impl PartitionProgress {
 pub trait Sink {
     /// Starts a partition that has a live static row or a live row. If a read resumes in the middle
     /// of a partition that has already returned a row, this is called only if another row follows.
-    fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow;
+    fn partition(&mut self, _key: &PartitionKey, _static_row: Option<RowRef<'_>>) -> Flow {
+        Flow::Continue
+    }
 
     /// Receives a live row, containing only the live cells of the selected columns.
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow;
 
     /// Ends the current partition. Not called after `Flow::Stop`.
-    fn end_partition(&mut self) -> Flow;
+    fn end_partition(&mut self) -> Flow {
+        Flow::Continue
+    }
 
     /// Returns `Some` if the sink also takes rows through [`Sink::batch`]. The result must not change
     /// during a read.
@@ -227,16 +242,8 @@ pub trait Sink {
 
 /// A closure is a sink that receives rows and ignores partition boundaries.
 impl<F: FnMut(&[u8], RowRef<'_>) -> Flow> Sink for F {
-    fn partition(&mut self, _: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
-        Flow::Continue
-    }
-
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
         self(position, row)
-    }
-
-    fn end_partition(&mut self) -> Flow {
-        Flow::Continue
     }
 }
 

@@ -78,7 +78,7 @@ impl Cursor {
     /// Returns the newest log position of any memtable partition read. The response must be held
     /// until the engine's acknowledged position reaches it.
     pub fn newest_log_position(&self) -> LogPosition {
-        self.iterator.newest_log_position()
+        self.iterator.progress().newest_log_position
     }
 
     /// Returns the number of live rows so far, including those that the filter kept from the sink.
@@ -142,7 +142,7 @@ impl Cursor {
 
     /// Returns the current or most recent partition.
     pub fn partition(&self) -> Option<&PartitionKey> {
-        self.iterator.partition()
+        self.iterator.progress().key.as_ref()
     }
 
     /// Returns the partition for which the sink has seen [`Sink::partition`] but not yet
@@ -168,7 +168,7 @@ impl Cursor {
         }
         let progress = if state.last_position.is_empty() {
             let started = state.is_partition_started.then_some(PartitionProgress::BeforeRows);
-            self.iterator.consumed().cloned().or(started)
+            self.iterator.progress().consumed.clone().or(started)
         } else {
             Some(PartitionProgress::after_row(&state.last_position, command.reversed))
         };
@@ -198,10 +198,8 @@ impl Cursor {
             digest.inject(context.injected_fault, command);
         }
         let view = iterator.view(view);
-        let columns = &command.columns;
-        let dropped_columns = &view.dropped_columns;
-        let time = context.time;
-        let mut consumer = LiveRows { state, command, time, columns, dropped_columns, sink };
+        let scope = command.scope(context.time, &view.dropped_columns);
+        let mut consumer = LiveRows { state, command, scope, sink };
         let outcome = iterator.run(&view, command, &mut consumer, budget, context);
         self.rows_scanned += state.rows_emitted;
         context.metrics.read_rows.add(std::mem::take(&mut state.rows_emitted));

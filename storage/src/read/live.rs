@@ -1,29 +1,26 @@
 //! Filtering of unfiltered data into live rows, for local reads and for reconciled replica pages.
 
+use std::sync::Arc;
+
 use smallvec::SmallVec;
 
 use super::batch::{ColumnScan, RowBatch, UnfilteredRow};
 use super::command::{Flow, PartitionProgress, ReadCommand, Sink};
 use super::digest::ScanDigest;
-use super::filter::RowSelection;
+use super::filter::{RowFilter, RowSelection};
 use super::tombstones::{Marker, TombstoneCount, uses_index};
 use super::unfiltered::Consumer;
 use crate::error::Result;
 use crate::index::IndexedRow;
-use crate::model::{
-    ColumnSet, Deletion, DroppedColumns, LiveRowStats, PartitionHeader, ReadScope, ReadTime,
-    RowRef, live_row_ref,
-};
+use crate::model::{Deletion, LiveRowStats, PartitionHeader, ReadScope, RowRef, live_row_ref};
 
 /// A [`Consumer`] that removes deleted and expired data, applies the column selection and the
 /// per-partition limits, and passes the result to a [`Sink`].
 pub(crate) struct LiveRows<'a> {
     pub(crate) state: &'a mut LiveRowState,
     pub(crate) command: &'a ReadCommand,
-    pub(crate) time: ReadTime,
-    /// The columns to emit, which may be fewer than the command selects.
-    pub(crate) columns: &'a ColumnSet,
-    pub(crate) dropped_columns: &'a DroppedColumns,
+    /// Has the columns to emit, which may be fewer than the command selects.
+    pub(crate) scope: ReadScope<'a>,
     pub(crate) sink: &'a mut dyn Sink,
 }
 
@@ -44,6 +41,8 @@ pub(crate) struct LiveRowState {
     records_recent_writes: bool,
     /// Present if the read computes a digest. Its sink must then skip no rows.
     pub(crate) digest: Option<Box<ScanDigest>>,
+    /// Lets a scan of all rows skip some by their columns. The filter's indexes are not used.
+    pub(super) column_filter: Option<Arc<dyn RowFilter>>,
     scratch: Vec<u8>,
 }
 
@@ -76,16 +75,10 @@ fn next_partition_if(is_complete: bool, flow: Flow) -> Flow {
 }
 
 impl<'a> LiveRows<'a> {
-    /// Returns the scope of the rows that the sink receives.
-    #[inline(always)]
-    fn emitted_scope(&self) -> ReadScope<'a> {
-        ReadScope { time: self.time, columns: self.columns, dropped_columns: self.dropped_columns }
-    }
-
     /// Returns the scope of the command's digest and filter.
     #[inline(always)]
     fn command_scope(&self) -> ReadScope<'a> {
-        ReadScope { columns: &self.command.columns, ..self.emitted_scope() }
+        ReadScope { columns: &self.command.columns, ..self.scope }
     }
 
     /// Returns `false` if the digest ends before the row.
@@ -141,7 +134,7 @@ impl<'a> LiveRows<'a> {
 impl Consumer for LiveRows<'_> {
     #[inline(always)]
     fn partition(&mut self, header: &PartitionHeader, is_resumed: bool) -> Result<Flow> {
-        let (scope, command_scope) = (self.emitted_scope(), self.command_scope());
+        let (scope, command_scope) = (self.scope, self.command_scope());
         let LiveRows { state, command, sink, .. } = self;
         if let Some(recent_writes) = sink.recent_writes() {
             state.records_recent_writes = true;
@@ -173,7 +166,7 @@ impl Consumer for LiveRows<'_> {
         if self.state.digest.is_some() && !self.add_to_digest(header, row)? {
             return Ok(Flow::Stop);
         }
-        let (scope, command_scope) = (self.emitted_scope(), self.command_scope());
+        let (scope, command_scope) = (self.scope, self.command_scope());
         let LiveRows { state, command, sink, .. } = self;
         if state.records_recent_writes
             && let Some(recent_writes) = sink.recent_writes()
@@ -217,12 +210,9 @@ impl Consumer for LiveRows<'_> {
         if self.sink.recent_writes().is_some() {
             return None;
         }
-        let mut scan = ColumnScan::new(
-            self.command,
-            self.time,
-            self.dropped_columns,
-            self.sink.batch_options(),
-        )?;
+        let filter = self.state.column_filter.as_ref();
+        let mut scan =
+            ColumnScan::new(self.command, self.scope, filter, self.sink.batch_options())?;
         let Some(digest) = &self.state.digest else { return Some(scan) };
         #[cfg(any(test, feature = "fault-injection"))]
         if digest.injected_filter.is_some() {
@@ -251,7 +241,7 @@ impl Consumer for LiveRows<'_> {
             if self.sink.batch_options().is_none() {
                 return self.emit_selected(header, batch);
             }
-            let scope = self.emitted_scope();
+            let scope = self.scope;
             let LiveRows { state, sink, .. } = self;
             if !state.is_partition_started {
                 let (_, static_row) = live_static_row(header, scope, &mut state.scratch)?;
@@ -282,9 +272,9 @@ impl Consumer for LiveRows<'_> {
             if digest.is_beyond(header, marker.position) {
                 return Ok(Flow::Stop);
             }
-            digest.add_marker(header, marker, self.time);
+            digest.add_marker(header, marker, self.scope.time);
         }
-        let counts = marker.counts(header, self.command, self.time);
+        let counts = marker.counts(header, self.command, self.scope.time);
         self.count_tombstones(Some(header), counts.into())?;
         Ok(Flow::Continue)
     }

@@ -78,9 +78,8 @@ impl RowLookup {
     ) -> LookupStatus {
         let admission = if command.bypass_cache { Admission::Bypass } else { Admission::Lookup };
         let access = CacheAccess::for_read(context.cache, admission, &command.columns);
-        let dropped_columns = &view.dropped_columns;
         let mut resolver = RowResolver {
-            scope: ReadScope { time: context.time, columns: &command.columns, dropped_columns },
+            scope: command.scope(context.time, &view.dropped_columns),
             merged: Vec::new(),
             live: Vec::new(),
             units: 0,
@@ -234,7 +233,6 @@ impl RowResolver<'_> {
 
     /// Sets `merged`. Returns `false` if nothing remains.
     fn merge(&mut self, row: &RowVersions, bytes: usize) -> Result<bool> {
-        let ReadScope { time, columns, dropped_columns } = self.scope;
         let mut projected = SmallVec::<Vec<u8>, 2>::new();
         let mut versions = SmallVec::<RowRef<'_>, 4>::new();
         for version in &row.versions {
@@ -245,9 +243,7 @@ impl RowResolver<'_> {
             }
             // As between replicas, unselected cells take part without their values.
             let mut out = Vec::with_capacity(SMALL_ROW_BYTES);
-            let none = Deletion::NONE;
-            let stats =
-                canonical_row(version, none, time, i64::MIN, columns, dropped_columns, &mut out)?;
+            let stats = canonical_row(version, Deletion::NONE, self.scope, i64::MIN, &mut out)?;
             if stats.is_non_empty {
                 projected.push(out);
             }

@@ -11,16 +11,15 @@ use std::sync::Arc;
 use helenus_platform::collections::SortedSet;
 use helenus_platform::memory::{MemoryPermit, MemoryPool};
 
-use super::batch::ColumnValues;
 use super::candidates::Candidates;
-use super::command::{Flow, Partitions, ReadCommand, ReadStatus, Sink};
+use super::command::{Flow, Partitions, ReadCommand, Sink};
 use super::filter::{IndexLookup, RankBy, Ranking, RowFilter, RowKey, RowSelection};
 use super::live::{LiveRowState, LiveRows};
 use super::unfiltered::ScanState;
 use crate::engine::TableView;
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::{
-    Estimate, IndexAccess, IndexKind, IndexOptions, IndexSearch, IndexedRow, Proposals, Scope,
+    Estimate, IndexKind, IndexOptions, IndexSearch, IndexedRow, Proposals, ReadAccess, Scope,
     Suspend, decode_vector, reads_small_partitions,
 };
 use crate::metrics::Metrics;
@@ -216,7 +215,6 @@ impl RankedSearch {
     fn score_next_part(&mut self, view: &TableView, metrics: &Metrics) -> Stage {
         let Some(part) = self.parts.pop() else { return self.score(Vec::new(), None) };
         self.command.partitions = part;
-        self.command.selection = RowSelection::All;
         let BestRows { filter, query, .. } = &self.best;
         let mut lookups = filter.lookups().to_vec();
         if let RankBy::Text(text) = &query.order {
@@ -227,27 +225,28 @@ impl RankedSearch {
             lookups.push(lookup);
         }
         let candidates = IndexSearch::new(view, &self.command, &lookups, metrics);
+        let mut state = LiveRowState::default();
         if candidates.is_none() && matches!(self.command.partitions, Partitions::Range { .. }) {
-            self.command.selection = RowSelection::Filter(Arc::new(Predicates(filter.clone())));
+            state.column_filter = Some(filter.clone());
         }
         let scan = ScanState::with_candidates(candidates.map(Candidates::Index));
-        Stage::Scoring(Box::new((scan, Default::default())), None)
+        Stage::Scoring(Box::new((scan, state)), None)
     }
 
     /// Returns the selected rows.
     pub(super) fn run(
         &mut self,
-        view: &Arc<TableView>,
         metrics: &Metrics,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Candidates, Suspend> {
+        let view = access.view;
         loop {
             let BestRows { query, index, .. } = &self.best;
             let scope = self.scope.as_deref_mut().filter(|scope| !scope.has_failed());
             self.stage = match (&mut self.stage, scope.zip(index.as_ref())) {
                 (Stage::Scoping | Stage::Proposing(_), None) => self.score_all(view, metrics),
                 (Stage::Scoping, Some((scope, index))) => {
-                    self.orphans = scope.run(view, index, self.count, access)?;
+                    self.orphans = scope.run(index, self.count, access)?;
                     let estimate = scope.estimate();
                     self.plan(estimate, view, metrics)
                 }
@@ -258,24 +257,18 @@ impl RankedSearch {
                 (Stage::Scoring(read, bound), _) => {
                     let (scan, state) = &mut **read;
                     let command = &self.command;
-                    let columns = &command.columns;
-                    let dropped_columns = &view.dropped_columns;
-                    let sink = &mut self.best;
-                    let time = ReadTime::at(command.now);
-                    let mut rows =
-                        LiveRows { state, command, time, columns, dropped_columns, sink };
-                    let status = scan.run(view, command, &mut rows, metrics, access)?;
+                    let scope = command.scope(ReadTime::at(command.now), &view.dropped_columns);
+                    let mut rows = LiveRows { state, command, scope, sink: &mut self.best };
+                    let outcome = scan.run(command, &mut rows, metrics, access);
                     self.newest_log_position =
-                        self.newest_log_position.max(scan.newest_log_position());
-                    let is_complete = match (status, self.best.error.take(), *bound) {
-                        (_, Some(error), _) => return Err(error.into()),
-                        (ReadStatus::Yield, ..) => return Err(Suspend::Yield),
-                        (ReadStatus::NeedsBlocks(blocks), ..) => {
-                            *access.sources.missing = blocks;
-                            return Err(Suspend::NeedsBlocks);
-                        }
-                        (.., Some(bound)) => self.best.is_settled(bound),
-                        (.., None) => !self.may_miss_rows || self.best.is_settled(f32::MIN),
+                        self.newest_log_position.max(scan.progress.newest_log_position);
+                    let _status = outcome?;
+                    if let Some(error) = self.best.error.take() {
+                        return Err(error.into());
+                    }
+                    let is_complete = match *bound {
+                        Some(bound) => self.best.is_settled(bound),
+                        None => !self.may_miss_rows || self.best.is_settled(f32::MIN),
                     };
                     if self.scope.is_none() && !self.parts.is_empty() {
                         self.stage = self.score_next_part(view, metrics);
@@ -293,48 +286,6 @@ impl RankedSearch {
                 }
             };
         }
-    }
-}
-
-/// A filter without its indexes, with which a scan may skip rows by their columns.
-#[derive(Debug)]
-struct Predicates(Arc<dyn RowFilter>);
-
-impl RowFilter for Predicates {
-    fn matches_partition(&self, partition: IndexedRow<'_>) -> Result<bool> {
-        self.0.matches_partition(partition)
-    }
-
-    fn matches_row(&self, row: IndexedRow<'_>) -> Result<bool> {
-        self.0.matches_row(row)
-    }
-
-    fn excludes(&self, columns: &dyn ColumnValues) -> Result<bool> {
-        self.0.excludes(columns)
-    }
-
-    fn select(&self, columns: &dyn ColumnValues, rows: &mut Vec<u32>) -> Result<bool> {
-        self.0.select(columns, rows)
-    }
-
-    fn has_row_predicates(&self) -> bool {
-        self.0.has_row_predicates()
-    }
-
-    fn lookups(&self) -> &[IndexLookup] {
-        &[]
-    }
-
-    fn ranking(&self) -> Option<&Ranking> {
-        None
-    }
-
-    fn relax(&self) -> Option<Arc<dyn RowFilter>> {
-        unreachable!("the scan of a search is local")
-    }
-
-    fn encode(&self, _: &mut Vec<u8>) {
-        unreachable!("the scan of a search is local")
     }
 }
 
@@ -402,10 +353,6 @@ impl Sink for BestRows {
                 self.rows.truncate(self.query.limit);
             }
         }
-        Flow::Continue
-    }
-
-    fn end_partition(&mut self) -> Flow {
         Flow::Continue
     }
 }

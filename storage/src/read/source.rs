@@ -148,7 +148,7 @@ impl MemtableSource {
 impl SourceAccess<'_> {
     /// Unwraps a cursor result. Returns `None` after recording a missing block.
     #[inline(always)]
-    fn unwrap_or_record_miss<T>(
+    pub(crate) fn unwrap_or_record_miss<T>(
         &mut self,
         table: &LocalArc<SsTable>,
         result: std::result::Result<T, ReadStop>,

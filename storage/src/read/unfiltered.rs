@@ -34,13 +34,13 @@ use super::source::{MergeSource, SeekStatus, SourceAccess, SourceItem};
 use super::tombstones::{Marker, TombstoneCount};
 use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::Result;
-use crate::index::{IndexAccess, Suspend};
+use crate::index::{IndexSearch, ReadAccess, Suspend};
 use crate::metrics::Metrics;
 use crate::model::{
     Deletion, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionHeader, PartitionKey,
     PositionRange, ReadTime, RowRef, Slice, UnfilteredRef,
 };
-use crate::sstable::{Admission, BlockCache};
+use crate::sstable::{Admission, BlockCache, CacheAccess};
 
 /// The work of looking up one candidate partition or row, in the units of a [`Budget`].
 const CANDIDATE_WORK_UNITS: u64 = 8;
@@ -110,7 +110,7 @@ pub(crate) struct UnfilteredIterator {
 /// The position of an iterator. A ranked search nests one inside another.
 #[derive(Default)]
 pub(super) struct ScanState {
-    progress: ScanProgress,
+    pub(super) progress: ScanProgress,
     /// Present while the iterator is suspended.
     scan: ManuallyDrop<Option<Box<Scan>>>,
     /// Present if the scan visits only candidates.
@@ -128,13 +128,15 @@ impl Drop for ScanState {
 }
 
 /// The state that outlives a [`Scan`], and from which the next one starts.
-struct ScanProgress {
+pub(crate) struct ScanProgress {
     /// The current or most recent partition.
-    key: Option<PartitionKey>,
+    pub(super) key: Option<PartitionKey>,
     /// The part of that partition to skip, or `None` to read it from the start.
-    consumed: Option<PartitionProgress>,
-    newest_log_position: LogPosition,
-    sstable_count: usize,
+    pub(super) consumed: Option<PartitionProgress>,
+    /// The newest log position of any memtable partition visited.
+    pub(crate) newest_log_position: LogPosition,
+    /// The number of SSTables accessed.
+    pub(crate) sstable_count: usize,
     /// The work after which the read pauses, in the units of a [`Budget`]. Unlike a budget, it
     /// counts only merged items, so that replicas with equal data tend to pause at the same one.
     work_remaining: u64,
@@ -253,24 +255,10 @@ impl UnfilteredIterator {
         self.state.scan.is_some()
     }
 
-    /// Returns the current or most recent partition.
-    pub(crate) fn partition(&self) -> Option<&PartitionKey> {
-        self.state.progress.key.as_ref()
-    }
-
-    /// Returns the part of the most recent partition that a new run would skip.
-    pub(crate) fn consumed(&self) -> Option<&PartitionProgress> {
-        self.state.progress.consumed.as_ref()
-    }
-
-    /// Returns the newest log position of any memtable partition visited.
-    pub(crate) fn newest_log_position(&self) -> LogPosition {
-        self.state.progress.newest_log_position
-    }
-
-    /// Returns the number of SSTables accessed.
-    pub(crate) fn sstable_count(&self) -> usize {
-        self.state.progress.sstable_count
+    /// Returns how far the read has come.
+    #[inline]
+    pub(crate) fn progress(&self) -> &ScanProgress {
+        &self.state.progress
     }
 
     /// Returns the column blocks that the most recent scan has visited.
@@ -307,39 +295,50 @@ impl UnfilteredIterator {
     ) -> Result<ReadStatus> {
         let usual = self.state.scan.as_ref().map_or(Admission::Lookup, |scan| scan.admission);
         let admission = if command.bypass_cache { Admission::Bypass } else { usual };
-        let blocks = PinnedAccess::new(&self.pinned, context.cache, admission, &command.columns);
+        let cache = CacheAccess::for_read(context.cache, admission, &command.columns);
+        let blocks = PinnedAccess { pinned: &self.pinned, cache };
         #[cfg(any(test, feature = "fault-injection"))]
         {
             self.state.progress.injected_fault = context.injected_fault;
         }
         let mut missing = BlockList::default();
-        let mut has_advanced = false;
         let tombstones = consumer.tombstones().total;
-        let sources = &mut SourceAccess { blocks: &blocks, missing: &mut missing };
-        let access = &mut IndexAccess { sources, budget, has_advanced: &mut has_advanced };
-        let mut outcome = self.state.run(view, command, consumer, context.metrics, access);
+        let sources = SourceAccess { blocks: &blocks, missing: &mut missing };
+        let access = &mut ReadAccess { view, sources, budget, has_advanced: false };
+        let outcome = self.state.run(command, consumer, context.metrics, access);
         context.metrics.read_tombstones.add(consumer.tombstones().total - tombstones);
         // A step may need several blocks at once, so they stay pinned until it succeeds.
-        if has_advanced || !matches!(outcome, Ok(ReadStatus::NeedsBlocks(_))) {
+        if access.has_advanced || !matches!(outcome, Err(Suspend::NeedsBlocks)) {
             self.pinned.clear();
         }
-        match &mut outcome {
-            Ok(ReadStatus::Yield) => self.state.detect_scan(command),
-            Ok(ReadStatus::NeedsBlocks(blocks)) => {
-                blocks.set_reader(admission, usual == Admission::Scan)
-            }
-            _ => {
-                self.pinned.release_memory();
-                return outcome;
-            }
+        if !is_suspension(&outcome) {
+            self.pinned.release_memory();
         }
+        let status = match outcome {
+            Ok(status) => return Ok(status),
+            Err(Suspend::Failed(error)) => return Err(error),
+            Err(Suspend::Yield) => {
+                self.state.detect_scan(command);
+                ReadStatus::Yield
+            }
+            Err(Suspend::NeedsBlocks) => {
+                missing.set_reader(admission, usual == Admission::Scan);
+                ReadStatus::NeedsBlocks(missing)
+            }
+        };
         if let Some(scan) = &mut *self.state.scan
             && let ScanStage::Ranking(search) = &mut scan.stage
         {
             search.reserve(context.cache.large_rows().pool())?;
         }
-        outcome
+        Ok(status)
     }
+}
+
+/// Returns whether a run that has this outcome must be resumed.
+#[inline]
+fn is_suspension<T>(outcome: &Result<T, Suspend>) -> bool {
+    matches!(outcome, Err(Suspend::NeedsBlocks | Suspend::Yield))
 }
 
 impl ScanState {
@@ -360,39 +359,27 @@ impl ScanState {
         }
     }
 
-    pub(super) fn newest_log_position(&self) -> LogPosition {
-        self.progress.newest_log_position
-    }
-
     #[inline]
     pub(super) fn run(
         &mut self,
-        view: &Arc<TableView>,
         command: &ReadCommand,
         consumer: &mut impl Consumer,
         metrics: &Metrics,
-        access: &mut IndexAccess<'_, '_>,
-    ) -> Result<ReadStatus> {
-        let IndexAccess { sources, budget, has_advanced } = access;
-        let mut driver = ScanDriver {
-            command,
-            consumer,
-            budget,
-            metrics,
-            access: SourceAccess { blocks: sources.blocks, missing: sources.missing },
-            progress: &mut self.progress,
-            candidates: &mut self.candidates,
-            has_advanced: false,
-        };
-        let outcome = match &mut *self.scan {
+        outer: &mut ReadAccess<'_>,
+    ) -> Result<ReadStatus, Suspend> {
+        let sources = SourceAccess { blocks: outer.sources.blocks, missing: outer.sources.missing };
+        let access = ReadAccess { sources, budget: outer.budget, ..*outer };
+        let ScanState { progress, candidates, scan } = self;
+        let mut driver = ScanDriver { command, consumer, metrics, access, progress, candidates };
+        let outcome = match &mut **scan {
             Some(scan) => driver.scan(scan),
-            None => driver.start(view, &mut self.scan),
+            None => driver.start(scan),
         };
-        **has_advanced |= driver.has_advanced;
+        outer.has_advanced = driver.access.has_advanced;
         if let Some(scan) = &*self.scan {
             self.progress.observe_log_position(scan.partitions.newest_log_position);
             self.progress.sstable_count = scan.partitions.sstable_count();
-            if !outcome.as_ref().is_ok_and(ReadStatus::is_suspended) {
+            if !is_suspension(&outcome) {
                 if let Some(column_scan) = &self.progress.column_scan {
                     let BlockCounts { scanned, skipped, .. } = column_scan.block_counts();
                     metrics.column_blocks_scanned.add(scanned);
@@ -472,28 +459,22 @@ impl Scan {
 struct ScanDriver<'a, C> {
     command: &'a ReadCommand,
     consumer: &'a mut C,
-    budget: &'a mut Budget,
     metrics: &'a Metrics,
-    access: SourceAccess<'a>,
+    access: ReadAccess<'a>,
     progress: &'a mut ScanProgress,
     candidates: &'a mut Option<Box<Candidates>>,
-    /// Whether this run completed a step, and so no longer needs the pinned blocks.
-    has_advanced: bool,
 }
 
 impl<'a, C: Consumer> ScanDriver<'a, C> {
     /// Starts reading, and stores the scan in `scan_slot` if one is needed.
-    fn start(
-        &mut self,
-        view: &Arc<TableView>,
-        scan_slot: &mut Option<Box<Scan>>,
-    ) -> Result<ReadStatus> {
+    fn start(&mut self, scan_slot: &mut Option<Box<Scan>>) -> Result<ReadStatus, Suspend> {
+        let view = self.access.view;
         let command = self.command;
         view.check_complete(&command.partitions)?;
         self.progress.is_paused = false;
         let key_index = self.progress.first_key_index(command.partitions.keys());
         if (self.candidates.is_some() || !matches!(command.selection, RowSelection::All))
-            && let Some(stage) = self.start_selection(view)?
+            && let Some(stage) = self.start_selection()?
         {
             let scan = scan_slot.insert(Scan::new(view, stage));
             scan.key_index = key_index;
@@ -508,11 +489,11 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
             Partitions::Single(key) if key_index == 0 && !may_batch => {
                 let mut sources = SmallVec::<MergeSource, 1>::new();
                 let add = |source| sources.push(source);
-                let pending_files = self.select_sources(view, key, add)?;
+                let pending_files = self.select_sources(key, add)?;
                 if sources.len() <= 1 && pending_files.is_none() {
                     self.metrics.reads_fast.add(1);
                     let Some(source) = sources.pop() else { return Ok(ReadStatus::Done) };
-                    return self.point_read(view, key, source, scan_slot);
+                    return self.point_read(key, source, scan_slot);
                 }
                 self.progress.enter_partition(key);
                 let scan = scan_slot.insert(Scan::new(view, ScanStage::Seeking));
@@ -552,7 +533,6 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
     #[inline]
     fn select_sources(
         &self,
-        view: &TableView,
         key: &PartitionKey,
         add: impl FnMut(MergeSource),
     ) -> Result<Option<usize>> {
@@ -562,16 +542,16 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
             }
             _ => self.command.first_position().unwrap_or_default(),
         };
-        self.selector(view, key).select(start, self.access.blocks, add)
+        self.selector(key).select(start, self.access.sources.blocks, add)
     }
 
     #[inline]
-    fn selector<'s>(&self, view: &'s TableView, key: &'s PartitionKey) -> PartitionSelector<'s>
+    fn selector<'s>(&self, key: &'s PartitionKey) -> PartitionSelector<'s>
     where
         'a: 's,
     {
         PartitionSelector {
-            view,
+            view: self.access.view,
             key,
             command: self.command,
             metrics: self.metrics,
@@ -582,7 +562,8 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
 
     /// Determines the candidates of the command's selection. Returns the first stage of visiting
     /// them, or `None` if the read must scan.
-    fn start_selection(&mut self, view: &TableView) -> Result<Option<ScanStage>> {
+    fn start_selection(&mut self) -> Result<Option<ScanStage>> {
+        let view = self.access.view;
         let command = self.command;
         let metrics = self.metrics;
         let mut stage = ScanStage::Selecting;
@@ -597,9 +578,9 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
                     stage = ScanStage::Ranking(Box::new(search));
                 }
                 None => {
-                    let candidates = Candidates::for_filter(view, command, &**filter, metrics);
-                    let Some(candidates) = candidates else { return Ok(None) };
-                    *self.candidates = Some(Box::new(candidates));
+                    let search = IndexSearch::new(view, command, filter.lookups(), metrics);
+                    let Some(search) = search else { return Ok(None) };
+                    *self.candidates = Some(Box::new(Candidates::Index(search)));
                     // The next page starts the search anew. If guesses could use up the work of
                     // this one, no page would get to the exact matches.
                     let work = self.progress.work_remaining;
@@ -622,9 +603,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
             return Ok(partitions.keys().get(*key_index).cloned());
         };
         candidates.allow_guesses(self.progress.may_guess());
-        let budget = &mut *self.budget;
-        let has_advanced = &mut self.has_advanced;
-        let access = &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
+        let access = &mut self.access;
         if let Partitions::Range { start, end } = partitions {
             return candidates.next_partition(&self.progress.first_bound(start), end, access);
         }
@@ -639,72 +618,58 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         Ok(None)
     }
 
-    fn suspend(&mut self, reason: Suspend) -> Result<ReadStatus> {
-        match reason {
-            Suspend::NeedsBlocks => Ok(self.needs_blocks()),
-            Suspend::Yield => Ok(ReadStatus::Yield),
-            Suspend::Failed(error) => Err(error),
-        }
-    }
-
     /// Reads a partition that only `source` may contain, creating a scan only to suspend.
     #[inline]
     fn point_read(
         &mut self,
-        view: &Arc<TableView>,
         key: &PartitionKey,
         mut source: MergeSource,
         scan_slot: &mut Option<Box<Scan>>,
-    ) -> Result<ReadStatus> {
+    ) -> Result<ReadStatus, Suspend> {
         self.progress.sstable_count = usize::from(source.sstable().is_some());
-        let (stage, status) = match source.seek(key, Some(self.command), &mut self.access)? {
+        let status = source.seek(key, Some(self.command), &mut self.access.sources)?;
+        let (stage, reason) = match status {
             SeekStatus::Absent => return Ok(ReadStatus::Done),
             SeekStatus::NeedsBlocks => {
                 self.progress.enter_partition(key);
-                (ScanStage::Seeking, self.needs_blocks())
+                (ScanStage::Seeking, Suspend::NeedsBlocks)
             }
             SeekStatus::Found => {
-                self.budget.spend_row(0);
+                self.access.budget.spend_row(0);
                 self.progress.enter_partition(key);
                 self.progress.observe_log_position(source.newest_log_position());
                 let mut slices = SliceCursor::default();
-                match self.read_source(&mut source, &mut slices)? {
-                    Some(status) if status.is_suspended() => (ScanStage::Reading(slices), status),
-                    status => return Ok(status.unwrap_or(ReadStatus::Done)),
+                match self.read_source(&mut source, &mut slices) {
+                    Ok(status) => return Ok(status.unwrap_or(ReadStatus::Done)),
+                    Err(failure @ Suspend::Failed(_)) => return Err(failure),
+                    Err(reason) => (ScanStage::Reading(slices), reason),
                 }
             }
         };
-        scan_slot.insert(Scan::new(view, stage)).partitions.begin_single_source_lookup(source);
-        Ok(status)
+        let scan = scan_slot.insert(Scan::new(self.access.view, stage));
+        scan.partitions.begin_single_source_lookup(source);
+        Err(reason)
     }
 
-    fn scan(&mut self, scan: &mut Scan) -> Result<ReadStatus> {
+    fn scan(&mut self, scan: &mut Scan) -> Result<ReadStatus, Suspend> {
         let command = self.command;
         loop {
             match &mut scan.stage {
                 ScanStage::Ranking(search) => {
-                    let budget = &mut *self.budget;
-                    let has_advanced = &mut self.has_advanced;
-                    let access =
-                        &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
-                    match search.run(&scan.view, self.metrics, access) {
-                        Ok(rows) => *self.candidates = Some(Box::new(rows)),
-                        Err(reason) => return self.suspend(reason),
-                    }
+                    let rows = search.run(self.metrics, &mut self.access)?;
+                    *self.candidates = Some(Box::new(rows));
                     self.progress.observe_log_position(search.newest_log_position);
                     scan.stage = ScanStage::Selecting;
                     continue;
                 }
                 ScanStage::Selecting => {
-                    let key = &match self.next_key(&mut scan.key_index) {
-                        Ok(Some(key)) => key,
-                        Ok(None) => return Ok(ReadStatus::Done),
-                        Err(reason) => return self.suspend(reason),
+                    let Some(key) = &self.next_key(&mut scan.key_index)? else {
+                        return Ok(ReadStatus::Done);
                     };
                     scan.partitions.end_lookup();
                     let sources = &mut scan.partitions.sources;
                     let add = |source| sources.push(source);
-                    let pending_files = self.select_sources(&scan.view, key, add)?;
+                    let pending_files = self.select_sources(key, add)?;
                     scan.pending_files = pending_files.map(PendingFiles::starting_at);
                     scan.partitions.begin_lookup();
                     self.progress.enter_partition(key);
@@ -712,7 +677,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
                     continue;
                 }
                 ScanStage::Seeking => match self.seek(scan)? {
-                    SeekStatus::NeedsBlocks => return Ok(self.needs_blocks()),
+                    SeekStatus::NeedsBlocks => return Err(Suspend::NeedsBlocks),
                     SeekStatus::Found => {
                         self.progress.enter_partition(&scan.partitions.header()?.key);
                         let items_before_batch =
@@ -750,8 +715,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
                             self.read_source(source, slices)?
                         }
                         (None, _) => {
-                            let pending =
-                                scan.pending_files.as_mut().map(|files| (&*scan.view, files));
+                            let pending = scan.pending_files.as_mut();
                             self.read_merged(
                                 &mut scan.partitions,
                                 &mut scan.merger,
@@ -767,15 +731,15 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
                 }
             }
             // The partition is complete or absent.
-            self.has_advanced = true;
+            self.access.has_advanced = true;
             scan.key_index += 1;
             scan.stage = match command.partitions {
                 Partitions::Single(_) => return Ok(ReadStatus::Done),
                 _ if self.is_range_scan() => ScanStage::Seeking,
                 _ => ScanStage::Selecting,
             };
-            if self.budget.is_exhausted() {
-                return Ok(ReadStatus::Yield);
+            if self.access.budget.is_exhausted() {
+                return Err(Suspend::Yield);
             }
         }
     }
@@ -786,14 +750,14 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
     }
 
     fn seek(&mut self, scan: &mut Scan) -> Result<SeekStatus> {
-        self.budget.spend_row(0);
+        self.access.budget.spend_row(0);
         match &self.command.partitions {
             Partitions::Range { end, .. } if self.is_range_scan() => {
-                scan.partitions.open_next(&scan.start, end, &mut self.access)
+                scan.partitions.open_next(&scan.start, end, &mut self.access.sources)
             }
             _ => {
                 let Some(key) = &self.progress.key else { return Ok(SeekStatus::Absent) };
-                let access = &mut self.access;
+                let access = &mut self.access.sources;
                 let status =
                     scan.partitions.open_partition(key, self.command, access, self.metrics)?;
                 if status == SeekStatus::Absent && scan.pending_files.is_some() {
@@ -810,7 +774,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         &mut self,
         source: &mut MergeSource,
         slices: &mut SliceCursor,
-    ) -> Result<Option<ReadStatus>> {
+    ) -> Result<Option<ReadStatus>, Suspend> {
         let Some(header) = &source.partition else { return Ok(None) };
         self.read_partition(header, &mut source.cursor, slices)
     }
@@ -819,15 +783,14 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         &mut self,
         partitions: &mut PartitionScanner,
         merger: &mut RowMerger,
-        pending: Option<(&TableView, &mut PendingFiles)>,
+        pending: Option<&mut PendingFiles>,
         slices: &mut SliceCursor,
-    ) -> Result<Option<ReadStatus>> {
+    ) -> Result<Option<ReadStatus>, Suspend> {
         let Some(header) = partitions.header_mut().take() else { return Ok(None) };
         merger.set_partition_deletion(header.deletion);
         merger.yield_shadowed_items();
-        let lazy = pending.map(|(view, files)| {
-            LazyMerge::new(files, self.selector(view, &header.key), header.deletion)
-        });
+        let lazy =
+            pending.map(|files| LazyMerge::new(files, self.selector(&header.key), header.deletion));
         let status =
             self.read_partition(&header, &mut MergedRows { partitions, merger, lazy }, slices);
         // The slot differs from the one above if files have joined the merge.
@@ -842,10 +805,10 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         header: &PartitionHeader,
         rows: &mut impl PartitionRows,
         slices: &mut SliceCursor,
-    ) -> Result<Option<ReadStatus>> {
+    ) -> Result<Option<ReadStatus>, Suspend> {
         let mut flow = Flow::Continue;
         if !std::mem::replace(&mut slices.is_header_consumed, true) {
-            self.has_advanced = true;
+            self.access.has_advanced = true;
             flow = self.consumer.partition(header, self.progress.consumed.is_some())?;
             if flow == Flow::Continue && self.exceeds_tombstone_limit() {
                 return Ok(Some(ReadStatus::TombstoneLimit));
@@ -853,12 +816,8 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         }
         let has_candidates = self.candidates.is_some();
         while flow == Flow::Continue {
-            if !slices.is_in_slice {
-                match self.begin_slice(&header.key, rows, slices) {
-                    Ok(true) => {}
-                    Ok(false) => break,
-                    Err(reason) => return self.suspend(reason).map(Some),
-                }
+            if !slices.is_in_slice && !self.begin_slice(&header.key, rows, slices)? {
+                break;
             }
             if self.progress.column_scan.is_some() {
                 if let Some(batch_flow) = self.read_batch(header, rows, slices)? {
@@ -867,24 +826,24 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
                         slices.covered_items = 0;
                         rows.skip_shadowed(slices.slice(self.command));
                     }
-                    if flow == Flow::Continue && self.budget.is_exhausted() {
-                        return Ok(Some(ReadStatus::Yield));
+                    if flow == Flow::Continue && self.access.budget.is_exhausted() {
+                        return Err(Suspend::Yield);
                     }
                     continue;
                 }
-                if !self.access.missing.is_empty() {
-                    return Ok(Some(self.needs_blocks()));
+                if !self.access.sources.missing.is_empty() {
+                    return Err(Suspend::NeedsBlocks);
                 }
             }
-            let (item, is_last) = match rows.next(&mut self.access)? {
+            let (item, is_last) = match rows.next(&mut self.access.sources)? {
                 SourceItem::Item(item) => (item, false),
                 SourceItem::Last(item) => {
                     (item, !has_candidates && slices.index + 1 == self.command.slices.len())
                 }
-                SourceItem::NeedsBlocks => return Ok(Some(self.needs_blocks())),
+                SourceItem::NeedsBlocks => return Err(Suspend::NeedsBlocks),
                 SourceItem::End => {
                     // Otherwise a run of empty slices would keep all their blocks pinned.
-                    self.has_advanced = true;
+                    self.access.has_advanced = true;
                     slices.index += usize::from(!has_candidates);
                     slices.is_in_slice = false;
                     if let Some(visited) = &slices.visited {
@@ -896,7 +855,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
                     continue;
                 }
             };
-            self.has_advanced = true;
+            self.access.has_advanced = true;
             flow = self.consume(header, item, is_last, slices)?;
             if flow != Flow::Continue {
                 break;
@@ -916,8 +875,8 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
                 slices.covered_items = 0;
                 rows.skip_shadowed(slices.slice(self.command));
             }
-            if self.budget.is_exhausted() {
-                return Ok(Some(ReadStatus::Yield));
+            if self.access.budget.is_exhausted() {
+                return Err(Suspend::Yield);
             }
         }
         if flow != Flow::Stop {
@@ -937,12 +896,12 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
     /// it does is thus read alone.
     fn batch_limit(&mut self) -> BatchLimit {
         let units = self.progress.column_scan.as_ref().map_or(0, |scan| scan.take_block_work());
-        self.budget.spend(units.saturating_mul(SCAN_BYTES_PER_UNIT / 64));
+        self.access.budget.spend(units.saturating_mul(SCAN_BYTES_PER_UNIT / 64));
         self.progress.spend_work(units);
         // A row and its partition take one unit each.
         let work_rows = self.progress.work_remaining.saturating_sub(1) / 2;
         BatchLimit {
-            rows: BatchLimit::rows_for(*self.budget).min(work_rows) as usize,
+            rows: BatchLimit::rows_for(*self.access.budget).min(work_rows) as usize,
             tombstones: self.command.tombstones_max.saturating_sub(self.consumer.tombstones().max),
         }
     }
@@ -963,13 +922,15 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         if !header.deletion.is_none() || !slices.open_deletion.is_none() {
             return Ok(None);
         }
-        let Some(batch) = rows.next_batch(&mut self.access, limit)? else { return Ok(None) };
+        let Some(batch) = rows.next_batch(&mut self.access.sources, limit)? else {
+            return Ok(None);
+        };
         scan.record_batch(RowCounts {
             by_columns: batch.row_count() as u64,
             ..RowCounts::default()
         });
-        self.has_advanced = true;
-        self.budget.spend(batch.cost());
+        self.access.has_advanced = true;
+        self.access.budget.spend(batch.cost());
         self.progress.spend_work(batch.row_count() as u64);
         self.consumer.batch(Some(header), &batch).map(Some)
     }
@@ -990,8 +951,8 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         let end = end.map(|end| end.position.as_bytes());
         let request =
             BatchRequest { scan, key: &header.key, slice: slices.slice(self.command), end, limit };
-        let Some(merged) = rows.merge_batch(&mut self.access, request)? else {
-            if self.access.missing.is_empty() {
+        let Some(merged) = rows.merge_batch(&mut self.access.sources, request)? else {
+            if self.access.sources.missing.is_empty() {
                 slices.items_before_batch = ITEMS_BEFORE_NEXT_BATCH;
             }
             return Ok(None);
@@ -1012,7 +973,8 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
             return Ok(None);
         }
         let limit = self.batch_limit();
-        let Some(merged) = partitions.merge_partitions(scan, end, slice, &self.access, limit)?
+        let Some(merged) =
+            partitions.merge_partitions(scan, end, slice, &self.access.sources, limit)?
         else {
             return Ok(None);
         };
@@ -1032,8 +994,8 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         scan.record_batch(totals.counts);
         let batch = merged.select()?;
         let dead_rows = (totals.items - batch.row_count()).div_ceil(REJECTED_ROWS_PER_UNIT);
-        self.has_advanced = true;
-        self.budget.spend(batch.cost() + (dead_rows + totals.loose_bytes / 64) as u64);
+        self.access.has_advanced = true;
+        self.access.budget.spend(batch.cost() + (dead_rows + totals.loose_bytes / 64) as u64);
         self.progress.spend_work((totals.items + totals.partitions) as u64);
         self.consumer.batch(header, &batch)
     }
@@ -1051,7 +1013,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
             UnfilteredRef::Row { position, row } => {
                 let row = RowRef::parse(row)?;
                 let bytes = row.selected_len(&self.command.columns);
-                self.budget.spend_row(bytes);
+                self.access.budget.spend_row(bytes);
                 let size_units = match &self.progress.column_scan {
                     None => bytes as u64 / 64,
                     Some(scan) => {
@@ -1072,7 +1034,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
                 self.consumer.row(header, row)
             }
             UnfilteredRef::Marker { position, before, after } => {
-                self.budget.spend_row(0);
+                self.access.budget.spend_row(0);
                 self.progress.spend_work(1);
                 let opened = if self.command.reversed { before } else { after };
                 let closed = std::mem::replace(&mut slices.open_deletion, opened);
@@ -1093,7 +1055,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         header: &PartitionHeader,
         row: UnfilteredRow<'_>,
     ) -> Result<Flow> {
-        self.access.blocks.reserve(row.row.bytes().len())?;
+        self.access.sources.blocks.reserve(row.row.bytes().len())?;
         block_in_place(|| self.consumer.row(header, row))
     }
 
@@ -1125,7 +1087,7 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
         &mut self,
         header: &PartitionHeader,
         progress: PartitionProgress,
-    ) -> Result<ReadStatus> {
+    ) -> Result<ReadStatus, Suspend> {
         self.progress.is_paused = self.consumer.pause(header, &progress)? != Flow::Stop;
         self.progress.consumed = Some(progress);
         self.progress.work_remaining = u64::MAX;
@@ -1149,10 +1111,8 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
             let mut range = unread.as_ref().unwrap_or(slice);
             if let Some(candidates) = self.candidates.as_mut().filter(|_| !range.is_empty()) {
                 candidates.allow_guesses(self.progress.may_guess());
-                let budget = &mut *self.budget;
-                let has_advanced = &mut self.has_advanced;
-                let access = &mut IndexAccess { sources: &mut self.access, budget, has_advanced };
-                let Some(next) = candidates.next_slice(key, range, *reversed, access)? else {
+                let next = candidates.next_slice(key, range, *reversed, &mut self.access)?;
+                let Some(next) = next else {
                     cursor.index += 1;
                     continue;
                 };
@@ -1175,9 +1135,5 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
     #[inline]
     fn exceeds_tombstone_limit(&self) -> bool {
         self.consumer.tombstones().max > self.command.tombstones_max
-    }
-
-    fn needs_blocks(&mut self) -> ReadStatus {
-        ReadStatus::NeedsBlocks(std::mem::take(self.access.missing))
     }
 }

@@ -33,8 +33,8 @@ use std::sync::Arc;
 use helenus_platform::codec::{Put, Reader};
 
 use super::command::{DigestEnd, PagingPosition, ReplicaCommand};
-use super::page::check_version;
 use crate::error::Result;
+use crate::model::mutation::check_version;
 use crate::model::{
     ColumnId, ColumnSet, ElementSet, MAX_KEY_BYTES, PartitionBound, PartitionKey, PositionRange,
     Slice, TableId, Token,

@@ -38,8 +38,6 @@
 
 use twox_hash::XxHash3_128;
 
-use crate::error::{Error, ErrorKind, Result};
-
 /// The current page format version.
 pub const PAGE_VERSION: u8 = 1;
 
@@ -60,15 +58,6 @@ pub(super) const STOPPED: u8 = 9;
 
 pub(super) const PARTITION_DELETION: u8 = 0x01;
 pub(super) const STATIC_ROW: u8 = 0x02;
-
-#[inline]
-pub(super) fn check_version(format: &str, version: u8, expected: u8) -> Result<()> {
-    if version == expected {
-        return Ok(());
-    }
-    let kind = if version > expected { ErrorKind::NewerFormat } else { ErrorKind::Corrupt };
-    Err(Error::new(kind, format!("{format} has format version {version}, expected {expected}")))
-}
 
 /// Returns the XXH3-128 digest of a page.
 ///

@@ -4,8 +4,8 @@
 use super::reader::PlainRows;
 use crate::error::Result;
 use crate::model::{
-    ColumnId, ColumnSet, ColumnVector, Deletion, DroppedColumns, Entry, LARGE_ROW_BYTES,
-    PartitionHeader, PartitionKeyRef, ReadScope, ReadTime, RowRef, live_row_ref,
+    ColumnId, ColumnVector, Deletion, Entry, LARGE_ROW_BYTES, PartitionHeader, PartitionKeyRef,
+    ReadScope, RowRef, live_row_ref,
 };
 use crate::read::{
     BatchSource, CellVectors, ColumnValues, Consumer, Flow, LiveRows, RowBatch, UnfilteredRow,
@@ -22,15 +22,14 @@ struct PageRows<'a> {
     /// Positions and rows.
     rows: Vec<(&'a [u8], &'a [u8])>,
     cells: CellVectors,
-    time: ReadTime,
-    columns: &'a ColumnSet,
+    scope: ReadScope<'a>,
 }
 
 impl<'a> PageRows<'a> {
     /// Adds a row unless it is dead. The rows of a page hold nothing that a deletion shadows.
     #[inline]
     fn add(&mut self, position: &'a [u8], row: RowRef<'a>) -> Result<()> {
-        let now = self.time.now;
+        let now = self.scope.time.now;
         let mut exists = row.liveness().is_some_and(|liveness| liveness.is_live(now));
         let mut next_column = 0;
         for entry in row.entries() {
@@ -39,7 +38,7 @@ impl<'a> PageRows<'a> {
                 _ => continue,
             };
             exists = true;
-            if self.columns.contains(cell.column) {
+            if self.scope.columns.contains(cell.column) {
                 self.cells.push(self.rows.len(), &cell, &mut next_column);
             }
         }
@@ -90,9 +89,7 @@ impl BatchSource for PageRows<'_> {
         scratch: &'a mut [Vec<u8>; 2],
     ) -> Result<Option<RowRef<'a>>> {
         let row = RowRef::parse(self.rows[row].1)?;
-        let dropped_columns = &DroppedColumns::NONE;
-        let scope = ReadScope { time: self.time, columns: self.columns, dropped_columns };
-        Ok(live_row_ref(row, Deletion::NONE, scope, &mut scratch[0])?.1)
+        Ok(live_row_ref(row, Deletion::NONE, self.scope, &mut scratch[0])?.1)
     }
 }
 
@@ -110,13 +107,9 @@ pub(super) fn emit_batches(
     header: &PartitionHeader,
     consumer: &mut LiveRows<'_>,
 ) -> Result<Flow> {
-    let mut batch = PageRows {
-        header,
-        rows: Vec::with_capacity(BATCH_ROWS_MAX),
-        cells: CellVectors::default(),
-        time: consumer.time,
-        columns: consumer.columns,
-    };
+    let buffer = Vec::with_capacity(BATCH_ROWS_MAX);
+    let scope = consumer.scope;
+    let mut batch = PageRows { header, rows: buffer, cells: CellVectors::default(), scope };
     let mut flow = Flow::Continue;
     while flow == Flow::Continue {
         let Some((position, row)) = rows.next()? else { return batch.emit(consumer) };

@@ -1,11 +1,9 @@
 //! Read repair: builds mutations from the data that a replica is missing.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::cmp::Ordering;
-
 use crate::error::{ErrorKind, Result};
 use crate::model::mutation::TableUpdateBuilder;
-use crate::model::row::{Entries, RowWriter};
+use crate::model::row::RowWriter;
 use crate::model::{
     CellKind, ColumnSet, Deletion, Entry, KeyspaceId, Liveness, MutationBuilder, PartitionKey,
     PositionRange, RowRef, Slice, TableId,
@@ -36,8 +34,7 @@ impl PurgeHorizon {
     }
 
     fn omits_liveness(self, liveness: &Liveness) -> bool {
-        let written_at = liveness.expiry.saturating_sub(i64::from(liveness.ttl));
-        !liveness.is_live(self.now) && written_at < self.gc_before
+        !liveness.is_live(self.now) && liveness.written_at() < self.gc_before
     }
 
     fn omits_entry(self, entry: &Entry<'_>) -> bool {
@@ -99,8 +96,8 @@ impl MutationBatcher {
         }
     }
 
-    /// Adds the part of `merged` that is missing from `replica_row`. The static row has no
-    /// `position`.
+    /// Adds the part of `merged` that is missing from `replica_row`, split into size-limited rows.
+    /// The static row has no `position`.
     pub(super) fn add_row(
         &mut self,
         key: &PartitionKey,
@@ -109,14 +106,65 @@ impl MutationBatcher {
         replica_row: Option<RowRef<'_>>,
         columns: &ColumnSet,
     ) -> Result<()> {
-        let mut diff = RowDiff::new(merged, replica_row, columns, self.options)?;
-        while let Some(row) = diff.next()? {
-            match position {
-                Some(position) => self.update(key, position.len() + row.len()).row(position, row),
-                None => self.update(key, row.len()).static_row(row)?,
-            };
+        let RepairOptions { horizon, bytes_max, .. } = self.options;
+        let replica_row = replica_row.map_or_else(|| RowRef::parse(EMPTY_ROW), Ok)?;
+        // Original keys are reconciled by the newest timestamp in their row, so a differing one
+        // must be sent with the whole row.
+        let original_key = merged.original_key();
+        let needs_full_row = original_key.is_some() && original_key != replica_row.original_key();
+        let liveness = merged
+            .liveness()
+            .filter(|_| needs_full_row || merged.liveness() != replica_row.liveness())
+            .filter(|liveness| !horizon.omits_liveness(liveness));
+        let lacks_deletion = needs_full_row || merged.deletion() != replica_row.deletion();
+        let deletion =
+            if lacks_deletion { horizon.filter(merged.deletion()) } else { Deletion::NONE };
+
+        let mut replica_entries = replica_row.entries();
+        let mut replica_entry = replica_entries.next().transpose()?;
+        let mut row = Vec::new();
+        let mut writer = RowWriter::new(&mut row, liveness, deletion, original_key);
+        let mut bytes = 0;
+        for entry in merged.entries() {
+            let entry = entry?;
+            while replica_entry.is_some_and(|other| other.cmp_sort_key(&entry).is_lt()) {
+                replica_entry = replica_entries.next().transpose()?;
+            }
+            let is_on_replica = replica_entry == Some(entry);
+            if is_on_replica && !needs_full_row || horizon.omits_entry(&entry) {
+                continue;
+            }
+            // The value of a live cell of an unselected column is unavailable.
+            if let Entry::Cell(cell) = &entry
+                && matches!(cell.kind, CellKind::Live | CellKind::Expiring { .. })
+                && !columns.contains(cell.column)
+            {
+                self.is_incomplete |= !is_on_replica;
+                continue;
+            }
+            let entry_bytes = estimated_size(&entry);
+            if bytes > 0 && bytes + entry_bytes > bytes_max {
+                let is_non_empty = writer.finish();
+                debug_assert!(is_non_empty, "a read repair sends every missing entry");
+                self.push_row(key, position, &row)?;
+                row.clear();
+                writer = RowWriter::new(&mut row, None, Deletion::NONE, original_key);
+                bytes = 0;
+            }
+            bytes += entry_bytes;
+            writer.push(&entry);
         }
-        self.is_incomplete |= diff.has_unfetched_differences;
+        if writer.finish() {
+            self.push_row(key, position, &row)?;
+        }
+        Ok(())
+    }
+
+    fn push_row(&mut self, key: &PartitionKey, position: Option<&[u8]>, row: &[u8]) -> Result<()> {
+        match position {
+            Some(position) => self.update(key, position.len() + row.len()).row(position, row),
+            None => self.update(key, row.len()).static_row(row)?,
+        };
         Ok(())
     }
 
@@ -187,132 +235,7 @@ impl MutationBatcher {
     }
 }
 
-/// The part of a merged row that one replica is missing, split into size-limited rows.
-struct RowDiff<'a> {
-    merged: RowRef<'a>,
-    columns: &'a ColumnSet,
-    options: RepairOptions,
-    entries: Entries<'a>,
-    replica_entries: Entries<'a>,
-    next_replica_entry: Option<Entry<'a>>,
-    /// An entry that did not fit in the previous row.
-    overflow: Option<Entry<'a>>,
-    header: Option<RowHeader>,
-    /// Whether the whole merged row must be written.
-    needs_full_row: bool,
-    row: Vec<u8>,
-    /// Set if the replica is missing a live cell of an unselected column, whose value is
-    /// unavailable.
-    has_unfetched_differences: bool,
-}
-
-type RowHeader = (Option<Liveness>, Deletion);
-
 const EMPTY_ROW: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 0];
-
-impl<'a> RowDiff<'a> {
-    fn new(
-        merged: RowRef<'a>,
-        replica_row: Option<RowRef<'a>>,
-        columns: &'a ColumnSet,
-        options: RepairOptions,
-    ) -> Result<RowDiff<'a>> {
-        let replica_row = match replica_row {
-            Some(replica_row) => replica_row,
-            None => RowRef::parse(EMPTY_ROW)?,
-        };
-        // Original keys are reconciled by the newest timestamp in their row, so a differing one
-        // must be sent with the whole row.
-        let needs_full_row =
-            merged.original_key().is_some() && merged.original_key() != replica_row.original_key();
-        let liveness = merged
-            .liveness()
-            .filter(|_| needs_full_row || merged.liveness() != replica_row.liveness())
-            .filter(|liveness| !options.horizon.omits_liveness(liveness));
-        let deletion = if needs_full_row || merged.deletion() != replica_row.deletion() {
-            options.horizon.filter(merged.deletion())
-        } else {
-            Deletion::NONE
-        };
-        let mut entries = replica_row.entries();
-        let next_replica_entry = entries.next().transpose()?;
-        Ok(RowDiff {
-            merged,
-            columns,
-            options,
-            entries: merged.entries(),
-            replica_entries: entries,
-            next_replica_entry,
-            overflow: None,
-            header: Some((liveness, deletion)),
-            needs_full_row,
-            row: Vec::new(),
-            has_unfetched_differences: false,
-        })
-    }
-
-    /// Returns the next row of missing data, if any.
-    fn next(&mut self) -> Result<Option<&[u8]>> {
-        let mut row = std::mem::take(&mut self.row);
-        row.clear();
-        let (liveness, deletion) = self.header.take().unwrap_or((None, Deletion::NONE));
-        let mut writer = RowWriter::new(&mut row, liveness, deletion, self.merged.original_key());
-        let mut bytes = 0;
-        while let Some(entry) = self.next_entry()? {
-            let entry_bytes = estimated_size(&entry);
-            if bytes > 0 && bytes + entry_bytes > self.options.bytes_max {
-                self.overflow = Some(entry);
-                break;
-            }
-            bytes += entry_bytes;
-            writer.push(&entry);
-        }
-        let is_non_empty = writer.finish();
-        debug_assert!(
-            is_non_empty || self.overflow.is_none(),
-            "a read repair sends every missing entry"
-        );
-        self.row = row;
-        Ok(is_non_empty.then_some(&self.row))
-    }
-
-    /// Returns the next missing entry that can be sent.
-    fn next_entry(&mut self) -> Result<Option<Entry<'a>>> {
-        if let Some(entry) = self.overflow.take() {
-            return Ok(Some(entry));
-        }
-        while let Some(entry) = self.entries.next().transpose()? {
-            let is_on_replica = self.is_on_replica(&entry)?;
-            if is_on_replica && !self.needs_full_row || self.options.horizon.omits_entry(&entry) {
-                continue;
-            }
-            match &entry {
-                Entry::Cell(cell)
-                    if matches!(cell.kind, CellKind::Live | CellKind::Expiring { .. })
-                        && !self.columns.contains(cell.column) =>
-                {
-                    self.has_unfetched_differences |= !is_on_replica;
-                }
-                _ => return Ok(Some(entry)),
-            }
-        }
-        Ok(None)
-    }
-
-    /// Returns whether the replica has exactly this entry.
-    fn is_on_replica(&mut self, entry: &Entry<'_>) -> Result<bool> {
-        while let Some(replica_entry) = &self.next_replica_entry {
-            match replica_entry.cmp_sort_key(entry) {
-                Ordering::Less => {
-                    self.next_replica_entry = self.replica_entries.next().transpose()?
-                }
-                Ordering::Equal => return Ok(replica_entry == entry),
-                Ordering::Greater => return Ok(false),
-            }
-        }
-        Ok(false)
-    }
-}
 
 fn estimated_size(entry: &Entry<'_>) -> usize {
     match entry {

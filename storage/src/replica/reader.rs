@@ -9,11 +9,10 @@ use super::command::PagingPosition;
 use super::page::{
     COMPLETE, PAGE_BYTES_MAX, PAGE_VERSION, PARTITION, PARTITION_BEFORE_ROWS, PARTITION_DELETION,
     PARTITION_END, PARTITION_STOPPED, RANGE, RANGE_END, REVERSED, ROW, STATIC_ROW, STOPPED,
-    check_version,
 };
 use super::page_batch::{BATCH_ROWS_MIN, emit_batches, takes_batches};
 use crate::error::{Error, ErrorKind, Result};
-use crate::model::mutation::read_deletion;
+use crate::model::mutation::{check_version, read_deletion};
 use crate::model::{
     Deletion, MAX_KEY_BYTES, PartitionHeader, PartitionKey, PartitionKeyRef, PositionRange, RowRef,
     Slice, Token,

@@ -12,8 +12,8 @@ use super::read_repair::{MutationBatcher, PurgeHorizon, ReadRepair, RepairOption
 use super::reader::PageItem;
 use crate::error::{Error, Result};
 use crate::model::{
-    ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHeader, PartitionKey, ReadTime,
-    RowRef, Slice, merge_rows,
+    ColumnSet, Deletion, DroppedColumns, KeyspaceId, PartitionHeader, PartitionKey, ReadScope,
+    ReadTime, RowRef, Slice, merge_rows,
 };
 use crate::read::{
     Consumer, Flow, LiveRowState, LiveRows, PartitionProgress, ReadCommand, Sink, UnfilteredRow,
@@ -66,14 +66,6 @@ struct CurrentPartition {
     header: PartitionHeader,
     /// Newest open range deletion, unless shadowed by the partition deletion.
     open_deletion: Deletion,
-}
-
-/// The next item in the current partition, across all replicas.
-enum NextItem {
-    Row(Slice),
-    Marker(Slice),
-    End,
-    NeedsPage(PerReplica<usize>),
 }
 
 impl Reconciliation {
@@ -347,14 +339,15 @@ impl Reconciliation {
         if let Some(flow) = self.emit_agreed_rows(&current, sink)? {
             return self.apply_flow(flow, current, None, sink);
         }
-        match self.peek()? {
-            NextItem::End => self.apply_flow(Flow::NextPartition, current, None, sink),
-            NextItem::NeedsPage(replicas) => {
-                let requests = self.page_requests(&replicas, Some(&current));
+        let mut stalled = PerReplica::new();
+        match self.peek(&mut stalled)? {
+            None => self.apply_flow(Flow::NextPartition, current, None, sink),
+            Some((None, _) | (_, ItemKind::NeedsPage)) => {
+                let requests = self.page_requests(&stalled, Some(&current));
                 self.current = Some(current);
                 Ok(Some(requests))
             }
-            NextItem::Marker(position) => {
+            Some((Some(position), ItemKind::Marker)) => {
                 self.merge_markers(&mut current, &position)?;
                 if let Some(recent_writes) = sink.recent_writes() {
                     recent_writes.add_marker(&position, current.open_deletion);
@@ -362,15 +355,15 @@ impl Reconciliation {
                 self.current = Some(current);
                 Ok(None)
             }
-            NextItem::Row(position) => self.merge_row(current, &position, sink),
+            Some((Some(position), ItemKind::Row)) => self.merge_row(current, &position, sink),
         }
     }
 
-    /// Returns the next item of the current partition across all replicas.
-    fn peek(&mut self) -> Result<NextItem> {
+    /// Returns the next item of the current partition across all replicas. If that is the end of
+    /// their pages, `stalled` receives the replicas.
+    fn peek(&mut self, stalled: &mut PerReplica<usize>) -> Result<Option<NextItem>> {
         let reversed = self.command.reversed;
-        let mut first: Option<(Option<Slice>, ItemKind)> = None;
-        let mut stalled = PerReplica::new();
+        let mut first: Option<NextItem> = None;
         for (replica, stream) in self.streams.iter_mut().enumerate() {
             let peeked = stream.peek(&self.command).map_err(in_replica(replica))?;
             let next = match peeked {
@@ -401,12 +394,7 @@ impl Reconciliation {
             stalled.is_empty() || matches!(first, Some((_, ItemKind::NeedsPage))),
             "nothing is emitted past the end of a replica's page"
         );
-        Ok(match first {
-            None => NextItem::End,
-            Some((Some(position), ItemKind::Row)) => NextItem::Row(position),
-            Some((Some(position), ItemKind::Marker)) => NextItem::Marker(position),
-            Some(_) => NextItem::NeedsPage(stalled),
-        })
+        Ok(first)
     }
 
     fn page_requests(
@@ -524,7 +512,7 @@ pub(super) fn live_rows<'a>(
     let dropped_columns = const { &DroppedColumns::NONE };
     // They also count the tombstones.
     let time = ReadTime { now: command.now, counted_from: i64::MAX };
-    LiveRows { state, command, time, columns, dropped_columns, sink }
+    LiveRows { state, command, scope: ReadScope { time, columns, dropped_columns }, sink }
 }
 
 /// Merges the replicas' versions of a row, in `buffer` if necessary. Returns `None` if the result
@@ -554,6 +542,9 @@ fn merge_versions<'a>(
         }
     }
 }
+
+/// The position and kind of the next item in the current partition, across all replicas.
+type NextItem = (Option<Slice>, ItemKind);
 
 /// The kind of item at a position.
 #[derive(Clone, Copy, PartialEq, Eq)]

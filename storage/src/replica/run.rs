@@ -10,8 +10,7 @@ use crate::engine::{ReadTracker, TableView};
 use crate::error::{Error, Result};
 use crate::index::IndexedRow;
 use crate::model::{
-    Deletion, DroppedColumns, LogPosition, PartitionHeader, PartitionKey, ReadScope, ReadTime,
-    RowRef, Slice, live_row_ref,
+    Deletion, LogPosition, PartitionHeader, ReadScope, RowRef, Slice, live_row_ref,
 };
 use crate::read::{
     BatchOptions, BlockCounts, Budget, ColumnScan, Consumer, Flow, LiveRowState, LiveRows, Marker,
@@ -114,7 +113,7 @@ impl ReplicaRead {
     /// Returns the newest log position of any memtable partition read. The response must be held
     /// until the engine's acknowledged position reaches it.
     pub fn newest_log_position(&self) -> LogPosition {
-        self.iterator.newest_log_position()
+        self.iterator.progress().newest_log_position
     }
 
     /// Returns the number of live rows in the page so far.
@@ -186,11 +185,10 @@ impl ReplicaRead {
         };
         let mut consumer = PageConsumer {
             command,
-            time: context.time,
+            scope: command.read.scope(context.time, &view.dropped_columns),
             filter,
             omits_tombstones: filter.is_some_and(RowFilter::has_row_predicates),
             list_end,
-            dropped_columns: &view.dropped_columns,
             writer,
             progress,
             partition_progress,
@@ -241,14 +239,8 @@ impl ReplicaRead {
         let view = iterator.view(view);
         let options =
             BatchOptions { filter: None, takes_whole_partitions: true, reads_to_end: true };
-        let mut consumer = LiveRows {
-            state,
-            command,
-            time: context.time,
-            columns: &command.columns,
-            dropped_columns: &view.dropped_columns,
-            sink: &mut IgnoredRows(options),
-        };
+        let scope = command.scope(context.time, &view.dropped_columns);
+        let mut consumer = LiveRows { state, command, scope, sink: &mut IgnoredRows(options) };
         let outcome = iterator.run(&view, command, &mut consumer, budget, context);
         match &outcome {
             Ok(ReadStatus::NeedsBlocks(_) | ReadStatus::Yield) => {}
@@ -268,15 +260,7 @@ impl ReplicaRead {
 struct IgnoredRows(BatchOptions);
 
 impl Sink for IgnoredRows {
-    fn partition(&mut self, _: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
-        Flow::Continue
-    }
-
     fn row(&mut self, _: &[u8], _: RowRef<'_>) -> Flow {
-        Flow::Continue
-    }
-
-    fn end_partition(&mut self) -> Flow {
         Flow::Continue
     }
 
@@ -292,13 +276,12 @@ impl Sink for IgnoredRows {
 /// A [`Consumer`] that writes a page and ends it at the command's limits.
 struct PageConsumer<'a> {
     command: &'a ReplicaCommand,
-    time: ReadTime,
+    scope: ReadScope<'a>,
     filter: Option<&'a dyn RowFilter>,
     /// Whether the page holds only matching rows and the headers of their partitions.
     omits_tombstones: bool,
     /// The position at which a page of listed rows stops.
     list_end: Option<&'a PagingPosition>,
-    dropped_columns: &'a DroppedColumns,
     writer: &'a mut PageWriter,
     progress: &'a mut PageProgress,
     /// The part of the current partition that has been read, reported when the partition ends.
@@ -349,11 +332,9 @@ impl PageConsumer<'_> {
         header: &PartitionHeader,
         (position, row, covering): (&[u8], Option<RowRef<'_>>, Deletion),
     ) -> Result<bool> {
-        let columns = &self.command.read.columns;
-        let scope = ReadScope { time: self.time, columns, dropped_columns: self.dropped_columns };
         let progress = &mut *self.progress;
         let scratch = &mut progress.scratch;
-        let live = row.map(|row| live_row_ref(row, covering, scope, scratch));
+        let live = row.map(|row| live_row_ref(row, covering, self.scope, scratch));
         let (stats, row) = live.transpose()?.unwrap_or_default();
         let live = IndexedRow { key: &header.key.key, position, row };
         let is_match = if position.is_empty() {
@@ -429,7 +410,7 @@ impl Consumer for PageConsumer<'_> {
     }
 
     fn column_scan(&mut self) -> Option<ColumnScan> {
-        ColumnScan::new(&self.command.read, self.time, self.dropped_columns, None)
+        ColumnScan::new(&self.command.read, self.scope, None, None)
     }
 
     fn batch(&mut self, header: Option<&PartitionHeader>, batch: &RowBatch<'_>) -> Result<Flow> {
@@ -448,7 +429,7 @@ impl Consumer for PageConsumer<'_> {
     }
 
     fn marker(&mut self, header: &PartitionHeader, marker: Marker<'_>) -> Result<Flow> {
-        if marker.counts(header, &self.command.read, self.time) {
+        if marker.counts(header, &self.command.read, self.scope.time) {
             self.progress.tombstones.add(1);
         }
         let Marker { position, opened, .. } = marker;

@@ -93,15 +93,9 @@ impl PageWriter {
         row.clear();
         if let Some(static_row) = &header.static_row {
             let static_row = RowRef::parse(static_row)?;
-            stats = canonical_row(
-                static_row,
-                header.deletion,
-                self.time,
-                self.gc_before_for(static_row)?,
-                &command.read.columns,
-                &self.dropped_columns,
-                &mut row,
-            )?;
+            let scope = command.read.scope(self.time, &self.dropped_columns);
+            let gc_before = self.gc_before_for(static_row)?;
+            stats = canonical_row(static_row, header.deletion, scope, gc_before, &mut row)?;
         }
         let deletion = self.unless_purgeable(header.deletion);
         if stats.is_non_empty || !deletion.is_none() {
@@ -118,17 +112,14 @@ impl PageWriter {
         UnfilteredRow { position, row, covering, .. }: UnfilteredRow<'_>,
         command: &ReplicaCommand,
     ) -> Result<CanonicalRowStats> {
-        let columns = &command.read.columns;
-        let dropped = &self.dropped_columns;
+        let scope = command.read.scope(self.time, &self.dropped_columns);
         let start = self.out.len();
-        let write = |gc_before, out: &mut Vec<u8>| {
-            canonical_row(row, covering, self.time, gc_before, columns, dropped, out)
-        };
-        let mut stats = write(self.gc_before, &mut self.out)?;
+        let mut stats = canonical_row(row, covering, scope, self.gc_before, &mut self.out)?;
         let has_omissions = self.out.len() - start != row.bytes().len();
         if has_omissions && self.gc_before_for(row)? != self.gc_before {
             self.out.truncate(start);
-            stats.is_non_empty = write(i64::MIN, &mut self.out)?.is_non_empty;
+            let retained = canonical_row(row, covering, scope, i64::MIN, &mut self.out)?;
+            stats.is_non_empty = retained.is_non_empty;
         }
         if !stats.is_non_empty {
             self.out.truncate(start);

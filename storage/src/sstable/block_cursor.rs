@@ -145,7 +145,7 @@ impl BlockCursor {
         let is_target = |leaf: &PinnedIndexBlock| leaf.leaf_index == leaf_index;
         let is_current = self.current.as_ref().is_some_and(|position| is_target(&position.leaf));
         if !is_current && !self.leaf.as_ref().is_some_and(is_target) {
-            let entry = self.top_index()?.entry(leaf_index).ok_or_else(missing_entry)?;
+            let entry = self.top_index()?.entries.get(leaf_index).ok_or_else(missing_entry)?;
             let block_ref = self.table.block_ref(entry.offset, entry.stored_len);
             let metadata = &self.table.metadata;
             let slot = resident_slot(&self.table, leaf_index);
@@ -180,7 +180,7 @@ impl BlockCursor {
         target: &[u8],
     ) -> Result<bool, ReadStop> {
         let top_index = &self.metadata.summary(&self.table, access)?.index;
-        if top_index.count() == 0 {
+        if top_index.entries.is_empty() {
             return Ok(false);
         }
         let leaf_index = top_index.search(target);
@@ -359,7 +359,9 @@ impl BlockCursor {
             true if position.entry + 1 < index.count() => {
                 Some((leaf_index, Some(position.entry + 1)))
             }
-            true if leaf_index + 1 < self.top_index()?.count() => Some((leaf_index + 1, Some(0))),
+            true if leaf_index + 1 < self.top_index()?.entries.len() => {
+                Some((leaf_index + 1, Some(0)))
+            }
             false if position.entry > 0 => Some((leaf_index, Some(position.entry - 1))),
             // `None` selects the last entry of the previous index block.
             false if leaf_index > 0 => Some((leaf_index - 1, None)),

@@ -94,7 +94,7 @@ impl SsTable {
     fn stored_bytes_up_to(&self, index: &TopIndex, token: Token, last: Token) -> f64 {
         let blocks = &self.blocks;
         let end = |leaf_index: usize| {
-            let entry = index.entry(leaf_index);
+            let entry = index.entries.get(leaf_index);
             entry.map_or(blocks.start, |entry| entry.offset + u64::from(entry.stored_len))
         };
         let mut target = Vec::new();
@@ -102,7 +102,7 @@ impl SsTable {
         let leaf_index = index.search(&target);
         let start = leaf_index.checked_sub(1).map_or(blocks.start, end);
         let first = separator_token(index.separator(leaf_index));
-        let next = match index.entry(leaf_index + 1) {
+        let next = match index.entries.get(leaf_index + 1) {
             Some(_) => separator_token(index.separator(leaf_index + 1)),
             None => last,
         };

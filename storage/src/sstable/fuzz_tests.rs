@@ -213,7 +213,7 @@ fn fuzz_metadata_sections() {
     fuzz_round_trip(&top, TopIndex::encode, |bytes| {
         let top = TopIndex::decode(bytes)?;
         let index = top.search(b"s\x07");
-        black_box((top.separator(index), top.entry(index)));
+        black_box((top.separator(index), top.entries.get(index)));
         Ok(top)
     });
 

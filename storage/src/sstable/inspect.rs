@@ -213,7 +213,7 @@ fn describe_filter(table: &SsTable, blocks: bool, emit_line: &mut dyn FnMut(&str
 fn describe_index(table: &SsTable, blocks: bool, emit_line: &mut dyn FnMut(&str)) -> Result<()> {
     let top = table.read_summary()?.index;
     emit_line("index");
-    emit_line(&format!("  {} index blocks, {} data blocks", top.count(), top.data_blocks));
+    emit_line(&format!("  {} index blocks, {} data blocks", top.entries.len(), top.data_blocks));
     for (number, &TopEntry { offset, stored_len, rows_before: rows, .. }) in
         top.entries.iter().enumerate()
     {

@@ -27,7 +27,7 @@ impl ResidentBlocks {
         ResidentBlocks {
             summary: block.clone(),
             filter_pages: slots(summary.pages.len()),
-            index_blocks: slots(summary.index.count()),
+            index_blocks: slots(summary.index.entries.len()),
         }
     }
 }

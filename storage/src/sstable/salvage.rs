@@ -147,7 +147,7 @@ impl SalvageReader {
             *top_index = self.file.recover_top_index()?;
             return Ok(true);
         };
-        let Some(entry) = top_index.entry(self.next_leaf).copied() else {
+        let Some(entry) = top_index.entries.get(self.next_leaf).copied() else {
             let keys = self.file.stats().keys.as_ref();
             self.end_gap(keys.map_or(Token(i64::MAX), |(_, last)| last.token), out);
             out.extend(self.partition.take().map(|_| Salvaged::PartitionEnd));

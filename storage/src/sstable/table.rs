@@ -60,12 +60,7 @@ pub fn file_name(id: SsTableId) -> String {
 
 /// Parses the id from an SSTable file name.
 pub(crate) fn parse_file_name(name: &str) -> Option<SsTableId> {
-    let hex = name.get(..32)?;
-    let mut id = [0; 16];
-    for (index, byte) in id.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(hex.get(index * 2..index * 2 + 2)?, 16).ok()?;
-    }
-    let id = SsTableId(id);
+    let id = SsTableId(u128::from_str_radix(name.get(..32)?, 16).ok()?.to_be_bytes());
     (file_name(id) == name).then_some(id)
 }
 

@@ -159,7 +159,7 @@ impl SsTable {
             progress.scan = Some((self.verify_sections()?, scan));
             return Ok(true);
         };
-        if progress.next_leaf < summary.index.count() {
+        if progress.next_leaf < summary.index.entries.len() {
             self.verify_leaf(&summary.index, progress.next_leaf, scan)?;
             while let Some(page) = summary.pages.get(scan.filter_pages)
                 && page.offset == scan.offset

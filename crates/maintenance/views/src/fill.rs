@@ -179,8 +179,4 @@ impl Sink for BasePage {
             }
         }
     }
-
-    fn end_partition(&mut self) -> Flow {
-        Flow::Continue
-    }
 }

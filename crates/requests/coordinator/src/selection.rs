@@ -770,10 +770,6 @@ impl Sink for RowCollector<'_> {
         Flow::Continue
     }
 
-    fn end_partition(&mut self) -> Flow {
-        Flow::Continue
-    }
-
     fn recent_writes(&mut self) -> Option<&mut RecentWrites> {
         self.partition.recent_writes.as_mut()
     }

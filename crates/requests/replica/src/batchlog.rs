@@ -200,10 +200,6 @@ impl<F: Fn(&Batch<'_>) -> bool> Sink for BatchCollector<F> {
     fn row(&mut self, _: &[u8], _: RowRef<'_>) -> Flow {
         Flow::Continue
     }
-
-    fn end_partition(&mut self) -> Flow {
-        Flow::Continue
-    }
 }
 
 /// Returns whether `host` is leaving and has already transferred its batches, and therefore accepts

@@ -376,10 +376,6 @@ impl Outbox {
             fn row(&mut self, _: &[u8], _: RowRef<'_>) -> Flow {
                 Flow::Continue
             }
-
-            fn end_partition(&mut self) -> Flow {
-                Flow::Continue
-            }
         }
         let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
         let command = ReadCommand { distinct: true, ..ReadCommand::new(TABLE, all, 0) };

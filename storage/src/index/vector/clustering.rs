@@ -65,17 +65,19 @@ enum Stage {
     Assigning {
         page: usize,
     },
-    /// Filling the buffer with the records of some nodes. `cursors` has the next node of each list.
-    Gathering {
-        nodes: Range<u32>,
-        page: usize,
-        cursors: Vec<u32>,
-    },
+    Gathering(Gathering),
     /// Writing the row ids from this node on.
     ListingRows {
         node: u32,
     },
     Mapping,
+}
+
+/// Filling the buffer with the records of some nodes. `cursors` has the next node of each list.
+struct Gathering {
+    nodes: Range<u32>,
+    page: usize,
+    cursors: Vec<u32>,
 }
 
 impl ListBuilder {
@@ -169,9 +171,7 @@ impl ListBuilder {
                     Stage::Assigning { page: page + 1 }
                 }
                 Stage::Assigning { .. } => self.write_centroids(write_page)?,
-                Stage::Gathering { nodes, page, cursors } => {
-                    self.gather(nodes, page, cursors, write_page)?
-                }
+                Stage::Gathering(gathering) => self.gather(gathering, write_page)?,
                 Stage::ListingRows { node } => self.write_node_rows(node, write_page)?,
                 Stage::Mapping => return self.finish(write_page).map(Some),
             };
@@ -291,16 +291,11 @@ impl ListBuilder {
             return Stage::ListingRows { node: 0 };
         }
         let nodes = self.allocate_from(array, node, ID_BYTES + self.representation.vector_bytes());
-        Stage::Gathering { nodes, page: 0, cursors: self.starts.clone() }
+        Stage::Gathering(Gathering { nodes, page: 0, cursors: self.starts.clone() })
     }
 
-    fn gather(
-        &mut self,
-        nodes: Range<u32>,
-        page: usize,
-        mut cursors: Vec<u32>,
-        write_page: PageWriter<'_>,
-    ) -> Result<Stage> {
+    fn gather(&mut self, gathering: Gathering, write_page: PageWriter<'_>) -> Result<Stage> {
+        let Gathering { nodes, page, mut cursors } = gathering;
         if page == self.vectors.len() {
             self.write_buffer(self.layout().nodes, nodes.start, write_page)?;
             return Ok(self.gather_from(nodes.end));
@@ -318,7 +313,7 @@ impl ListBuilder {
                 self.buffer[start + ID_BYTES..][..vector_bytes].copy_from_slice(vector);
             }
         }
-        Ok(Stage::Gathering { nodes, page: page + 1, cursors })
+        Ok(Stage::Gathering(Gathering { nodes, page: page + 1, cursors }))
     }
 
     fn write_node_rows(&mut self, first: u32, write_page: PageWriter<'_>) -> Result<Stage> {

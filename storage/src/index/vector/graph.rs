@@ -59,13 +59,14 @@ impl Links {
 /// An approximate nearest neighbor index over a [`VectorSet`].
 #[derive(Debug)]
 pub(crate) struct VectorGraph {
-    vectors: VectorSet,
+    /// The vectors, by node id.
+    pub(super) vectors: VectorSet,
     /// One list per layer of each node. Every linked node is on the layer of the list.
     links: Vec<Links>,
     /// The index in `links` of each node's layer 0.
     first_links: Vec<u32>,
     /// A linked node on the highest layer.
-    entry: Option<u32>,
+    pub(super) entry: Option<u32>,
     /// The unlinked nodes that equal a linked node, in ascending order.
     duplicates: SortedMap<u32, Vec<u32>>,
 }
@@ -99,11 +100,6 @@ impl VectorGraph {
             + self.links.capacity() * size_of::<Links>()
             + (self.first_links.capacity() + duplicates) * size_of::<u32>()
             + self.duplicates.len() * size_of::<(u32, Vec<u32>)>()
-    }
-
-    /// Returns the vectors, by node id.
-    pub(crate) fn vectors(&self) -> &VectorSet {
-        &self.vectors
     }
 
     /// Adds `vector` and returns its node id. Ids are sequential from 0.
@@ -154,10 +150,6 @@ impl VectorGraph {
             }
         }
         self.vectors.scan(query, count, nodes)
-    }
-
-    pub(super) fn entry(&self) -> Option<u32> {
-        self.entry
     }
 
     pub(super) fn duplicates(&self, node: u32) -> &[u32] {

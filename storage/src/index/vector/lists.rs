@@ -14,13 +14,13 @@ use std::sync::Arc;
 
 use helenus_platform::codec::{CodecError, Reader};
 
-use super::pages::{Array, Locations, NO_NODE};
+use super::pages::{Array, NO_NODE, PageTable};
 use super::quantized::{Neighbor, Target, keep_nearest};
 use super::{Similarity, VectorSet};
 use crate::error::{Error, Result};
 use crate::index::file::{IndexFile, PagesId};
-use crate::index::row_set::RowSet;
-use crate::index::{IndexAccess, IndexKind, IndexOptions, Suspend};
+use crate::index::row_set::{RowIds, RowSet};
+use crate::index::{IndexKind, IndexOptions, ReadAccess, Suspend};
 use crate::model::Slice;
 use crate::model::memory::prefetch_slice;
 use crate::sstable::IsolatedValue;
@@ -65,8 +65,6 @@ impl Layout {
 
 /// The inverted file of one SSTable.
 struct Lists {
-    file: Arc<IndexFile>,
-    id: PagesId,
     layout: Layout,
     /// An empty set with the representation of the vectors.
     representation: VectorSet,
@@ -74,7 +72,7 @@ struct Lists {
     starts: Slice,
     /// The distance of the farthest vector of each list from its centroid.
     radii: Slice,
-    locations: Locations,
+    pages: PageTable,
 }
 
 impl Lists {
@@ -94,8 +92,8 @@ impl Lists {
         let layout = Layout::new(representation.vector_bytes(), lists, nodes, reader.u32_le()?);
         let starts = root.slice_ref(reader.bytes(ID_BYTES * (lists as usize + 1))?);
         let radii = root.slice_ref(reader.bytes(size_of::<f32>() * lists as usize)?);
-        let locations = Locations::decode(root, reader, layout.row_nodes)?;
-        Ok(Lists { file: file.clone(), id, layout, representation, starts, radii, locations })
+        let pages = PageTable::decode(file, id, root, reader, layout.row_nodes)?;
+        Ok(Lists { layout, representation, starts, radii, pages })
     }
 
     fn nodes_of(&self, list: u32) -> Result<Range<u32>, CodecError> {
@@ -110,15 +108,14 @@ impl Lists {
         &self,
         array: Array,
         indexes: Range<u32>,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
         visit: impl FnOnce(Page, Range<u32>) -> Result<()>,
     ) -> Result<u32, Suspend> {
         let held = array.page_records(indexes.start);
         let end = indexes.end.min(held.end);
-        access.read_index(&self.file, |blocks| {
+        access.read_index(&self.pages.file, |blocks| {
             let (page, bytes) = array.locate(indexes.start)?;
-            let location = self.locations.get(page).map_err(Error::from)?;
-            let value = self.file.page(blocks, self.id, page as u32, location)?;
+            let value = self.pages.read(blocks, page)?;
             let page = Page { value, first: held.start, record_bytes: bytes.len() };
             Ok(visit(page, indexes.start..end)?)
         })?;
@@ -173,6 +170,7 @@ struct FileSearch {
 }
 
 /// Finds the rows whose vectors are most similar to a query.
+#[derive(Default)]
 pub(crate) struct ListSearch {
     count: usize,
     files: Vec<FileSearch>,
@@ -195,19 +193,7 @@ pub(crate) struct ListSearch {
 impl ListSearch {
     /// Creates a search for `count` rows, in no file yet.
     pub(crate) fn new(count: usize) -> ListSearch {
-        ListSearch {
-            count,
-            files: Vec::new(),
-            ranked_files: 0,
-            unsorted: Vec::new(),
-            queue: BinaryHeap::new(),
-            scanning: Vec::new(),
-            nearest: BinaryHeap::new(),
-            compared: 0,
-            compared_at_improvement: 0,
-            centroids: 0,
-            passed: Vec::new(),
-        }
+        ListSearch { count, ..ListSearch::default() }
     }
 
     /// Returns the memory of the filters and of the lists that wait to be scanned.
@@ -229,7 +215,7 @@ impl ListSearch {
         index: &IndexOptions,
         query: &[f32],
         rows: Option<RowSet>,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<(), Suspend> {
         let id = PagesId::of_lists(file.expect_ordinal(index.id)?);
         let lists = access.read_index(file, |blocks| {
@@ -268,7 +254,7 @@ impl ListSearch {
     /// A corrupt page takes its file out of service and yields. The search must then be abandoned.
     pub(crate) fn run(
         &mut self,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<Vec<(f32, usize, u32)>, Suspend> {
         while let Some(file) = self.files.get_mut(self.ranked_files) {
             if file.unmapped.is_some() {
@@ -294,8 +280,7 @@ impl ListSearch {
                 break;
             };
             let Some(FileSearch { lists, .. }) = self.files.get(number as usize) else { continue };
-            let nodes = lists.nodes_of(list.node()).map_err(Error::from)?;
-            self.scanning.push((number, nodes));
+            self.scanning.push((number, lists.nodes_of(list.node())?));
         }
         let scored = self.nearest.iter().filter_map(|(row, number)| {
             let file = self.files.get(*number as usize)?;
@@ -305,7 +290,7 @@ impl ListSearch {
     }
 
     /// Compares the nodes in one page of the last range that is being scanned.
-    fn scan_page(&mut self, access: &mut IndexAccess<'_, '_>) -> Result<(), Suspend> {
+    fn scan_page(&mut self, access: &mut ReadAccess<'_>) -> Result<(), Suspend> {
         let Some((number, nodes)) = self.scanning.last_mut() else { return Ok(()) };
         let Some(file) = self.files.get_mut(*number as usize) else { return Ok(()) };
         file.skip_rejected(nodes, access)?;
@@ -362,7 +347,7 @@ fn farthest_distance(nearest: &BinaryHeap<(Neighbor, u32)>, count: usize) -> Opt
 
 impl FileSearch {
     /// Adds the nodes in one page of `row_nodes` to the filter.
-    fn map_rows(&mut self, access: &mut IndexAccess<'_, '_>) -> Result<(), Suspend> {
+    fn map_rows(&mut self, access: &mut ReadAccess<'_>) -> Result<(), Suspend> {
         let array = self.lists.layout.row_nodes;
         if let (Some((rows, from)), Filter::Nodes(nodes)) = (&mut self.unmapped, &mut self.filter)
             && let Some(first) = rows.range(*from..array.len).next()
@@ -372,7 +357,7 @@ impl FileSearch {
                 for row_id in rows.range(held) {
                     let node = page.id(row_id)?;
                     if node != NO_NODE {
-                        nodes.insert(node)?;
+                        nodes.add(node)?;
                     }
                     count += 1;
                 }
@@ -390,7 +375,7 @@ impl FileSearch {
         &mut self,
         number: u32,
         queue: &mut Vec<Reverse<(Neighbor, u32)>>,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<(), Suspend> {
         let FileSearch { lists, target, radius_weight, unranked, .. } = self;
         let rank = |page: Page, held: Range<u32>| {
@@ -414,7 +399,7 @@ impl FileSearch {
     fn skip_rejected(
         &self,
         nodes: &mut Range<u32>,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<(), Suspend> {
         match &self.filter {
             Filter::All => {}
@@ -425,17 +410,17 @@ impl FileSearch {
                 let mut passed = None;
                 while passed.is_none() && nodes.start < nodes.end {
                     let array = self.lists.layout.node_rows;
-                    let end =
-                        self.lists.visit_page(array, nodes.clone(), access, |page, held| {
-                            page.record(held.end - 1)?;
-                            let skipped = ID_BYTES * (held.start - page.first) as usize;
-                            let (ids, _) =
-                                page.value.bytes().get(skipped..).unwrap_or_default().as_chunks();
-                            let is_passed =
-                                |(_, id): &(u32, &[u8; 4])| rows.contains(u32::from_le_bytes(**id));
-                            passed = held.zip(ids).find(is_passed).map(|(node, _)| node);
-                            Ok(())
-                        })?;
+                    let find_passed = |page: Page, held: Range<u32>| {
+                        page.record(held.end - 1)?;
+                        let skipped = ID_BYTES * (held.start - page.first) as usize;
+                        let (ids, _) =
+                            page.value.bytes().get(skipped..).unwrap_or_default().as_chunks();
+                        let is_passed =
+                            |(_, id): &(u32, &[u8; 4])| rows.contains(u32::from_le_bytes(**id));
+                        passed = held.zip(ids).find(is_passed).map(|(node, _)| node);
+                        Ok(())
+                    };
+                    let end = self.lists.visit_page(array, nodes.clone(), access, find_passed)?;
                     let next = passed.unwrap_or(end);
                     access.budget.spend(u64::from(next - nodes.start) / 64);
                     nodes.start = next;

@@ -6,13 +6,16 @@
 
 use std::collections::BinaryHeap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::graph::{LINKS_MAX, VectorGraph, top_layer};
 use super::{Similarity, VectorSet};
 use crate::error::{Error, Result};
+use crate::index::file::{IndexFile, PagesId};
 use crate::model::Slice;
+use crate::sstable::{BlockAccess, IsolatedValue, ReadStop};
 
 /// The size of a page, unless a single record is larger.
 const PAGE_BYTES: usize = 16 << 10;
@@ -66,23 +69,45 @@ impl Array {
     }
 }
 
-/// The offset and stored length of the block of each page.
-pub(super) struct Locations(Slice);
+/// The pages of one vector index in its file.
+pub(super) struct PageTable {
+    pub(super) file: Arc<IndexFile>,
+    id: PagesId,
+    /// The offset and stored length of the block of each page.
+    locations: Slice,
+}
 
-impl Locations {
+impl PageTable {
     /// Reads the rest of a root, whose pages end with `last`. This also bounds what a search
     /// allocates per record and per page.
-    pub(super) fn decode(root: &Slice, reader: &Reader<'_>, last: Array) -> Result<Locations> {
+    pub(super) fn decode(
+        file: &Arc<IndexFile>,
+        id: PagesId,
+        root: &Slice,
+        reader: &Reader<'_>,
+        last: Array,
+    ) -> Result<PageTable> {
         if reader.remaining() != last.end_page() * LOCATION_BYTES {
             return Err(reader.error("one location per page of the vector index").into());
         }
-        Ok(Locations(root.slice_ref(reader.rest())))
+        Ok(PageTable { file: file.clone(), id, locations: root.slice_ref(reader.rest()) })
     }
 
-    pub(super) fn get(&self, page: usize) -> Result<(u64, u32), CodecError> {
-        let mut reader = Reader::new(&self.0);
+    pub(super) fn location(&self, page: usize) -> Result<(u64, u32)> {
+        let mut reader = Reader::new(&self.locations);
         reader.skip(page * LOCATION_BYTES)?;
         Ok((reader.u64_le()?, reader.u32_le()?))
+    }
+
+    /// Returns a page, from the location that the root lists for it.
+    #[inline]
+    pub(super) fn read(
+        &self,
+        blocks: &dyn BlockAccess,
+        page: usize,
+    ) -> Result<IsolatedValue, ReadStop> {
+        let key = self.id.page_key(page as u32);
+        self.file.sstable.read_isolated(blocks, self.location(page)?, &key)
     }
 }
 
@@ -102,23 +127,21 @@ pub(super) struct GraphRoot {
     pub(super) entry_layer: u8,
     /// An empty set with the representation of the vectors.
     pub(super) representation: VectorSet,
-    pub(super) locations: Locations,
+    pub(super) pages: PageTable,
 }
 
 impl GraphRoot {
     pub(super) fn decode(
+        file: &Arc<IndexFile>,
+        id: PagesId,
         bytes: &Slice,
         dimension: usize,
         similarity: Similarity,
     ) -> Result<GraphRoot> {
         let reader = &mut Reader::new(bytes);
         let representation = VectorSet::decode_representation(reader, dimension, similarity)?;
-        let nodes = Array::new(
-            reader.u32_le()?,
-            0,
-            VECTOR_OFFSET + representation.vector_bytes(),
-            PAGE_BYTES,
-        );
+        let node_bytes = VECTOR_OFFSET + representation.vector_bytes();
+        let nodes = Array::new(reader.u32_le()?, 0, node_bytes, PAGE_BYTES);
         let lists = Array::new(reader.u32_le()?, nodes.end_page(), LIST_BYTES, PAGE_BYTES);
         let rows = Array::new(reader.u32_le()?, lists.end_page(), size_of::<u32>(), PAGE_BYTES);
         let entry = reader.u32_le()?;
@@ -126,8 +149,8 @@ impl GraphRoot {
         if entry != NO_NODE && entry >= nodes.len {
             return Err(reader.error("entry node within bounds").into());
         }
-        let locations = Locations::decode(bytes, reader, rows)?;
-        Ok(GraphRoot { nodes, lists, rows, entry, entry_layer, representation, locations })
+        let pages = PageTable::decode(file, id, bytes, reader, rows)?;
+        Ok(GraphRoot { nodes, lists, rows, entry, entry_layer, representation, pages })
     }
 
     pub(super) fn page_count(&self) -> usize {
@@ -193,7 +216,7 @@ pub(crate) fn write_pages(
     row_ids: &[u32],
     mut write_page: impl FnMut(u32, &[u8]) -> Result<(u64, u32)>,
 ) -> Result<Vec<u8>> {
-    let node_bytes = VECTOR_OFFSET + graph.vectors().vector_bytes();
+    let node_bytes = VECTOR_OFFSET + graph.vectors.vector_bytes();
     let nodes = Array::new(graph.len() as u32, 0, node_bytes, PAGE_BYTES);
     let order = page_order(graph, nodes.records_per_page as usize);
     let mut new_ids = vec![0; order.len()];
@@ -207,12 +230,12 @@ pub(crate) fn write_pages(
     let rows = Array::new(row_count, lists.end_page(), size_of::<u32>(), PAGE_BYTES);
 
     let mut root = Vec::new();
-    graph.vectors().encode_representation(&mut root);
+    graph.vectors.encode_representation(&mut root);
     for array in [nodes, lists, rows] {
         root.put_u32_le(array.len);
     }
-    root.put_u32_le(graph.entry().map_or(NO_NODE, |entry| new_ids[entry as usize]));
-    root.put_u8(graph.entry().map_or(0, top_layer) as u8);
+    root.put_u32_le(graph.entry.map_or(NO_NODE, |entry| new_ids[entry as usize]));
+    root.put_u8(graph.entry.map_or(0, top_layer) as u8);
 
     let mut page = Vec::new();
     let mut write_array = |array: Array, put_record: &mut dyn FnMut(u32, &mut Vec<u8>)| {
@@ -232,7 +255,7 @@ pub(crate) fn write_pages(
         out.put_u32_le(graph.duplicates(node).len() as u32);
         out.put_u32_le(first_list);
         put_list(out, graph.links(node, 0), &new_ids);
-        graph.vectors().encode_vector(node, out);
+        graph.vectors.encode_vector(node, out);
         first_list += top_layer(node) as u32;
     })?;
     write_array(lists, &mut |index, out| put_list(out, upper_lists[index as usize], &new_ids))?;

@@ -10,7 +10,7 @@ use std::collections::BinaryHeap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use helenus_platform::codec::{CodecError, Reader};
+use helenus_platform::codec::Reader;
 
 use super::beam::{Beam, UPPER_BEAM_WIDTH, search_width};
 use super::graph::LINKS_MAX;
@@ -18,7 +18,7 @@ use super::pages::{Array, GraphRoot, NO_NODE, NodeRecord, read_list};
 use super::quantized::{Neighbor, Target, keep_nearest};
 use crate::error::{Error, Result};
 use crate::index::file::{IndexFile, PagesId};
-use crate::index::{IndexAccess, IndexKind, IndexOptions, Suspend};
+use crate::index::{IndexKind, IndexOptions, ReadAccess, Suspend};
 use crate::model::memory::prefetch_slice;
 use crate::sstable::{Bundle, IsolatedValue};
 
@@ -33,8 +33,6 @@ const ROWS_PER_STEP: usize = 256;
 
 /// Finds the rows of one segment whose vectors are most similar to a query.
 pub(crate) struct GraphSearch {
-    file: Arc<IndexFile>,
-    id: PagesId,
     root: GraphRoot,
     state: SearchState,
 }
@@ -66,24 +64,6 @@ enum Stage {
     Scanning(BinaryHeap<Neighbor>),
 }
 
-/// The reason that a step did not complete.
-enum Stop {
-    Suspended(Suspend),
-    Corrupt(Error),
-}
-
-impl From<Error> for Stop {
-    fn from(error: Error) -> Stop {
-        Stop::Corrupt(error)
-    }
-}
-
-impl From<CodecError> for Stop {
-    fn from(error: CodecError) -> Stop {
-        Stop::Corrupt(error.into())
-    }
-}
-
 impl GraphSearch {
     /// Reads the root of a graph, and starts a search for the `count` best of `rows`.
     pub(crate) fn start(
@@ -93,7 +73,7 @@ impl GraphSearch {
         query: &[f32],
         count: usize,
         mut rows: Range<u32>,
-        access: &mut IndexAccess<'_, '_>,
+        access: &mut ReadAccess<'_>,
     ) -> Result<GraphSearch, Suspend> {
         let (Ok(ordinal), IndexKind::Vectors { dimension, similarity }) =
             (file.ids.binary_search(&index.id), index.kind)
@@ -102,9 +82,9 @@ impl GraphSearch {
         };
         let id = PagesId { segment, ordinal };
         let root = access.read_index(file, |blocks| {
-            Ok(GraphRoot::decode(&file.root(blocks, id)?, dimension, similarity)?)
+            Ok(GraphRoot::decode(file, id, &file.root(blocks, id)?, dimension, similarity)?)
         })?;
-        *access.has_advanced = true;
+        access.has_advanced = true;
         let nodes = root.nodes.len as usize;
         let mut stage = Stage::Mapping;
         let mut pending = Vec::new();
@@ -122,35 +102,32 @@ impl GraphSearch {
         }
         let target = root.representation.query_target(query);
         let state = SearchState { target, count, rows, stage, pending };
-        Ok(GraphSearch { file: file.clone(), id, root, state })
+        Ok(GraphSearch { root, state })
     }
 
     /// Returns the approximate scores and row ids, best first. There are fewer than requested only
     /// if no other row has a vector.
     ///
     /// A corrupt page takes the file out of service and yields. The search must then be abandoned.
-    pub(crate) fn run(
-        &mut self,
-        access: &mut IndexAccess<'_, '_>,
-    ) -> Result<Vec<(f32, u32)>, Suspend> {
-        let GraphSearch { file, id, root, state } = self;
-        let mut pages = Pages::new(file, *id, root);
+    pub(crate) fn run(&mut self, access: &mut ReadAccess<'_>) -> Result<Vec<(f32, u32)>, Suspend> {
+        let GraphSearch { root, state } = self;
+        let mut pages = Pages::new(root, access);
         loop {
-            match state.step(&mut pages, access) {
-                Ok(None) => access.budget.spend(STEP_UNITS),
+            match state.step(&mut pages) {
+                Ok(None) => pages.access.budget.spend(STEP_UNITS),
                 Ok(Some(found)) => {
-                    *access.has_advanced = true;
+                    pages.access.has_advanced = true;
                     pages.try_bundle();
                     let scored = |row: &Neighbor| (root.representation.score(*row), row.node());
                     return Ok(found.iter().map(scored).collect());
                 }
-                Err(Stop::Suspended(reason)) => return Err(reason),
-                Err(Stop::Corrupt(error)) => {
-                    file.fail(error);
+                Err(Suspend::Failed(error)) => {
+                    root.pages.file.fail(error);
                     return Err(Suspend::Yield);
                 }
+                Err(reason) => return Err(reason),
             }
-            access.advance()?;
+            pages.access.advance()?;
             pages.release_if_full();
         }
     }
@@ -162,11 +139,7 @@ fn layer_width(layer: u8, width: usize) -> usize {
 
 impl SearchState {
     /// Does a bounded amount of work. Returns the nearest rows once the search is complete.
-    fn step(
-        &mut self,
-        pages: &mut Pages<'_>,
-        access: &mut IndexAccess<'_, '_>,
-    ) -> Result<Option<Vec<Neighbor>>, Stop> {
+    fn step(&mut self, pages: &mut Pages<'_, '_>) -> Result<Option<Vec<Neighbor>>, Suspend> {
         let SearchState { target, count, rows, stage, pending } = self;
         let root = pages.root;
         match stage {
@@ -174,7 +147,7 @@ impl SearchState {
                 if pending.is_empty()
                     && let Some(node) = beam.unexpanded()
                 {
-                    for other in read_list(pages.list(node, *layer, access)?)? {
+                    for other in read_list(pages.list(node, *layer)?)? {
                         if other >= root.nodes.len {
                             return Err(Error::corrupt("vector graph has an invalid link").into());
                         }
@@ -183,9 +156,9 @@ impl SearchState {
                         }
                     }
                     beam.mark_expanded();
-                    *access.has_advanced = true;
+                    pages.access.has_advanced = true;
                 }
-                pages.visit_batch(pending, access, |node, record| {
+                pages.visit_batch(pending, |node, record| {
                     let vector = NodeRecord::vector_of(record);
                     beam.offer(root.representation.measure_encoded(target, vector, node)?);
                     Ok(())
@@ -212,7 +185,7 @@ impl SearchState {
                     *stage = Stage::Mapping;
                     return Ok(None);
                 };
-                let record = NodeRecord::parse(pages.read(root.nodes, next.node(), access)?)?;
+                let record = NodeRecord::parse(pages.read(root.nodes, next.node())?)?;
                 beam.pop();
                 if rows.contains(&record.row_id) {
                     found.push(Neighbor::new(next.distance(), record.row_id));
@@ -223,14 +196,14 @@ impl SearchState {
                 }
             }
             Stage::Mapping => {
-                if map_rows(rows, pending, pages, access)? {
+                if map_rows(rows, pending, pages)? {
                     // Each page is then read once, in the order of the file.
                     pending.sort_unstable_by(|a, b| b.cmp(a));
                     *stage = Stage::Scanning(BinaryHeap::new());
                 }
             }
             Stage::Scanning(nearest) => {
-                pages.visit_batch(pending, access, |_, record| {
+                pages.visit_batch(pending, |_, record| {
                     let NodeRecord { vector, row_id, .. } = NodeRecord::parse(record)?;
                     let neighbor = root.representation.measure_encoded(target, vector, row_id)?;
                     keep_nearest(nearest, *count, neighbor);
@@ -249,12 +222,11 @@ impl SearchState {
 fn map_rows(
     rows: &mut Range<u32>,
     nodes: &mut Vec<u32>,
-    pages: &mut Pages<'_>,
-    access: &mut IndexAccess<'_, '_>,
-) -> Result<bool, Stop> {
+    pages: &mut Pages<'_, '_>,
+) -> Result<bool, Suspend> {
     for _ in 0..ROWS_PER_STEP {
         let Some(row_id) = rows.clone().next() else { return Ok(true) };
-        let node = Reader::new(pages.read(pages.root.rows, row_id, access)?).u32_le()?;
+        let node = Reader::new(pages.read(pages.root.rows, row_id)?).u32_le()?;
         if node != NO_NODE {
             if nodes.len() >= pages.root.nodes.len as usize {
                 return Err(Error::corrupt("vector graph has more rows than nodes").into());
@@ -262,7 +234,7 @@ fn map_rows(
             nodes.push(node);
         }
         rows.start += 1;
-        *access.has_advanced = true;
+        pages.access.has_advanced = true;
     }
     Ok(false)
 }
@@ -274,10 +246,9 @@ const REQUESTED: u16 = u16::MAX - 1;
 const BUNDLED: u16 = u16::MAX - 2;
 
 /// The pages that one run of a search has read.
-struct Pages<'a> {
-    file: &'a Arc<IndexFile>,
-    id: PagesId,
+struct Pages<'a, 'b> {
     root: &'a GraphRoot,
+    access: &'a mut ReadAccess<'b>,
     /// The index in `held` of each page of the graph.
     slots: Vec<u16>,
     held: Vec<IsolatedValue>,
@@ -287,13 +258,12 @@ struct Pages<'a> {
     unbundled: Option<usize>,
 }
 
-impl<'a> Pages<'a> {
-    fn new(file: &'a Arc<IndexFile>, id: PagesId, root: &'a GraphRoot) -> Pages<'a> {
+impl<'a, 'b> Pages<'a, 'b> {
+    fn new(root: &'a GraphRoot, access: &'a mut ReadAccess<'b>) -> Pages<'a, 'b> {
         let bundle_count = root.page_count().div_ceil(BUNDLE_PAGES);
         Pages {
-            file,
-            id,
             root,
+            access,
             slots: vec![NOT_HELD; root.page_count()],
             held: Vec::new(),
             bundles: std::iter::repeat_with(OnceCell::new).take(bundle_count).collect(),
@@ -312,18 +282,18 @@ impl<'a> Pages<'a> {
     fn try_bundle(&self) {
         let Some(first) = self.unbundled.map(|page| page - page % BUNDLE_PAGES) else { return };
         let pages = first..self.root.page_count().min(first + BUNDLE_PAGES);
-        if let Ok(locations) =
-            pages.map(|page| self.root.locations.get(page)).collect::<Result<Vec<_>, _>>()
-        {
-            self.file.sstable.try_bundle(&locations);
+        let locations = pages.map(|page| self.root.pages.location(page));
+        if let Ok(locations) = locations.collect::<Result<Vec<_>>>() {
+            self.root.pages.file.sstable.try_bundle(&locations);
         }
     }
 
     fn is_bundled(&mut self, page: usize) -> bool {
         let bundle = self.bundles.get(page / BUNDLE_PAGES).and_then(|bundle| {
             let find = || {
-                let (first_offset, _) = self.root.locations.get(page - page % BUNDLE_PAGES).ok()?;
-                self.file.sstable.cached_bundle(first_offset)
+                let (first_offset, _) =
+                    self.root.pages.location(page - page % BUNDLE_PAGES).ok()?;
+                self.root.pages.file.sstable.cached_bundle(first_offset)
             };
             bundle.get_or_init(find).as_ref()
         });
@@ -335,12 +305,12 @@ impl<'a> Pages<'a> {
 
     /// Holds a page, or requests it from the disk and returns `false`.
     #[inline]
-    fn hold(&mut self, page: usize, access: &mut IndexAccess<'_, '_>) -> Result<bool, Stop> {
+    fn hold(&mut self, page: usize) -> Result<bool, Suspend> {
         let slot = self.slots.get(page).copied();
         let mut slot = slot.ok_or_else(|| Error::corrupt("vector graph lacks a page"))?;
         if slot == NOT_HELD {
-            access.budget.spend(1);
-            slot = if self.is_bundled(page) { BUNDLED } else { self.read_page(page, access)? };
+            self.access.budget.spend(1);
+            slot = if self.is_bundled(page) { BUNDLED } else { self.read_page(page)? };
             if let Some(entry) = self.slots.get_mut(page) {
                 *entry = slot;
             }
@@ -349,17 +319,15 @@ impl<'a> Pages<'a> {
     }
 
     /// Reads a page from its own block, and returns its slot.
-    fn read_page(&mut self, page: usize, access: &mut IndexAccess<'_, '_>) -> Result<u16, Stop> {
-        let location = self.root.locations.get(page)?;
-        let content = access
-            .read_index(self.file, |blocks| self.file.page(blocks, self.id, page as u32, location));
-        match content {
+    fn read_page(&mut self, page: usize) -> Result<u16, Suspend> {
+        let table = &self.root.pages;
+        match self.access.read_index(&table.file, |blocks| table.read(blocks, page)) {
             Ok(content) => {
                 self.held.push(content);
                 Ok(self.held.len() as u16 - 1)
             }
             Err(Suspend::NeedsBlocks) => Ok(REQUESTED),
-            Err(reason) => Err(Stop::Suspended(reason)),
+            Err(reason) => Err(reason),
         }
     }
 
@@ -378,31 +346,21 @@ impl<'a> Pages<'a> {
 
     /// Returns one record of `array`.
     #[inline]
-    fn read(
-        &mut self,
-        array: Array,
-        index: u32,
-        access: &mut IndexAccess<'_, '_>,
-    ) -> Result<&[u8], Stop> {
+    fn read(&mut self, array: Array, index: u32) -> Result<&[u8], Suspend> {
         let (page, bytes) = array.locate(index)?;
-        if !self.hold(page, access)? {
-            return Err(Stop::Suspended(Suspend::NeedsBlocks));
+        if !self.hold(page)? {
+            return Err(Suspend::NeedsBlocks);
         }
         Ok(self.record(page, bytes)?)
     }
 
     /// Returns the links of `node` on `layer`.
-    fn list(
-        &mut self,
-        node: u32,
-        layer: u8,
-        access: &mut IndexAccess<'_, '_>,
-    ) -> Result<&[u8], Stop> {
+    fn list(&mut self, node: u32, layer: u8) -> Result<&[u8], Suspend> {
         if layer == 0 {
-            return Ok(NodeRecord::parse(self.read(self.root.nodes, node, access)?)?.list);
+            return Ok(NodeRecord::parse(self.read(self.root.nodes, node)?)?.list);
         }
-        let first = NodeRecord::parse(self.read(self.root.nodes, node, access)?)?.first_list;
-        self.read(self.root.lists, first.saturating_add(u32::from(layer) - 1), access)
+        let first = NodeRecord::parse(self.read(self.root.nodes, node)?)?.first_list;
+        self.read(self.root.lists, first.saturating_add(u32::from(layer) - 1))
     }
 
     /// Removes up to [`LINKS_MAX`] nodes from the end of `nodes`, and passes each with its record
@@ -410,15 +368,14 @@ impl<'a> Pages<'a> {
     fn visit_batch(
         &mut self,
         nodes: &mut Vec<u32>,
-        access: &mut IndexAccess<'_, '_>,
         mut visit: impl FnMut(u32, &[u8]) -> Result<()>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), Suspend> {
         let mut ready = [const { (0, 0, 0..0) }; LINKS_MAX];
         let mut ready_count = 0;
         let mut missing = Vec::new();
         for node in nodes.drain(nodes.len().saturating_sub(LINKS_MAX)..) {
             let (page, bytes) = self.root.nodes.locate(node)?;
-            let is_held = self.hold(page, access)?;
+            let is_held = self.hold(page)?;
             let Some(entry) = ready.get_mut(ready_count).filter(|_| is_held) else {
                 missing.push(node);
                 continue;
@@ -430,12 +387,12 @@ impl<'a> Pages<'a> {
         }
         for (node, page, bytes) in ready.into_iter().take(ready_count) {
             visit(node, self.record(page, bytes)?)?;
-            *access.has_advanced = true;
+            self.access.has_advanced = true;
         }
         if missing.is_empty() {
             return Ok(());
         }
         nodes.extend(missing);
-        Err(Stop::Suspended(Suspend::NeedsBlocks))
+        Err(Suspend::NeedsBlocks)
     }
 }

@@ -98,7 +98,7 @@ fn recall_and_scores_match_brute_force() {
             let vectors = clustered(1, NODES, dimension);
             let queries = clustered(2, QUERIES, dimension);
             let graph = assert_recall(&vectors, &queries, similarity);
-            assert_eq!(graph.vectors().is_quantized(), dimension == 50);
+            assert_eq!(graph.vectors.is_quantized(), dimension == 50);
             for (score, node) in search(&graph, &queries[0], 20, 0..NODES) {
                 let exact = similarity.score(&queries[0], &vectors[node as usize]);
                 assert!((score - exact).abs() <= 0.02 * exact.abs(), "{score} {exact}");
@@ -120,7 +120,7 @@ fn large_offsets_preserve_recall() {
         });
         vectors[0].fill(0.0);
         let graph = assert_recall(&vectors, &queries, Euclidean);
-        assert_eq!(graph.vectors().is_quantized(), dimension == 40 && offsets[0] == offsets[1]);
+        assert_eq!(graph.vectors.is_quantized(), dimension == 40 && offsets[0] == offsets[1]);
     }
 }
 
@@ -168,7 +168,7 @@ fn results_are_complete_without_links_and_at_range_limits() {
         search(&graph, &[1.0, 1.0], count, nodes);
     }
     assert_eq!(graph.search(&[1.0, 1.0], 10, 1998..u32::MAX).len(), 2);
-    assert_eq!(graph.vectors().scan(&[1.0, 1.0], 10, [7, 2000].into_iter()).len(), 1);
+    assert_eq!(graph.vectors.scan(&[1.0, 1.0], 10, [7, 2000].into_iter()).len(), 1);
 }
 
 #[test]

@@ -183,8 +183,8 @@ proptest! {
             }
         }
         let mut out = Vec::new();
-        let stats =
-            canonical_row(row, covering, time, i64::MIN, &columns, &dropped, &mut out).unwrap();
+        let scope = ReadScope { time, columns: &columns, dropped_columns: &dropped };
+        let stats = canonical_row(row, covering, scope, i64::MIN, &mut out).unwrap();
         if stats.is_non_empty {
             // A valid row has only one encoding.
             let canonical = RowRef::parse(&out).unwrap();

@@ -277,7 +277,7 @@ pub fn purge_row(
 
 /// The result of [`canonical_row`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct CanonicalRowStats {
+pub(crate) struct CanonicalRowStats {
     /// Whether anything remained and was appended.
     pub is_non_empty: bool,
     /// See [`LiveRowStats::exists`].
@@ -296,13 +296,11 @@ pub struct CanonicalRowStats {
 /// Values of unselected columns are omitted, except for counters. Those cells only determine
 /// whether the row exists, and that does not depend on their values. A selected column keeps all
 /// its elements, because a replica command does not carry the selected paths.
-pub fn canonical_row(
+pub(crate) fn canonical_row(
     row: RowRef<'_>,
     covering: Deletion,
-    time: ReadTime,
+    ReadScope { time, columns, dropped_columns }: ReadScope<'_>,
     gc_before: i64,
-    columns: &ColumnSet,
-    dropped_columns: &DroppedColumns,
     out: &mut Vec<u8>,
 ) -> Result<CanonicalRowStats> {
     if let Some(LiveRowStats { exists, .. }) =

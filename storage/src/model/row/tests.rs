@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::model::counter::{CounterId, Shard};
-use crate::model::{ColumnSet, DroppedColumns, ReadTime, canonical_row};
+use crate::model::{ColumnSet, DroppedColumns, ReadScope, ReadTime, canonical_row};
 
 const NOW: i64 = 1_700_000_000;
 const T: i64 = NOW * 1_000_000;
@@ -194,15 +194,9 @@ fn uniform_rows_have_the_general_canonical_form() {
                 let time = ReadTime { now, counted_from: 0 };
                 let columns = ColumnSet::new([column(2)]);
                 let mut out = Vec::new();
-                let stats = canonical_row(
-                    row,
-                    covering,
-                    time,
-                    0,
-                    &columns,
-                    &DroppedColumns::NONE,
-                    &mut out,
-                );
+                let dropped_columns = &DroppedColumns::NONE;
+                let scope = ReadScope { time, columns: &columns, dropped_columns };
+                let stats = canonical_row(row, covering, scope, 0, &mut out);
                 (stats.unwrap(), out)
             };
             // This deletion shadows nothing, but rules out the shortcut.

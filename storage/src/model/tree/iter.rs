@@ -24,13 +24,8 @@ pub(crate) struct TreeIter<T> {
 impl<T: TreeItem> Tree<T> {
     /// Iterates over the items in `start..end`, in either direction.
     pub(crate) fn range(&self, start: Slice, end: Slice, reversed: bool) -> TreeIter<T> {
-        let entry = if start >= end {
-            None
-        } else if reversed {
-            self.seek_back(&end, false)
-        } else {
-            self.seek(&start, true)
-        };
+        let bound = if reversed { &end } else { &start };
+        let entry = if start < end { self.seek(bound, !reversed, reversed) } else { None };
         let (leaf, index) = entry.map_or((None, 0), |(leaf, index)| (Some(leaf.clone()), index));
         let mut iter = TreeIter { tree: self.clone(), start, end, reversed, leaf, index };
         iter.stop_at_bound();
@@ -86,13 +81,7 @@ impl<T: TreeItem> TreeIter<T> {
     }
 
     fn next_leaf(&mut self) {
-        let entry = self.peek().and_then(|last| {
-            if self.reversed {
-                self.tree.seek_back(last.key(), false)
-            } else {
-                self.tree.seek(last.key(), false)
-            }
-        });
+        let entry = self.peek().and_then(|last| self.tree.seek(last.key(), false, self.reversed));
         (self.leaf, self.index) =
             entry.map_or((None, 0), |(leaf, index)| (Some(leaf.clone()), index));
     }

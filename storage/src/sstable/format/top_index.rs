@@ -92,16 +92,6 @@ impl TopIndex {
         Ok(top)
     }
 
-    /// Returns the number of index blocks.
-    pub(crate) fn count(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Returns the entry of an index block.
-    pub(crate) fn entry(&self, index: usize) -> Option<&TopEntry> {
-        self.entries.get(index)
-    }
-
     /// Returns the separator of an index block, or an empty slice if `index` is out of range.
     pub(crate) fn separator(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).and_then(|previous| self.entries.get(previous));
@@ -138,12 +128,12 @@ mod tests {
         let mut section = Vec::new();
         top.encode(&mut section);
         let decoded = TopIndex::decode(&section).unwrap();
-        assert_eq!((decoded.count(), decoded.data_blocks), (4, 12));
+        assert_eq!((decoded.entries.len(), decoded.data_blocks), (4, 12));
         for target in [&b""[..], b"a", b"b", b"b0", b"ba", b"bb", b"c", b"d"] {
             let expected = separators.partition_point(|s| *s <= target) - 1;
             assert_eq!(decoded.search(target), expected);
         }
-        assert_eq!(decoded.entry(2).map(|e| (e.offset, e.rows_before)), Some((2000, 20)));
+        assert_eq!(decoded.entries.get(2).map(|e| (e.offset, e.rows_before)), Some((2000, 20)));
         for len in 0..section.len() {
             assert!(TopIndex::decode(&section[..len]).is_err());
         }

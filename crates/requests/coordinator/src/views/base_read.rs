@@ -433,10 +433,6 @@ impl Sink for BaseRows {
         }
         Flow::Continue
     }
-
-    fn end_partition(&mut self) -> Flow {
-        Flow::Continue
-    }
 }
 
 /// Copies a row of live cells, and replaces the client's encoding of its clustering values.

@@ -211,10 +211,6 @@ impl Sink for PointerBatch {
         self.add(position).unwrap_or_else(|error| self.fail(error))
     }
 
-    fn end_partition(&mut self) -> Flow {
-        Flow::Continue
-    }
-
     fn batch_options(&self) -> Option<&BatchOptions> {
         self.batch_options.as_ref()
     }
