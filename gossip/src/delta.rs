@@ -7,7 +7,8 @@
 use helenus_platform::codec::{varint_len, zigzag_len};
 
 use crate::id::{Generation, HostId};
-use crate::state::{ApplicationStates, VersionedValue};
+use crate::state::VersionedValue;
+use crate::table::{EndpointTable, HeartbeatState};
 
 /// One node's application states and heartbeat with versions above `base_version`, complete up to
 /// some version.
@@ -59,42 +60,21 @@ pub(crate) fn generation_len(generation: Generation, sender_generation: Generati
     zigzag_len(generation.0.wrapping_sub(sender_generation.0) as i64)
 }
 
-/// Returns the encoded size of `delta` in a message whose sender has generation
-/// `sender_generation`.
-pub(crate) fn encoded_len(delta: &EndpointDelta, sender_generation: Generation) -> usize {
-    let mut length =
-        header_len(delta.generation, sender_generation, delta.base_version, delta.heartbeat);
-    let mut version = delta.base_version;
-    for entry in &delta.entries {
-        length += entry_len(entry, entry.version.saturating_sub(version));
-        version = entry.version;
-    }
-    length
-}
-
-/// A borrowed endpoint state from which deltas are built.
-#[derive(Clone, Copy)]
-pub(crate) struct DeltaSource<'a> {
-    pub(crate) host: HostId,
-    pub(crate) generation: Generation,
-    pub(crate) heartbeat: u64,
-    /// The highest application state version.
-    pub(crate) latest_version: u64,
-    pub(crate) entries: &'a ApplicationStates,
-}
-
-impl DeltaSource<'_> {
-    /// Builds a delta of the versions above `base_version` within `budget` bytes. Returns it with
-    /// its size and whether it is complete, or `None` if nothing is newer or nothing fits.
+impl EndpointTable {
+    /// Builds a delta of a node's versions above `base_version` within `budget` bytes. Returns it
+    /// with its size and whether it is complete, or `None` if nothing is newer or nothing fits.
     pub(crate) fn delta_since(
-        self,
+        &self,
+        index: usize,
         base_version: u64,
         sender_generation: Generation,
         budget: usize,
     ) -> Option<(EndpointDelta, usize, bool)> {
-        let DeltaSource { host, generation, heartbeat, .. } = self;
-        let entries = if self.latest_version > base_version {
-            self.entries.newer_than(base_version)
+        let host = self.hosts[index];
+        let HeartbeatState { generation, heartbeat, app_state_version, .. } =
+            self.heartbeat_states[index];
+        let entries = if app_state_version > base_version {
+            self.endpoints[index].entries.newer_than(base_version)
         } else {
             &[]
         };
@@ -129,7 +109,9 @@ impl DeltaSource<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{StateKey, encode_u64};
+    use crate::message::put_deltas;
+    use crate::state::{ApplicationStates, StateKey, encode_u64};
+    use crate::table::EndpointState;
 
     const SENDER_GENERATION: Generation = Generation(100);
 
@@ -143,14 +125,26 @@ mod tests {
         entries
     }
 
-    fn source(entries: &ApplicationStates, heartbeat: u64) -> DeltaSource<'_> {
-        DeltaSource {
-            host: HostId::from_u128(7),
-            generation: Generation(101),
-            heartbeat,
-            latest_version: 9,
-            entries,
+    fn table(entries: &ApplicationStates, heartbeat: u64) -> EndpointTable {
+        let (generation, version) = (Generation(101), heartbeat.max(9));
+        EndpointTable {
+            hosts: vec![HostId::from_u128(7)],
+            heartbeat_states: vec![HeartbeatState {
+                generation,
+                version,
+                heartbeat,
+                app_state_version: 9,
+            }],
+            health: Vec::new(),
+            endpoints: vec![EndpointState { entries: entries.clone(), ..EndpointState::default() }],
         }
+    }
+
+    /// Returns the size of `delta` in a message, without the count of its list.
+    fn encoded_len(delta: &EndpointDelta, sender_generation: Generation) -> usize {
+        let mut bytes = Vec::new();
+        put_deltas(std::slice::from_ref(delta), sender_generation, &mut bytes);
+        bytes.len() - 1
     }
 
     #[test]
@@ -160,8 +154,12 @@ mod tests {
             for base_version in 0..13 {
                 let expected: Vec<u64> =
                     [2, 5, 9].into_iter().filter(|v| *v > base_version).collect();
-                let result =
-                    source(&entries, heartbeat).delta_since(base_version, SENDER_GENERATION, 1000);
+                let result = table(&entries, heartbeat).delta_since(
+                    0,
+                    base_version,
+                    SENDER_GENERATION,
+                    1000,
+                );
                 let Some((delta, _, is_complete)) = result else {
                     assert!(expected.is_empty() && heartbeat <= base_version);
                     continue;
@@ -181,7 +179,7 @@ mod tests {
         for heartbeat in [1, 4, 8, 12] {
             for budget in 0..100 {
                 let Some((delta, length, is_complete)) =
-                    source(&entries, heartbeat).delta_since(0, SENDER_GENERATION, budget)
+                    table(&entries, heartbeat).delta_since(0, 0, SENDER_GENERATION, budget)
                 else {
                     continue;
                 };

@@ -253,10 +253,12 @@ impl Gossiper {
         let (head, tail) = to_send.split_at_checked(start).unwrap_or_default();
         let mut deltas = Vec::with_capacity(to_send.len());
         for (index, base_version) in tail.iter().chain(head) {
-            let source = self.table.delta_source(*index as usize);
-            let Some((delta, bytes, complete)) =
-                source.delta_since(*base_version, sender_generation, budget.remaining())
-            else {
+            let Some((delta, bytes, complete)) = self.table.delta_since(
+                *index as usize,
+                *base_version,
+                sender_generation,
+                budget.remaining(),
+            ) else {
                 return (deltas, false);
             };
             budget.try_take(bytes);

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{Put, varint_len};
 
-use crate::delta::{EndpointDelta, encoded_len, generation_len};
+use crate::delta::{EndpointDelta, generation_len};
 use crate::digest::{DigestWindow, GossipDigest};
 use crate::id::{ClusterId, Generation, HostId};
 
@@ -116,31 +116,9 @@ impl Message {
             + varint_len(self.exchange_id)
     }
 
-    /// Returns the number of bytes that [`Message::encode`] appends.
-    #[must_use]
-    pub fn encoded_len(&self) -> usize {
-        let sender_generation = self.generation;
-        let digests_len = |list: &[GossipDigest]| {
-            let sizes = list.iter().map(|digest| digest_len(digest, sender_generation));
-            varint_len(list.len() as u64) + sizes.sum::<usize>()
-        };
-        let deltas_len = |list: &[EndpointDelta]| {
-            let sizes = list.iter().map(|delta| encoded_len(delta, sender_generation));
-            varint_len(list.len() as u64) + sizes.sum::<usize>()
-        };
-        self.header_len()
-            + match &self.body {
-                Body::Syn { digests: list, .. } => 32 + digests_len(list),
-                Body::Ack { requests, deltas: list, .. } => {
-                    digests_len(requests) + deltas_len(list)
-                }
-                Body::Ack2 { deltas: list } => deltas_len(list),
-            }
-    }
-
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let mut payload = Vec::with_capacity(self.encoded_len());
+        let mut payload = Vec::new();
         let (kind, complete) = match self.body {
             Body::Syn { .. } => (KIND_SYN, false),
             Body::Ack { complete, .. } => (KIND_ACK, complete),
@@ -189,7 +167,11 @@ fn put_digests(digests: &[GossipDigest], sender_generation: Generation, out: &mu
     }
 }
 
-fn put_deltas(deltas: &[EndpointDelta], sender_generation: Generation, out: &mut Vec<u8>) {
+pub(crate) fn put_deltas(
+    deltas: &[EndpointDelta],
+    sender_generation: Generation,
+    out: &mut Vec<u8>,
+) {
     out.put_varint(deltas.len() as u64);
     for delta in deltas {
         out.put_u128_be(delta.host.as_u128());

@@ -7,7 +7,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::delta::DeltaSource;
 use crate::detector::FailureDetector;
 use crate::id::{Generation, HostId};
 use crate::state::{ApplicationStates, StateKey, Status, VersionedValue, decode_address};
@@ -136,18 +135,6 @@ impl EndpointTable {
         self.heartbeat_states.remove(index);
         self.health.remove(index);
         self.endpoints.remove(index);
-    }
-
-    /// Borrows a node's state for building deltas.
-    pub(crate) fn delta_source(&self, index: usize) -> DeltaSource<'_> {
-        let state = self.heartbeat_states[index];
-        DeltaSource {
-            host: self.hosts[index],
-            generation: state.generation,
-            heartbeat: state.heartbeat,
-            latest_version: state.app_state_version,
-            entries: &self.endpoints[index].entries,
-        }
     }
 
     /// Sets a node's application state. Its version must exceed all existing ones.

@@ -285,7 +285,9 @@ impl Simulation {
     fn send(&mut self, from: usize, to: usize, message: Message) {
         self.stats.messages += 1;
         if self.stats.messages.is_multiple_of(SAMPLE_INTERVAL) {
-            let bytes = message.encoded_len();
+            let mut encoded = Vec::new();
+            message.encode(&mut encoded);
+            let bytes = encoded.len();
             assert!(bytes <= self.config.message_bytes_max, "a message of {bytes} bytes");
             self.stats.bytes += bytes as u64 * SAMPLE_INTERVAL;
             self.stats.message_bytes_max = self.stats.message_bytes_max.max(bytes);

@@ -86,7 +86,9 @@ fn fabricated_digests_use_no_table_space() {
     let now = cluster.now;
     cluster.node(0).receive(now, address(1), syn);
     let (_, ack) = cluster.node(0).take_outputs().pop().unwrap();
-    assert!(ack.encoded_len() <= cluster.config.message_bytes_max);
+    let mut encoded = Vec::new();
+    ack.encode(&mut encoded);
+    assert!(encoded.len() <= cluster.config.message_bytes_max);
     let Body::Ack { requests, .. } = ack.body else { panic!("{ack:?}") };
     assert!(requests.len() > 500, "{}", requests.len());
     assert_eq!(requests.iter().map(|d| d.host).collect::<SortedSet<_>>().len(), requests.len());

@@ -65,7 +65,6 @@ pub fn run(data: &[u8]) {
             let mut encoded = Vec::new();
             message.encode(&mut encoded);
             assert_eq!(Message::decode(&encoded).as_ref(), Ok(&message));
-            assert_eq!(encoded.len(), message.encoded_len());
         }
         let result = gossip.receive_bytes(now, address(2), bytes);
         assert_eq!(result.is_ok(), Message::decode(bytes).is_ok());
