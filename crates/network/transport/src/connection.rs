@@ -387,14 +387,6 @@ impl Connection {
         self.finish_response(start, WrittenResponse { stream, hold_until, keyspace, timing });
     }
 
-    /// Starts the turn's commit log write and releases held responses up to the watermark. If any
-    /// remain, `waker` is woken when the watermark advances.
-    pub fn release_held_responses(&mut self, waker: &Waker) {
-        if self.output.has_held() {
-            self.output.release_held(&self.services, self.client.version, waker);
-        }
-    }
-
     /// Forwards the events that the client registered for. `waker` is woken on the next event.
     pub fn forward_events(&mut self, waker: &Waker) {
         let Some((mut subscription, kinds)) = self.subscription.take() else { return };

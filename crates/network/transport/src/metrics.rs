@@ -9,42 +9,22 @@ use helenus_platform::histogram::BucketCounts;
 use helenus_request::workload::{RequestObservation, RequestTables, TableLatencies};
 use helenus_telemetry::{Counter, Gauge, LatencyHistogram, OperationType, Registry};
 
-/// The type of a client request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RequestKind {
-    Query = 0,
-    Prepare = 1,
-    Execute = 2,
-    Batch = 3,
-}
-
 /// An in-flight request's metric labels and start time.
 #[derive(Debug, Clone)]
 pub(super) struct RequestTiming {
-    pub(super) kind: RequestKind,
+    pub(super) opcode: Opcode,
     pub(super) operation_type: OperationType,
     pub(super) tables: RequestTables,
     pub(super) observation: RequestObservation,
     pub(super) started_at: Duration,
 }
 
-/// Label values, in the order of [`RequestKind`].
+/// The opcodes that are dispatched to the handler.
+const KINDS: [Opcode; 4] = [Opcode::Query, Opcode::Prepare, Opcode::Execute, Opcode::Batch];
+/// Label values, in the order of [`KINDS`].
 const KIND_LABELS: [&str; 4] = ["query", "prepare", "execute", "batch"];
 /// Label values, in the order of [`OperationType`].
 const OPERATION_LABELS: [&str; 4] = ["read", "range", "write", "other"];
-
-impl RequestKind {
-    /// Returns `None` for opcodes that are not dispatched to the handler.
-    pub(super) fn from_opcode(opcode: Opcode) -> Option<Self> {
-        match opcode {
-            Opcode::Query => Some(RequestKind::Query),
-            Opcode::Prepare => Some(RequestKind::Prepare),
-            Opcode::Execute => Some(RequestKind::Execute),
-            Opcode::Batch => Some(RequestKind::Batch),
-            _ => None,
-        }
-    }
-}
 
 /// Metrics aggregated over all client connections.
 #[derive(Debug)]
@@ -154,7 +134,11 @@ impl ServerMetrics {
     pub(super) fn record_response(&self, timing: &RequestTiming, now: Duration) {
         let latency = now.saturating_sub(timing.started_at);
         timing.observation.finish(latency);
-        self.latency[timing.kind as usize][timing.operation_type as usize].record(latency);
+        let Some(kind) = KINDS.iter().position(|opcode| *opcode == timing.opcode) else {
+            debug_assert!(false, "the connection responds to the other opcodes itself");
+            return;
+        };
+        self.latency[kind][timing.operation_type as usize].record(latency);
     }
 
     /// Returns the number of completed requests of one operation type.

@@ -1,28 +1,14 @@
 //! Decides whether a connection's next request is executed or shed, from its queue delay.
 
-use std::time::Duration;
+use cql_lite::wire::{ErrorBody, Request};
 
-use cql_lite::wire::Request;
-
-use super::Services;
-use super::backlog::Backlog;
 use super::backoff::RejectionBackoff;
-use super::shedding::LoadShedder;
-use crate::handler::Client;
+use super::shedding::{LoadShedder, shed_error};
+use super::{Connection, Services};
+use crate::memory::overloaded_error;
 
 /// All connections share the queue delay histogram, so recording every request would contend.
 const QUEUE_DELAY_SAMPLE_INTERVAL: u8 = 16;
-
-/// What becomes of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
-    Execute,
-    /// It has queued for too long.
-    Shed,
-    /// It is a write that its own client has held up for too long. The age of further requests is
-    /// unknown too, until the client reconnects.
-    HeldUp,
-}
 
 /// The overload control of one connection.
 #[derive(Debug, Default)]
@@ -39,41 +25,43 @@ pub(super) struct Admission {
     statement_count: u8,
 }
 
-impl Admission {
-    /// Decides on the request that is being decoded from `backlog`.
+impl Connection {
+    /// Fails with OVERLOADED if the request that is being decoded must be rejected immediately.
     #[inline]
-    pub(super) fn decide(
-        &mut self,
-        services: &Services,
-        client: &Client,
-        backlog: &Backlog,
-        now: Duration,
-        request: &Request<'_>,
-    ) -> Verdict {
-        let delay = backlog.delay(now);
-        if self.statement_count.is_multiple_of(QUEUE_DELAY_SAMPLE_INTERVAL) {
+    pub(super) fn admit(&mut self, request: &Request<'_>) -> Result<(), ErrorBody> {
+        let Connection { services, client, backlog, admission, .. } = self;
+        let delay = backlog.delay(self.now);
+        if admission.statement_count.is_multiple_of(QUEUE_DELAY_SAMPLE_INTERVAL) {
             services.metrics.queue_delay.record(delay);
         }
-        self.statement_count = self.statement_count.wrapping_add(1);
+        admission.statement_count = admission.statement_count.wrapping_add(1);
         let is_read = || services.handler.is_read(client, request);
         if services.clients.is_held_up(backlog.delay_by_client()) && !is_read() {
             services.metrics.shed.increment();
-            return Verdict::HeldUp;
+            // The client has held up its own write for too long. The age of further requests is
+            // unknown too, until it reconnects.
+            self.drain();
+            return Err(shed_error());
         }
         // No service level lets a write outlive the tombstones that shadow it.
-        let is_too_old = self.shedder.level_timeout.is_some()
+        let is_too_old = admission.shedder.level_timeout.is_some()
             && delay > *services.limits.write_timeout
             && services.clients.is_held_up(delay + backlog.delay_by_client())
             && !is_read();
-        if is_too_old || !self.shedder.admit(&services.limits, now, delay, is_read) {
+        if is_too_old || !admission.shedder.admit(&services.limits, self.now, delay, is_read) {
             services.metrics.shed.increment();
-            self.backoff.pace_shedding(services, now);
-            return Verdict::Shed;
+            admission.backoff.pace_shedding(services, self.now);
+            return Err(shed_error());
         }
-        self.backoff.record_admitted();
-        Verdict::Execute
+        admission.backoff.record_admitted();
+        if admission.throws_on_overload && self.is_at_memory_limit() {
+            return Err(overloaded_error());
+        }
+        Ok(())
     }
+}
 
+impl Admission {
     /// Keeps the node's gauge of paused connections up to date.
     pub(super) fn set_paused(&mut self, is_paused: bool, services: &Services) {
         if is_paused != self.is_paused {

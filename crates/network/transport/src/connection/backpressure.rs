@@ -3,11 +3,9 @@
 use std::task::Waker;
 use std::time::Duration;
 
-use cql_lite::wire::{ErrorBody, Request, Response};
+use cql_lite::wire::Response;
 
-use super::admission::Verdict;
 use super::input::Input;
-use super::shedding::shed_error;
 use super::{Connection, ReadCapacity};
 use crate::memory::{BASE_BYTES, SMALL_RESPONSE_BYTES, overloaded_error};
 
@@ -30,7 +28,7 @@ impl Connection {
     ///
     /// Only true while responses are in flight or unsent, so a connection with neither can always
     /// make progress.
-    fn is_at_memory_limit(&self) -> bool {
+    pub(super) fn is_at_memory_limit(&self) -> bool {
         let limits = &self.services.limits;
         let held_bytes = self.output.held_bytes();
         let response_bytes = held_bytes + self.output.unsent_bytes();
@@ -59,23 +57,6 @@ impl Connection {
             || self.in_flight.is_at_limit(&self.services, self.client.id)
             || (!self.admission.throws_on_overload && self.is_at_memory_limit())
             || self.remaining_backoff().is_some()
-    }
-
-    /// Fails with OVERLOADED if a request must be rejected immediately.
-    pub(super) fn admit(&mut self, request: &Request<'_>) -> Result<(), ErrorBody> {
-        match self.admission.decide(&self.services, &self.client, &self.backlog, self.now, request)
-        {
-            Verdict::Execute => {}
-            Verdict::Shed => return Err(shed_error()),
-            Verdict::HeldUp => {
-                self.drain();
-                return Err(shed_error());
-            }
-        }
-        if self.admission.throws_on_overload && self.is_at_memory_limit() {
-            return Err(overloaded_error());
-        }
-        Ok(())
     }
 
     /// Returns the time until the current pause ends. The caller must set a timer: nothing else

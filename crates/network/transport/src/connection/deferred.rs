@@ -45,31 +45,23 @@ impl Future for DeferredRequest {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CompletedRequest> {
         let stream = self.stream;
         let future = self.future.as_mut();
-        match catch_unwind(AssertUnwindSafe(|| future.poll(context))) {
+        let mut restart = None;
+        let (response, has_panicked) = match catch_unwind(AssertUnwindSafe(|| future.poll(context)))
+        {
             Ok(Poll::Ready(response)) => {
                 debug_assert_eq!(response.stream, stream);
                 self.reservation = None;
-                let mut restart = None;
                 if response.needs_restart {
                     debug_assert!(self.saved.is_some(), "the handler did not set may_restart");
                     restart = self.saved.take().map(Box::new);
                 }
-                let response = self.reserve_or_reject(DeferredResponse { stream, ..response });
-                let timing = self.timing.clone();
-                Poll::Ready(CompletedRequest { response, timing, restart, has_panicked: false })
+                (self.reserve_or_reject(DeferredResponse { stream, ..response }), false)
             }
-            Ok(Poll::Pending) => Poll::Pending,
-            Err(panic) => {
-                let response = self.error_response(&panic_error(panic.as_ref(), self.client));
-                let timing = self.timing.clone();
-                Poll::Ready(CompletedRequest {
-                    response,
-                    timing,
-                    restart: None,
-                    has_panicked: true,
-                })
-            }
-        }
+            Ok(Poll::Pending) => return Poll::Pending,
+            Err(panic) => (self.error_response(&panic_error(panic.as_ref(), self.client)), true),
+        };
+        let timing = self.timing.clone();
+        Poll::Ready(CompletedRequest { response, timing, restart, has_panicked })
     }
 }
 

@@ -18,7 +18,7 @@ use super::expensive::SavedRequest;
 use super::output::put_error;
 use crate::handler::{Client, ConnectionContext, HandlerOutcome, Position};
 use crate::memory::{BASE_BYTES, ConnectionReservation, ResponseMemory};
-use crate::metrics::{RequestKind, RequestTiming};
+use crate::metrics::RequestTiming;
 
 /// Estimated memory that a deferred request retains per frame byte. The handler accounts for what
 /// the request expands to. Small requests are not tracked.
@@ -29,7 +29,6 @@ const UNTRACKED_REQUEST_BYTES: usize = 4 << 10;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AdmittedRequest {
     pub(super) stream: i16,
-    pub(super) kind: RequestKind,
     pub(super) flags: u8,
     pub(super) opcode: Opcode,
     pub(super) body_bytes: usize,
@@ -88,10 +87,10 @@ impl Dispatcher<'_> {
         error: &ErrorBody,
         output: &mut BytesMut,
     ) -> Dispatched {
-        let AdmittedRequest { stream, kind, started_at, .. } = request;
+        let AdmittedRequest { stream, opcode, started_at, .. } = request;
         put_error(output, self.client.version, stream, error);
         let timing = RequestTiming {
-            kind,
+            opcode,
             operation_type: OperationType::default(),
             tables: RequestTables::None,
             observation: RequestObservation::default(),
@@ -111,7 +110,7 @@ impl Dispatcher<'_> {
         budget: &mut Budget,
         output: &mut BytesMut,
     ) -> Dispatched {
-        let AdmittedRequest { stream, kind, started_at, .. } = request;
+        let AdmittedRequest { stream, opcode, started_at, .. } = request;
         let Dispatcher { services, client, memory, class } = *self;
         let handler = &*services.handler;
         let mut out = ResponseWriter::new(output, client.version, stream);
@@ -145,7 +144,7 @@ impl Dispatcher<'_> {
         }
         let may_restart = context.may_restart && class == WorkClass::Inline;
         let timing = RequestTiming {
-            kind,
+            opcode,
             operation_type: context.operation_type,
             tables: context.tables,
             observation: context.observation,

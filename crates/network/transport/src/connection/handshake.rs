@@ -9,19 +9,9 @@ use cql_lite::wire::{Response, segment::SegmentMode};
 use helenus_platform::codec::Put;
 use helenus_request::CQL_VERSION;
 
-use super::input::Framing;
+use super::Connection;
 use super::output::{Output, put_error};
-
-/// The settings negotiated by STARTUP.
-pub(super) struct NegotiatedSettings {
-    pub(super) framing: Framing,
-    /// Per-frame body compression.
-    pub(super) compression: Option<Compression>,
-    /// Whether the client prefers OVERLOADED errors to backpressure.
-    pub(super) throws_on_overload: bool,
-    /// The options, with upper-case keys.
-    pub(super) options: Vec<(String, String)>,
-}
+use crate::metadata_refresh::MetadataRefresh;
 
 /// Returns the SUPPORTED response to OPTIONS.
 pub(super) fn supported_response() -> Response {
@@ -35,41 +25,61 @@ pub(super) fn supported_response() -> Response {
     ])
 }
 
-/// Validates the STARTUP options. Unknown keys are retained but have no effect.
-pub(super) fn negotiate(
-    version: ProtocolVersion,
-    options: &[(&str, &str)],
-) -> Result<NegotiatedSettings, ErrorBody> {
-    let options: Vec<(String, String)> = options
-        .iter()
-        .map(|(key, value)| (key.to_ascii_uppercase(), (*value).to_owned()))
-        .collect();
-    let find = |key: &str| options.iter().rfind(|(k, _)| k == key).map(|(_, value)| value.as_str());
-    let Some(cql_version) = find("CQL_VERSION") else {
-        return Err(ErrorBody::protocol("Missing value CQL_VERSION in STARTUP message"));
-    };
-    check_cql_version(cql_version)?;
-    // The specification uses `true`; Cassandra and its drivers use `1`.
-    let throws_on_overload = find("THROW_ON_OVERLOAD")
-        .is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
-    let requested = find("COMPRESSION").map(str::to_ascii_lowercase);
-    let compression = match requested.as_deref() {
-        None => None,
-        Some("lz4") => Some(Compression::Lz4),
-        Some("snappy") if version.has_segments() => {
-            return Err(ErrorBody::protocol("Snappy compression is not supported in protocol V5"));
-        }
-        Some("snappy") => Some(Compression::Snappy),
-        Some(other) => {
-            return Err(ErrorBody::protocol(format!("Unknown compression algorithm: {other}")));
-        }
-    };
-    let (framing, compression) = match (version.has_segments(), compression) {
-        (false, compression) => (Framing::Unsegmented, compression),
-        (true, Some(_)) => (Framing::Segments(SegmentMode::Lz4), None),
-        (true, None) => (Framing::Segments(SegmentMode::Plain), None),
-    };
-    Ok(NegotiatedSettings { framing, compression, throws_on_overload, options })
+impl Connection {
+    /// Handles STARTUP. Its response still uses the previous framing (v5 §2.3.1). Unknown keys are
+    /// retained but have no effect.
+    pub(super) fn handle_startup(
+        &mut self,
+        stream: i16,
+        options: &[(&str, &str)],
+    ) -> Result<(), ErrorBody> {
+        let version = self.client.version;
+        let options: Vec<(String, String)> = options
+            .iter()
+            .map(|(key, value)| (key.to_ascii_uppercase(), (*value).to_owned()))
+            .collect();
+        let find =
+            |key: &str| options.iter().rfind(|(k, _)| k == key).map(|(_, value)| value.as_str());
+        let Some(cql_version) = find("CQL_VERSION") else {
+            return Err(ErrorBody::protocol("Missing value CQL_VERSION in STARTUP message"));
+        };
+        check_cql_version(cql_version)?;
+        // The specification uses `true`; Cassandra and its drivers use `1`.
+        let throws_on_overload = find("THROW_ON_OVERLOAD")
+            .is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
+        let requested = find("COMPRESSION").map(str::to_ascii_lowercase);
+        let compression = match requested.as_deref() {
+            None => None,
+            Some("lz4") => Some(Compression::Lz4),
+            Some("snappy") if version.has_segments() => {
+                return Err(ErrorBody::protocol(
+                    "Snappy compression is not supported in protocol V5",
+                ));
+            }
+            Some("snappy") => Some(Compression::Snappy),
+            Some(other) => {
+                return Err(ErrorBody::protocol(format!("Unknown compression algorithm: {other}")));
+            }
+        };
+        let (segments, compression) = match (version.has_segments(), compression) {
+            (false, compression) => (None, compression),
+            (true, Some(_)) => (Some(SegmentMode::Lz4), None),
+            (true, None) => (Some(SegmentMode::Plain), None),
+        };
+        let response = self.start_login();
+        self.respond(stream, &response);
+        self.admission.throws_on_overload = throws_on_overload;
+        self.client.metadata_refresh = MetadataRefresh::for_client(version, &options);
+        self.client.driver_timeout = driver_timeout(&options);
+        self.client.options = options.into();
+        let mut state = self.registration.state();
+        state.version = version;
+        state.options = self.client.options.clone();
+        self.output.set_framing(segments, compression);
+        self.input.segments = segments;
+        debug_assert!(version.has_segments() || segments.is_none());
+        Ok(())
+    }
 }
 
 fn check_cql_version(text: &str) -> Result<(), ErrorBody> {
@@ -86,7 +96,7 @@ fn check_cql_version(text: &str) -> Result<(), ErrorBody> {
 
 /// Returns the default request timeout of the client's driver, if it is below the node's own. The
 /// keys of the STARTUP options must be upper case.
-pub(super) fn driver_timeout(options: &[(String, String)]) -> Option<Duration> {
+fn driver_timeout(options: &[(String, String)]) -> Option<Duration> {
     is_java_driver(options).then_some(Duration::from_secs(2))
 }
 

@@ -12,16 +12,6 @@ const READ_BYTES: usize = 16 << 10;
 /// Maximum read size.
 const READ_BYTES_MAX: usize = 256 << 10;
 
-/// The framing layer in use.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Framing {
-    /// Frames follow one another directly.
-    #[default]
-    Unsegmented,
-    /// Frames are wrapped in segments (v5, after STARTUP).
-    Segments(SegmentMode),
-}
-
 /// The result of decoding the front of the input.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decoded {
@@ -39,8 +29,8 @@ pub(super) enum Decoded {
 
 #[derive(Debug, Default)]
 pub(super) struct Input {
-    /// The framing of subsequent input.
-    pub(super) framing: Framing,
+    /// Set if subsequent frames are wrapped in segments (v5, after STARTUP).
+    pub(super) segments: Option<SegmentMode>,
     /// Bytes as read from the network.
     raw: BytesMut,
     /// Payloads of decoded segments.
@@ -63,10 +53,7 @@ impl Input {
     }
 
     fn frames(&mut self) -> &mut BytesMut {
-        match self.framing {
-            Framing::Unsegmented => &mut self.raw,
-            Framing::Segments(_) => &mut self.envelopes,
-        }
+        if self.segments.is_some() { &mut self.envelopes } else { &mut self.raw }
     }
 
     /// Decodes the front of the input. After [`Decoded::Frame`], call [`Input::take`].
@@ -81,8 +68,8 @@ impl Input {
             } else {
                 peek_frame(self.frames(), body_bytes_max)
             };
-            match (next, self.framing) {
-                (Decoded::Incomplete(missing_bytes), Framing::Segments(mode)) => {
+            match (next, self.segments) {
+                (Decoded::Incomplete(missing_bytes), Some(mode)) => {
                     match self.unwrap_segment(mode, segment_bytes_max) {
                         Ok(None) => {}
                         Ok(Some(missing_segment_bytes)) => {
@@ -182,7 +169,7 @@ impl Input {
     /// Moves out the buffer that starts with a complete frame, so that the body can be borrowed
     /// while the connection is mutated. Return it with [`Input::restore`].
     pub(super) fn take(&mut self) -> FrameBuffer {
-        FrameBuffer { framing: self.framing, bytes: std::mem::take(self.frames()) }
+        FrameBuffer { segments: self.segments, bytes: std::mem::take(self.frames()) }
     }
 
     /// Restores the buffer, discarding its first `frame_bytes`.
@@ -191,16 +178,16 @@ impl Input {
         if frame_bytes > RETAINED_BUFFER_BYTES {
             buffer.bytes = BytesMut::from(&buffer.bytes[..]);
         }
-        match buffer.framing {
-            Framing::Unsegmented => self.raw = buffer.bytes,
-            Framing::Segments(_) => self.envelopes = buffer.bytes,
+        match buffer.segments {
+            None => self.raw = buffer.bytes,
+            Some(_) => self.envelopes = buffer.bytes,
         }
     }
 }
 
 /// A buffer moved out by [`Input::take`].
 pub(super) struct FrameBuffer {
-    framing: Framing,
+    segments: Option<SegmentMode>,
     bytes: BytesMut,
 }
 

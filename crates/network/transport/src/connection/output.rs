@@ -1,20 +1,18 @@
 //! Output buffering: ready frames, frames held for the commit log, and encoded network bytes.
 
 use std::task::Waker;
-use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use cql_lite::wire::compression::compress_frame;
-use cql_lite::wire::segment::{split_envelope, wrap_envelopes};
+use cql_lite::wire::segment::{SegmentMode, split_envelope, wrap_envelopes};
 use cql_lite::wire::{Compression, ErrorBody, ProtocolVersion, Response, ResponseWriter};
 use helenus_platform::held_responses::HeldResponses;
 use helenus_platform::signal::WaiterSlot;
 use helenus_request::workload::TableRecorder;
 
 use super::dispatch::WrittenResponse;
-use super::input::Framing;
-use super::{Services, handshake};
-use crate::handler::{Client, error_code};
+use super::{Connection, Services, handshake};
+use crate::handler::error_code;
 use crate::metrics::{RequestTiming, ServerMetrics};
 
 /// A buffer that grew beyond this size is freed once it is empty.
@@ -26,7 +24,8 @@ const OVERLOADED_CODE: [u8; 4] = [0, 0, 0x10, 0x01];
 const WRITE_TIMEOUT_CODE: u32 = 0x1100;
 
 pub(super) struct Output {
-    framing: Framing,
+    /// Set if frames are wrapped in segments (v5, after STARTUP).
+    segments: Option<SegmentMode>,
     /// Per-frame body compression (v3, v4).
     pub(super) compression: Option<Compression>,
     /// Frames that are ready to send.
@@ -45,7 +44,7 @@ pub(super) struct Output {
 impl Output {
     pub(super) fn new(tables: TableRecorder) -> Self {
         Output {
-            framing: Framing::Unsegmented,
+            segments: None,
             compression: None,
             ready: BytesMut::new(),
             held: HeldResponses::default(),
@@ -57,9 +56,13 @@ impl Output {
     }
 
     /// Switches framing and compression. Frames that are already ready use the old framing.
-    pub(super) fn set_framing(&mut self, framing: Framing, compression: Option<Compression>) {
+    pub(super) fn set_framing(
+        &mut self,
+        segments: Option<SegmentMode>,
+        compression: Option<Compression>,
+    ) {
         self.flush();
-        self.framing = framing;
+        self.segments = segments;
         self.compression = compression;
     }
 
@@ -122,12 +125,12 @@ impl Output {
         if self.ready.is_empty() {
             return;
         }
-        match self.framing {
-            Framing::Unsegmented if self.wire.is_empty() => {
+        match self.segments {
+            None if self.wire.is_empty() => {
                 std::mem::swap(&mut self.ready, &mut self.wire);
             }
-            Framing::Unsegmented => self.wire.extend_from_slice(&self.ready),
-            Framing::Segments(mode) => wrap_envelopes(&self.ready, mode, &mut self.wire),
+            None => self.wire.extend_from_slice(&self.ready),
+            Some(mode) => wrap_envelopes(&self.ready, mode, &mut self.wire),
         }
         self.wire_peak = self.wire_peak.max(self.wire.len());
         self.ready.clear();
@@ -140,7 +143,7 @@ impl Output {
     /// segments of its own.
     #[cold]
     fn flush_split(&mut self, start: usize) {
-        let Framing::Segments(mode) = self.framing else { return };
+        let Some(mode) = self.segments else { return };
         let frame = self.ready.get(start..).unwrap_or_default().to_vec();
         self.ready.truncate(start);
         self.flush();
@@ -157,43 +160,6 @@ impl Output {
         }
     }
 
-    /// Completes the response at offset `start`, and holds it if the commit log has yet to reach
-    /// `hold_until`. An error is counted, and adapted to the client's driver.
-    #[inline]
-    pub(super) fn send_or_hold(
-        &mut self,
-        services: &Services,
-        client: &Client,
-        now: Duration,
-        start: usize,
-        response: WrittenResponse,
-    ) {
-        let WrittenResponse { stream, hold_until, timing, .. } = response;
-        if let Some(code) = self.count_error(start, &services.metrics) {
-            timing.observation.record_error(code);
-            // The Java driver 4 does not read the contention count that ends a `CAS` timeout. In a
-            // self-contained segment, it takes those bytes for the next frame and closes the
-            // connection. It ignores the rest of a frame that it has reassembled. Omitting the
-            // count instead would break a corrected driver.
-            if code == WRITE_TIMEOUT_CODE
-                && hold_until.is_none()
-                && handshake::is_java_driver(&client.options)
-            {
-                self.flush_split(start);
-            }
-        }
-        self.finish_frame(start);
-        if let Some(until) = hold_until.filter(|until| *until > services.handler.watermark()) {
-            timing.observation.wait_for_commit_log(until);
-            self.held.push(self.ready.get(start..).unwrap_or_default(), until, (stream, timing));
-            self.ready.truncate(start);
-        } else {
-            let latency = now.saturating_sub(timing.started_at);
-            self.tables.record(&timing.tables, timing.operation_type, latency, now);
-            services.metrics.record_response(&timing, now);
-        }
-    }
-
     /// Counts the frame at offset `start` if it is an error, and returns its code.
     fn count_error(&self, start: usize, metrics: &ServerMetrics) -> Option<u32> {
         let code = error_code(self.ready.get(start..)?)?;
@@ -202,38 +168,6 @@ impl Output {
             metrics.overloaded.increment();
         }
         Some(code)
-    }
-
-    /// Sends a response that the connection itself produces.
-    pub(super) fn respond(
-        &mut self,
-        version: ProtocolVersion,
-        stream: i16,
-        response: &Response,
-        metrics: &ServerMetrics,
-    ) {
-        let mut out = ResponseWriter::new(&mut self.ready, version, stream);
-        out.response(response);
-        let start = out.finish().start;
-        self.count_error(start, metrics);
-        self.finish_frame(start);
-    }
-
-    /// Starts the commit log write and releases held responses up to the watermark. If any remain,
-    /// `waker` is woken when the watermark advances.
-    pub(super) fn release_held(
-        &mut self,
-        services: &Services,
-        version: ProtocolVersion,
-        waker: &Waker,
-    ) {
-        services.handler.write_out(self.held.max_position());
-        self.release_up_to_watermark(services, version);
-        if self.has_held() {
-            let signal = services.handler.watermark_signal();
-            signal.register(&mut self.watermark_slot, waker);
-            self.release_up_to_watermark(services, version);
-        }
     }
 
     fn release_up_to_watermark(&mut self, services: &Services, version: ProtocolVersion) {
@@ -259,6 +193,65 @@ impl Output {
     /// Stops waiting for the watermark.
     pub(super) fn unregister(&mut self, services: &Services) {
         services.handler.watermark_signal().unregister(&mut self.watermark_slot);
+    }
+}
+
+impl Connection {
+    /// Completes the response at offset `start`, and holds it if the commit log has yet to reach
+    /// `hold_until`. An error is counted, and adapted to the client's driver.
+    #[inline]
+    pub(super) fn send_or_hold(&mut self, start: usize, response: WrittenResponse) {
+        let Connection { services, client, output, .. } = self;
+        let now = self.now;
+        let WrittenResponse { stream, hold_until, timing, .. } = response;
+        if let Some(code) = output.count_error(start, &services.metrics) {
+            timing.observation.record_error(code);
+            // The Java driver 4 does not read the contention count that ends a `CAS` timeout. In a
+            // self-contained segment, it takes those bytes for the next frame and closes the
+            // connection. It ignores the rest of a frame that it has reassembled. Omitting the
+            // count instead would break a corrected driver.
+            if code == WRITE_TIMEOUT_CODE
+                && hold_until.is_none()
+                && handshake::is_java_driver(&client.options)
+            {
+                output.flush_split(start);
+            }
+        }
+        output.finish_frame(start);
+        if let Some(until) = hold_until.filter(|until| *until > services.handler.watermark()) {
+            timing.observation.wait_for_commit_log(until);
+            let frame = output.ready.get(start..).unwrap_or_default();
+            output.held.push(frame, until, (stream, timing));
+            output.ready.truncate(start);
+        } else {
+            let latency = now.saturating_sub(timing.started_at);
+            output.tables.record(&timing.tables, timing.operation_type, latency, now);
+            services.metrics.record_response(&timing, now);
+        }
+    }
+
+    /// Sends a response that the connection itself produces.
+    pub(super) fn respond(&mut self, stream: i16, response: &Response) {
+        let mut out = ResponseWriter::new(&mut self.output.ready, self.client.version, stream);
+        out.response(response);
+        let start = out.finish().start;
+        self.output.count_error(start, &self.services.metrics);
+        self.output.finish_frame(start);
+    }
+
+    /// Starts the turn's commit log write and releases held responses up to the watermark. If any
+    /// remain, `waker` is woken when the watermark advances.
+    pub fn release_held_responses(&mut self, waker: &Waker) {
+        let Connection { services, client, output, .. } = self;
+        if !output.has_held() {
+            return;
+        }
+        services.handler.write_out(output.held.max_position());
+        output.release_up_to_watermark(services, client.version);
+        if output.has_held() {
+            services.handler.watermark_signal().register(&mut output.watermark_slot, waker);
+            output.release_up_to_watermark(services, client.version);
+        }
     }
 }
 

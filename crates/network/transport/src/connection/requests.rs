@@ -13,12 +13,9 @@ use helenus_platform::meter::WorkClass;
 
 use super::deferred::DeferredRequest;
 use super::dispatch::{AdmittedRequest, Dispatched, Dispatcher, WrittenResponse};
-use super::input::Framing;
 use super::output::put_error;
 use super::{Connection, ConnectionStage, handshake};
 use crate::memory::overloaded_error;
-use crate::metadata_refresh::MetadataRefresh;
-use crate::metrics::RequestKind;
 
 /// Maximum retained capacity of the decompression buffer.
 const RETAINED_SCRATCH_BYTES: usize = 128 << 10;
@@ -45,13 +42,14 @@ impl Connection {
         if self.needs_login() {
             self.count_login_frame()?;
         }
-        let version = self.check_header(header)?;
+        self.check_header(header)?;
         let opcode = Opcode::from_code(header.opcode)
             .ok_or_else(|| ErrorBody::protocol(format!("Unknown opcode {}", header.opcode)))?;
         self.check_opcode(header, opcode)?;
-        let compressed = header.flags & flags::COMPRESSED != 0 && !version.has_segments();
+        let compressed =
+            header.flags & flags::COMPRESSED != 0 && !self.client.version.has_segments();
         if !compressed {
-            return self.execute(version, header, opcode, body, budget);
+            return self.execute(header, opcode, body, budget);
         }
         let Some(compression) = self.output.compression else {
             return Err(ErrorBody::protocol(
@@ -62,7 +60,7 @@ impl Connection {
         let max = self.body_bytes_max();
         let result = decompress_body(compression, body, max, &mut scratch)
             .map_err(|error| ErrorBody::protocol(error.to_string()))
-            .and_then(|()| self.execute(version, header, opcode, &scratch, budget));
+            .and_then(|()| self.execute(header, opcode, &scratch, budget));
         scratch.clear();
         scratch.shrink_to(RETAINED_SCRATCH_BYTES);
         self.scratch = scratch;
@@ -71,7 +69,7 @@ impl Connection {
 
     /// Checks that the version matches the negotiated one. Before STARTUP, any supported version is
     /// accepted.
-    fn check_header(&mut self, header: &FrameHeader) -> Result<ProtocolVersion, ErrorBody> {
+    fn check_header(&mut self, header: &FrameHeader) -> Result<(), ErrorBody> {
         // Unsupported versions were rejected earlier.
         let version = ProtocolVersion::from_number(header.version).unwrap_or(self.client.version);
         match self.stage {
@@ -86,7 +84,7 @@ impl Connection {
             }
             _ => {}
         }
-        Ok(version)
+        Ok(())
     }
 
     /// Checks that the message is a request that is valid in the current stage.
@@ -126,16 +124,15 @@ impl Connection {
 
     fn execute(
         &mut self,
-        version: ProtocolVersion,
         header: &FrameHeader,
         opcode: Opcode,
         body: &[u8],
         budget: &mut Budget,
     ) -> Result<(), ErrorBody> {
-        let decoded = decode_request(version, header.flags, opcode, body)
+        let decoded = decode_request(self.client.version, header.flags, opcode, body)
             .map_err(|error| ErrorBody::protocol(error.to_string()))?;
         match &decoded.request {
-            Request::Startup(options) => self.handle_startup(version, header.stream, options)?,
+            Request::Startup(options) => self.handle_startup(header.stream, options)?,
             Request::Options => self.respond(header.stream, &handshake::supported_response()),
             Request::AuthResponse(token) => {
                 self.handle_auth_response(header.stream, token.unwrap_or_default());
@@ -152,14 +149,9 @@ impl Connection {
                     return Ok(());
                 }
                 self.admit(&decoded.request)?;
-                let Some(kind) = RequestKind::from_opcode(opcode) else {
-                    debug_assert!(false, "the other opcodes have their own arms");
-                    return Ok(());
-                };
                 self.registration.count_request();
                 let request = AdmittedRequest {
                     stream: header.stream,
-                    kind,
                     flags: header.flags,
                     opcode,
                     body_bytes: body.len(),
@@ -202,30 +194,6 @@ impl Connection {
             "Statement is too long: its text has {longest_text_bytes} bytes, and limits.max_statement_size \
              allows {max}; bind values instead of writing them into the text"
         )))
-    }
-
-    /// Handles STARTUP. Its response still uses the previous framing (v5 §2.3.1).
-    fn handle_startup(
-        &mut self,
-        version: ProtocolVersion,
-        stream: i16,
-        options: &[(&str, &str)],
-    ) -> Result<(), ErrorBody> {
-        let negotiated = handshake::negotiate(version, options)?;
-        let response = self.start_login();
-        self.respond(stream, &response);
-        self.client.version = version;
-        self.admission.throws_on_overload = negotiated.throws_on_overload;
-        self.client.metadata_refresh = MetadataRefresh::for_client(version, &negotiated.options);
-        self.client.driver_timeout = handshake::driver_timeout(&negotiated.options);
-        self.client.options = negotiated.options.into();
-        let mut state = self.registration.state();
-        state.version = version;
-        state.options = self.client.options.clone();
-        self.output.set_framing(negotiated.framing, negotiated.compression);
-        self.input.framing = negotiated.framing;
-        debug_assert!(version.has_segments() || negotiated.framing == Framing::Unsegmented);
-        Ok(())
     }
 
     fn register_for_events(&mut self, kinds: &[EventKind]) {
@@ -294,10 +262,6 @@ impl Connection {
             self.registration.state().keyspace = Some(keyspace.clone());
             self.client.keyspace = Some(keyspace);
         }
-        self.output.send_or_hold(&self.services, &self.client, self.now, start, response);
-    }
-
-    pub(super) fn respond(&mut self, stream: i16, response: &Response) {
-        self.output.respond(self.client.version, stream, response, &self.services.metrics);
+        self.send_or_hold(start, response);
     }
 }
