@@ -78,7 +78,7 @@ impl Reassembler {
 
 #[cfg(test)]
 mod tests {
-    use super::super::message::{Message, MessageReader};
+    use super::super::message::{Message, next_message};
     use super::*;
 
     /// Reassembles `messages` in order, as a connection would.
@@ -87,7 +87,7 @@ mod tests {
         max: usize,
     ) -> Vec<Result<Bytes, Failure>> {
         let mut reassembler = Reassembler::default();
-        let feed = |message: BytesMut| match MessageReader::new(message.freeze()).next() {
+        let feed = |message: BytesMut| match next_message(&mut message.freeze()) {
             Ok(Some(Message::Fragment(id, fragment))) => {
                 reassembler.add(id, &fragment, max).map(Err)
             }

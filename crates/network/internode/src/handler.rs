@@ -13,7 +13,7 @@ use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::codec::Put;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
-use helenus_telemetry::{Span, Tracer};
+use helenus_telemetry::Span;
 
 use super::error::Failure;
 use super::handshake::NodeIdentity;
@@ -22,36 +22,6 @@ use super::verb::{Channel, Verb};
 
 /// A commit log position, as defined by the storage engine.
 pub type Position = u64;
-
-/// Handles messages from peers.
-pub trait MessageHandler: Send + Sync {
-    /// Handles one message.
-    ///
-    /// For a request, either writes the response to `reply` and returns
-    /// [`HandlerOutcome::Responded`], or returns a future, which discards anything written. A panic
-    /// fails only this request.
-    fn receive(
-        &self,
-        from: &Peer,
-        message: IncomingMessage,
-        reply: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome;
-
-    /// Returns the commit log that held responses wait for. Without one, none may be held.
-    fn commit_log(&self) -> Option<&dyn CommitLog> {
-        None
-    }
-
-    /// Returns whether a read or write serves no client, so that its latency is not measured.
-    fn is_background(&self, _verb: Verb, _payload: &[u8]) -> bool {
-        false
-    }
-
-    /// Returns the tracer that continues the traces of peers.
-    fn tracer(&self) -> Option<&Tracer> {
-        None
-    }
-}
 
 /// The commit log that held responses wait for.
 pub trait CommitLog: Send + Sync {

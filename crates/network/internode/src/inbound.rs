@@ -29,15 +29,16 @@ use super::Target;
 use super::error::{Failure, RequestError};
 use super::fragment;
 use super::frame::Decoded;
-use super::handler::{HandlerOutcome, IncomingMessage, MessageHandler, Response, ResponseWriter};
+use super::handler::{HandlerOutcome, IncomingMessage, Response, ResponseWriter};
 use super::link::Link;
-use super::message::{Message, MessageHeader, MessageReader, RESPONSE_HEADER_BYTES, put_failure};
+use super::message::{Message, MessageHeader, RESPONSE_HEADER_BYTES, next_message, put_failure};
+use super::outbound::OutgoingMessage;
 use super::registry::{InboundState, Registration};
-use super::request::Request;
 use super::rpc::{Payload, Pong};
 use super::shared::Shared;
 use super::traffic::TrafficKind;
 use super::verb::Verb;
+use super::verb_registry::VerbRegistry;
 
 /// Read and dispatch rounds per poll before yielding.
 const ROUNDS_MAX: usize = 4;
@@ -95,11 +96,11 @@ struct CompletedRequest {
 
 pub(super) struct InboundConnection {
     shared: Arc<Shared>,
-    handler: Arc<dyn MessageHandler>,
+    handler: Arc<VerbRegistry>,
     registration: Registration,
     link: Link,
-    /// The frame being processed and its arrival time.
-    frame: Option<(MessageReader, Duration)>,
+    /// The rest of the frame being processed and its arrival time.
+    frame: Option<(Bytes, Duration)>,
     /// Responses waiting for the commit log watermark, tagged with their request ids.
     held_responses: HeldResponses<(u64, TrafficKind, Option<Span>)>,
     latency: LatencySampler,
@@ -130,7 +131,7 @@ pub(super) struct InboundConnection {
 impl InboundConnection {
     pub(super) fn new(
         shared: Arc<Shared>,
-        handler: Arc<dyn MessageHandler>,
+        handler: Arc<VerbRegistry>,
         registration: Registration,
         link: Link,
     ) -> Self {
@@ -189,7 +190,7 @@ impl InboundConnection {
                 match self.link.next_frame(memory).map_err(invalid_data)? {
                     Decoded::Body(body) => {
                         self.frame_timer = None;
-                        self.frame = Some((MessageReader::new(body), now));
+                        self.frame = Some((body, now));
                         continue;
                     }
                     Decoded::Incomplete { missing_bytes, frame_bytes } => {
@@ -199,7 +200,7 @@ impl InboundConnection {
                 }
             };
             let received_at = *received_at;
-            let message = messages.next().map_err(invalid_data)?;
+            let message = next_message(messages).map_err(invalid_data)?;
             if messages.is_empty() {
                 self.frame = None;
                 self.frame_permit.shrink(0);
@@ -272,7 +273,8 @@ impl InboundConnection {
             }
         };
         let span = header.trace.as_deref().and_then(|parent| {
-            Some(self.handler.tracer()?.continue_trace(parent, format!("replica.{}", verb.name())))
+            let tracer = self.handler.tracer.get()?;
+            Some(tracer.continue_trace(parent, format!("replica.{}", verb.name())))
         });
         if !header.forward_to.is_empty() {
             self.forward_request(verb, header, &payload, deadline, span.as_ref());
@@ -329,17 +331,12 @@ impl InboundConnection {
     ) {
         // Copy the payload so that the slowest recipient does not pin the read buffer.
         let payload = Bytes::copy_from_slice(payload);
+        // The sender has already spread its partitions over its connections.
+        let token = self.registration.id as i64;
         for forward in &header.forward_to {
-            let request = Request {
-                verb,
-                // The sender has already spread its partitions over its connections.
-                token: self.registration.id as i64,
-                payload: payload.clone(),
-                deadline,
-                trace: span.cloned(),
-            };
+            let message = OutgoingMessage::new(verb, token, payload.clone(), deadline);
             let target = Target { address: forward.address, host_id: Some(forward.host_id) };
-            let forwarded = self.shared.request(&target, request);
+            let forwarded = self.shared.request(&target, message, span);
             let response = Box::pin(async move {
                 let result = forwarded.await.map_err(|error| match error {
                     RequestError::Failed(failure) => failure,

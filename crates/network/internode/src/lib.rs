@@ -5,7 +5,7 @@
 //! arrive on connections that the peer opened.
 //!
 //! ```text
-//! Internode ── outbound.rs ── outbound/socket.rs ══ TCP ══ listener.rs ── inbound.rs ── MessageHandler
+//! Internode ── outbound.rs ── outbound/socket.rs ══ TCP ══ listener.rs ── inbound.rs ── VerbRegistry
 //!              queue,         frames out,                  handshake      frames in,
 //!              in-flight      responses in                                responses out,
 //!              requests                                                   held responses
@@ -83,8 +83,7 @@ pub use compression::{Codecs, CompressionScope};
 pub use error::{Failure, RejectReason, Rejection, RequestError};
 pub use frame::{FRAME_BYTES_TARGET, FRAME_HEADER_BYTES, FrameError};
 pub use handler::{
-    CommitLog, HandlerOutcome, IncomingMessage, MessageHandler, Peer, Position, Response,
-    ResponseWriter,
+    CommitLog, HandlerOutcome, IncomingMessage, Peer, Position, Response, ResponseWriter,
 };
 pub use handshake::{Handshake, Hello, NodeIdentity, SUPPORTED_VERSIONS, VersionRange, Welcome};
 pub use limits::Limits;

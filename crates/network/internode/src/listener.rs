@@ -11,19 +11,20 @@ use helenus_platform::net::{ConnectionSlot, Listener, Stream, accept_until};
 use super::authentication::Initiator;
 use super::compression::Compression;
 use super::error::{RejectReason, Rejection};
-use super::handler::{MessageHandler, Peer};
+use super::handler::Peer;
 use super::handshake::{Handshake, Hello, Welcome, validate_hello};
 use super::inbound::InboundConnection;
 use super::link::Link;
 use super::registry::{Registration, register};
 use super::shared::Shared;
 use super::verb::Channel;
+use super::verb_registry::VerbRegistry;
 
 /// Accepts connections until shutdown.
 pub(super) async fn accept(
     listener: Box<dyn Listener>,
     shared: Arc<Shared>,
-    handler: Arc<dyn MessageHandler>,
+    handler: Arc<VerbRegistry>,
 ) {
     let on_accept = |stream, remote: SocketAddr| {
         let slot =
@@ -39,7 +40,7 @@ async fn serve(
     mut stream: Box<dyn Stream>,
     remote: SocketAddr,
     shared: Arc<Shared>,
-    handler: Arc<dyn MessageHandler>,
+    handler: Arc<VerbRegistry>,
     slot: ConnectionSlot,
 ) {
     let mut input = BytesMut::new();

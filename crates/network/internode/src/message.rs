@@ -190,35 +190,19 @@ pub(super) fn end_message(out: &mut BytesMut, start: usize) {
     }
 }
 
-/// Decodes the messages of a frame body in order.
-#[derive(Debug)]
-pub(super) struct MessageReader {
-    body: Bytes,
-}
-
-impl MessageReader {
-    pub(super) fn new(body: Bytes) -> Self {
-        MessageReader { body }
+/// Consumes the next message of a frame body. The body must not be used after an error.
+pub(super) fn next_message(body: &mut Bytes) -> Result<Option<Message>, CodecError> {
+    if body.is_empty() {
+        return Ok(None);
     }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.body.is_empty()
+    let mut reader = Reader::new(body);
+    let length = reader.u32_be()? as usize;
+    if length > reader.remaining() {
+        return Err(reader.error("a message"));
     }
-
-    /// Returns the next message. The reader must not be used after an error.
-    pub(super) fn next(&mut self) -> Result<Option<Message>, CodecError> {
-        if self.body.is_empty() {
-            return Ok(None);
-        }
-        let mut reader = Reader::new(&self.body);
-        let length = reader.u32_be()? as usize;
-        if length > reader.remaining() {
-            return Err(reader.error("a message"));
-        }
-        let mut encoded = self.body.split_to(LENGTH_BYTES + length);
-        let _length = encoded.split_to(LENGTH_BYTES);
-        parse(encoded).map(Some)
-    }
+    let mut encoded = body.split_to(LENGTH_BYTES + length);
+    let _length = encoded.split_to(LENGTH_BYTES);
+    parse(encoded).map(Some)
 }
 
 fn read_span_context(reader: &mut Reader<'_>) -> Result<Box<SpanContext>, CodecError> {
@@ -373,15 +357,15 @@ mod tests {
             put_message(&mut body, message);
         }
         let encoded = body.freeze();
-        let mut reader = MessageReader::new(encoded.clone());
+        let mut rest = encoded.clone();
         for message in &messages {
-            assert_eq!(reader.next().as_ref(), Ok(&Some(message.clone())));
+            assert_eq!(next_message(&mut rest).as_ref(), Ok(&Some(message.clone())));
         }
-        assert_eq!(reader.next(), Ok(None));
+        assert_eq!(next_message(&mut rest), Ok(None));
         for truncated_len in 1..encoded.len() {
-            let mut reader = MessageReader::new(encoded.slice(..truncated_len));
+            let mut rest = encoded.slice(..truncated_len);
             let final_result = loop {
-                match reader.next() {
+                match next_message(&mut rest) {
                     Ok(Some(_)) => {}
                     other => break other,
                 }
@@ -408,8 +392,7 @@ mod tests {
         for (micros, millis) in [(1, 1), (1000, 1), (1001, 2)] {
             let mut out = BytesMut::new();
             put_message(&mut out, &request(None, None, micros));
-            let Ok(Some(Message::Request(header, _))) = MessageReader::new(out.freeze()).next()
-            else {
+            let Ok(Some(Message::Request(header, _))) = next_message(&mut out.freeze()) else {
                 panic!("no message")
             };
             assert_eq!(header.remaining, Duration::from_millis(millis));
@@ -429,7 +412,7 @@ mod tests {
             &[0, 0, 0, 7, 1, 2, 1, 0, 0, 0, 1],
             &[0, 0, 0, 12, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff],
         ] {
-            assert!(MessageReader::new(Bytes::from_static(bytes)).next().is_err(), "{bytes:?}");
+            assert!(next_message(&mut Bytes::from_static(bytes)).is_err(), "{bytes:?}");
         }
     }
 }

@@ -38,7 +38,11 @@ const QUEUE_BATCH_DIVISOR: usize = 1024;
 /// A message queued for sending.
 pub(super) struct OutgoingMessage {
     pub(super) verb: Verb,
+    /// The verb-specific payload. Cheap to clone, so it can be shared among recipients.
     pub(super) payload: Bytes,
+    /// See [`Payload::token`](crate::Payload::token).
+    pub(super) token: i64,
+    /// The response deadline, on this node's monotonic clock.
     pub(super) deadline: Duration,
     pub(super) trace: Option<Box<helenus_telemetry::SpanContext>>,
     /// The request id, assigned on enqueue; `None` for one-way messages.
@@ -50,10 +54,17 @@ pub(super) struct OutgoingMessage {
 }
 
 impl OutgoingMessage {
-    pub(super) fn new(verb: Verb, payload: Bytes, deadline: Duration) -> Self {
-        let forward_to = Vec::new();
-        let queued_at = Duration::ZERO;
-        OutgoingMessage { verb, payload, deadline, trace: None, id: None, forward_to, queued_at }
+    pub(super) fn new(verb: Verb, token: i64, payload: Bytes, deadline: Duration) -> Self {
+        OutgoingMessage {
+            verb,
+            payload,
+            token,
+            deadline,
+            trace: None,
+            id: None,
+            forward_to: Vec::new(),
+            queued_at: Duration::ZERO,
+        }
     }
 
     fn accounted_bytes(&self) -> usize {
@@ -61,8 +72,10 @@ impl OutgoingMessage {
     }
 }
 
+#[derive(Default)]
 enum LinkState {
     /// Not connected. The next message opens a connection.
+    #[default]
     Idle,
     Connecting,
     Up {
@@ -73,6 +86,7 @@ enum LinkState {
     Removed,
 }
 
+#[derive(Default)]
 struct OutboundState {
     link: LinkState,
     queue: VecDeque<OutgoingMessage>,
@@ -111,12 +125,6 @@ pub(super) struct OutboundConnection {
     pub(super) counters: Arc<ConnectionCounters>,
 }
 
-/// Whether a sender must arrange for [`OutboundConnection::flush`].
-pub(super) enum Flush {
-    Needless,
-    Due,
-}
-
 /// The reason a message was not enqueued.
 pub(super) enum EnqueueError {
     Error(RequestError),
@@ -133,22 +141,10 @@ impl OutboundConnection {
         channel_bytes: Arc<Counter>,
     ) -> Arc<Self> {
         let state = OutboundState {
-            link: LinkState::Idle,
-            queue: VecDeque::new(),
-            queued_bytes: 0,
-            writing_bytes: 0,
-            pending: PendingRequests::default(),
-            waker: None,
-            is_blocked: false,
-            flushing_stripes: 0,
-            abort_reason: None,
             backoff: Backoff::new(shared.limits.backoff_min, shared.limits.backoff_max),
-            retry_at: Duration::ZERO,
             last_error: Arc::from("not yet connected"),
-            rejection: None,
-            awaiting_response_since: None,
-            is_probing: false,
             last_used_at: shared.now(),
+            ..OutboundState::default()
         };
         Arc::new(OutboundConnection {
             target,
@@ -167,7 +163,7 @@ impl OutboundConnection {
         self: &Arc<Self>,
         mut message: OutgoingMessage,
         reply_to: Option<Callback>,
-    ) -> Result<Flush, EnqueueError> {
+    ) -> Result<(), EnqueueError> {
         let defer_flush = reply_to.as_ref().is_some_and(|callback| callback.defer_flush);
         let now = self.shared.now();
         let mut state = self.state.lock();
@@ -197,15 +193,13 @@ impl OutboundConnection {
             state.link = LinkState::Connecting;
             state.abort_reason = None;
         }
-        let mut flush = Flush::Needless;
+        let mut is_flush_due = false;
         let waker = match (state.is_blocked, defer_flush) {
             (true, _) => None,
             (false, true) => {
                 let bit = 1 << stripe();
-                if state.flushing_stripes & bit == 0 {
-                    state.flushing_stripes |= bit;
-                    flush = Flush::Due;
-                }
+                is_flush_due = state.flushing_stripes & bit == 0;
+                state.flushing_stripes |= bit;
                 None
             }
             (false, false) => state.waker.take(),
@@ -225,7 +219,10 @@ impl OutboundConnection {
                 self.shared.tasks.spawn("internode", task);
             }
         }
-        Ok(flush)
+        if is_flush_due {
+            self.shared.unflushed.local().add(self.clone());
+        }
+        Ok(())
     }
 
     /// Wakes the connection task if messages are still queued.
@@ -539,7 +536,7 @@ impl OutboundConnection {
         state.is_probing = true;
         let deadline = now + limits.liveness_timeout;
         let id = Some(state.pending.add(None, 0, deadline));
-        let ping = OutgoingMessage::new(Verb::Ping, Bytes::new(), deadline);
+        let ping = OutgoingMessage::new(Verb::Ping, 0, Bytes::new(), deadline);
         let probe = OutgoingMessage { id, queued_at: now, ..ping };
         self.add_queued_bytes(state, probe.accounted_bytes());
         state.queue.push_back(probe);

@@ -14,22 +14,6 @@ use parking_lot::Mutex;
 use super::Target;
 use super::error::RequestError;
 use super::rpc::Payload;
-use super::verb::Verb;
-
-/// An encoded request to a peer.
-#[derive(Debug, Clone)]
-pub(super) struct Request {
-    /// The message type.
-    pub(super) verb: Verb,
-    /// The verb-specific payload. Cheap to clone, so it can be shared among recipients.
-    pub(super) payload: Bytes,
-    /// See [`Payload::token`].
-    pub(super) token: i64,
-    /// The response deadline, on this node's monotonic clock.
-    pub(super) deadline: Duration,
-    /// The sender's span, if the request is traced. A child span covers the wait for the response.
-    pub(super) trace: Option<Span>,
-}
 
 /// Receives the responses to requests, still encoded.
 ///

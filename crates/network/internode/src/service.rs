@@ -13,19 +13,21 @@ use helenus_telemetry::Span;
 
 use super::admission::Admission;
 use super::error::{Rejection, RequestError};
-use super::handler::{MessageHandler, Peer};
+use super::handler::Peer;
 use super::handshake::NodeIdentity;
 use super::limits::Limits;
 use super::listener;
 use super::message::FORWARD_TARGETS_MAX;
 use super::metrics::InternodeMetrics;
+use super::outbound::OutgoingMessage;
 use super::progress::ProgressTracker;
-use super::request::{Call, Callback, ForwardingInfo, Request, ResponseFuture};
+use super::request::{Call, Callback, ForwardingInfo, ResponseFuture};
 use super::rpc::{BASE_LEVEL, Payload, Ping, Rpc};
 use super::shared::Shared;
 use super::status::ConnectionInfo;
 use super::traffic::Location;
 use super::verb::Verb;
+use super::verb_registry::VerbRegistry;
 use super::{Platform, Target};
 
 /// The internode messaging service. Dropping it closes all connections without waiting.
@@ -63,7 +65,7 @@ impl Internode {
     pub async fn listen(
         &self,
         address: SocketAddr,
-        handler: Arc<dyn MessageHandler>,
+        handler: Arc<VerbRegistry>,
     ) -> io::Result<SocketAddr> {
         let listener = self.shared.network.bind(address).await?;
         let address = listener.local_addr()?;
@@ -86,8 +88,8 @@ impl Internode {
     where
         R: Rpc<Response: Payload> + Payload,
     {
-        let response = match self.encode(request, deadline, trace) {
-            Ok(request) => self.shared.request(target, request),
+        let response = match self.encode(request, deadline) {
+            Ok(message) => self.shared.request(target, message, trace),
             Err(error) => ResponseFuture(Err(Some(error))),
         };
         Call(response, PhantomData)
@@ -114,7 +116,7 @@ impl Internode {
         if let Some(ForwardingInfo { nodes, .. }) = &callback.forwarding {
             debug_assert!((1..=FORWARD_TARGETS_MAX).contains(&nodes.len()), "{nodes:?}");
         }
-        self.shared.enqueue(target, self.encode(request, deadline, trace)?, Some(callback))
+        self.shared.enqueue(target, self.encode(request, deadline)?, trace, Some(callback))
     }
 
     /// Sends a one-way message, or a request whose response is not needed.
@@ -127,8 +129,7 @@ impl Internode {
     /// Fails if the message cannot be queued.
     pub fn send<R: Rpc + Payload>(&self, target: &Target, message: R) -> Result<(), RequestError> {
         let deadline = self.deadline(self.shared.limits.one_way_timeout);
-        let request = self.encode(message, deadline, None)?;
-        self.shared.enqueue(target, request, None)
+        self.shared.enqueue(target, self.encode(message, deadline)?, None, None)
     }
 
     #[inline]
@@ -136,19 +137,12 @@ impl Internode {
         &self,
         request: R,
         deadline: Duration,
-        trace: Option<&Span>,
-    ) -> Result<Request, RequestError> {
+    ) -> Result<OutgoingMessage, RequestError> {
         // The condition is constant, so reads and writes pay nothing for the check.
         if R::FEATURE_LEVEL > BASE_LEVEL {
             self.check_feature_level(R::VERB, R::FEATURE_LEVEL)?;
         }
-        Ok(Request {
-            verb: R::VERB,
-            token: request.token(),
-            payload: request.into_payload(),
-            deadline,
-            trace: trace.cloned(),
-        })
+        Ok(OutgoingMessage::new(R::VERB, request.token(), request.into_payload(), deadline))
     }
 
     fn check_feature_level(&self, verb: Verb, required_level: u32) -> Result<(), RequestError> {
@@ -185,7 +179,7 @@ impl Internode {
     /// Starts sending the requests that this thread has deferred. Very cheap if there are none.
     #[inline]
     pub fn flush(&self) {
-        self.shared.flush();
+        self.shared.unflushed.local().flush();
     }
 
     /// Returns the deadline `timeout` from now.

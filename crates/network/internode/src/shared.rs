@@ -25,10 +25,10 @@ use super::error::RequestError;
 use super::handshake::NodeIdentity;
 use super::limits::Limits;
 use super::metrics::InternodeMetrics;
-use super::outbound::{EnqueueError, Flush, OutboundConnection, OutgoingMessage};
+use super::outbound::{EnqueueError, OutboundConnection, OutgoingMessage};
 use super::progress::ProgressTracker;
 use super::registry::InboundRegistry;
-use super::request::{Callback, Request, ResponseFuture, ResponseSlot, TracedCallback};
+use super::request::{Callback, ResponseFuture, ResponseSlot, TracedCallback};
 use super::traffic::Location;
 use super::verb::{Channel, Verb};
 use super::{Platform, Target};
@@ -46,15 +46,21 @@ type Locate = Box<dyn Fn(&HostId) -> Option<Location> + Send + Sync>;
 
 /// The connections on which one stripe of threads has queued messages without waking their tasks.
 #[derive(Default)]
-struct Unflushed {
+pub(super) struct Unflushed {
     /// Written under the lock.
     is_nonempty: AtomicBool,
     connections: Mutex<Vec<Arc<OutboundConnection>>>,
 }
 
 impl Unflushed {
+    pub(super) fn add(&self, connection: Arc<OutboundConnection>) {
+        let mut connections = self.connections.lock();
+        self.is_nonempty.store(true, Ordering::Relaxed);
+        connections.push(connection);
+    }
+
     #[inline]
-    fn flush(&self) {
+    pub(super) fn flush(&self) {
         if !self.is_nonempty.load(Ordering::Relaxed) {
             return;
         }
@@ -85,7 +91,7 @@ pub(super) struct Shared {
     connections_lock: Mutex<()>,
     /// Bytes in all queues.
     pub(super) queued_bytes: Counter,
-    unflushed: Striped<Unflushed>,
+    pub(super) unflushed: Striped<Unflushed>,
     /// Whether the sweep task may be about to wait for `sweep_signal`.
     pub(super) is_sweep_idle: AtomicBool,
     /// Wakes the idle sweep task when a connection gets its first deadline.
@@ -201,26 +207,26 @@ impl Shared {
     }
 
     /// Enqueues a message on its connection. If the callback defers the flush, this thread must do it.
+    /// A child span of `trace` covers the wait.
     pub(super) fn enqueue(
         self: &Arc<Self>,
         target: &Target,
-        request: Request,
+        mut message: OutgoingMessage,
+        trace: Option<&Span>,
         mut reply_to: Option<Callback>,
     ) -> Result<(), RequestError> {
         if self.tasks.is_stopping() {
             return Err(RequestError::Stopped);
         }
-        let Request { verb, payload, token, deadline, trace } = request;
+        let (verb, bytes) = (message.verb, message.payload.len());
         let max = self.limits.message_bytes_max;
-        if payload.len() > max {
-            return Err(RequestError::TooLarge { bytes: payload.len(), max });
+        if bytes > max {
+            return Err(RequestError::TooLarge { bytes, max });
         }
-        let channel = self.channel_for(verb, payload.len());
-        let trace = trace.map(|parent| start_span(&parent, verb, target, &mut reply_to));
-        let mut message =
-            OutgoingMessage { trace, ..OutgoingMessage::new(verb, payload, deadline) };
+        let channel = self.channel_for(verb, bytes);
+        message.trace = trace.map(|parent| start_span(parent, verb, target, &mut reply_to));
         let index = match channel {
-            Channel::Normal => token as usize % self.limits.connections_per_peer,
+            Channel::Normal => message.token as usize % self.limits.connections_per_peer,
             Channel::Large if verb.channel() == Channel::Urgent => URGENT_LARGE_INDEX,
             _ => 0,
         };
@@ -232,14 +238,7 @@ impl Shared {
                 continue;
             };
             match connection.send(message, reply_to) {
-                Ok(Flush::Needless) => return Ok(()),
-                Ok(Flush::Due) => {
-                    let unflushed = self.unflushed.local();
-                    let mut list = unflushed.connections.lock();
-                    unflushed.is_nonempty.store(true, Ordering::Relaxed);
-                    list.push(connection.clone());
-                    return Ok(());
-                }
+                Ok(()) => return Ok(()),
                 Err(EnqueueError::Error(error)) => return Err(error),
                 Err(EnqueueError::Removed(returned)) => {
                     (message, reply_to) = *returned;
@@ -250,9 +249,14 @@ impl Shared {
     }
 
     /// Enqueues a request and returns a future for its response.
-    pub(super) fn request(self: &Arc<Self>, target: &Target, request: Request) -> ResponseFuture {
+    pub(super) fn request(
+        self: &Arc<Self>,
+        target: &Target,
+        message: OutgoingMessage,
+        trace: Option<&Span>,
+    ) -> ResponseFuture {
         let slot = Arc::new(ResponseSlot::default());
-        let queued = self.enqueue(target, request, Some(Callback::new(slot.clone(), 0)));
+        let queued = self.enqueue(target, message, trace, Some(Callback::new(slot.clone(), 0)));
         ResponseFuture(queued.map(|()| slot).map_err(Some))
     }
 
@@ -291,13 +295,7 @@ impl Shared {
         self.connections.store(Arc::new(connections));
     }
 
-    /// Wakes the connections on which the calling thread has deferred messages.
-    #[inline]
-    pub(super) fn flush(&self) {
-        self.unflushed.local().flush();
-    }
-
-    /// Does so for all threads.
+    /// Wakes the connections on which any thread has deferred messages.
     pub(super) fn flush_all(&self) {
         for unflushed in self.unflushed.iter() {
             unflushed.flush();

@@ -28,7 +28,8 @@ use helenus_platform::runtime::{BoxFuture, Runtime, SimRuntime};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
-use super::request::{Request, ResponseFuture};
+use super::outbound::OutgoingMessage;
+use super::request::ResponseFuture;
 use super::*;
 
 const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
@@ -110,28 +111,25 @@ fn new_tracer() -> helenus_telemetry::Tracer {
     helenus_telemetry::Tracer::new(clock, random, &Default::default())
 }
 
-impl MessageHandler for TestHandler {
-    fn tracer(&self) -> Option<&helenus_telemetry::Tracer> {
-        static TRACER: std::sync::OnceLock<helenus_telemetry::Tracer> = std::sync::OnceLock::new();
-        Some(TRACER.get_or_init(new_tracer))
+/// Returns a registry in which `handler` serves every verb.
+fn serve_all(handler: &Arc<TestHandler>) -> Arc<VerbRegistry> {
+    let verbs = VerbRegistry::default();
+    verbs.set_tracer(Arc::new(new_tracer()));
+    verbs.set_commit_log(handler.clone());
+    for verb in Verb::ALL {
+        let handler = handler.clone();
+        verbs.register(
+            verb,
+            Box::new(move |from, message, reply| {
+                handler.received.lock().push((from.clone(), message.clone()));
+                Ok((handler.handler_fn)(message, reply))
+            }),
+        );
     }
-
-    fn receive(
-        &self,
-        from: &Peer,
-        message: IncomingMessage,
-        reply: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome {
-        self.received.lock().push((from.clone(), message.clone()));
-        (self.handler_fn)(message, reply)
-    }
-
-    fn commit_log(&self) -> Option<&dyn CommitLog> {
-        Some(self)
-    }
+    Arc::new(verbs)
 }
 
-impl CommitLog for TestHandler {
+impl CommitLog for Arc<TestHandler> {
     fn watermark(&self) -> Position {
         self.watermark.load(Ordering::SeqCst)
     }
@@ -214,7 +212,7 @@ impl Fixture {
         handler: Arc<TestHandler>,
     ) -> TestNode {
         let node = self.unbound_node(identity, limits, handler.clone());
-        node.internode.listen(identity.address, handler).await.unwrap();
+        node.internode.listen(identity.address, serve_all(&handler)).await.unwrap();
         node
     }
 
@@ -238,20 +236,14 @@ impl TestNode {
     ) -> ResponseFuture {
         let deadline = self.internode.deadline(Duration::from_millis(millis));
         let payload = Bytes::copy_from_slice(payload);
-        let request = Request { token: 0, verb, payload, deadline, trace: None };
-        self.internode.shared.request(&target(to), request)
+        let request = OutgoingMessage::new(verb, 0, payload, deadline);
+        self.internode.shared.request(&target(to), request, None)
     }
 
     fn send(&self, to: u8, verb: Verb, payload: &[u8]) -> Result<(), RequestError> {
         let deadline = self.internode.deadline(self.internode.limits().one_way_timeout);
-        let request = Request {
-            token: 0,
-            verb,
-            payload: Bytes::copy_from_slice(payload),
-            deadline,
-            trace: None,
-        };
-        self.internode.shared.enqueue(&target(to), request, None)
+        let request = OutgoingMessage::new(verb, 0, Bytes::copy_from_slice(payload), deadline);
+        self.internode.shared.enqueue(&target(to), request, None, None)
     }
 
     /// Returns the first outbound connection on `channel`.

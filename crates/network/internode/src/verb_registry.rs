@@ -7,9 +7,7 @@ use helenus_platform::encoding::DecodeError;
 use helenus_telemetry::Tracer;
 
 use super::error::Failure;
-use super::handler::{
-    CommitLog, HandlerOutcome, IncomingMessage, MessageHandler, Peer, ResponseWriter,
-};
+use super::handler::{CommitLog, HandlerOutcome, IncomingMessage, Peer, ResponseWriter};
 use super::responder::{Caller, Responder, Served};
 use super::rpc::{Payload, Rpc};
 use super::verb::Verb;
@@ -22,7 +20,7 @@ type VerbHandler =
 
 type BackgroundFilter = Box<dyn Fn(Verb, &[u8]) -> bool + Send + Sync>;
 
-/// A [`MessageHandler`] that dispatches each message to the handler registered for its verb.
+/// Dispatches each message to the handler registered for its verb.
 ///
 /// A node listens before most of its services exist, so each service registers its verbs when it
 /// starts. A verb without a handler fails with [`Failure::STARTING`] until
@@ -32,7 +30,8 @@ pub struct VerbRegistry {
     /// Indexed by verb code.
     handlers: [OnceLock<VerbHandler>; HANDLER_SLOTS],
     is_complete: AtomicBool,
-    tracer: OnceLock<Arc<Tracer>>,
+    /// Continues the traces of peers.
+    pub(super) tracer: OnceLock<Arc<Tracer>>,
     background_filter: OnceLock<BackgroundFilter>,
     commit_log: OnceLock<Box<dyn CommitLog>>,
 }
@@ -75,9 +74,12 @@ impl VerbRegistry {
         self.register(R::VERB, decode_and_handle);
     }
 
-    fn register(&self, verb: Verb, handler: VerbHandler) {
-        let slot = self.handlers.get(verb as usize);
-        let is_new = slot.is_some_and(|slot| slot.set(handler).is_ok());
+    /// Like [`VerbRegistry::serve`], for a handler that decodes and encodes the payloads itself.
+    ///
+    /// For a request, it either writes the response and returns [`HandlerOutcome::Responded`], or
+    /// returns a future, which discards anything written. A panic fails only this request.
+    pub fn register(&self, verb: Verb, handler: VerbHandler) {
+        let is_new = self.handlers[verb as usize].set(handler).is_ok();
         assert!(is_new, "{verb:?} already has a handler");
     }
 
@@ -95,7 +97,8 @@ impl VerbRegistry {
         self.tracer.get_or_init(|| tracer);
     }
 
-    /// Sets the implementation of [`MessageHandler::is_background`], unless it is set.
+    /// Sets the filter for reads and writes that serve no client, so that their latency is not
+    /// measured, unless it is set.
     pub fn set_background_filter(
         &self,
         filter: impl Fn(Verb, &[u8]) -> bool + Send + Sync + 'static,
@@ -108,18 +111,7 @@ impl VerbRegistry {
         self.is_complete.store(true, Ordering::Release);
     }
 
-    fn handler(&self, verb: Verb) -> Option<&VerbHandler> {
-        self.handlers.get(verb as usize)?.get()
-    }
-}
-
-#[cold]
-fn malformed(verb: Verb, error: &DecodeError) -> Failure {
-    Failure::new(Failure::MALFORMED, format!("malformed {} request: {error}", verb.name()))
-}
-
-impl MessageHandler for VerbRegistry {
-    fn receive(
+    pub(super) fn receive(
         &self,
         from: &Peer,
         message: IncomingMessage,
@@ -133,7 +125,7 @@ impl MessageHandler for VerbRegistry {
         // reported as unknown.
         let is_complete = self.is_complete.load(Ordering::Acquire);
         let verb = message.verb;
-        let failure = match self.handler(verb) {
+        let failure = match self.handlers[verb as usize].get() {
             Some(handler) => match handler(from, message, reply) {
                 Ok(outcome) => return outcome,
                 Err(failure) => failure,
@@ -147,17 +139,19 @@ impl MessageHandler for VerbRegistry {
         HandlerOutcome::RESPONDED
     }
 
-    fn commit_log(&self) -> Option<&dyn CommitLog> {
+    /// Returns the commit log that held responses wait for. Without one, none may be held.
+    pub(super) fn commit_log(&self) -> Option<&dyn CommitLog> {
         self.commit_log.get().map(|log| &**log)
     }
 
-    fn is_background(&self, verb: Verb, payload: &[u8]) -> bool {
+    pub(super) fn is_background(&self, verb: Verb, payload: &[u8]) -> bool {
         self.background_filter.get().is_some_and(|filter| filter(verb, payload))
     }
+}
 
-    fn tracer(&self) -> Option<&Tracer> {
-        self.tracer.get().map(|tracer| &**tracer)
-    }
+#[cold]
+fn malformed(verb: Verb, error: &DecodeError) -> Failure {
+    Failure::new(Failure::MALFORMED, format!("malformed {} request: {error}", verb.name()))
 }
 
 #[cfg(test)]

@@ -2,16 +2,15 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::{
-    Call, Channel, Encoded, HandlerOutcome, Handshake, Hello, IncomingMessage, Internode,
-    InternodeMetrics, Limits, MessageHandler, NodeIdentity, Payload, Peer, Platform,
-    ResponseWriter, SUPPORTED_VERSIONS, Target, Welcome,
+    Call, Channel, Encoded, HandlerOutcome, Handshake, Hello, Internode, InternodeMetrics, Limits,
+    NodeIdentity, Payload, Platform, SUPPORTED_VERSIONS, Target, Verb, VerbRegistry, Welcome,
 };
 use helenus_platform::clock::ManualClock;
 use helenus_platform::codec::Put;
@@ -33,24 +32,24 @@ fn identity(number: u8) -> NodeIdentity {
     }
 }
 
-/// A handler that echoes each request and checks the message size limit.
-#[derive(Default)]
-struct EchoHandler {
-    handled: Mutex<usize>,
-}
-
-impl MessageHandler for EchoHandler {
-    fn receive(
-        &self,
-        _from: &Peer,
-        message: IncomingMessage,
-        reply: &mut ResponseWriter<'_>,
-    ) -> HandlerOutcome {
-        assert!(message.payload.len() <= MESSAGE_BYTES_MAX + (1 << 20));
-        *self.handled.lock().expect("the mutex is not poisoned") += 1;
-        reply.put_bytes(&message.payload);
-        if message.is_request { HandlerOutcome::RESPONDED } else { HandlerOutcome::NoResponse }
+/// Returns handlers that echo each request and check the message size limit.
+fn echo_handlers() -> Arc<VerbRegistry> {
+    let verbs = VerbRegistry::default();
+    for verb in Verb::ALL {
+        verbs.register(
+            verb,
+            Box::new(|_, message, reply| {
+                assert!(message.payload.len() <= MESSAGE_BYTES_MAX + (1 << 20));
+                reply.put_bytes(&message.payload);
+                Ok(if message.is_request {
+                    HandlerOutcome::RESPONDED
+                } else {
+                    HandlerOutcome::NoResponse
+                })
+            }),
+        );
     }
+    Arc::new(verbs)
 }
 
 #[derive(Clone)]
@@ -154,8 +153,8 @@ pub fn run(data: &[u8]) {
 }
 
 async fn fuzz_acceptor(fixture: Fixture, bytes: BytesMut) -> BytesMut {
-    let (node, echo) = (fixture.node(2), Arc::new(EchoHandler::default()));
-    node.listen(identity(2).address, echo).await.expect("the address is free");
+    let node = fixture.node(2);
+    node.listen(identity(2).address, echo_handlers()).await.expect("the address is free");
     let host = fixture.network.host(identity(1).address.ip());
     let mut stream = host.connect(identity(2).address).await.expect("the node is listening");
     // Fails if the node has already closed the connection.

@@ -21,7 +21,7 @@ use crate::frame::Decoded;
 use crate::handler::Peer;
 use crate::handshake::{Hello, SUPPORTED_VERSIONS, validate_welcome};
 use crate::link::Link;
-use crate::message::{self, Message, MessageHeader, MessageReader};
+use crate::message::{self, Message, MessageHeader, next_message};
 use crate::pending::PendingRequest;
 
 /// Write and read rounds per poll before yielding.
@@ -230,9 +230,8 @@ impl SocketTask {
 
     /// Dispatches the responses in every complete frame.
     fn dispatch_responses(&mut self) -> Result<(), CloseReason> {
-        while let Decoded::Body(body) = self.link.next_frame(usize::MAX).map_err(corruption)? {
-            let mut messages = MessageReader::new(body);
-            while let Some(message) = messages.next().map_err(corruption)? {
+        while let Decoded::Body(mut body) = self.link.next_frame(usize::MAX).map_err(corruption)? {
+            while let Some(message) = next_message(&mut body).map_err(corruption)? {
                 match message {
                     Message::Response(id, result) => {
                         self.response_ids.push(id);

@@ -9,7 +9,7 @@ use helenus_platform::net::write_all;
 use super::*;
 use crate::frame::tests::next_frame;
 use crate::frame::{Decoded, FrameWriter};
-use crate::message::{self, Message, MessageHeader, MessageReader};
+use crate::message::{self, Message, MessageHeader, next_message};
 
 fn hello(node: u8) -> Hello {
     let expected_host_id = Some(HostId([2; 16]));
@@ -131,12 +131,11 @@ fn identity_mismatches_are_rejected_with_reason() {
         let d = env.unbound_node(identity(4), Limits::default(), TestHandler::echo());
         let wrong_host = Target { address: address(2), host_id: Some(HostId([5; 16])) };
         let deadline = d.internode.deadline(Duration::from_secs(1));
-        let request =
-            Request { token: 0, verb: Verb::Read, payload: Bytes::new(), deadline, trace: None };
-        let text = error_text(d.internode.shared.request(&wrong_host, request.clone()).await);
+        let request = || OutgoingMessage::new(Verb::Read, 0, Bytes::new(), deadline);
+        let text = error_text(d.internode.shared.request(&wrong_host, request(), None).await);
         assert!(text.contains("expected host"), "{text}");
         let any_host = Target { address: address(2), host_id: None };
-        assert_eq!(d.internode.shared.request(&any_host, request).await, ok(b""));
+        assert_eq!(d.internode.shared.request(&any_host, request(), None).await, ok(b""));
 
         // A cloned data directory, then a self-connection.
         let clone = NodeIdentity { address: address(6), ..identity(2) };
@@ -195,8 +194,8 @@ fn incompatible_version_is_rejected_with_both_ranges() {
         let is_expected =
             matches!(&welcome, Some(Handshake::Welcome(welcome)) if welcome.version == 4);
         assert!(is_expected, "{welcome:?}");
-        let Ok(Decoded::Body(body)) = next_frame(&mut output, 1000) else { panic!("no frame") };
-        let response = MessageReader::new(body).next();
+        let Ok(Decoded::Body(mut body)) = next_frame(&mut output, 1000) else { panic!("no frame") };
+        let response = next_message(&mut body);
         assert_eq!(response, Ok(Some(Message::Response(8, Ok(Bytes::from_static(b"row"))))));
         assert_eq!(b.handler.payloads(), [&b"row"[..]]);
     });
@@ -365,14 +364,15 @@ fn unknown_verb_fails_without_closing_connection() {
         let (mut output, closed) = env.exchange(&bytes).await;
         assert!(!closed);
         Handshake::decode(&mut output).unwrap();
-        let Ok(Decoded::Body(body)) = next_frame(&mut output, 1000) else { panic!("no frame") };
-        let mut messages = MessageReader::new(body);
-        let Ok(Some(Message::Response(1, Err(failure)))) = messages.next() else { panic!() };
+        let Ok(Decoded::Body(mut body)) = next_frame(&mut output, 1000) else { panic!("no frame") };
+        let Ok(Some(Message::Response(1, Err(failure)))) = next_message(&mut body) else {
+            panic!()
+        };
         assert_eq!(failure.code, Failure::UNKNOWN_VERB);
         assert!(failure.text.contains("200"));
         let response = Message::Response(2, Ok(Bytes::from_static(b"x")));
-        assert_eq!(messages.next(), Ok(Some(response)));
-        assert_eq!(messages.next(), Ok(None));
+        assert_eq!(next_message(&mut body), Ok(Some(response)));
+        assert_eq!(next_message(&mut body), Ok(None));
         assert_eq!(b.handler.payloads().len(), 1);
     });
 }

@@ -10,7 +10,7 @@ use helenus_platform::runtime::TokioRuntime;
 use super::*;
 use crate::frame::tests::next_frame;
 use crate::frame::{Decoded, FrameWriter};
-use crate::message::{self, Message, MessageHeader, MessageReader};
+use crate::message::{self, Message, MessageHeader, next_message};
 
 fn tcp_node(runtime: &Arc<TokioRuntime>, number: u8, limits: Limits) -> Internode {
     let platform = Platform {
@@ -34,28 +34,25 @@ fn requests_round_trip_over_tcp() {
         );
         runtime.block_on(async {
             let local = SocketAddr::from(([127, 0, 0, 1], 0));
-            let address = b.listen(local, TestHandler::echo()).await.unwrap();
+            let address = b.listen(local, serve_all(&TestHandler::echo())).await.unwrap();
             let target = Target { address, host_id: Some(HostId([2; 16])) };
-            let request = |payload: Vec<u8>| Request {
-                token: 0,
-                verb: Verb::Mutation,
-                payload: payload.into(),
-                deadline: a.deadline(Duration::from_secs(30)),
-                trace: None,
+            let request = |payload: Vec<u8>| {
+                let deadline = a.deadline(Duration::from_secs(30));
+                OutgoingMessage::new(Verb::Mutation, 0, payload.into(), deadline)
             };
             let requests: Vec<_> = (0..5000_u32)
                 .map(|n| {
                     let payload = vec![n as u8; (n % 700) as usize];
-                    (payload.clone(), a.shared.request(&target, request(payload)))
+                    (payload.clone(), a.shared.request(&target, request(payload), None))
                 })
                 .collect();
-            let large_response = a.shared.request(&target, request(vec![8; 10 << 20]));
+            let large_response = a.shared.request(&target, request(vec![8; 10 << 20]), None);
             for (payload, response) in requests {
                 assert_eq!(response.await, Ok(payload.into()));
             }
             assert_eq!(large_response.await.map(|reply| reply.len()), Ok(10 << 20));
             b.close().await;
-            let after_close = a.shared.request(&target, request(Vec::new())).await;
+            let after_close = a.shared.request(&target, request(Vec::new()), None).await;
             assert!(
                 matches!(after_close, Err(RequestError::Unreachable { .. })),
                 "{after_close:?}"
@@ -174,14 +171,13 @@ fn documented_example_matches_encoding() {
     assert_eq!(documented_bytes, bytes, "{}", hex.join(" "));
     assert_eq!(Handshake::decode(&mut documented_bytes), Ok(Some(hello)));
     for expected in [&requests, &responses] {
-        let Ok(Decoded::Body(body)) = next_frame(&mut documented_bytes, 1000) else {
+        let Ok(Decoded::Body(mut body)) = next_frame(&mut documented_bytes, 1000) else {
             panic!("no frame")
         };
-        let mut messages = MessageReader::new(body);
         for message in expected {
-            assert_eq!(messages.next(), Ok(Some(message.clone())));
+            assert_eq!(next_message(&mut body), Ok(Some(message.clone())));
         }
-        assert_eq!(messages.next(), Ok(None));
+        assert_eq!(next_message(&mut body), Ok(None));
     }
     assert!(documented_bytes.is_empty());
 }
