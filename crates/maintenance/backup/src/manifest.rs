@@ -644,7 +644,7 @@ pub(crate) mod tests {
 
         let roles = manifest.roles().unwrap();
         assert!(roles.get("app").unwrap().member_of.contains("reader"));
-        assert!(roles.get("app").unwrap().password_hash.is_some());
+        assert!(roles.get("app").unwrap().options.password_hash.is_some());
         assert_eq!(roles.get("reader").unwrap().grants.len(), 1);
     }
 

@@ -23,7 +23,7 @@ impl BackedUpRoles {
         let (Some(source), Some(existing)) = (self.roles.get(name), current.get(name)) else {
             return false;
         };
-        !(existing.superuser && source.superuser
+        !(existing.options.superuser && source.options.superuser
             || self.is_same_cluster && existing.id == source.id)
     }
 
@@ -97,7 +97,7 @@ impl BackedUpRoles {
                      restore again"
                 ));
             }
-            (current.get(name)?.options() != role.options())
+            (current.get(name)?.options != role.options)
                 .then(|| format!("role {name} exists and keeps its current password and options"))
         });
         let level_warnings = self.roles.service_levels().iter().filter_map(|level| {

@@ -17,7 +17,8 @@ use crate::{PermissionSet, Resource, ServiceLevel};
 /// The attributes of a role that `CREATE ROLE` and `ALTER ROLE` set. `Debug` omits the hash.
 #[derive(Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RoleOptions {
-    /// `SUPERUSER`
+    /// `SUPERUSER`, of the role itself. See
+    /// [`Privileges::is_superuser`](crate::Privileges::is_superuser).
     #[n(0)]
     pub superuser: bool,
     /// `LOGIN`

@@ -34,7 +34,7 @@ impl Privileges {
     pub(crate) fn new(role: &Arc<Role>, inherited: Vec<&Arc<Role>>) -> Privileges {
         let mut privileges = Privileges {
             role: Arc::clone(role),
-            is_superuser: inherited.iter().any(|role| role.superuser),
+            is_superuser: inherited.iter().any(|role| role.options.superuser),
             role_names: inherited.iter().map(|role| Arc::clone(&role.name)).collect(),
             all_keyspaces: PermissionSet::EMPTY,
             keyspaces: NameMap::default(),
@@ -77,7 +77,7 @@ impl Privileges {
     /// Returns whether the role may log in. This is not inherited.
     #[inline]
     pub fn can_login(&self) -> bool {
-        self.role.login
+        self.role.options.login
     }
 
     /// Returns whether the role may use the nodes of a data center. Restrictions are not inherited
@@ -85,7 +85,7 @@ impl Privileges {
     #[inline]
     pub fn can_access_datacenter(&self, datacenter: &str) -> bool {
         self.is_superuser
-            || self.role.datacenters.as_ref().is_none_or(|names| names.contains(datacenter))
+            || self.role.options.datacenters.as_ref().is_none_or(|names| names.contains(datacenter))
     }
 
     /// Returns whether `name` is the role itself or is granted to it, directly or indirectly.

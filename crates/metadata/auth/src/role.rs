@@ -1,6 +1,5 @@
 //! Roles, and the immutable snapshot of all roles at one metadata epoch.
 
-use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::collections::{SortedMap, SortedSet};
@@ -39,47 +38,18 @@ pub enum RoleError {
 }
 
 /// A user or a group. `Debug` omits the password hash.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
     /// The id, which is never reused.
     pub id: RoleId,
     /// The case-sensitive name.
     pub name: Arc<str>,
-    /// Whether the role itself is a superuser. See [`Privileges::is_superuser`].
-    pub superuser: bool,
-    /// Whether clients may log in as this role.
-    pub login: bool,
-    /// The bcrypt hash of the password.
-    pub password_hash: Option<String>,
+    /// The attributes that `ALTER ROLE` changes.
+    pub options: RoleOptions,
     /// The roles that are granted directly to this role.
     pub member_of: SortedSet<String>,
     /// The permissions that are granted directly to this role. No set is empty.
     pub grants: SortedMap<Resource, PermissionSet>,
-    /// The data centers to which the role may connect, or `None` for all.
-    pub datacenters: Option<SortedSet<String>>,
-}
-
-impl Role {
-    /// Returns the attributes that `ALTER ROLE` changes.
-    pub fn options(&self) -> RoleOptions {
-        RoleOptions {
-            superuser: self.superuser,
-            login: self.login,
-            password_hash: self.password_hash.clone(),
-            datacenters: self.datacenters.clone(),
-        }
-    }
-}
-
-impl fmt::Debug for Role {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Role { id, name, member_of, grants, .. } = self;
-        (formatter.debug_struct("Role").field("id", id).field("name", name))
-            .field("options", &self.options())
-            .field("member_of", member_of)
-            .field("grants", grants)
-            .finish()
-    }
 }
 
 /// An immutable snapshot of all roles.
@@ -213,7 +183,7 @@ impl Roles {
         changes.extend(self.iter().map(|role| RoleChange::Put {
             id: role.id,
             name: role.name.to_string(),
-            options: role.options(),
+            options: role.options.clone(),
         }));
         for role in self.iter() {
             changes.extend(role.member_of.iter().map(|granted| RoleChange::SetMembership {
@@ -298,10 +268,7 @@ impl Roles {
             None if self.by_name.len() >= ROLES_MAX => return Err(RoleError::TooManyRoles),
             None => Default::default(),
         };
-        let RoleOptions { superuser, login, password_hash, datacenters } = options;
-        let name = Arc::from(name);
-        let role =
-            Role { id, name, superuser, login, password_hash, member_of, grants, datacenters };
+        let role = Role { id, name: Arc::from(name), options, member_of, grants };
         self.by_name.insert(Arc::clone(&role.name), Arc::new(role));
         self.last_id = self.last_id.max(id.0);
         Ok(())

@@ -293,12 +293,15 @@ impl LoginService {
     ) -> Result<Identity, Rejection> {
         let cause = match &role {
             None => "unknown role",
-            Some(role) if !role.login => "role may not log in",
-            Some(role) if role.password_hash.is_none() => "role has no password",
+            Some(role) if !role.options.login => "role may not log in",
+            Some(role) if role.options.password_hash.is_none() => "role has no password",
             Some(_) => "wrong password",
         };
-        let role = role.filter(|role| role.login && role.password_hash.is_some());
-        let hash = role.as_ref().and_then(|role| role.password_hash.as_deref()).unwrap_or_default();
+        let role = role.filter(|role| role.options.login && role.options.password_hash.is_some());
+        let hash = role
+            .as_ref()
+            .and_then(|role| role.options.password_hash.as_deref())
+            .unwrap_or_default();
         // Otherwise each new suffix of a long password would miss the cache and pass bcrypt.
         let password = password.get(..password::SIGNIFICANT_BYTES).unwrap_or(password);
         let digest = Sha256::new_with_prefix(self.salt).chain_update(hash).chain_update(password);
@@ -316,7 +319,9 @@ impl LoginService {
         // The role may have been dropped or altered during the check.
         let roles = self.services.metadata.roles();
         let role = credentials.role.as_ref().and_then(|checked| {
-            roles.by_id(checked.id).filter(|role| role.password_hash == checked.password_hash)
+            roles
+                .by_id(checked.id)
+                .filter(|role| role.options.password_hash == checked.options.password_hash)
         });
         let role = role.ok_or_else(|| Rejection::incorrect("role changed during login", name))?;
         if self.known_clients.get(&(role.id, address)).is_none() {
@@ -390,7 +395,7 @@ impl LoginService {
         }
         self.metrics.checks.increment();
         let Some((id, hash)) =
-            role.as_ref().and_then(|role| Some((role.id, role.password_hash.as_ref()?)))
+            role.as_ref().and_then(|role| Some((role.id, role.options.password_hash.as_ref()?)))
         else {
             std::hint::black_box(password::hash(password, self.services.auth.bcrypt_cost, [0; 16]));
             return false;

@@ -239,6 +239,6 @@ impl<'a> Planner<'a> {
 
     /// Returns whether `role` is a superuser or inherits that status.
     fn is_superuser(&self, role: &Arc<Role>) -> bool {
-        self.roles.inherited(role).iter().any(|role| role.superuser)
+        self.roles.inherited(role).iter().any(|role| role.options.superuser)
     }
 }

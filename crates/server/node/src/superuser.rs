@@ -54,7 +54,7 @@ pub(crate) fn create(services: &Arc<Services>, tasks: &Supervisor, password: Str
             let mut is_created = false;
             let plan = |state: &ClusterState| {
                 // Another node may have been first, and its password must stay.
-                is_created = !state.roles.iter().any(|role| role.superuser);
+                is_created = !state.roles.iter().any(|role| role.options.superuser);
                 let changes = is_created.then(|| state.roles.plan_superuser(name, &hash));
                 Ok::<_, Error>(changes.into_iter().flatten().map(Change::Role).collect())
             };

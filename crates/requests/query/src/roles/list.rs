@@ -71,8 +71,8 @@ impl<'a> Planner<'a> {
             ("datacenters", CqlType::Text),
         ];
         let row = |role: &Arc<Role>| {
-            let superuser = boolean(role.superuser);
-            let login = boolean(role.login);
+            let superuser = boolean(role.options.superuser);
+            let login = boolean(role.options.login);
             vec![text(&role.name), superuser, login, map::<&str, &str>([]), self.datacenters(role)]
         };
         Ok(Listing::new("roles", columns, self.visible_roles(list)?.into_iter().map(row)))
@@ -88,7 +88,11 @@ impl<'a> Planner<'a> {
         let row = |role: &Arc<Role>| {
             vec![text(&role.name), boolean(self.is_superuser(role)), self.datacenters(role)]
         };
-        Ok(Listing::new("users", columns, roles.into_iter().filter(|role| role.login).map(row)))
+        Ok(Listing::new(
+            "users",
+            columns,
+            roles.into_iter().filter(|role| role.options.login).map(row),
+        ))
     }
 
     pub(super) fn list_superusers(&self) -> Result<Listing> {
@@ -124,8 +128,8 @@ impl<'a> Planner<'a> {
     }
 
     fn datacenters(&self, role: &Arc<Role>) -> Cell {
-        match &role.datacenters {
-            _ if !role.login => text("n/a"),
+        match &role.options.datacenters {
+            _ if !role.options.login => text("n/a"),
             Some(names) if !self.is_superuser(role) => {
                 text(names.iter().map(String::as_str).collect::<Vec<_>>().join(", "))
             }

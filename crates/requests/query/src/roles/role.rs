@@ -171,7 +171,7 @@ impl Planner<'_> {
         specified: &SpecifiedOptions<'s>,
     ) -> RolePlan<'s> {
         let id = existing.map_or(self.roles.next_id(), |role| role.id);
-        let old = existing.map(|role| role.options()).unwrap_or_default();
+        let old = existing.map(|role| role.options.clone()).unwrap_or_default();
         let new_hash = specified.hashed_password.or(self.password_hash);
         let options = RoleOptions {
             superuser: specified.superuser.unwrap_or(old.superuser),

@@ -29,10 +29,13 @@ pub fn rows(roles: &Roles, table: &str, authenticator: Authenticator) -> Vec<Vir
     match table {
         "roles" => (roles.iter())
             .map(|role| {
-                let hash =
-                    role.password_hash.as_ref().filter(|_| authenticator != Authenticator::None);
-                let login = boolean(role.login);
-                let superuser = boolean(role.superuser);
+                let hash = role
+                    .options
+                    .password_hash
+                    .as_ref()
+                    .filter(|_| authenticator != Authenticator::None);
+                let login = boolean(role.options.login);
+                let superuser = boolean(role.options.superuser);
                 let member_of = texts(&role.member_of);
                 vec![text(&role.name), login, superuser, member_of, hash.and_then(text)]
             })
@@ -55,7 +58,10 @@ pub fn rows(roles: &Roles, table: &str, authenticator: Authenticator) -> Vec<Vir
             .collect(),
         "network_permissions" => (roles.iter())
             .map(|role| {
-                vec![text(format!("roles/{}", role.name)), texts(role.datacenters.iter().flatten())]
+                vec![
+                    text(format!("roles/{}", role.name)),
+                    texts(role.options.datacenters.iter().flatten()),
+                ]
             })
             .collect(),
         "identity_to_role" => {

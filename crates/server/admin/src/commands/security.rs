@@ -86,7 +86,7 @@ impl Command for ResetPassword {
             run_blocking(node, move |_| Ok(helenus_auth::password::hash(password, cost, salt)))
                 .await?;
         let plan = |state: &ClusterState| -> Result<_, Error> {
-            if !self.create && !state.roles.get(&role).is_some_and(|role| role.superuser) {
+            if !self.create && !state.roles.get(&role).is_some_and(|role| role.options.superuser) {
                 return Err(Error::invalid(format!(
                     "there is no superuser named {role}; check the name, or add --create to make it one"
                 )));

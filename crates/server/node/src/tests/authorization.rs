@@ -147,7 +147,8 @@ fn client_is_rejected_after_its_role_loses_login_or_is_dropped() {
     };
     let role = secured.node.metadata().roles().get("r").unwrap().clone();
     // A statement would reject the unknown data center.
-    let options = RoleOptions { datacenters: Some(["remote".to_owned()].into()), ..role.options() };
+    let options =
+        RoleOptions { datacenters: Some(["remote".to_owned()].into()), ..role.options.clone() };
     let change = Change::Role(RoleChange::Put { id: role.id, name: "r".to_owned(), options });
     let services = secured.node.services().clone();
     wait_for(async move {

@@ -100,7 +100,7 @@ fn open_creates_the_first_superuser_or_names_the_missing_setting() {
     let fixture = Fixture::new(Mode::Password);
     assert_eq!(fixture.login(1, "cassandra", "super").unwrap().name(), "cassandra");
     assert!(fixture.login(1, "cassandra", "cassandra").is_err());
-    assert!(fixture.node.metadata().roles().get("cassandra").unwrap().superuser);
+    assert!(fixture.node.metadata().roles().get("cassandra").unwrap().options.superuser);
 
     for authenticator in [Mode::Password, Mode::Transitional] {
         let auth = AuthConfig { authenticator, ..Default::default() };
