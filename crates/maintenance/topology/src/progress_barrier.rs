@@ -53,8 +53,9 @@ mod tests {
     use cql_lite::wire::Consistency;
     use helenus_cluster::change::ProposalId;
     use helenus_cluster::fixtures::{member, simple_strategy, state};
+    use helenus_cluster::locator::ReplicaLocator;
     use helenus_cluster::members::{Member, MemberState};
-    use helenus_cluster::placement::{Placement, PlacementProvider};
+    use helenus_cluster::placement::Placement;
     use helenus_schema::fixtures::sample_table;
     use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
 
@@ -67,8 +68,8 @@ mod tests {
     fn placement(state: &ClusterState) -> Arc<Placement> {
         let keyspace = state.schema.keyspace("ks").unwrap().id;
         Arc::clone(
-            &PlacementProvider::new(HostId([1; 16]))
-                .get(&Arc::new(state.clone()), keyspace)
+            &ReplicaLocator::new(HostId([1; 16]), None)
+                .placement(&Arc::new(state.clone()), keyspace)
                 .unwrap(),
         )
     }

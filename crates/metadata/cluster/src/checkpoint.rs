@@ -123,8 +123,8 @@ impl Layout {
         let current = Strategy::parse(current).ok()?;
         let next = Strategy::parse(&next.replication).ok()?;
         let maps = [
-            ReplicaMap::new(state.ring.clone(), &current, None),
-            ReplicaMap::new(state.pending_ring.clone(), &next, None),
+            ReplicaMap::new(state.ring.clone(), &current),
+            ReplicaMap::new(state.pending_ring.clone(), &next),
         ];
         Some(Layout { strategies: [current, next], maps })
     }

@@ -126,9 +126,8 @@ impl Placement {
                 .add_pending_replicas(self.block_for_with(next_factors, consistency), &outgoing);
             // A suspended replica will stream the write from a quorum of the current replicas, so
             // it counts toward the new quorum without a response.
-            for node_index in replicas.suspended.iter().filter(|index| !contacted.contains(index)) {
-                self.waive_response(&mut next_block_for, *node_index);
-            }
+            let waived = replicas.suspended.iter().filter(|index| !contacted.contains(index));
+            next_block_for = self.adjust(next_block_for, waived, usize::saturating_sub);
             // If the new replication cannot meet the consistency level, writes are rejected only
             // once it takes effect.
             let next_block_for = self.cap_to_replicas(next_block_for, replicas);
@@ -147,38 +146,37 @@ impl Placement {
         block_for
     }
 
-    fn waive_response(&self, block_for: &mut BlockFor, node_index: NodeIndex) {
-        let Some(node) = self.node(node_index) else {
-            debug_assert!(false, "a replica is in its placement");
-            return;
-        };
-        let count = match block_for {
-            BlockFor::Any(count) => Some(count),
-            BlockFor::LocalDc(count) => node.is_local_dc.then_some(count),
-            BlockFor::EachDc(counts) => counts.get_mut(&node.data_center),
-        };
-        if let Some(count) = count {
-            *count = count.saturating_sub(1);
+    /// Replaces each count of `block_for` with `combine(count, n)`, where `n` is the number of
+    /// `node_indexes` whose responses would count toward it.
+    #[inline]
+    fn adjust<'a>(
+        &self,
+        mut block_for: BlockFor,
+        node_indexes: impl Iterator<Item = &'a NodeIndex> + Clone,
+        combine: impl Fn(usize, usize) -> usize,
+    ) -> BlockFor {
+        let nodes = node_indexes.filter_map(|index| {
+            debug_assert!(self.node(*index).is_some(), "a replica is in its placement");
+            self.node(*index)
+        });
+        match &mut block_for {
+            BlockFor::Any(count) => *count = combine(*count, nodes.count()),
+            BlockFor::LocalDc(count) => {
+                *count = combine(*count, nodes.filter(|node| node.is_local_dc).count());
+            }
+            BlockFor::EachDc(counts) => {
+                for (name, count) in counts {
+                    let nodes = nodes.clone().filter(|node| node.data_center == *name);
+                    *count = combine(*count, nodes.count());
+                }
+            }
         }
+        block_for
     }
 
     /// Caps the requirement at the number of natural and pending replicas.
     pub fn cap_to_replicas(&self, block_for: BlockFor, replicas: &Replicas) -> BlockFor {
-        let write_targets = || replicas.write_targets().filter_map(|index| self.node(*index));
-        match block_for {
-            BlockFor::Any(count) => BlockFor::Any(count.min(write_targets().count())),
-            BlockFor::LocalDc(count) => BlockFor::LocalDc(
-                count.min(write_targets().filter(|node| node.is_local_dc).count()),
-            ),
-            BlockFor::EachDc(mut counts) => {
-                for (name, count) in &mut counts {
-                    let available =
-                        write_targets().filter(|node| node.data_center == *name).count();
-                    *count = available.min(*count);
-                }
-                BlockFor::EachDc(counts)
-            }
-        }
+        self.adjust(block_for, replicas.write_targets(), usize::min)
     }
 
     /// Returns whether this data center can serve reads at `consistency` under `factors`.
@@ -239,21 +237,7 @@ impl Placement {
     }
 
     fn add_pending_replicas(&self, block_for: BlockFor, extra_replicas: &[NodeIndex]) -> BlockFor {
-        let pending = extra_replicas.iter().filter_map(|node_index| self.node(*node_index));
-        match block_for {
-            BlockFor::Any(count) => BlockFor::Any(count + extra_replicas.len()),
-            BlockFor::LocalDc(count) => {
-                BlockFor::LocalDc(count + pending.filter(|node| node.is_local_dc).count())
-            }
-            BlockFor::EachDc(mut counts) => {
-                for node in pending {
-                    if let Some(count) = counts.get_mut(&node.data_center) {
-                        *count += 1;
-                    }
-                }
-                BlockFor::EachDc(counts)
-            }
-        }
+        self.adjust(block_for, extra_replicas.iter(), usize::saturating_add)
     }
 
     /// Returns whether `nodes` satisfy the requirement.

@@ -2,31 +2,46 @@
 
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use cql_lite::wire::Consistency;
 use helenus_gossip::HostId;
+use helenus_platform::collections::PersistentMap;
 use helenus_platform::signal::Signal;
-use helenus_platform::stripe::LocalArc;
+use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::KeyspaceId;
+use parking_lot::Mutex;
 
 use crate::consistency_level::BlockFor;
 use crate::health::Conditions;
-use crate::placement::{NodeIndex, NodeIndexes, Placement, PlacementProvider, Replicas};
+use crate::placement::{
+    NodeIndex, NodeIndexes, Placement, Replicas, SharedPlacements, has_same_topology,
+};
 use crate::state::ClusterState;
 use crate::transport::Liveness;
 
 /// Combines replica placement with peer liveness.
 pub struct ReplicaLocator {
     local_host: HostId,
-    placements: PlacementProvider,
+    /// The placements of all keyspaces, which are computed lazily.
+    cache: ArcSwap<PlacementCache>,
+    rebuild_lock: Mutex<()>,
     liveness: Option<Arc<dyn Liveness>>,
+}
+
+#[derive(Debug, Default)]
+struct PlacementCache {
+    epoch: u64,
+    by_keyspace: PersistentMap<KeyspaceId, Arc<StripedArc<Placement>>>,
+    /// The state that the placements were computed from.
+    source_state: Option<Arc<ClusterState>>,
 }
 
 impl ReplicaLocator {
     /// Creates the locator of node `local_host`. Without `liveness`, every peer is considered down.
     pub fn new(local_host: HostId, liveness: Option<Arc<dyn Liveness>>) -> Arc<ReplicaLocator> {
-        let placements = PlacementProvider::new(local_host);
-        Arc::new(ReplicaLocator { local_host, placements, liveness })
+        let cache = ArcSwap::default();
+        Arc::new(ReplicaLocator { local_host, cache, rebuild_lock: Mutex::new(()), liveness })
     }
 
     /// Returns the replica placement of a keyspace.
@@ -41,7 +56,48 @@ impl ReplicaLocator {
         keyspace: KeyspaceId,
     ) -> Result<LocalArc<Placement>> {
         let dropped = || Error::invalid("the keyspace no longer exists");
-        self.placements.get(state, keyspace).ok_or_else(dropped)
+        let find = |cache: &PlacementCache| Some(cache.by_keyspace.get(&keyspace)?.local().clone());
+        let cache = self.cache.load();
+        if cache.epoch == state.epoch {
+            return find(&cache).ok_or_else(dropped);
+        }
+        drop(cache);
+        find(&self.rebuild(state)).ok_or_else(dropped)
+    }
+
+    fn rebuild(&self, state: &Arc<ClusterState>) -> Arc<PlacementCache> {
+        let _guard = self.rebuild_lock.lock();
+        let cache = self.cache.load_full();
+        if cache.epoch == state.epoch {
+            return cache;
+        }
+        let mut by_keyspace = PersistentMap::new();
+        let mut old_keyspaces = &PersistentMap::new();
+        if let Some(cached) = &cache.source_state
+            && has_same_topology(cached, state)
+        {
+            by_keyspace = cache.by_keyspace.clone();
+            old_keyspaces = cached.schema.keyspaces();
+        }
+        let mut placements = SharedPlacements::new(state, self.local_host);
+        for entry in state.schema.keyspaces().changes_since(old_keyspaces) {
+            if let Some(old) = entry.old {
+                if entry.new.is_some_and(|new| new.id == old.id && new.options == old.options) {
+                    continue;
+                }
+                by_keyspace.remove(&old.id);
+            }
+            if let Some(new) = entry.new {
+                by_keyspace.insert(new.id, Arc::new(placements.get(new).into()));
+            }
+        }
+        let source_state = Some(state.clone());
+        let rebuilt = Arc::new(PlacementCache { epoch: state.epoch, by_keyspace, source_state });
+        // A request that uses an older state must not evict the newer placements.
+        if state.epoch >= cache.epoch {
+            self.cache.store(rebuilt.clone());
+        }
+        rebuilt
     }
 
     /// Returns whether `host` is this node or a peer that is considered up.

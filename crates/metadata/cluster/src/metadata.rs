@@ -650,7 +650,7 @@ async fn handle_raft_message(inner: &Inner, from: HostId, message: Message) -> R
         return Response::Rejected(error.to_string());
     }
     let input = |reply| Input::Message { from, message, reply: Some(reply) };
-    let Some(response) = inner.call_driver(input).await else {
+    let Some(Response::Raft(response)) = inner.call_driver(input).await else {
         // The driver has stopped. That is routine, whereas the sender would log a rejection.
         return Response::NotLeader(None);
     };

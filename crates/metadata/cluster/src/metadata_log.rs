@@ -285,18 +285,17 @@ impl MetadataLog {
         let snapshot = newest_snapshot.map(|index| read_snapshot(&*disk, dir, &cluster_id, index));
         let snapshot = snapshot.transpose()?;
         let bytes = read_file(disk.as_ref(), &path)?;
-        let config =
-            snapshot.as_ref().map_or_else(Arc::default, |snapshot| snapshot.config.clone());
+        let snapshot_bytes = snapshot.as_ref().map_or(0, |snapshot| snapshot.state.len() as u64);
         let scanner = FileScanner { path: &path, cluster_id: &cluster_id, index: base };
-        let scanned = scanner.read_log(&bytes, config)?;
-        let ScannedLog { vote, end_offset, durable_end, .. } = scanned;
-        let last_index = scanned.log.last_index();
+        let ScannedLog { mut contents, end_offset, ends_with_marker, durable_end } =
+            scanner.read_log(&bytes, snapshot)?;
+        let last_index = contents.log.last_index();
         if last_index < committed {
             return Err(MetadataLogError::Truncated { path, last_index, committed });
         }
-        let commit = scanned.commit_index.max(committed);
+        contents.commit_index = contents.commit_index.max(committed);
         debug_assert!(
-            (base..=last_index).contains(&commit),
+            (base..=last_index).contains(&contents.commit_index),
             "recovery keeps every committed entry"
         );
         let file = disk.open_write(&path).map_err(io_error("opening", &path))?;
@@ -308,7 +307,7 @@ impl MetadataLog {
             cluster_id,
             salt: cluster_salt(&cluster_id),
             base_index: base,
-            snapshot_bytes: snapshot.as_ref().map_or(0, |snapshot| snapshot.state.len() as u64),
+            snapshot_bytes,
             file,
             path,
             end_offset,
@@ -318,10 +317,10 @@ impl MetadataLog {
         let log = UnrecoveredLog {
             log,
             unsynced_tail: unsynced_tail.to_vec(),
-            unmarked_commit: (!scanned.ends_with_marker).then_some(commit),
+            unmarked_commit: (!ends_with_marker).then_some(contents.commit_index),
             file_names: names,
         };
-        Ok((log, Recovered { snapshot, log: scanned.log, vote, commit_index: commit }))
+        Ok((log, contents))
     }
 
     /// Returns whether the log exceeds both `bytes_min` and half of its snapshot. Compaction then
@@ -633,8 +632,7 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Result<(ClusterId, Recovered
         let contents = Recovered { snapshot: Some(snapshot), log, vote, commit_index: base };
         return Ok((cluster_id, contents));
     }
-    let ScannedLog { log, vote, commit_index, .. } = scanner.read_log(&bytes, Arc::default())?;
-    Ok((cluster_id, Recovered { snapshot: None, log, vote, commit_index }))
+    Ok((cluster_id, scanner.read_log(&bytes, None)?.contents))
 }
 
 #[cfg(test)]

@@ -11,13 +11,10 @@
 
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
 use helenus_gossip::HostId;
-use helenus_platform::collections::{IndirectSort, PersistentMap, SortedMap, SortedSet};
-use helenus_platform::stripe::{LocalArc, StripedArc};
+use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_schema::{Keyspace, KeyspaceKind};
-use helenus_storage::model::{KeyspaceId, PartitionBound, Token, TokenRanges};
-use parking_lot::Mutex;
+use helenus_storage::model::{PartitionBound, Token, TokenRanges};
 use smallvec::SmallVec;
 
 use crate::members::Member;
@@ -78,7 +75,7 @@ pub struct Handoff {
 impl Replicas {
     /// Iterates over the replicas that receive writes: the natural ones, then the pending ones.
     #[inline]
-    pub fn write_targets(&self) -> impl Iterator<Item = &NodeIndex> {
+    pub fn write_targets(&self) -> impl Iterator<Item = &NodeIndex> + Clone {
         self.natural.iter().chain(&self.pending)
     }
 
@@ -265,9 +262,9 @@ impl Placement {
         previous_layout: Option<(Arc<Ring>, Strategy)>,
     ) {
         let previous_layout =
-            previous_layout.map(|(ring, strategy)| ReplicaMap::new(ring, &strategy, None));
-        let current = ReplicaMap::new(state.ring.clone(), current, None);
-        let next = ReplicaMap::new(state.pending_ring.clone(), next, None);
+            previous_layout.map(|(ring, strategy)| ReplicaMap::new(ring, &strategy));
+        let current = ReplicaMap::new(state.ring.clone(), current);
+        let next = ReplicaMap::new(state.pending_ring.clone(), next);
         let to_node_indexes = |ring: &Ring, members: &[MemberIndex]| -> Vec<NodeIndex> {
             let node_index = |index: &MemberIndex| self.index_of(&ring.member(*index)?.host_id);
             members.iter().filter_map(node_index).collect()
@@ -639,82 +636,10 @@ impl<'a> SharedPlacements<'a> {
     }
 }
 
-/// Lazily computes and caches the placements of all keyspaces.
-#[derive(Debug)]
-pub struct PlacementProvider {
-    local_host: HostId,
-    cache: ArcSwap<PlacementCache>,
-    rebuild_lock: Mutex<()>,
-}
-
-#[derive(Debug, Default)]
-struct PlacementCache {
-    epoch: u64,
-    by_keyspace: PersistentMap<KeyspaceId, Arc<StripedArc<Placement>>>,
-    /// The state that the placements were computed from.
-    source_state: Option<Arc<ClusterState>>,
-}
-
-impl PlacementProvider {
-    /// Creates an empty cache for node `local_host`.
-    pub fn new(local_host: HostId) -> PlacementProvider {
-        PlacementProvider { local_host, cache: ArcSwap::default(), rebuild_lock: Mutex::new(()) }
-    }
-
-    /// Returns the keyspace's placement in `state`, or `None` if the keyspace does not exist.
-    #[inline]
-    pub fn get(
-        &self,
-        state: &Arc<ClusterState>,
-        keyspace: KeyspaceId,
-    ) -> Option<LocalArc<Placement>> {
-        let find = |cache: &PlacementCache| Some(cache.by_keyspace.get(&keyspace)?.local().clone());
-        let cache = self.cache.load();
-        if cache.epoch == state.epoch {
-            return find(&cache);
-        }
-        drop(cache);
-        find(&self.rebuild(state))
-    }
-
-    fn rebuild(&self, state: &Arc<ClusterState>) -> Arc<PlacementCache> {
-        let _guard = self.rebuild_lock.lock();
-        let cache = self.cache.load_full();
-        if cache.epoch == state.epoch {
-            return cache;
-        }
-        let mut by_keyspace = PersistentMap::new();
-        let mut old_keyspaces = &PersistentMap::new();
-        if let Some(cached) = &cache.source_state
-            && has_same_topology(cached, state)
-        {
-            by_keyspace = cache.by_keyspace.clone();
-            old_keyspaces = cached.schema.keyspaces();
-        }
-        let mut placements = SharedPlacements::new(state, self.local_host);
-        for entry in state.schema.keyspaces().changes_since(old_keyspaces) {
-            if let Some(old) = entry.old {
-                if entry.new.is_some_and(|new| new.id == old.id && new.options == old.options) {
-                    continue;
-                }
-                by_keyspace.remove(&old.id);
-            }
-            if let Some(new) = entry.new {
-                by_keyspace.insert(new.id, Arc::new(placements.get(new).into()));
-            }
-        }
-        let source_state = Some(state.clone());
-        let rebuilt = Arc::new(PlacementCache { epoch: state.epoch, by_keyspace, source_state });
-        // A request that uses an older state must not evict the newer placements.
-        if state.epoch >= cache.epoch {
-            self.cache.store(rebuilt.clone());
-        }
-        rebuilt
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use helenus_storage::model::KeyspaceId;
+
     use super::*;
     use crate::change::Change;
     use crate::change::ProposalId;
@@ -804,17 +729,17 @@ mod tests {
 
     #[test]
     fn cache_returns_placement_of_requested_state() {
-        let placements = PlacementProvider::new(HostId([1; 16]));
+        let placements = crate::locator::ReplicaLocator::new(HostId([1; 16]), None);
         let one_node =
             Arc::new(state(&simple_strategy(1), vec![member(1, "a", MemberState::Normal)]));
         let ks = one_node.schema.keyspace("ks").unwrap().id;
-        assert!(placements.get(&one_node, ks).unwrap().is_local_only());
+        assert!(placements.placement(&one_node, ks).unwrap().is_local_only());
         let add_node = Change::PutMember(member(2, "a", MemberState::Normal));
         let two_nodes =
             Arc::new(one_node.with_changes(2, ProposalId([2; 16]), &[add_node]).unwrap());
-        assert!(!placements.get(&two_nodes, ks).unwrap().is_local_only());
-        assert!(placements.get(&one_node, ks).unwrap().is_local_only());
-        assert_eq!(placements.get(&two_nodes, ks).unwrap().epoch, 2);
-        assert!(placements.get(&two_nodes, KeyspaceId(99)).is_none());
+        assert!(!placements.placement(&two_nodes, ks).unwrap().is_local_only());
+        assert!(placements.placement(&one_node, ks).unwrap().is_local_only());
+        assert_eq!(placements.placement(&two_nodes, ks).unwrap().epoch, 2);
+        assert!(placements.placement(&two_nodes, KeyspaceId(99)).is_err());
     }
 }

@@ -191,20 +191,4 @@ impl Ring {
     pub fn grid_shards(&self) -> u32 {
         (4 * self.tokens.len() as u32).next_power_of_two()
     }
-
-    /// Returns the fraction of the ring that each member owns as primary owner. The fractions sum
-    /// to 1 unless the ring has no tokens.
-    pub fn primary_ownership(&self) -> Vec<f64> {
-        let mut owned_widths = vec![0; self.members.len()];
-        for range in self.ranges() {
-            if let Some(sum) = owned_widths.get_mut(range.owner.get()) {
-                *sum += range.width();
-            }
-        }
-        owned_widths.into_iter().map(ring_fraction).collect()
-    }
-}
-
-fn ring_fraction(width: u128) -> f64 {
-    width as f64 / TOKEN_SPACE as f64
 }

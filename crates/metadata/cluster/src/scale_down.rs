@@ -174,7 +174,7 @@ impl ClusterState {
         if keyspace.tables.is_empty() {
             return sets;
         }
-        let map = ReplicaMap::new(self.ring.clone(), &strategy, None);
+        let map = ReplicaMap::new(self.ring.clone(), &strategy);
         for range in self.ring.ranges() {
             let replicas = map.replicas(range.end).iter().filter_map(|at| self.ring.member(*at));
             let all: Vec<HostId> = replicas.clone().map(|replica| replica.host_id).collect();

@@ -60,13 +60,6 @@ enum Compaction {
     Staged(Result<StagedSnapshot, MetadataLogError>),
 }
 
-/// The response to an input, sent once all state is persisted.
-enum PendingResponse {
-    None,
-    Proposal(Sender<Response>, Response),
-    Message(Sender<Message>, Message),
-}
-
 impl RaftDriver {
     pub(super) fn new(
         inner: Arc<Inner>,
@@ -118,7 +111,7 @@ impl RaftDriver {
             let response = match input {
                 None => {
                     self.raft.tick(self.inner.clock.monotonic());
-                    PendingResponse::None
+                    None
                 }
                 Some(None | Some(Input::Stop)) => return,
                 Some(Some(input)) => self.handle_input(input),
@@ -139,10 +132,8 @@ impl RaftDriver {
             self.publish_status();
             self.dispatch_committed();
             // The caller may have stopped waiting.
-            match response {
-                PendingResponse::None => {}
-                PendingResponse::Proposal(to, reply) => drop(to.try_send(reply)),
-                PendingResponse::Message(to, reply) => drop(to.try_send(reply)),
+            if let Some((to, response)) = response {
+                drop(to.try_send(response));
             }
             for (peer, message) in self.raft.take_messages() {
                 self.send_rpc(&tasks, peer, message);
@@ -150,20 +141,18 @@ impl RaftDriver {
         }
     }
 
-    fn handle_input(&mut self, input: Input) -> PendingResponse {
+    /// Returns the response, which is sent once all state is persisted, and its recipient.
+    fn handle_input(&mut self, input: Input) -> Option<(Sender<Response>, Response)> {
         let now = self.inner.clock.monotonic();
         match input {
             Input::Propose { proposal, ticket, reply } => {
-                PendingResponse::Proposal(reply, self.propose(proposal, ticket))
+                Some((reply, self.propose(proposal, ticket)))
             }
             Input::Message { from, message, reply } => {
                 if reply.is_none() {
                     self.failures.remove(&from);
                 }
-                match (self.raft.receive(from, message, now), reply) {
-                    (Some(message), Some(reply)) => PendingResponse::Message(reply, message),
-                    _ => PendingResponse::None,
-                }
+                reply.zip(self.raft.receive(from, message, now).map(Response::Raft))
             }
             Input::Report { reached, reply } => {
                 let term = self.raft.term();
@@ -173,14 +162,14 @@ impl RaftDriver {
                 let is_drained = Some(self.context.applier.is_drained());
                 let report =
                     MemberReport { term, last_entry, config, reached, feature_level, is_drained };
-                PendingResponse::Proposal(reply, Response::Report(report))
+                Some((reply, Response::Report(report)))
             }
             Input::Recover { last_entry, term, survivors, reply } => {
                 let response = match self.recover(last_entry, term, &survivors) {
                     Ok(index) => Response::Accepted(index),
                     Err(error) => Response::Rejected(error.to_string()),
                 };
-                PendingResponse::Proposal(reply, response)
+                Some((reply, response))
             }
             Input::SnapshotStaged(result) => {
                 debug_assert!(
@@ -188,16 +177,16 @@ impl RaftDriver {
                     "one snapshot is staged at a time"
                 );
                 self.compaction = Compaction::Staged(result);
-                PendingResponse::None
+                None
             }
             Input::RpcFailed { peer, reason } => {
                 if let Some(reason) = reason {
                     self.log_failure(peer, reason);
                 }
                 self.raft.on_request_failed(&peer, now);
-                PendingResponse::None
+                None
             }
-            Input::Applied | Input::Stop => PendingResponse::None,
+            Input::Applied | Input::Stop => None,
         }
     }
 

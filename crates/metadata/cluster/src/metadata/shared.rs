@@ -150,7 +150,7 @@ pub(super) enum Input {
     /// A request to append an entry.
     Propose { proposal: Proposal, ticket: Ticket, reply: Sender<Response> },
     /// A Raft request, or the response to one of ours.
-    Message { from: HostId, message: Message, reply: Option<Sender<Message>> },
+    Message { from: HostId, message: Message, reply: Option<Sender<Response>> },
     /// A request for this member's survey report.
     Report { reached: Vec<HostId>, reply: Sender<Response> },
     /// A request to become the only voter in `term`, if the log still ends at `last_entry`.
@@ -367,7 +367,10 @@ impl Inner {
     }
 
     /// Sends an input to the Raft driver, which responds once the result is durable.
-    pub(super) async fn call_driver<T>(&self, input: impl FnOnce(Sender<T>) -> Input) -> Option<T> {
+    pub(super) async fn call_driver(
+        &self,
+        input: impl FnOnce(Sender<Response>) -> Input,
+    ) -> Option<Response> {
         let (_, inbox) = self.context().ok()?;
         let (sender, mut receiver) = channel::bounded(1);
         inbox.send(input(sender)).await.ok()?;

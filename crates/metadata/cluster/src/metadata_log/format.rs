@@ -31,7 +31,7 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::encoding;
 use minicbor::{Decode, Encode};
 
-use super::{MetadataLogError, Result};
+use super::{MetadataLogError, Recovered, Result};
 use crate::raft::{Config, ENTRY_BYTES_MAX, Entry, HardState, Log, Snapshot};
 
 pub(super) const FORMAT_VERSION: u16 = 4;
@@ -118,9 +118,7 @@ pub(super) fn encode_snapshot_file(snapshot: &Snapshot, cluster_id: &ClusterId) 
 /// The result of scanning a log file.
 #[derive(Debug)]
 pub(super) struct ScannedLog {
-    pub(super) log: Log,
-    pub(super) vote: HardState,
-    pub(super) commit_index: u64,
+    pub(super) contents: Recovered,
     /// Offset at which the next record is appended.
     pub(super) end_offset: u64,
     /// Whether the last record is a marker.
@@ -199,18 +197,23 @@ impl FileScanner<'_> {
         Ok(Snapshot { index: self.index, term, config, state })
     }
 
-    /// Reads a log whose base configuration is `config`.
+    /// Reads a log that follows `snapshot`.
     ///
     /// Complete records after the last marker are kept, which is safe because they were never
     /// reported as lost. All records before it must be intact.
-    pub(super) fn read_log(&self, bytes: &[u8], config: Arc<Config>) -> Result<ScannedLog> {
+    pub(super) fn read_log(&self, bytes: &[u8], snapshot: Option<Snapshot>) -> Result<ScannedLog> {
         let salt = cluster_salt(self.cluster_id);
         let mut reader = Reader::new(bytes);
         let term = self.read_header(&mut reader, LOG_MAGIC)?;
+        let config = snapshot.as_ref().map_or_else(Arc::default, |base| base.config.clone());
+        let log = Log::new(self.index, term, config);
         let mut scanned = ScannedLog {
-            log: Log::new(self.index, term, config),
-            vote: HardState::default(),
-            commit_index: self.index,
+            contents: Recovered {
+                snapshot,
+                log,
+                vote: HardState::default(),
+                commit_index: self.index,
+            },
             end_offset: reader.position() as u64,
             ends_with_marker: true,
             durable_end: reader.position() as u64,
@@ -247,26 +250,26 @@ fn read_record(reader: &mut Reader<'_>, salt: u32, scanned: &mut ScannedLog) -> 
     let checksummed = record_bytes.get(..reader.position() - offset)?;
     (reader.u32_le().ok()? == crc32_salted(salt, checksummed)).then_some(())?;
     let mut body = Reader::new(body);
+    let Recovered { log, vote, commit_index, .. } = &mut scanned.contents;
     match kind {
         ENTRY => {
             let entry: Entry = encoding::decode(body.rest()).ok()?;
-            let is_valid_index =
-                entry.index > scanned.commit_index && entry.index <= scanned.log.last_index() + 1;
+            let is_valid_index = entry.index > *commit_index && entry.index <= log.last_index() + 1;
             is_valid_index.then_some(())?;
-            scanned.log.replace_from(entry);
+            log.replace_from(entry);
             scanned.ends_with_marker = false;
         }
         VOTE => {
             let term = body.u64_le().ok()?;
             let voted_for = HostId(body.array().ok()?).non_nil();
-            scanned.vote = HardState { term, voted_for };
+            *vote = HardState { term, voted_for };
             scanned.ends_with_marker = false;
         }
         _ => {
             let commit = body.u64_le().ok()?;
             (body.u64_le().ok()? == offset as u64).then_some(())?;
-            (commit <= scanned.log.last_index()).then_some(())?;
-            scanned.commit_index = scanned.commit_index.max(commit);
+            (commit <= log.last_index()).then_some(())?;
+            *commit_index = commit.max(*commit_index);
             scanned.ends_with_marker = true;
             scanned.durable_end = offset as u64;
         }

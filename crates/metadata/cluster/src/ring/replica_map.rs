@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::strategy::Placement;
-use super::{MemberIndex, Ring, Strategy, ring_fraction};
+use super::{MemberIndex, Ring, Strategy, TOKEN_SPACE};
 
 /// Maps tokens to their replicas. Rebuilt when the ring or strategy changes; a lookup is an
 /// allocation-free binary search.
@@ -17,15 +17,14 @@ pub struct ReplicaMap {
 }
 
 impl ReplicaMap {
-    /// Computes the replicas of every range of `ring`. `local` is this node, used by
-    /// [`Strategy::Local`].
+    /// Computes the replicas of every range of `ring`. [`Strategy::Local`] places none.
     ///
     /// The cost is the number of ranges times the walk to the last replica: milliseconds for 1,000
     /// nodes of 16 tokens, unless a data center or rack has very few nodes.
-    pub fn new(ring: Arc<Ring>, strategy: &Strategy, local: Option<MemberIndex>) -> ReplicaMap {
+    pub fn new(ring: Arc<Ring>, strategy: &Strategy) -> ReplicaMap {
         let range_count = ring.tokens.len();
         let mut members = Vec::with_capacity(range_count * strategy.replica_count(&ring));
-        let placement = Placement::new(strategy, &ring, local);
+        let placement = Placement::new(strategy, &ring);
         for range in 0..range_count {
             placement.append_replicas(&ring, range, &mut members);
             debug_assert_eq!(
@@ -72,6 +71,6 @@ impl ReplicaMap {
                 }
             }
         }
-        widths.into_iter().map(ring_fraction).collect()
+        widths.into_iter().map(|width| width as f64 / TOKEN_SPACE as f64).collect()
     }
 }

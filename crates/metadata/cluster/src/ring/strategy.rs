@@ -111,8 +111,6 @@ impl Strategy {
 
 /// A strategy prepared for placing replicas on one ring.
 pub(super) enum Placement<'a> {
-    /// The local node only.
-    Local(Option<MemberIndex>),
     /// The first N nodes along the ring.
     FirstN(usize),
     /// The initial placement state of each data center.
@@ -120,10 +118,9 @@ pub(super) enum Placement<'a> {
 }
 
 impl<'a> Placement<'a> {
-    /// `local` is this node's index in `ring`.
-    pub(super) fn new(strategy: &'a Strategy, ring: &'a Ring, local: Option<MemberIndex>) -> Self {
+    pub(super) fn new(strategy: &'a Strategy, ring: &'a Ring) -> Self {
         match strategy {
-            Strategy::Local => Placement::Local(local),
+            Strategy::Local => Placement::FirstN(0),
             Strategy::Everywhere => Placement::FirstN(usize::MAX),
             Strategy::Simple { factor } => Placement::FirstN(*factor),
             Strategy::NetworkTopology { factors } => {
@@ -139,7 +136,6 @@ impl<'a> Placement<'a> {
     /// primary owner if it is a replica.
     pub(super) fn append_replicas(&self, ring: &Ring, range: usize, out: &mut Vec<MemberIndex>) {
         match self {
-            Placement::Local(local) => out.extend(local),
             Placement::FirstN(count) => walk_ring(ring, range, *count, |_| true, out),
             Placement::PerDataCenter(data_centers) => {
                 let total = data_centers.values().map(|placement| placement.remaining).sum();

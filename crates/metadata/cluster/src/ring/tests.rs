@@ -55,7 +55,7 @@ fn range_ends_at_owner_token_and_first_range_wraps() {
         member(2, "dc1", "r1", vec![100]),
     ])
     .unwrap();
-    let map = ReplicaMap::new(Arc::new(ring), &Strategy::Simple { factor: 2 }, None);
+    let map = ReplicaMap::new(Arc::new(ring), &Strategy::Simple { factor: 2 });
     let cases: [(i64, [u16; 2]); 9] = [
         (i64::MIN, [0, 1]),
         (-100, [0, 1]),
@@ -91,18 +91,18 @@ fn empty_and_single_node_rings_are_valid() {
     let empty = Arc::new(Ring::new(Vec::new()).unwrap());
     assert_eq!(empty.ranges().len(), 0);
     for strategy in [Strategy::Everywhere, Strategy::Simple { factor: 3 }] {
-        assert_eq!(ReplicaMap::new(empty.clone(), &strategy, None).replicas(7), []);
+        assert_eq!(ReplicaMap::new(empty.clone(), &strategy).replicas(7), []);
     }
     let two_token_member = member(0, "dc1", "r1", vec![9, 7]);
     let two_token_ring = Ring::new(vec![two_token_member]).unwrap();
     assert_eq!(two_token_ring.ranges().len(), 2);
-    assert_eq!(two_token_ring.primary_ownership(), [1.0]);
+    assert_eq!(primary_ownership(&two_token_ring), [1.0]);
     let only_member = member(0, "dc1", "r1", vec![7]);
     let one_token_ring = Arc::new(Ring::new(vec![only_member]).unwrap());
     let ranges: Vec<TokenRange> = one_token_ring.ranges().collect();
     assert_eq!(ranges, [TokenRange { start: 7, end: 7, owner: MemberIndex(0) }]);
-    assert_eq!(one_token_ring.primary_ownership(), [1.0]);
-    let map = ReplicaMap::new(one_token_ring, &Strategy::Simple { factor: 3 }, None);
+    assert_eq!(primary_ownership(&one_token_ring), [1.0]);
+    let map = ReplicaMap::new(one_token_ring, &Strategy::Simple { factor: 3 });
     assert_eq!(member_numbers(map.replicas(i64::MIN)), [0]);
     assert_eq!(map.effective_ownership(), [1.0]);
 }
@@ -113,7 +113,7 @@ fn simple_strategy_picks_first_nodes_in_ring_order() {
         let random = SeededRandom::new(seed);
         let ring = random_ring(&random);
         let factor = random_below(&random, 5);
-        let map = ReplicaMap::new(ring.clone(), &Strategy::Simple { factor }, None);
+        let map = ReplicaMap::new(ring.clone(), &Strategy::Simple { factor });
         for _ in 0..50 {
             let token = random.next_u64().cast_signed();
             let mut expected = ring_order(&ring, token);
@@ -134,7 +134,7 @@ fn network_topology_strategy_spreads_replicas_over_racks() {
         let factors: SortedMap<String, usize> =
             (0..3).map(|number| (format!("dc{number}"), random_below(&random, 5))).collect();
         let strategy = Strategy::NetworkTopology { factors: factors.clone() };
-        let map = ReplicaMap::new(ring.clone(), &strategy, None);
+        let map = ReplicaMap::new(ring.clone(), &strategy);
         for _ in 0..30 {
             let token = random.next_u64().cast_signed();
             let walk_order = ring_order(&ring, token);
@@ -175,17 +175,20 @@ fn network_topology_strategy_spreads_replicas_over_racks() {
     }
 }
 
+fn primary_ownership(ring: &Ring) -> Vec<f64> {
+    ReplicaMap::new(Arc::new(ring.clone()), &Strategy::Simple { factor: 1 }).effective_ownership()
+}
+
 #[test]
 fn local_and_everywhere_strategies() {
     let random = SeededRandom::new(3);
     let ring = random_ring(&random);
     let count = ring.members().len();
-    let local_index = ring.index_of(&ring.members()[count / 2].host_id).unwrap();
-    let local = ReplicaMap::new(ring.clone(), &Strategy::Local, Some(local_index));
-    let everywhere = ReplicaMap::new(ring.clone(), &Strategy::Everywhere, Some(local_index));
+    let local = ReplicaMap::new(ring.clone(), &Strategy::Local);
+    let everywhere = ReplicaMap::new(ring.clone(), &Strategy::Everywhere);
     for _ in 0..50 {
         let token = random.next_u64().cast_signed();
-        assert_eq!(local.replicas(token), [local_index]);
+        assert_eq!(local.replicas(token), []);
         let replicas: Vec<usize> =
             everywhere.replicas(token).iter().map(|index| index.get()).collect();
         assert_eq!(replicas, ring_order(&ring, token));
@@ -243,7 +246,7 @@ fn grow(
 fn imbalance(members: &[Member], factor: usize) -> f64 {
     let ring = Arc::new(Ring::new(members.to_vec()).unwrap());
     let strategy = Strategy::NetworkTopology { factors: SortedMap::from([("dc1".into(), factor)]) };
-    let shares = ReplicaMap::new(ring.clone(), &strategy, None).effective_ownership();
+    let shares = ReplicaMap::new(ring.clone(), &strategy).effective_ownership();
     let nodes = ring.members().iter().zip(shares).filter(|(node, _)| node.data_center == "dc1");
     let tokens: usize = nodes.clone().map(|(node, _)| node.tokens.len()).sum();
     let fair_share = |node: &Member| (factor * node.tokens.len()) as f64 / tokens as f64;
@@ -328,10 +331,8 @@ fn join_moves_ranges_only_to_new_node() {
     let new_ring = Arc::new(Ring::new(new_members).unwrap());
     let factors = SortedMap::from([("even".to_owned(), 1), ("odd".to_owned(), 1)]);
     let strategy = Strategy::NetworkTopology { factors };
-    let (old, new) = (
-        ReplicaMap::new(old_ring, &strategy, None),
-        ReplicaMap::new(new_ring.clone(), &strategy, None),
-    );
+    let (old, new) =
+        (ReplicaMap::new(old_ring, &strategy), ReplicaMap::new(new_ring.clone(), &strategy));
     let mut moved = 0;
     for _ in 0..10_000 {
         let token = random.next_u64().cast_signed();

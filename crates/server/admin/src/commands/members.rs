@@ -7,7 +7,7 @@ use std::sync::Arc;
 use clap::Args;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::Finalization;
-use helenus_cluster::ring::{ReplicaMap, TokenRange};
+use helenus_cluster::ring::{ReplicaMap, Strategy, TokenRange};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{EndpointView, HostId};
 use helenus_node::managed::ManagedServices;
@@ -179,10 +179,9 @@ impl Ownership {
                 }
             }
         };
-        let shares = match &strategy {
-            None => ring.primary_ownership(),
-            Some(strategy) => ReplicaMap::new(ring.clone(), strategy, None).effective_ownership(),
-        };
+        // Without a strategy, each range counts for its primary owner.
+        let placed_by = strategy.as_ref().unwrap_or(&Strategy::Simple { factor: 1 });
+        let shares = ReplicaMap::new(ring.clone(), placed_by).effective_ownership();
         let members = ring.members().iter().zip(shares);
         let shares = Some(members.map(|(member, share)| (member.host_id, share * 100.0)).collect());
         Ok(Ownership { shares, is_effective: strategy.is_some() })

@@ -26,7 +26,7 @@ impl Ownership {
         let previous = state.previous_replication.get(&keyspace.id);
         let strategy = Strategy::parse(previous.unwrap_or(&keyspace.options.replication));
         let strategy = strategy.map_err(|error| error.to_string())?;
-        let map = ReplicaMap::new(state.ring.clone(), &strategy, None);
+        let map = ReplicaMap::new(state.ring.clone(), &strategy);
         Ok(Ownership { ring: state.ring.clone(), map })
     }
 
