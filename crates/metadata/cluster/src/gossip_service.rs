@@ -12,6 +12,7 @@
 //! are retained until the state machine applies them, even if the queue is full. Peer messages that
 //! arrive at a full queue are dropped, as the network might drop them.
 
+use std::iter;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -447,19 +448,16 @@ impl GossipTask {
                 None => self.tick(),
                 Some(None) => return,
                 Some(Some(first)) => {
-                    let mut next = Some(first);
-                    for _ in 0..BATCH_MAX {
-                        let Some(input) = next.take() else { break };
-                        if let Input::Stop(reply) = input {
-                            return self.stop(&reply);
-                        }
+                    let queued = iter::from_fn(|| match inputs.try_recv() {
+                        Poll::Ready(input) => input,
+                        Poll::Pending => None,
+                    });
+                    for input in iter::once(first).chain(queued.take(BATCH_MAX)) {
+                        let is_last = matches!(input, Input::Stop(_));
                         self.handle_input(input);
-                        if let Poll::Ready(queued_input) = inputs.try_recv() {
-                            next = queued_input;
+                        if is_last {
+                            return;
                         }
-                    }
-                    if let Some(input) = next {
-                        self.handle_input(input);
                     }
                     if self.next_tick <= self.now() {
                         self.tick();
