@@ -189,7 +189,7 @@ impl Batchlog<'_> {
         loop {
             let now = self.clock.wall_micros();
             let is_due = |batch: &batchlog::Batch<'_>| batch.created_micros < before_micros;
-            let batches = batchlog::select_batches(self.replica, now, is_due)?;
+            let batches = batchlog::select_batches(self.replica, now, None, is_due)?;
             if batches.is_empty() {
                 return Ok(count);
             }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, WriteType};
 use helenus_cluster::state::ClusterState;
-use helenus_replica::batchlog::{Batch, decode, remove, select_batches};
+use helenus_replica::batchlog::{Batch, SCAN_BATCHES_MAX, decode, remove, select_batches};
 use helenus_replica::tables_of;
 use helenus_request::context::RequestContext;
 use helenus_request::error::Result;
 use helenus_storage::Downtime;
 use helenus_storage::model::MutationRef;
 use helenus_telemetry::{Counter, Gauge, Registry};
+use parking_lot::Mutex;
 
 use crate::hints::has_outlived_grace;
 use crate::requests::Coordinator;
@@ -26,6 +27,9 @@ pub struct BatchlogReplayer {
     replayed: Arc<Counter>,
     failed: Arc<Counter>,
     abandoned: Arc<Gauge>,
+    /// The last batch of a full scan. The next scan follows it, so that batches that keep failing
+    /// cannot hide the others.
+    resume_after: Mutex<Option<Vec<u8>>>,
 }
 
 impl BatchlogReplayer {
@@ -50,6 +54,7 @@ impl BatchlogReplayer {
                 "Abandoned logged batches found by the last batchlog scan, up to 128.",
                 Vec::new(),
             ),
+            resume_after: Mutex::default(),
         }
     }
 
@@ -69,7 +74,9 @@ impl BatchlogReplayer {
         // After the clocks were set back, an old batch may be dated in the future.
         let is_abandoned =
             |batch: &Batch<'_>| Duration::from_micros(now.abs_diff(batch.created_micros)) > age;
-        let batches = select_batches(replica, now, is_abandoned)?;
+        let after = self.resume_after.lock().take();
+        let batches = select_batches(replica, now, after.as_deref(), is_abandoned)?;
+        *self.resume_after.lock() = batches.get(SCAN_BATCHES_MAX - 1).map(|(id, _)| id.clone());
         self.abandoned.set(batches.len() as i64);
         let mut count = 0;
         let mut result = Ok(());

@@ -100,7 +100,8 @@ impl Coordinator {
     ) -> Result<Option<String>, ReplicaError> {
         let Some(peers) = self.peers() else { return Ok(None) };
         // The batches come first, because their replay may store hints.
-        let batches = batchlog::select_batches(&self.replica, self.clock.wall_micros(), |batch| {
+        let now = self.clock.wall_micros();
+        let batches = batchlog::select_batches(&self.replica, now, None, |batch| {
             batch.write_epoch < fence_epoch && tables_of(&batch.records).any(|id| id == table)
         })?;
         if !batches.is_empty() {

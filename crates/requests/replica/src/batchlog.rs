@@ -17,7 +17,7 @@ use helenus_platform::codec::{Put, Reader};
 use helenus_platform::murmur3;
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, Entry, Liveness, LogPosition, MutationBuilder, MutationRef,
-    PartitionBound, PartitionKey, PartitionKeyRef, RowBuilder, RowRef, TableId, Token,
+    PartitionBound, PartitionKey, PartitionKeyRef, RowBuilder, RowRef, Slice, TableId, Token,
 };
 use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
@@ -32,7 +32,7 @@ const COLUMN: ColumnId = ColumnId(1);
 const VERSION: u8 = 2;
 const ID_BYTES: usize = 16;
 /// Maximum number of batches per scan.
-const SCAN_BATCHES_MAX: usize = 128;
+pub const SCAN_BATCHES_MAX: usize = 128;
 
 fn partition_key(id: &[u8]) -> PartitionKeyRef<'_> {
     PartitionKeyRef { token: Token(murmur3::token(id)), key: id }
@@ -212,7 +212,8 @@ pub fn is_closed(state: &ClusterState, host: &HostId) -> bool {
     }
 }
 
-/// Returns up to 128 batches that are selected or malformed. Blocks on disk I/O.
+/// Returns up to [`SCAN_BATCHES_MAX`] batches that are selected or malformed, from the start of the
+/// batchlog or from `after` the batch with that id. Blocks on disk I/O.
 ///
 /// # Errors
 ///
@@ -220,10 +221,13 @@ pub fn is_closed(state: &ClusterState, host: &HostId) -> bool {
 pub fn select_batches(
     replica: &LocalReplica,
     now_micros: i64,
+    after: Option<&[u8]>,
     is_selected: impl Fn(&Batch<'_>) -> bool,
 ) -> Result<Vec<StoredBatch>, ReplicaError> {
-    let full_range = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-    let command = ReadCommand::new(TABLE, full_range, now_micros.div_euclid(1_000_000));
+    let key = after.map(|id| PartitionKey { token: partition_key(id).token, key: Slice::copy(id) });
+    let start = key.map_or(PartitionBound::Min, PartitionBound::AfterKey);
+    let range = Partitions::Range { start, end: PartitionBound::Max };
+    let command = ReadCommand::new(TABLE, range, now_micros.div_euclid(1_000_000));
     let mut collector = BatchCollector { is_selected, batches: Vec::new() };
     let engine = replica.engine();
     let mut cursor = Cursor::new(&command);
@@ -264,7 +268,8 @@ mod tests {
     }
 
     fn batches(replica: &LocalReplica, before_micros: i64) -> Vec<StoredBatch> {
-        select_batches(replica, 5_000_000, |batch| batch.created_micros < before_micros).unwrap()
+        select_batches(replica, 5_000_000, None, |batch| batch.created_micros < before_micros)
+            .unwrap()
     }
 
     #[test]
