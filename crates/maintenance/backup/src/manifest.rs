@@ -236,6 +236,14 @@ impl Manifest {
         )))
     }
 
+    /// Requires the feature level of `other` too, whose files are added to this manifest.
+    pub(crate) fn raise_level_to(&mut self, other: &Manifest) {
+        if other.feature_level > self.feature_level {
+            self.feature_level = other.feature_level;
+            self.required_release.clone_from(&other.required_release);
+        }
+    }
+
     /// Returns the start time in ISO 8601 format.
     pub fn created_at(&self) -> String {
         print_timestamp_iso(self.created_at_micros / 1000)

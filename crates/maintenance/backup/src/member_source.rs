@@ -61,10 +61,7 @@ fn merge(manifests: Vec<Manifest>) -> Result<Manifest> {
                 }
             }
         }
-        if manifest.feature_level > merged.feature_level {
-            merged.feature_level = manifest.feature_level;
-            merged.required_release = manifest.required_release;
-        }
+        merged.raise_level_to(&manifest);
         merged.nodes.extend(manifest.nodes);
         for (name, keyspace) in manifest.keyspaces {
             merged.keyspaces.entry(name).or_insert(keyspace);

@@ -228,6 +228,7 @@ fn merge_snapshots(context: &BackupContext, urls: &[String]) -> Result<(Manifest
                  nodes of one cluster, with no topology change in between"
             )));
         }
+        merged.raise_level_to(&manifest);
         merged.nodes.extend(manifest.nodes);
         for (name, mut keyspace) in manifest.keyspaces {
             let entry = merged.keyspaces.entry(name).or_default();
