@@ -18,9 +18,6 @@ pub use compaction::{
     CompactionOptions, OverlapInclusion, StrategyOptions, TimeWindowOptions, UnifiedOptions,
 };
 
-/// The default of [`Options::read_memory_bytes_min`].
-pub(crate) const READ_MEMORY_BYTES_MIN: usize = 128 << 20;
-
 /// Options for an engine and its data directory.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -54,9 +51,9 @@ pub struct Options {
     pub block_cache_bytes: usize,
     /// Further capacity that the block cache takes as it fills with filters and indexes.
     pub block_cache_growth_bytes: u64,
-    /// Reads of large rows and ranked searches may together hold as much memory as the block cache,
-    /// but at least this much.
-    pub read_memory_bytes_min: usize,
+    /// Suspended ranked searches may together hold half as much memory as the block cache, but at
+    /// least this much.
+    pub search_memory_bytes_min: usize,
     /// The memory that is left for the page cache. Once the SSTables exceed it, a block is kept in
     /// only one of the two caches, and large compactions bypass both.
     pub page_cache_bytes: u64,
@@ -122,7 +119,7 @@ impl Options {
             memtable_total_bytes_max: 256 << 20,
             memtable_shards: 16,
             block_cache_bytes: 64 << 20,
-            read_memory_bytes_min: READ_MEMORY_BYTES_MIN,
+            search_memory_bytes_min: 64 << 20,
             block_cache_growth_bytes: 0,
             page_cache_bytes: u64::MAX,
             open_files_max: if is_rationed() { client_connections_max(0) / 2 } else { 256 },

@@ -117,7 +117,8 @@ impl Proposals {
     pub(crate) fn heap_bytes(&self) -> usize {
         let text = self.text.as_ref().map_or(0, |search| search.heap_bytes());
         let lists = self.lists.as_ref().map_or(0, |(search, _)| search.heap_bytes());
-        text + lists + size_of_val(self.results.as_slice())
+        let graph = self.graph.as_ref().map_or(0, |search| search.heap_bytes());
+        text + lists + graph + size_of_val(self.results.as_slice())
     }
 
     /// Returns the rows, and the best approximate score of any other row of `scope`, if one has a

@@ -3,8 +3,8 @@
 //! The indexes propose rows by approximate score, among those that pass the filter's lookups. Each is
 //! read, filtered and scored again with its current value. If too few survive, another round proposes
 //! more. Once that would cost more than reading all rows that the filter leaves, or if an index is
-//! not usable, those are read instead. That takes constant memory, whereas a search by the indexes
-//! holds a few bits per row, and reserves them whenever it is suspended.
+//! not usable, those are read instead. That takes the memory of an ordinary index query, whereas
+//! proposals need a few bits per row, which a search reserves whenever it is suspended.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::model::{LogPosition, PartitionKey, ReadTime, RowRef, Slice};
 
 /// Each round proposes this many times as many rows as the last.
 const ROUND_FACTOR: usize = 3;
-/// A search that needs more proposals scores all rows instead, in constant memory.
+/// A search that needs more proposals scores all rows instead.
 const PROPOSALS_MAX: usize = 1 << 16;
 /// The rounds before a scan propose at most one in this many rows. They cost less than the scan.
 const SCANNED_PER_PROPOSAL: u64 = 256;
@@ -151,7 +151,7 @@ impl RankedSearch {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Overloaded`] if other reads hold the memory.
+    /// [`ErrorKind::Overloaded`] if other searches hold the memory.
     pub(super) fn reserve(&mut self, pool: &Arc<MemoryPool>) -> Result<()> {
         let Some(scope) = &self.scope else { return Ok(()) };
         let keys = self.orphans.len() + self.visited.len();
@@ -165,7 +165,7 @@ impl RankedSearch {
             return Ok(());
         }
         if !self.memory.get_or_insert_with(|| pool.empty_permit()).try_grow(bytes) {
-            let message = "other reads hold the memory for searches; retry, run fewer of them at \
+            let message = "other searches hold the memory for ranking; retry, run fewer of them at \
                            once, or raise cache.file_cache_size";
             return Err(Error::new(ErrorKind::Overloaded, message));
         }

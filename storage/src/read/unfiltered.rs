@@ -329,7 +329,7 @@ impl UnfilteredIterator {
         if let Some(scan) = &mut *self.state.scan
             && let ScanStage::Ranking(search) = &mut scan.stage
         {
-            search.reserve(context.cache.large_rows().pool())?;
+            search.reserve(context.cache.searches())?;
         }
         Ok(status)
     }

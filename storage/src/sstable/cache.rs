@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::counter::Counter;
+use helenus_platform::memory::MemoryPool;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use quick_cache::{Lifecycle, OptionsBuilder, Weighter};
@@ -23,7 +24,7 @@ use super::large_rows::LargeRowMemory;
 use super::page_cache::PageCache;
 use super::table::SsTable;
 use crate::error::Result;
-use crate::options::{Options, READ_MEMORY_BYTES_MIN};
+use crate::options::Options;
 
 /// SSTable handle and block offset.
 type Key = (u64, u64);
@@ -49,6 +50,9 @@ const PROTECTED_ENTRIES_MIN: u64 = 16;
 const RESIDENT_DIVISOR: u64 = 2;
 /// The cache is searched for the blocks of removed SSTables once those could fill this part of it.
 const SWEEP_DIVISOR: u64 = 16;
+
+/// Reads of large rows may hold as much memory as the cache, but at least this much.
+const LARGE_READ_BYTES_MIN: usize = 128 << 20;
 
 /// The cache policy of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -118,6 +122,7 @@ pub struct BlockCache {
     this: Weak<BlockCache>,
     next_handle: AtomicU64,
     large_rows: Arc<LargeRowMemory>,
+    searches: Arc<MemoryPool>,
     /// Limits the descriptors of the SSTables that are opened with this cache. Set by an engine.
     pub(crate) files: OnceLock<Arc<FileCache>>,
 }
@@ -125,7 +130,7 @@ pub struct BlockCache {
 impl BlockCache {
     /// Creates a cache with a capacity of about `bytes`.
     pub fn new(bytes: u64) -> Arc<BlockCache> {
-        BlockCache::with_limits(bytes, 0, u64::MAX, READ_MEMORY_BYTES_MIN)
+        BlockCache::with_limits(bytes, 0, u64::MAX, 0)
     }
 
     /// Creates a cache for reading each block of a file once. Only its dictionary is read again.
@@ -139,7 +144,7 @@ impl BlockCache {
             bytes,
             options.block_cache_growth_bytes,
             options.page_cache_bytes,
-            options.read_memory_bytes_min,
+            options.search_memory_bytes_min,
         )
     }
 
@@ -147,7 +152,7 @@ impl BlockCache {
         bytes: u64,
         growth_bytes_max: u64,
         page_cache_bytes: u64,
-        read_bytes_min: usize,
+        search_bytes_min: usize,
     ) -> Arc<BlockCache> {
         let shards = (bytes / SHARD_BYTES).clamp(1, SHARDS_MAX).next_power_of_two();
         let blocks = bytes / TYPICAL_BLOCK_BYTES + 1;
@@ -169,8 +174,8 @@ impl BlockCache {
             Ok(options) => Cache::with_options(options, BlockWeighter, hasher, policy),
             Err(_) => Cache::with(blocks as usize, bytes, BlockWeighter, hasher, policy),
         };
-        let read_bytes = usize::try_from(bytes).unwrap_or(usize::MAX).max(read_bytes_min);
-        let large_rows = LargeRowMemory::new(read_bytes);
+        let read_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        let large_rows = LargeRowMemory::new(read_bytes.max(LARGE_READ_BYTES_MIN));
         Arc::new_cyclic(|this| BlockCache {
             blocks,
             hits: Counter::default(),
@@ -189,6 +194,7 @@ impl BlockCache {
             this: this.clone(),
             next_handle: AtomicU64::new(1),
             large_rows,
+            searches: MemoryPool::new((read_bytes / 2).max(search_bytes_min)),
             files: OnceLock::new(),
         })
     }
@@ -207,6 +213,12 @@ impl BlockCache {
     /// Returns the limits on the large blocks and rows that are held outside the cache.
     pub(crate) fn large_rows(&self) -> &Arc<LargeRowMemory> {
         &self.large_rows
+    }
+
+    /// Returns the pool of suspended ranked searches. They cannot share that of large rows, the
+    /// largest of which are read only while it is otherwise empty.
+    pub(crate) fn searches(&self) -> &Arc<MemoryPool> {
+        &self.searches
     }
 
     pub(crate) fn page_cache(&self) -> &PageCache {

@@ -57,11 +57,6 @@ impl LargeRowMemory {
         })
     }
 
-    /// Returns the pool of reads, which ranked searches share.
-    pub(crate) fn pool(&self) -> &Arc<MemoryPool> {
-        &self.reads
-    }
-
     /// Returns the most bytes that the stored versions of a readable row may have.
     pub(crate) fn row_bytes_max(&self) -> usize {
         self.reads.limit()

@@ -299,10 +299,10 @@ fn inverted_file_built_in_little_memory_serves_every_filter_without_a_scan() {
     }
 }
 
-/// Returns a table with an inverted file, in an engine whose reads may hold `bytes`.
-fn with_read_memory(bytes: usize) -> Fixture {
+/// Returns a table with an inverted file, in an engine whose searches may hold `bytes`.
+fn with_search_memory(bytes: usize) -> Fixture {
     let mut fixture = Fixture::new(vectors(ROWS, 8), Similarity::Cosine);
-    fixture.db.options.read_memory_bytes_min = bytes;
+    fixture.db.options.search_memory_bytes_min = bytes;
     fixture.db.crash_and_reopen();
     fixture.with_lists()
 }
@@ -310,7 +310,7 @@ fn with_read_memory(bytes: usize) -> Fixture {
 #[test]
 fn suspended_searches_share_a_memory_limit() {
     const LIMIT_BYTES: usize = 16 << 10;
-    let fixture = with_read_memory(LIMIT_BYTES);
+    let fixture = with_search_memory(LIMIT_BYTES);
     let engine = fixture.db.engine();
     let query = vector(ROWS, 8);
     let command = fixture.command(&query, Scope::Numbers(60));
@@ -339,7 +339,7 @@ fn suspended_searches_share_a_memory_limit() {
 
 #[test]
 fn search_that_exceeds_the_memory_limit_alone_scores_all_rows() {
-    let fixture = with_read_memory(ROWS as usize / 8);
+    let fixture = with_search_memory(ROWS as usize / 8);
     let query = vector(ROWS, 8);
     let found = fixture.search(&query, Scope::Numbers(60), SMALL_STEPS);
     assert_eq!(fixture.count_correct(&query, Scope::Numbers(60), &found), LIMIT);

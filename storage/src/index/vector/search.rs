@@ -105,6 +105,12 @@ impl GraphSearch {
         Ok(GraphSearch { root, state })
     }
 
+    /// Returns the memory that grows with the nodes of the graph.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        // A beam has one bit per node.
+        self.root.nodes.len as usize / 8 + size_of_val(self.state.pending.as_slice())
+    }
+
     /// Returns the approximate scores and row ids, best first. There are fewer than requested only
     /// if no other row has a vector.
     ///
