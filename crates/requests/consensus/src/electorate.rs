@@ -345,13 +345,14 @@ impl Electorate {
     ///
     /// Contacts only a quorum, and the other voters if one of those fails or is slow. Gives up at the
     /// first rejection, because the remaining voters may be down. The exception is a voter that
-    /// rejects a proposal for a much later time. It may have taken a jump of the clocks for its
-    /// downtime, and ballots never decrease, so the others are tried first.
+    /// rejects a repair's proposal for a much later time. It may have taken a jump of the clocks for
+    /// its downtime, and ballots never decrease, so the others are tried first.
     pub(super) async fn run_round(
         &self,
         paxos: &Paxos,
         context: &RequestContext,
         request: &Request,
+        is_repair: bool,
     ) -> std::result::Result<Reports, RoundError> {
         let local = self.local_voter();
         let local_vote = pin!(async {
@@ -412,7 +413,7 @@ impl Electorate {
                 result.as_ref().is_ok_and(|response| response.is_incomplete).then_some(index),
             );
             match result.map(|response| response.vote) {
-                Ok(Vote::Rejected(ballot)) if is_long_after_proposal(ballot, &request.phase) => {
+                Ok(Vote::Rejected(ballot)) if is_repair && is_much_later(ballot, request) => {
                     later_ballot = later_ballot.max(Some(ballot));
                 }
                 Ok(Vote::Rejected(ballot)) => return Err(RoundError::Preempted(ballot)),
@@ -477,8 +478,9 @@ impl Electorate {
     }
 }
 
-fn is_long_after_proposal(ballot: Ballot, phase: &Phase) -> bool {
-    let Phase::Propose(proposed, _) = phase else { return false };
+/// Returns whether `request` is a proposal, and `ballot` was taken from a much later time.
+fn is_much_later(ballot: Ballot, request: &Request) -> bool {
+    let Phase::Propose(proposed, _) = request.phase else { return false };
     ballot.0.saturating_sub(proposed.0) > RECENT_BALLOT_MICROS
 }
 

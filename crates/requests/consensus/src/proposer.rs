@@ -719,7 +719,7 @@ impl Proposer {
             age: paxos.clock.monotonic().saturating_sub(self.started_at),
             duration: (paxos.round_time() * RESERVATION_ROUNDS).max(RESERVATION_MIN),
         });
-        Ok(electorate.run_round(paxos, &self.context, &request).await?)
+        Ok(electorate.run_round(paxos, &self.context, &request, self.kind.is_repair()).await?)
     }
 
     pub(super) fn electorate(&self) -> Result<Electorate> {
