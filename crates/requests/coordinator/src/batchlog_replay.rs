@@ -77,7 +77,9 @@ impl BatchlogReplayer {
         let after = self.resume_after.lock().take();
         let batches = select_batches(replica, now, after.as_deref(), is_abandoned)?;
         *self.resume_after.lock() = batches.get(SCAN_BATCHES_MAX - 1).map(|(id, _)| id.clone());
-        self.abandoned.set(batches.len() as i64);
+        // A scan that continues another has seen only the end of the batchlog.
+        let found = if after.is_some() { SCAN_BATCHES_MAX } else { batches.len() };
+        self.abandoned.set(found as i64);
         let mut count = 0;
         let mut result = Ok(());
         for (id, entry) in batches {
