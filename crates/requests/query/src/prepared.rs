@@ -192,7 +192,12 @@ impl Prepared {
             Plan::Use(_) | Plan::Describe(_) => true,
             // Building the mutations of a write may advance the timestamp generator.
             Plan::Explain(_) => false,
-            _ => false,
+            Plan::Modify(_)
+            | Plan::Batch(_)
+            | Plan::Transaction(_)
+            | Plan::Truncate(_)
+            | Plan::Ddl(_)
+            | Plan::Role(_) => false,
         }
     }
 

@@ -43,7 +43,7 @@ fn print(ty: &CqlType, value: Option<&[u8]>, format: Format) -> Result<String> {
 
 /// Formats `text` as an escaped JSON string.
 pub fn quote(text: &str) -> String {
-    format!("\"{}\"", escape(text))
+    ["\"", &escape(text), "\""].concat()
 }
 
 fn escape(text: &str) -> String {

@@ -139,7 +139,11 @@ impl Selector {
             | Selector::Slice { base, .. } => slice::from_ref(base),
             Selector::Call(call) => &call.arguments,
             Selector::Composite { components, .. } => components,
-            _ => &[],
+            Selector::Column { .. }
+            | Selector::Term { .. }
+            | Selector::Score { .. }
+            | Selector::CellMetadata { sub_selector: None, .. }
+            | Selector::Aggregate { argument: None, .. } => &[],
         }
     }
 
@@ -148,7 +152,12 @@ impl Selector {
         match self {
             Selector::Term { .. } | Selector::Score { .. } | Selector::Element { .. } => 1,
             Selector::Slice { from, to, .. } => from.iter().chain(to).count(),
-            _ => 0,
+            Selector::Column { .. }
+            | Selector::CellMetadata { .. }
+            | Selector::Call(_)
+            | Selector::Composite { .. }
+            | Selector::Field { .. }
+            | Selector::Aggregate { .. } => 0,
         }
     }
 }
