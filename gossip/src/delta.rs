@@ -37,12 +37,12 @@ impl EndpointDelta {
 }
 
 /// Returns the encoded size of an entry whose version is `version_gap` above its predecessor's.
-fn entry_len(entry: &VersionedValue, version_gap: u64) -> usize {
+pub(crate) fn entry_len(entry: &VersionedValue, version_gap: u64) -> usize {
     1 + varint_len(version_gap) + varint_len(entry.value.len() as u64) + entry.value.len()
 }
 
 /// Returns the encoded size of a delta without its entries.
-fn header_len(
+pub(crate) fn header_len(
     generation: Generation,
     sender_generation: Generation,
     base_version: u64,

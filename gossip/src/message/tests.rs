@@ -4,6 +4,7 @@ use helenus_platform::codec::Reader;
 use proptest::prelude::*;
 
 use super::*;
+use crate::delta::{entry_len, header_len};
 use crate::error::MessageError;
 use crate::state::{StateKey, VersionedValue};
 
@@ -101,16 +102,38 @@ prop_compose! {
     }
 }
 
+/// Returns the size of `message` by the formulas with which an exchange fills it.
+fn budgeted_len(message: &Message) -> usize {
+    let digests_len = |list: &[GossipDigest]| {
+        let sizes = list.iter().map(|digest| digest_len(digest, message.generation));
+        varint_len(list.len() as u64) + sizes.sum::<usize>()
+    };
+    let deltas_len = |list: &[EndpointDelta]| {
+        let mut length = varint_len(list.len() as u64);
+        for delta in list {
+            let mut version = delta.base_version;
+            length += header_len(delta.generation, message.generation, version, delta.heartbeat);
+            for entry in &delta.entries {
+                length += entry_len(entry, entry.version - version);
+                version = entry.version;
+            }
+        }
+        length
+    };
+    let body_len = match &message.body {
+        Body::Syn { digests, .. } => 32 + digests_len(digests),
+        Body::Ack { requests, deltas, .. } => digests_len(requests) + deltas_len(deltas),
+        Body::Ack2 { deltas } => deltas_len(deltas),
+    };
+    message.header_len() + body_len
+}
+
 proptest! {
     #[test]
     fn messages_round_trip(message in message()) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        if let Body::Syn { digests, .. } = &message.body {
-            let sizes = digests.iter().map(|digest| digest_len(digest, message.generation));
-            let body_len = 32 + varint_len(digests.len() as u64) + sizes.sum::<usize>();
-            prop_assert_eq!(bytes.len(), message.header_len() + body_len);
-        }
+        prop_assert_eq!(bytes.len(), budgeted_len(&message));
         prop_assert_eq!(Message::decode(&bytes), Ok(message));
     }
 

@@ -86,7 +86,7 @@ mod tests {
         for value in [0.1, 1e300, -5e-324, 123456789.123456, f64::MAX] {
             assert_eq!(shortest(value).parse::<f64>(), Ok(value));
         }
-        assert_eq!(shortest(0.1), "0.1");
+        assert_eq!(shortest(0.1_f32), "0.1");
         assert_eq!(shortest(f64::MAX), "1.7976931348623157e308");
     }
 }
