@@ -782,8 +782,7 @@ impl PaxosStore {
         let command = ReadCommand::new(TABLE, partitions, 0);
         let mut cursor = Cursor::new(&command);
         let mut sink = RowVisitor { visit, key: None, result: Ok(true) };
-        let status = self.replica.engine().read_blocking(&command, &mut cursor, &mut sink);
-        let status = status.map_err(ReplicaError::Read)?;
+        let status = self.replica.read_rows_blocking(&command, &mut cursor, &mut sink)?;
         sink.result?;
         let is_complete = matches!(status, ReadStatus::Done);
         Ok((sink.key.filter(|_| !is_complete), cursor.newest_log_position()))

@@ -10,8 +10,8 @@ use helenus_platform::clock::Clock;
 use helenus_platform::meter::{ClientAccount, LimitExceeded, Meter, WorkClass};
 use helenus_platform::runtime::block_in_place;
 use helenus_platform::signal::{Signal, any_notified, wait_for};
-use helenus_storage::model::{LogPosition, MutationRef};
-use helenus_storage::read::RowSelection;
+use helenus_storage::model::{LogPosition, MutationRef, RowRef};
+use helenus_storage::read::{Flow, LookupKeys, LookupStatus, RowLookup, RowSelection};
 use helenus_storage::replica::ReplicaRead;
 use helenus_storage::{
     BlockList, Budget, Cursor, Engine, ErrorKind, Ingest, LogHandle, ReadCommand, ReadStatus,
@@ -310,6 +310,32 @@ impl LocalReplica {
         budget: &mut Budget,
     ) -> Result<ReadStatus, ReplicaError> {
         self.engine.read(command, cursor, sink, budget).map_err(ReplicaError::Read)
+    }
+
+    /// Passes the live rows among `keys` to `sink`, as far as they are in memory. Never blocks.
+    pub fn look_up_rows(
+        &self,
+        command: &ReadCommand,
+        keys: &dyn LookupKeys,
+        lookup: &mut RowLookup,
+        sink: &mut dyn FnMut(usize, RowRef<'_>) -> Flow,
+        budget: &mut Budget,
+    ) -> LookupStatus {
+        self.engine.look_up(command, keys, lookup, sink, budget)
+    }
+
+    /// Like [`LocalReplica::read_rows`], but runs the read to its end. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the table does not exist, on I/O errors and on corruption.
+    pub fn read_rows_blocking(
+        &self,
+        command: &ReadCommand,
+        cursor: &mut Cursor,
+        sink: &mut dyn Sink,
+    ) -> Result<ReadStatus, ReplicaError> {
+        self.engine.read_blocking(command, cursor, sink).map_err(ReplicaError::Read)
     }
 
     /// Loads the blocks that [`LocalReplica::read_rows`] requested. Blocks on disk I/O.

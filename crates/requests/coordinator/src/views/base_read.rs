@@ -325,10 +325,11 @@ impl BaseRows {
         let BaseRows { sorted, matcher, command, lookup, weight, .. } = self;
         let sorted = &*sorted;
         let reader = Arc::clone(&matcher.reader);
-        let engine = reader.coordinator.replica.engine();
+        let replica = &reader.coordinator.replica;
         let sink = &mut |rank: usize, row: RowRef<'_>| matcher.add(sorted, rank, row);
-        let status = budget
-            .with_weight(*weight, |budget| engine.look_up(command, sorted, lookup, sink, budget));
+        let status = budget.with_weight(*weight, |budget| {
+            replica.look_up_rows(command, sorted, lookup, sink, budget)
+        });
         matcher.failure.take().map_or(Ok(status), Err)
     }
 
