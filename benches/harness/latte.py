@@ -11,6 +11,8 @@ from harness.common import (
 from launcher import CQL_PORT
 
 LATTE_VERSION = "0.29.0"
+# Its dependency rune 0.13 relies on a type inference that Rust 1.100 no longer has.
+LATTE_TOOLCHAIN = "1.95.0"
 # The default of time_series.rn.
 PARTITION_ROWS = 100
 # Workload function: its script, and the rows it must return per request.
@@ -32,7 +34,8 @@ def install_latte():
         # latte's own release profile uses fat LTO, which is very slow to build.
         profile = {"CARGO_PROFILE_RELEASE_LTO": "off", "CARGO_PROFILE_RELEASE_CODEGEN_UNITS": "16"}
         subprocess.check_call(
-            ["cargo", "install", "--locked", f"latte-cli@{LATTE_VERSION}", "--root", root],
+            ["rustup", "run", "--install", LATTE_TOOLCHAIN, "cargo", "install", "--locked",
+             f"latte-cli@{LATTE_VERSION}", "--root", root],
             env={**os.environ, **profile},
         )
     return latte
