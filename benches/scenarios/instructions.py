@@ -40,7 +40,7 @@ SETTINGS = [
 TOGGLES = [
     "*ConnectionTask*::poll_io",
     "*SocketTask*::poll_io",
-    "<helenus_internode::inbound::InboundConnection as *>::poll",
+    "*InboundConnection*::poll_io",
     "*PartitionSampler*::record",
 ]
 JOB_STEP = "<helenus_storage::engine::job::Job>::step"
