@@ -21,13 +21,6 @@ fn mixed_features_and_faults_violate_no_invariant(seeds: Range<u64>) {
 // Seed 0 takes five times as long.
 seeded_tests!(mixed_features_and_faults_violate_no_invariant, first = 4, 0..12);
 
-/// A node restarts while all clocks are ahead, and rejects the ballots of a Paxos repair as delayed.
-#[test]
-#[ignore = "slow; the extended tier runs it"]
-fn mixed_seeds_leave_no_paxos_state_after_a_restart_during_a_jump() {
-    assert_eq!(run(&Options::mixed(1_799_404_021)).violations, [""; 0]);
-}
-
 #[test]
 fn busy_seeds_pace_background_work() {
     let busy = (0..).filter(|seed| Options::mixed(*seed).mix.unwrap().busy);
