@@ -254,6 +254,12 @@ def test_finish_requires_a_complete_copy(source, target, migrate):
     migrate("early.a", "--schema")
     assert_refused("early.a")
     migrate("early.a", "--restart")
+
+    # The checkpoint outlives a TRUNCATE.
+    target.execute("TRUNCATE early.b")
+    assert "none in the target: early.b" in migrate("early", "--finish", code=1)
+    assert rows(target, grace) == [(SUSPENDED,)] * 2
+    migrate("early.b", "--restart")
     migrate("early", "--finish")
     assert rows(target, grace) == [(864000,)] * 2
 

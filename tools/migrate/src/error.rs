@@ -106,6 +106,12 @@ pub enum MigrateError {
         .tables.join(", ")
     )]
     IncompleteCopy { path: PathBuf, tables: Vec<String> },
+    #[error(
+        "these tables have rows in the source, but none in the target: {}; copy them again with \
+         --restart",
+        .0.join(", ")
+    )]
+    EmptiedTables(Vec<String>),
 
     #[error("{table}: {cause}")]
     Table { table: String, cause: Box<MigrateError> },

@@ -411,6 +411,7 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
         plan.require_tables()?;
         runtime.block_on(plan.load_identities(sessions))?;
         checkpoint::require_complete_copy(&options.checkpoint, &plan)?;
+        runtime.block_on(plan.require_copied_rows(sessions))?;
         runtime.block_on(migration.complete_schema(&plan))?;
         runtime.block_on(plan.enable_transactions(&sessions.target))?;
         runtime.block_on(plan.resume_purging(&sessions.target))?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cql_lite::parser::parse_statements;
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
-use cql_lite::wire::ErrorKind;
+use cql_lite::wire::{Consistency, ErrorKind};
 use helenus_client::terminal::outln;
 use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::SeededRandom;
@@ -543,7 +543,7 @@ impl SchemaPlan {
                 continue;
             }
             let table = qualified_name(&table.source);
-            match target.has_rows(&table).await {
+            match target.has_rows(&table, Consistency::All).await {
                 Ok(true) => old.push(table),
                 Ok(false) => {}
                 Err(cause) => {
@@ -552,6 +552,22 @@ impl SchemaPlan {
             }
         }
         if old.is_empty() { Ok(()) } else { Err(MigrateError::OldTables(old)) }
+    }
+
+    /// Fails if a table that is being migrated has rows only in the source. The checkpoint cannot
+    /// show that, since it outlives a `TRUNCATE`.
+    pub(super) async fn require_copied_rows(&self, sessions: &Sessions) -> Result<()> {
+        let mut emptied = Vec::new();
+        for table in self.tables.iter().filter(|table| self.is_suspended(table)) {
+            let table = qualified_name(&table.source);
+            match is_emptied(sessions, &table).await {
+                Ok(true) => emptied.push(table),
+                Ok(false) => {}
+                // Too many tombstones fail the read, and only finishing lets the target purge them.
+                Err(cause) => outln!("note: cannot check that {table} still has its rows: {cause}"),
+            }
+        }
+        if emptied.is_empty() { Ok(()) } else { Err(MigrateError::EmptiedTables(emptied)) }
     }
 
     /// Fails if a table exists in the target and may purge tombstones.
@@ -765,4 +781,9 @@ fn approximated_times(table: &Table, hidden: &HiddenTimes) -> Option<String> {
         times.push("the TTLs of rows that have only a primary key".to_owned());
     }
     (!times.is_empty()).then(|| times.join(" and "))
+}
+
+async fn is_emptied(Sessions { source, target }: &Sessions, table: &str) -> Result<bool> {
+    Ok(!target.has_rows(table, target.consistency).await?
+        && source.has_rows(table, source.consistency).await?)
 }

@@ -42,7 +42,7 @@ impl Side {
 pub(super) struct Session {
     pub(super) side: Side,
     pool: Pool,
-    consistency: Consistency,
+    pub(super) consistency: Consistency,
     /// Whether the node has protocol v5. Otherwise it evaluates every request by its own clock.
     pub(super) has_now_in_seconds: bool,
 }
@@ -149,12 +149,12 @@ impl Session {
         }
     }
 
-    /// Returns whether any replica has a row of `table`, without retries.
-    pub(super) async fn has_rows(&self, table: &str) -> Result<bool> {
+    /// Returns whether a read at `consistency` finds a row of `table`, without retries.
+    pub(super) async fn has_rows(&self, table: &str, consistency: Consistency) -> Result<bool> {
         let query = format!("SELECT * FROM {table} LIMIT 1");
         let mut scanner = RangeScanner::new(&query, None);
         let options = QueryOptions {
-            consistency: Consistency::All,
+            consistency,
             page_size: Some(SYSTEM_PAGE_ROWS),
             ..QueryOptions::default()
         };
