@@ -270,7 +270,7 @@ fn unread_responses(report: &mut Report, _: &tokio::runtime::Runtime) {
     let scan = encode(&scan_request(1_000_000, None)).repeat(100);
     let streams: Vec<_> = (0..count).map(|_| open(node.address).socket()).collect();
     streams.iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
-    let onset = probe_during(&node, rows, seconds, |stop| {
+    let request_pages = |stop: &AtomicBool| {
         let mut offsets = vec![0; streams.len()];
         while !stop.load(Ordering::SeqCst) {
             for (stream, offset) in streams.iter().zip(&mut offsets) {
@@ -279,6 +279,10 @@ fn unread_responses(report: &mut Report, _: &tokio::runtime::Runtime) {
             }
             std::thread::sleep(Duration::from_millis(100));
         }
+    };
+    let (onset, control_onset) = std::thread::scope(|scope| {
+        let baseline = scope.spawn(|| probe_during(&control, rows, seconds, |_| {}));
+        (probe_during(&node, rows, seconds, request_pages), baseline.join().unwrap())
     });
     // Tail latency on a shared CI machine measures its scheduler.
     let quantile = if report.checks_latency() { 0.99 } else { 0.5 };
@@ -294,14 +298,16 @@ fn unread_responses(report: &mut Report, _: &tokio::runtime::Runtime) {
     let growth_mib = node.memory().1.saturating_sub(initial_memory) as f64 / MIB;
     let summary = format!(
         "{count} clients that never read, {connected} still connected; {growth_mib:.0} MiB more at the \
-         peak; point reads p99 {:.2} ms before, {:.2} ms at the onset; then p{:.0} relative to \
-         the control node, by round: {slowdowns:.1?}",
+         peak; point reads p99 {:.2} ms before, {:.2} ms at the onset ({:.2} ms on the control node); \
+         then p{:.0} relative to that node, by round: {slowdowns:.1?}",
         initial.quantile_ms(0.99),
         onset.quantile_ms(0.99),
+        control_onset.quantile_ms(0.99),
         quantile * 100.0,
     );
-    let onset_is_bounded =
-        onset.quantile_ms(0.99) <= ONSET_SLOWDOWN_MAX * initial.quantile_ms(0.99);
+    // A pause of the whole machine delays the control node too.
+    let onset_delay_ms = onset.quantile_ms(0.99) - control_onset.quantile_ms(0.99);
+    let onset_is_bounded = onset_delay_ms <= ONSET_SLOWDOWN_MAX * initial.quantile_ms(0.99);
     let checks = [
         ("no errors", errors == 0),
         ("memory is bounded", growth_mib <= IN_FLIGHT_MIB + OVERHEAD_MIB),
