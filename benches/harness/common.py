@@ -16,7 +16,6 @@ import launcher
 ROOT = Path(__file__).resolve().parents[2]
 WORKLOAD_DIR = ROOT / "benches/workloads"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve()
-DIST_BINARY = TARGET / "pgo/helenus"
 # The Cargo features of a released binary.
 DIST_FEATURES = "parquet"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "helenus-bench"
@@ -106,14 +105,14 @@ def existing_path(text):
 def add_binary_option(parser):
     parser.add_argument(
         "--binary", type=existing_path, metavar="PATH",
-        help="Helenus binary (default: build it with `cargo xtask dist pgo`)",
+        help="Helenus binary (default: build it with `cargo build --release`)",
     )
 
 
 def build_helenus():
     progress("building Helenus")
-    subprocess.check_call([ROOT / "benches/dist"])
-    return DIST_BINARY
+    subprocess.check_call(["cargo", "build", "--release", "--locked"], cwd=ROOT)
+    return TARGET / "release/helenus"
 
 
 def extended_environment():

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import launcher
 from harness import datasets
-from harness.common import ROOT, TARGET, BenchmarkError, existing_path
+from harness.common import ROOT, BenchmarkError, build_helenus, existing_path
 from harness.pipeline import Session, int_value, is_applied, query, value
 from harness.tables import INITIAL, SCHEMA, SELECT, UPDATE, key, row
 from scenarios.requests.servers import parse_rows
@@ -155,13 +155,10 @@ def main():
     add("--binary", type=existing_path, metavar="PATH", help="default: build the release profile")
     add("--record", action="store_true", help="replace the recorded counts")
     options = parser.parse_args()
-    if not options.binary:
-        subprocess.run(["cargo", "build", "--release", "--locked"], cwd=ROOT, check=True)
-        options.binary = TARGET / "release/helenus"
     recorded = json.loads(RECORDED.read_text())
     counts = {}
     print("| Request | Instructions | Recorded | Change |\n| --- | --- | --- | --- |")
-    binary = options.binary
+    binary = options.binary or build_helenus()
     for name, count in itertools.chain(measure(binary, 1), measure(binary, 3), measure_files(binary)):
         counts[name] = count
         before = recorded.get(name, count)

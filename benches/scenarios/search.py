@@ -310,7 +310,8 @@ def main():
     commands = parser.add_subparsers(required=True)
     parsers = {}
     for measure, create_nodes in ((vectors, vector_nodes), (text, text_nodes)):
-        subparser = commands.add_parser(measure.__name__, help=measure.__doc__, description=measure.__doc__)
+        summary = measure.__doc__.replace("%", "%%")
+        subparser = commands.add_parser(measure.__name__, help=summary, description=measure.__doc__)
         subparser.set_defaults(
             benchmark=f"search-{measure.__name__}", caches_data=False, system=None,
             steps=(create_nodes, None, measure),
