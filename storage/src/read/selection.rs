@@ -1,5 +1,6 @@
 //! Selection of the memtables and SSTables that a read needs, without waiting for the disk.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
@@ -9,11 +10,15 @@ use super::source::MergeSource;
 use crate::engine::{ReadOrder, TableView};
 use crate::error::Result;
 use crate::metrics::Metrics;
-use crate::model::{PartitionBound, PartitionKey};
+use crate::model::{PartitionBound, PartitionKey, Token};
 use crate::sstable::{BlockAccess, PinnedMetadata, Probe, SsTable};
 
 /// Maximum number of listed partitions that an explanation checks individually.
 const KEYS_MAX: usize = 16;
+/// A read prefetches the filters of this many files. With more, it usually probes only a few.
+const PREFETCHED_FILES: RangeInclusive<usize> = 2..=16;
+/// Smaller files have filters that stay in the processor's cache.
+const PREFETCHED_PARTITIONS_MIN: u64 = 100_000;
 
 /// Whether a read accesses an SSTable, or why it skips it. Later variants pass fewer checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -130,13 +135,16 @@ impl<'a> PartitionSelector<'a> {
     ) -> Result<Option<usize>> {
         let PartitionSelector { view, key, command, metrics, .. } = *self;
         view.check_token(key.token)?;
+        let (files, order) = view.sstables.in_read_order(key.token, command.reversed);
+        if PREFETCHED_FILES.contains(&files.len()) {
+            prefetch_filters(files, key.token);
+        }
         for memtable in view.striped_memtables() {
             if let Some(partition) = memtable.partition(key) {
                 add(MergeSource::from_memtable_partition(memtable.local().clone(), partition));
             }
         }
         let recent = view.sstables.recent();
-        let (files, order) = view.sstables.in_read_order(key.token, command.reversed);
         let by_key = (view.sstables.len() - recent.len() - files.len()) as u64;
         let mut skipped = SkippedFiles { by_key, ..SkippedFiles::default() };
         let unordered = if order.is_some() { &[] } else { files };
@@ -253,6 +261,17 @@ impl<'a> PartitionSelector<'a> {
             return None;
         }
         Some((metadata, probe))
+    }
+}
+
+/// Lets the waits for memory overlap, which successive probes would take one after another.
+#[inline(never)]
+fn prefetch_filters(files: &[Arc<SsTable>], token: Token) {
+    for table in files.iter().filter(|table| table.stats().partitions >= PREFETCHED_PARTITIONS_MIN)
+    {
+        if let Some(bits) = table.resident_filter(token) {
+            bits.prefetch(token);
+        }
     }
 }
 

@@ -16,11 +16,12 @@ use super::access::{BlockAccess, CacheAccess, ReadStop};
 use super::block::{Block, BlockRef, BlockRole, Content};
 use super::cache::{Admission, BlockCache};
 use super::format::column_block::{ColumnSizes, Dictionary};
+use super::format::filter::FilterBits;
 use super::format::footer::Section;
 use super::format::sizes::PartitionSizes;
 use super::format::summary::Summary;
 use super::format::top_index::TopIndex;
-use super::resident::{ResidentBlocks, ResidentSlot};
+use super::resident::ResidentBlocks;
 use super::table::SsTable;
 use crate::error::Result;
 use crate::model::{PartitionKey, PartitionLabel, Token};
@@ -117,6 +118,12 @@ pub(crate) enum Probe {
     Unknown,
 }
 
+impl Probe {
+    fn from_filter(may_contain: bool) -> Probe {
+        if may_contain { Probe::Maybe } else { Probe::Absent }
+    }
+}
+
 /// When a probe reads a large whole filter that is not cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoadWholeFilter {
@@ -193,6 +200,20 @@ impl PinnedMetadata {
         token: Token,
         load: LoadWholeFilter,
     ) -> Result<Probe, ReadStop> {
+        match table.resident_filter(token) {
+            Some(bits) => Ok(Probe::from_filter(bits.may_contain(token))),
+            None => self.probe_through_cache(table, access, token, load),
+        }
+    }
+
+    #[inline(never)]
+    fn probe_through_cache(
+        &mut self,
+        table: &SsTable,
+        access: &dyn BlockAccess,
+        token: Token,
+        load: LoadWholeFilter,
+    ) -> Result<Probe, ReadStop> {
         let mut slot = None;
         let block_ref = match table.metadata.whole_filter {
             Some(filter) => filter,
@@ -205,23 +226,23 @@ impl PinnedMetadata {
                 table.page_ref(page)
             }
         };
-        let block = match (slot.and_then(ResidentSlot::get), &mut self.filter) {
-            (Some(block), _) => block,
-            (None, Some((offset, block))) if *offset == block_ref.offset => &*block,
-            (None, other) => {
+        let block = match &mut self.filter {
+            Some((offset, block)) if *offset == block_ref.offset => &*block,
+            other => {
                 let Some(block) = load_filter(table, access, block_ref, load)? else {
                     return Ok(Probe::Unknown);
                 };
                 if let Some(slot) = slot
+                    && let Some(bits) = block.filter().ok().and_then(|page| page.page_bits())
                     && table.metadata.cache.make_resident(block_ref, &block)
                 {
-                    slot.get_or_init(|| block.clone());
+                    slot.get_or_init(|| bits.clone());
                 }
                 &other.insert((block_ref.offset, block)).1
             }
         };
         let filter = block.filter().map_err(|error| table.block_error(block_ref, error))?;
-        Ok(if filter.may_contain(token) { Probe::Maybe } else { Probe::Absent })
+        Ok(Probe::from_filter(filter.may_contain(token)))
     }
 }
 
@@ -257,6 +278,12 @@ fn load_filter(
 }
 
 impl SsTable {
+    /// Returns the filter page that covers `token`, if it is [resident](super::resident).
+    #[inline]
+    pub(crate) fn resident_filter(&self, token: Token) -> Option<&FilterBits> {
+        self.metadata.resident.get()?.filter_page(token)
+    }
+
     /// Returns whether the key lies between the SSTable's first and last key.
     #[inline]
     pub(crate) fn spans(&self, key: &PartitionKey) -> bool {

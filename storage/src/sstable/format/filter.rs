@@ -23,6 +23,8 @@
 //! key.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::sync::Arc;
+
 use helenus_platform::codec::{CodecError, Put, Reader};
 use parking_lot::Mutex;
 
@@ -38,14 +40,22 @@ const PROBES_MAX: u32 = 16;
 /// Upper bound for sizing; enough for any practical false-positive rate.
 const BITS_PER_KEY_MAX: f64 = 48.0;
 
-type Line = [u64; LINE_WORDS];
+#[derive(Clone, Copy, Debug, Default)]
+#[repr(align(64))]
+struct Line([u64; LINE_WORDS]);
+
+/// The bits of one segment. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct FilterBits {
+    probes: u8,
+    lines: Arc<[Line]>,
+}
 
 #[derive(Debug)]
 struct FilterSegment {
     first_token: Token,
     keys: u64,
-    probes: u8,
-    lines: Vec<Line>,
+    bits: FilterBits,
 }
 
 /// An immutable bloom filter.
@@ -79,37 +89,52 @@ fn probe_bits(hash: u64, probes: u8) -> impl Iterator<Item = (usize, u64)> {
     })
 }
 
+impl FilterBits {
+    #[inline]
+    fn line(&self, hash: u64) -> Option<&Line> {
+        self.lines.get(line_index(hash, self.lines.len()))
+    }
+
+    /// Returns whether the segment may contain a key with this token.
+    #[inline]
+    pub(crate) fn may_contain(&self, token: Token) -> bool {
+        let hash = mix(token);
+        let Some(Line(words)) = self.line(hash) else { return true };
+        probe_bits(hash, self.probes)
+            .all(|(word, bit)| words.get(word).is_some_and(|w| w & bit != 0))
+    }
+
+    /// Starts loading the line of `token` into the processor's cache.
+    #[inline]
+    pub(crate) fn prefetch(&self, token: Token) {
+        std::hint::black_box(self.line(mix(token)).map(|Line([first, ..])| *first));
+    }
+}
+
 impl FilterSegment {
     fn new(first_token: Token, hashes: &[u64], params: FilterParams) -> FilterSegment {
         let bits = hashes.len() as f64 * params.bits_per_key;
         let lines = ((bits / LINE_BITS).ceil() as usize).max(1);
-        let mut lines = vec![[0; LINE_WORDS]; lines];
+        let mut lines = vec![Line::default(); lines];
         for hash in hashes {
             let line_number = line_index(*hash, lines.len());
             for (word, bit) in probe_bits(*hash, params.probes) {
-                if let Some(word) = lines.get_mut(line_number).and_then(|line| line.get_mut(word)) {
+                let line = lines.get_mut(line_number);
+                if let Some(word) = line.and_then(|Line(words)| words.get_mut(word)) {
                     *word |= bit;
                 }
             }
         }
-        FilterSegment { first_token, keys: hashes.len() as u64, probes: params.probes, lines }
-    }
-
-    #[inline]
-    fn may_contain(&self, hash: u64) -> bool {
-        let Some(line) = self.lines.get(line_index(hash, self.lines.len())) else {
-            return true;
-        };
-        probe_bits(hash, self.probes)
-            .all(|(word, bit)| line.get(word).is_some_and(|w| w & bit != 0))
+        let bits = FilterBits { probes: params.probes, lines: lines.into() };
+        FilterSegment { first_token, keys: hashes.len() as u64, bits }
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
         put_token(out, self.first_token);
         out.put_varint(self.keys);
-        out.put_u8(self.probes);
-        out.put_varint(self.lines.len() as u64);
-        for word in self.lines.iter().flatten() {
+        out.put_u8(self.bits.probes);
+        out.put_varint(self.bits.lines.len() as u64);
+        for word in self.bits.lines.iter().flat_map(|Line(words)| words) {
             out.put_u64_le(*word);
         }
     }
@@ -123,8 +148,8 @@ impl FilterSegment {
         let bytes = bytes.ok_or(reader.error("filter line count exceeds the section size"))?;
         let (words, _) = reader.bytes(bytes as usize)?.as_chunks();
         let (lines, _) = words.as_chunks::<LINE_WORDS>();
-        let lines = lines.iter().map(|line| line.map(u64::from_le_bytes)).collect();
-        Ok(FilterSegment { first_token, keys, probes, lines })
+        let lines = lines.iter().map(|line| Line(line.map(u64::from_le_bytes))).collect();
+        Ok(FilterSegment { first_token, keys, bits: FilterBits { probes, lines } })
     }
 }
 
@@ -135,7 +160,13 @@ impl Filter {
         if self.segments.is_empty() {
             return true;
         }
-        self.segment(token).is_some_and(|segment| segment.may_contain(mix(token)))
+        self.segment(token).is_some_and(|segment| segment.bits.may_contain(token))
+    }
+
+    /// Returns the bits of a filter page, or `None` if this is not one segment.
+    pub(crate) fn page_bits(&self) -> Option<&FilterBits> {
+        let [segment] = self.segments.as_slice() else { return None };
+        Some(&segment.bits)
     }
 
     #[inline]
@@ -182,14 +213,15 @@ impl Filter {
 
     /// Returns the heap usage in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
-        let lines: usize = self.segments.iter().map(|segment| segment.lines.capacity() * 64).sum();
+        let lines: usize = self.segments.iter().map(|segment| segment.bits.lines.len() * 64).sum();
         lines + self.segments.capacity() * size_of::<FilterSegment>()
     }
 
     /// Returns one line of text per segment.
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> + '_ {
         self.segments.iter().map(|segment| {
-            let FilterSegment { first_token: Token(token), keys, probes, lines } = segment;
+            let FilterSegment { first_token: Token(token), keys, bits } = segment;
+            let FilterBits { probes, lines } = bits;
             let bits = lines.len() as f64 * LINE_BITS / (*keys).max(1) as f64;
             format!("from token {token}: {keys} keys, {bits:.1} bits per key, {probes} probes")
         })
