@@ -298,8 +298,8 @@ fn unread_responses(report: &mut Report, _: &tokio::runtime::Runtime) {
     let growth_mib = node.memory().1.saturating_sub(initial_memory) as f64 / MIB;
     let summary = format!(
         "{count} clients that never read, {connected} still connected; {growth_mib:.0} MiB more at the \
-         peak; point reads p99 {:.2} ms before, {:.2} ms at the onset ({:.2} ms on the control node); \
-         then p{:.0} relative to that node, by round: {slowdowns:.1?}",
+         peak; point reads p99 {:.2} ms before, {:.2} ms at the onset ({:.2} ms on the control \
+         node); then p{:.0} relative to that node, by round: {slowdowns:.1?}",
         initial.quantile_ms(0.99),
         onset.quantile_ms(0.99),
         control_onset.quantile_ms(0.99),
