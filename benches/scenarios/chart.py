@@ -30,6 +30,7 @@ CHARTS = {
         "Latency of the slowest requests", "Milliseconds", "Tail latency", AGAINST_CASSANDRA,
         {
             "Throttled mix, p99 ms": "p99",
+            "Throttled mix, p99.9 ms": "p99.9",
             "Throttled mix with flushes, p99 ms": "p99, flushing",
             "Throttled mix with flushes, p99.9 ms": "p99.9, flushing",
         },
