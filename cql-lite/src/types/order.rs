@@ -8,7 +8,6 @@ use std::cmp::Ordering;
 
 use helenus_platform::meter::{LimitExceeded, Meter};
 use helenus_platform::stretch;
-use num_bigint::BigInt;
 
 use super::decimal::{Decimal, ShortDecimal};
 use super::key::encode_component;
@@ -147,7 +146,7 @@ fn compare_non_empty(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
         }
         CqlType::Float => java_order(f64::from(fixed::to_f32(a)?), f64::from(fixed::to_f32(b)?)),
         CqlType::Double => java_order(fixed::to_f64(a)?, fixed::to_f64(b)?),
-        CqlType::Varint => BigInt::from_signed_bytes_be(a).cmp(&BigInt::from_signed_bytes_be(b)),
+        CqlType::Varint => compare_varints(a, b)?,
         CqlType::Decimal => match (decimal_ordinal(a), decimal_ordinal(b)) {
             (Some(a), Some(b)) => a.cmp(&b),
             _ => Decimal::from_bytes(a)?.compare(&Decimal::from_bytes(b)?),
@@ -176,6 +175,26 @@ fn compare_non_empty(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
         // no order, but their bytes still determine equality.
         _ => a.cmp(b),
     })
+}
+
+/// Returns the shortest encoding of a `varint`.
+pub(super) fn strip_sign_extension(mut bytes: &[u8]) -> &[u8] {
+    while let [first, second, ..] = bytes
+        && (*first == 0 && second >> 7 == 0 || *first == 0xff && second >> 7 == 1)
+    {
+        bytes = &bytes[1..];
+    }
+    bytes
+}
+
+/// Within one sign, a longer encoding is further from zero, and equal lengths compare as bytes.
+fn compare_varints(a: &[u8], b: &[u8]) -> Option<Ordering> {
+    let sort_key = |bytes| {
+        let shortest = strip_sign_extension(bytes);
+        let length = shortest.len() as isize;
+        Some((if shortest.first()? >> 7 == 1 { -length } else { length }, shortest))
+    };
+    Some(sort_key(a)?.cmp(&sort_key(b)?))
 }
 
 /// Compares by the key encoding. Values that have none sort after all others, by their bytes.

@@ -70,6 +70,15 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
+    fn varints_compare_by_value(a in value(&CqlType::Varint), b in value(&CqlType::Varint)) {
+        let number = |bytes: &[u8]| {
+            (!bytes.is_empty()).then(|| num_bigint::BigInt::from_signed_bytes_be(bytes))
+        };
+        let order = compare_nullable(&CqlType::Varint, Some(&a), Some(&b));
+        prop_assert_eq!(order, number(&a).cmp(&number(&b)));
+    }
+
+    #[test]
     fn byte_order_is_cql_order((ty, a, b) in pair(), descending: bool) {
         let (a, b) = (a.as_deref(), b.as_deref());
         let expected = compare_in_column(&ty, a, b, descending);

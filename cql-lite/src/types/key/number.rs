@@ -23,6 +23,7 @@ use num_bigint::{BigInt, Sign};
 use super::{END, KeyReader, invert};
 use crate::types::decimal::{Decimal, NUMBER_DIGITS_MAX, is_within_digit_limit, power_of_ten};
 use crate::types::error::{Result, ValueError};
+use crate::types::order::strip_sign_extension;
 
 /// Varint lengths below this are encoded in the header byte.
 const INLINE_LENGTH_LIMIT: usize = 0x70;
@@ -39,17 +40,6 @@ const TRAILING_ZEROS_MAX: i64 = 32;
 /// The canonical form has no trailing zeros if they would make it longer than this. Stored keys
 /// depend on the value.
 const EXPANDED_BYTES_MAX: u64 = 8_192;
-
-/// Strips redundant sign-extension bytes.
-fn strip_sign_extension(bytes: &[u8]) -> &[u8] {
-    let mut rest = bytes;
-    while let [first, second, ..] = rest
-        && (*first == 0 && second >> 7 == 0 || *first == 0xff && second >> 7 == 1)
-    {
-        rest = rest.get(1..).unwrap_or_default();
-    }
-    rest
-}
 
 /// Returns whether the varint has a shorter encoding.
 pub(super) fn is_noncanonical_varint(bytes: &[u8]) -> bool {
