@@ -207,6 +207,11 @@ fn invalid_bind_counts_nulls_and_unsets_are_rejected() {
             "Invalid null value of timestamp",
         ),
         (
+            "DELETE FROM k.t USING TIMESTAMP ? WHERE k = 'a' AND c IN ()",
+            null,
+            "Invalid null value of timestamp",
+        ),
+        (
             &format!("UPDATE k.t SET v = 'x' {row} IF v = ?"),
             unset,
             "Invalid 'unset' value in condition",

@@ -243,9 +243,9 @@ impl ModifyPlan {
             Target::Partition => BoundTarget::Partition,
             Target::Static => BoundTarget::Static,
         };
-        // An empty IN writes nothing, not even static columns.
+        // An empty IN writes nothing, not even static columns, but its timestamp must be valid.
         if target.len() == 0 {
-            return Ok(());
+            return self.write_timestamp(context).map(drop);
         }
         let times = self.cell_times(context)?;
         let row_cost = ROW_COST + OPERATION_COST * (self.regulars.len() + self.statics.len());
@@ -302,11 +302,16 @@ impl ModifyPlan {
         rows.iter().map(|values| Ok(clustering_position(&self.table, values)?.0)).collect()
     }
 
-    pub(super) fn cell_times(&self, context: &WriteContext<'_>) -> Result<CellTimes> {
-        let timestamp = match self.timestamp.as_ref().filter(|_| !context.is_conditional) {
+    #[inline]
+    fn write_timestamp(&self, context: &WriteContext<'_>) -> Result<i64> {
+        Ok(match self.timestamp.as_ref().filter(|_| !context.is_conditional) {
             None => context.timestamp,
             Some(term) => timestamp_value(term, context.environment)?.unwrap_or(context.timestamp),
-        };
+        })
+    }
+
+    pub(super) fn cell_times(&self, context: &WriteContext<'_>) -> Result<CellTimes> {
+        let timestamp = self.write_timestamp(context)?;
         let default_ttl = self.table.options.default_time_to_live;
         let ttl = match &self.ttl {
             None => default_ttl,
