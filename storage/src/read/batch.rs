@@ -141,6 +141,9 @@ pub struct BatchOptions {
     /// Whether the sink usually takes all rows, so that batches repay their cost in a read of listed
     /// partitions too.
     pub reads_to_end: bool,
+    /// The count of tombstones that only a single row may exceed. All tombstones of a batch count,
+    /// even those after the row at which the sink stops.
+    pub tombstone_threshold: Option<u64>,
 }
 
 /// Consecutive live rows. A row is identified by its index in the [columns](RowBatch::values).
@@ -351,6 +354,7 @@ pub(crate) struct ColumnScan {
     /// Whether batches are [merged](super::batch_merge) from all sources.
     pub(super) is_merging: bool,
     pub(super) takes_whole_partitions: bool,
+    pub(super) tombstone_threshold: Option<u64>,
     pub(super) full_slice: PositionRange,
     pub(super) has_digest: bool,
     /// The first item that no batch may include.
@@ -398,6 +402,7 @@ impl ColumnScan {
             takes_whole_partitions: is_merging
                 && batches.is_some_and(|options| options.takes_whole_partitions)
                 && command.slices.len() == 1,
+            tombstone_threshold: batches.and_then(|options| options.tombstone_threshold),
             full_slice: PositionRange::full(),
             has_digest: false,
             end: None,

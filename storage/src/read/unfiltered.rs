@@ -895,14 +895,18 @@ impl<'a, C: Consumer> ScanDriver<'a, C> {
     /// Returns the largest batch after which the read need neither pause nor fail. The row at which
     /// it does is thus read alone.
     fn batch_limit(&mut self) -> BatchLimit {
-        let units = self.progress.column_scan.as_ref().map_or(0, |scan| scan.take_block_work());
+        let scan = self.progress.column_scan.as_ref();
+        let units = scan.map_or(0, |scan| scan.take_block_work());
+        let scanned = self.consumer.tombstones().max;
+        let threshold = scan.and_then(|scan| scan.tombstone_threshold).filter(|it| scanned <= *it);
+        let tombstones_max = self.command.tombstones_max.min(threshold.unwrap_or(u64::MAX));
         self.access.budget.spend(units.saturating_mul(SCAN_BYTES_PER_UNIT / 64));
         self.progress.spend_work(units);
         // A row and its partition take one unit each.
         let work_rows = self.progress.work_remaining.saturating_sub(1) / 2;
         BatchLimit {
             rows: BatchLimit::rows_for(*self.access.budget).min(work_rows) as usize,
-            tombstones: self.command.tombstones_max.saturating_sub(self.consumer.tombstones().max),
+            tombstones: tombstones_max.saturating_sub(scanned),
         }
     }
 

@@ -237,8 +237,12 @@ impl ReplicaRead {
             return Err(Error::invalid("replica read resumed after it ended"));
         };
         let view = iterator.view(view);
-        let options =
-            BatchOptions { filter: None, takes_whole_partitions: true, reads_to_end: true };
+        let options = BatchOptions {
+            filter: None,
+            takes_whole_partitions: true,
+            reads_to_end: true,
+            tombstone_threshold: None,
+        };
         let scope = command.scope(context.time, &view.dropped_columns);
         let mut consumer = LiveRows { state, command, scope, sink: &mut IgnoredRows(options) };
         let outcome = iterator.run(&view, command, &mut consumer, budget, context);

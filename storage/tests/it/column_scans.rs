@@ -132,6 +132,7 @@ impl BatchCollector {
             filter: Some(filter.clone()),
             takes_whole_partitions,
             reads_to_end: true,
+            tombstone_threshold: None,
         };
         let filter = filter.clone();
         BatchCollector {
@@ -627,6 +628,7 @@ fn malformed_column_that_only_the_sink_decodes_fails_the_read() {
         filter: None,
         takes_whole_partitions: true,
         reads_to_end: true,
+        tombstone_threshold: None,
     });
     let result =
         db.engine().read(&command, &mut Cursor::new(&command), sink, &mut Budget::new(u64::MAX));

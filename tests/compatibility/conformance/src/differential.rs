@@ -277,7 +277,12 @@ pub fn compare(
         }
         stats.cassandra_warnings += usize::from(cassandra.tombstone_warning().is_some());
         stats.helenus_warnings += usize::from(helenus.tombstone_warning().is_some());
+        // See "Tombstones" in docs/reference/differences.md.
+        let has_internal_pages = step.page_size.is_some()
+            && step.cql.contains("count(")
+            && !step.cql.contains(" LIMIT ");
         if let Some(warning) = helenus.tombstone_warning()
+            && !has_internal_pages
             && cassandra.tombstone_warning().is_none()
             && expected.error_class().is_none()
         {

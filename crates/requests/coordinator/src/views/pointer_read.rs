@@ -72,8 +72,12 @@ impl PointerBatch {
         yield_per_page: bool,
         deferred: bool,
     ) -> Result<(Read, PointerBatch)> {
-        let batch_options =
-            BatchOptions { filter: None, takes_whole_partitions: true, reads_to_end: false };
+        let batch_options = BatchOptions {
+            filter: None,
+            takes_whole_partitions: true,
+            reads_to_end: false,
+            tombstone_threshold: None,
+        };
         let batch = PointerBatch {
             reader: Arc::clone(reader),
             yield_per_page,

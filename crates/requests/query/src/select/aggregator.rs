@@ -173,15 +173,20 @@ pub(super) struct Aggregator {
 }
 
 impl Aggregator {
-    /// Creates the sink of a read that starts after `resume`. It has no limits.
-    pub(super) fn new(query: Arc<AggregateQuery>, resume: Option<Checkpoint>) -> Aggregator {
+    /// Creates the sink of a read that starts after `resume`. It has no limits. The query warns
+    /// above `warn_tombstones`.
+    pub(super) fn new(
+        query: Arc<AggregateQuery>,
+        resume: Option<Checkpoint>,
+        warn_tombstones: u64,
+    ) -> Aggregator {
         let (resumed_partition, partition_groups, resumed_group) = match resume {
             Some(resume) => (Some(resume.key), resume.partition_groups, resume.open_group),
             None => Default::default(),
         };
         Aggregator {
             groups: Groups::new(query.aggregates.grouping),
-            batch_options: query.batch_options(),
+            batch_options: query.batch_options(warn_tombstones),
             short_keys: Default::default(),
             query,
             meter: Meter::default(),

@@ -285,7 +285,8 @@ impl SelectExecution {
             source,
             progress,
             aggregator: aggregation.map(|(query, resume)| {
-                let mut aggregator = Box::new(Aggregator::new(query, resume));
+                let mut aggregator =
+                    Box::new(Aggregator::new(query, resume, guardrails.tombstone.warn()));
                 aggregator.groups_remaining = groups_max;
                 aggregator.top_limit =
                     TopLimit { rows: groups_max, bytes: guardrails.aggregate_size };

@@ -215,7 +215,9 @@ impl AggregateStep {
     ) -> Result<Aggregated> {
         let coordinator = &services.coordinator;
         let is_view = self.query.plan.table.is_view();
-        let mut aggregator = Aggregator::new(Arc::clone(&self.query), self.resume.clone());
+        let warn_tombstones = services.guardrails.limits.tombstone.warn();
+        let mut aggregator =
+            Aggregator::new(Arc::clone(&self.query), self.resume.clone(), warn_tombstones);
         aggregator.rows_max = self.rows_max;
         aggregator.bytes_max = STEP_BYTES;
         aggregator.groups_remaining = self.groups_max;

@@ -124,6 +124,19 @@ fn tombstone_thresholds_warn_then_fail() {
 }
 
 #[test]
+fn tombstones_beyond_the_limit_of_groups_do_not_warn() {
+    let node = node(&[("tombstone_warn_threshold", "10")]);
+    create_table_with_tombstones(&node, 50);
+    for scope in ["", "WHERE k = 1"] {
+        let warns = |limit| {
+            let query = format!("SELECT count(v) FROM t {scope} GROUP BY k, c LIMIT {limit}");
+            warnings(&node, &query).iter().any(|warning| warning.contains("tombstone"))
+        };
+        assert_eq!([warns(10), warns(11)], [false, true], "{scope}");
+    }
+}
+
+#[test]
 fn tombstone_failure_stops_the_read_immediately() {
     let node = node(&[("tombstone_warn_threshold", "10"), ("tombstone_failure_threshold", "20")]);
     node.run("CREATE TABLE t (k int, c int, PRIMARY KEY (k, c))").unwrap();

@@ -58,7 +58,7 @@ impl Inputs<'_> {
 }
 
 impl AggregateQuery {
-    pub(super) fn batch_options(&self) -> BatchOptions {
+    pub(super) fn batch_options(&self, warn_tombstones: u64) -> BatchOptions {
         let aggregates = &self.aggregates;
         // Storage tests a whole batch without yielding.
         let filter = if self.filter_cost.suits_replicas() { self.filter.clone() } else { None };
@@ -66,6 +66,9 @@ impl AggregateQuery {
             filter: filter.map(|filter| filter as Arc<dyn RowFilter>),
             takes_whole_partitions: !aggregates.filters_partitions,
             reads_to_end: true,
+            // No other grouping stops within a batch.
+            tombstone_threshold: (aggregates.grouping == Grouping::PrimaryKey)
+                .then_some(warn_tombstones),
         }
     }
 
