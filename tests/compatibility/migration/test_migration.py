@@ -255,11 +255,20 @@ def test_finish_requires_a_complete_copy(source, target, migrate):
     assert_refused("early.a")
     migrate("early.a", "--restart")
 
-    # The checkpoint outlives a TRUNCATE.
-    target.execute("TRUNCATE early.b")
+    # Each TRUNCATE discards the copy, even if the table has rows again.
+    for _ in range(2):
+        target.execute("TRUNCATE early.b")
+        target.execute("INSERT INTO early.b (k, v) VALUES (2, 2)")
+        assert_refused("early.b")
+        migrate("early")
+        assert sorted(rows(target, "SELECT k FROM early.b")) == [(1,), (2,)]
+
+    # The table is emptied in a way that the checkpoint cannot show.
+    target.execute("DELETE FROM early.b WHERE k IN (1, 2)")
     assert "none in the target: early.b" in migrate("early", "--finish", code=1)
     assert rows(target, grace) == [(SUSPENDED,)] * 2
-    migrate("early.b", "--restart")
+    target.execute("TRUNCATE early.b")
+    migrate("early.b")
     migrate("early", "--finish")
     assert rows(target, grace) == [(864000,)] * 2
 

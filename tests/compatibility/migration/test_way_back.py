@@ -72,6 +72,7 @@ def cut_over(application, old, new, migrate, hosts, compact):
     application.route(paused_writes=None)
     for table in PAUSED_TABLES:
         subprocess.run([BINARY, "shell", hosts["target"], "-e", f"TRUNCATE {table}"], check=True)
+    assert "no complete copy" in migrate("live", "--finish", code=1, **hosts)
     migrate("--restart", *PAUSED_TABLES, **hosts)
     migrate("--verify", *PAUSED_TABLES, **hosts)
     migrate("live", "--finish", **hosts)

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::layout::{Layout, qualified_name};
-use super::schema::SchemaPlan;
+use super::schema::{SchemaPlan, TablePlan};
 use super::{MigrateError, Result};
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,6 +32,8 @@ pub(super) enum Position {
 struct Entry {
     /// The cluster name and table id on both sides.
     identity: String,
+    /// See [`TablePlan::truncation`]. A later one has removed what was copied.
+    truncation: Option<String>,
     /// The scan to which the paging states belong.
     statement: String,
     completed_ranges: SortedSet<u16>,
@@ -71,7 +73,7 @@ pub(super) fn require_complete_copy(path: &Path, plan: &SchemaPlan) -> Result<()
     let mut tables = Vec::new();
     for table in plan.tables.iter().filter(|table| plan.is_suspended(table)) {
         let is_copied = |layout: &Layout| {
-            let entry = entries.get(&layout.label);
+            let entry = entries.get(&layout.label).filter(|entry| !entry.is_truncated(table));
             entry.is_some_and(|entry| entry.identity == table.identity && entry.is_complete())
         };
         if !table.layouts.iter().all(is_copied) {
@@ -85,7 +87,8 @@ pub(super) fn require_complete_copy(path: &Path, plan: &SchemaPlan) -> Result<()
 }
 
 impl Checkpoint {
-    /// Opens or creates the file. `restart` discards the progress of the tables in `plan`.
+    /// Opens or creates the file. `restart` discards the progress of the tables in `plan`, as does
+    /// a `TRUNCATE` in the target.
     ///
     /// # Errors
     ///
@@ -101,7 +104,8 @@ impl Checkpoint {
             for layout in &table.layouts {
                 let identity = table.identity.clone();
                 let statement = layout.scan.clone();
-                let previous = entries.get(&layout.label);
+                let previous =
+                    entries.get(&layout.label).filter(|entry| !entry.is_truncated(table));
                 is_resumed |= previous.is_some_and(|entry| !entry.is_complete());
                 match previous.filter(|_| !restart) {
                     Some(entry) if entry.identity == identity && entry.statement == statement => {}
@@ -112,7 +116,8 @@ impl Checkpoint {
                         });
                     }
                     None => {
-                        let entry = Entry { identity, statement, ..Entry::default() };
+                        let truncation = table.truncation.clone();
+                        let entry = Entry { identity, truncation, statement, ..Entry::default() };
                         entries.insert(layout.label.clone(), entry);
                     }
                 }
@@ -182,6 +187,10 @@ impl Checkpoint {
 }
 
 impl Entry {
+    fn is_truncated(&self, table: &TablePlan) -> bool {
+        self.identity == table.identity && self.truncation != table.truncation
+    }
+
     fn is_complete(&self) -> bool {
         self.completed_ranges.len() == usize::from(super::scan::RANGES)
     }

@@ -112,6 +112,8 @@ pub enum MigrateError {
         .0.join(", ")
     )]
     EmptiedTables(Vec<String>),
+    #[error("cannot read system.local.truncated_at of the target: {0}")]
+    Truncations(serde_json::Error),
 
     #[error("{table}: {cause}")]
     Table { table: String, cause: Box<MigrateError> },

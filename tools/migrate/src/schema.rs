@@ -22,7 +22,7 @@ use super::completion::{ViewPlan, check_clauses};
 use super::error::Unsupported;
 use super::layout::{HiddenTimes, Layout, qualified_name};
 use super::rehearsal::rehearse;
-use super::session::Session;
+use super::session::{Session, Side};
 use super::{MigrateError, MigrateOptions, Result, Sessions};
 
 /// The `gc_grace_seconds` of a target table until the cutover. If a dual-written tombstone were
@@ -134,6 +134,8 @@ pub(super) struct TablePlan {
     pub(super) layouts: Vec<Layout>,
     /// Identifies the table in both clusters; see [`SchemaPlan::load_identities`].
     pub(super) identity: String,
+    /// The target's record of the table's last `TRUNCATE`, if any.
+    pub(super) truncation: Option<String>,
 }
 
 /// The selected part of the source's schema, compared with the target's.
@@ -453,6 +455,7 @@ impl SchemaPlan {
             is_target_transactional: copy.is_some_and(Table::is_transactional),
             layouts,
             identity: String::new(),
+            truncation: None,
         });
         let mut suspended = Table::clone(table);
         suspended.options.gc_grace_seconds = self.suspended_gc_grace();
@@ -488,18 +491,22 @@ impl SchemaPlan {
         Ok(())
     }
 
-    /// Reads the cluster names and table ids, to which a checkpoint is tied.
+    /// Reads the cluster names, table ids and truncations, to which a checkpoint is tied.
     pub(super) async fn load_identities(&mut self, sessions: &Sessions) -> Result<()> {
+        let truncations = sessions.target.truncations().await?;
         for session in [&sessions.source, &sessions.target] {
             let names = session.query_text("SELECT cluster_name FROM system.local").await?;
             let [cluster] = names.into_iter().next().unwrap_or_default();
             let query = "SELECT keyspace_name, table_name, id FROM system_schema.tables";
             let ids = session.query_text::<3>(query).await?;
-            for TablePlan { source: table, identity, .. } in &mut self.tables {
+            for TablePlan { source: table, identity, truncation, .. } in &mut self.tables {
                 let row = ids.iter().find(|row| row[0] == table.keyspace && row[1] == table.name);
                 let [.., id] =
                     row.ok_or_else(|| MigrateError::Dropped { table: qualified_name(table) })?;
                 *identity += &format!("{cluster}/{id};");
+                if session.side == Side::Target {
+                    *truncation = truncations.get(id).cloned();
+                }
             }
         }
         Ok(())
@@ -554,8 +561,8 @@ impl SchemaPlan {
         if old.is_empty() { Ok(()) } else { Err(MigrateError::OldTables(old)) }
     }
 
-    /// Fails if a table that is being migrated has rows only in the source. The checkpoint cannot
-    /// show that, since it outlives a `TRUNCATE`.
+    /// Fails if a table that is being migrated has rows only in the source. The checkpoint misses
+    /// a table that was created again with its id, and a `TRUNCATE` in Helenus 0.10.
     pub(super) async fn require_copied_rows(&self, sessions: &Sessions) -> Result<()> {
         let mut emptied = Vec::new();
         for table in self.tables.iter().filter(|table| self.is_suspended(table)) {

@@ -10,6 +10,7 @@ use cql_lite::wire::{
 use helenus_client::terminal::{ConnectionArgs, Host, errln};
 use helenus_client::{Call, Pool, PoolError, PoolOptions, RangeScanner};
 use helenus_platform::backoff::Backoff;
+use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::Runtime;
 use helenus_request::dialect::Dialect;
 
@@ -165,6 +166,14 @@ impl Session {
                 Err(error) => return Err(self.error(error)),
             }
         }
+    }
+
+    /// Returns the node's record of the last `TRUNCATE` of each table, by table id.
+    pub(super) async fn truncations(&self) -> Result<SortedMap<String, String>> {
+        let query = "SELECT toJson(truncated_at) FROM system.local";
+        let [json] = self.query_text(query).await?.pop().unwrap_or_default();
+        let records: Option<_> = serde_json::from_str(&json).map_err(MigrateError::Truncations)?;
+        Ok(records.unwrap_or_default())
     }
 
     /// Returns whether the node is Helenus.

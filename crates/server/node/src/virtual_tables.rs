@@ -21,10 +21,12 @@ mod views;
 use std::sync::Arc;
 
 use cql_lite::ast::AnnotationKind;
+use cql_lite::types::{CqlType, order};
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::identity::IdentityFile;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
+use helenus_cluster::state::ClusterState;
 use helenus_config::Settings;
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::pool_error;
@@ -40,7 +42,7 @@ use helenus_replica::{LocalReplica, Workers};
 use helenus_request::context::RequestContext;
 use helenus_request::error::Result;
 use helenus_request::{CQL_VERSION, NATIVE_PROTOCOL_VERSION, PARTITIONER, RELEASE_VERSION};
-use helenus_schema::system::values::{Cell, bigint, inet, int, text, texts, uuid};
+use helenus_schema::system::values::{Cell, bigint, inet, int, map, text, texts, uuid};
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::PartitionKey;
 use helenus_telemetry::OperationType;
@@ -231,7 +233,7 @@ impl NodeVirtualTables {
             int(i32::from(clients.port())),
             uuid(schema.schema_version),
             token_set(member.map_or(&identity.tokens, |member| member.target_tokens())),
-            None,
+            truncations(&state),
         ]
     }
 
@@ -319,4 +321,15 @@ fn number(value: u64) -> Cell {
 /// Some of Cassandra's columns are `int`, so larger values saturate.
 fn saturating_int(value: u64) -> Cell {
     int(i32::try_from(value).unwrap_or(i32::MAX))
+}
+
+/// Returns `system.local.truncated_at`. Cassandra's values are a commit log segment (8 bytes), an
+/// offset (4) and a time (8). The epoch stands for the segment, and the rest is 0.
+fn truncations(state: &ClusterState) -> Cell {
+    let entry = |(table, epoch): (_, u64)| {
+        Some((state.schema.table_by_id(table)?.uuid, [&epoch.to_be_bytes()[..], &[0; 12]].concat()))
+    };
+    let mut entries: Vec<_> = state.truncations().filter_map(entry).collect();
+    entries.sort_indirect_by(|a, b| order::compare(&CqlType::Uuid, &a.0, &b.0));
+    if entries.is_empty() { None } else { map(entries) }
 }
