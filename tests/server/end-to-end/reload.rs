@@ -274,26 +274,29 @@ fn log_levels_change() {
     let dir = TempDir::new();
     let (node, mut client) = start(&dir, "", &[]);
     let mut rounds = 0;
-    let mut logs_a_flush = || {
+    let mut flush = |is_logged: bool| {
         let start = node.log().len();
         client.run("INSERT INTO k.t (k) VALUES (1)");
         helenus_ok(dir.path(), &["flush", "k"]);
-        // This warning follows the messages of the flush.
+        // The job reports the flush after the command may have returned.
+        let has_message = || node.log()[start..].contains("\"DEBUG\"");
+        wait_until("the flush's message", || has_message() || !is_logged);
+        // This warning shows that the log has caught up.
         helenus_ok(dir.path(), &["disableauditlog"]);
         rounds += 1;
         wait_until("the log", || node.log().matches("audit log disabled").count() == rounds);
-        node.log()[start..].contains("\"DEBUG\"")
+        assert_eq!(has_message(), is_logged);
     };
-    assert!(!logs_a_flush());
+    flush(false);
     helenus_ok(dir.path(), &["setlogginglevel", "compaction", "DEBUG"]);
-    assert!(logs_a_flush());
+    flush(true);
     let levels = helenus_ok(dir.path(), &["getlogginglevels"]);
     assert!(levels.contains(&format!("\n{:<56}INFO\n", "ROOT")), "{levels}");
     assert!(levels.contains(&format!("\n{:<55}DEBUG\n", "helenus_storage")), "{levels}");
     helenus_ok(dir.path(), &["setlogginglevel"]);
-    assert!(!logs_a_flush());
+    flush(false);
     reload(&dir, "[log]\nlevel = \"warn,helenus_node::data_dir=debug,helenus_storage=debug\"");
-    assert!(logs_a_flush());
+    flush(true);
     for arguments in [["ROOT", "LOUD"], ["org.apache.cassandra.db", "DEBUG"]] {
         assert_eq!(helenus(dir.path(), &["setlogginglevel", arguments[0], arguments[1]]).0, 1);
     }
