@@ -7,6 +7,7 @@ client waits for the answer to OPTIONS, so it can be measured on any version.
 import argparse
 import collections
 import math
+import re
 import select
 import sys
 import tempfile
@@ -23,6 +24,9 @@ UNDERCHARGED_SECONDS, UNDERCHARGED_FACTOR = 0.25, 20
 # The search gives up on a statement after this many seconds of CPU, and restarts the nodes.
 CPU_MAX = 10
 FROZEN, ENDLESS = "the node is frozen", "the statement does not end"
+# An aggregate may run for as long as it makes progress, but must stop when its client leaves.
+AGGREGATE = re.compile(r"SELECT\s+(JSON )?(count|min|max|sum|avg|approx_\w+)\(")
+ABANDONED = "the aggregate was abandoned"
 CHARGED, LATE = "helenus_request_charged_seconds_total", "helenus_late_checkpoints_total"
 
 Outcome = collections.namedtuple("Outcome", "error cpu charged stretch late")
@@ -65,6 +69,17 @@ class Nodes:
     def cpu(self):
         return sum(map(cpu_seconds, self.members))
 
+    def is_idle(self):
+        cpu = self.cpu()
+        time.sleep(0.25)
+        return self.cpu() - cpu < 0.025
+
+    def abandon(self):
+        """Replaces the client, and returns whether the work stopped within a second."""
+        self.client.reset()
+        self.client = Client(self.members[0])
+        return any(self.is_idle() for _ in range(5))
+
     def stretch(self):
         longest = 0
         for member, canary in zip(self.members, self.canaries):
@@ -84,11 +99,15 @@ class Nodes:
             if stretch == math.inf:
                 return Outcome(FROZEN, self.cpu() - cpu, math.nan, stretch, 0)
             if self.cpu() - cpu > cpu_max:
-                return Outcome(ENDLESS, self.cpu() - cpu, math.nan, stretch, 0)
-        try:
-            self.client.receive()
-        except Failure as failure:
-            error = failure
+                if not (AGGREGATE.match(text) and self.abandon()):
+                    return Outcome(ENDLESS, self.cpu() - cpu, math.nan, stretch, 0)
+                error = ABANDONED
+                break
+        else:
+            try:
+                self.client.receive()
+            except Failure as failure:
+                error = failure
         cpu = self.cpu() - cpu
         totals = self.totals()
         return Outcome(error, cpu, totals[0] - charged, stretch, totals[1] - late)
