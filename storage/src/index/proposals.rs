@@ -33,6 +33,8 @@ pub(crate) struct Proposals {
     lists: Option<(Box<ListSearch>, Vec<usize>)>,
     /// The best results so far with their approximate scores, best first.
     results: Vec<(f32, Proposal)>,
+    /// The length of the keys that have been copied from files.
+    key_bytes: usize,
 }
 
 enum Proposal {
@@ -118,7 +120,7 @@ impl Proposals {
         let text = self.text.as_ref().map_or(0, |search| search.heap_bytes());
         let lists = self.lists.as_ref().map_or(0, |(search, _)| search.heap_bytes());
         let graph = self.graph.as_ref().map_or(0, |search| search.heap_bytes());
-        text + lists + graph + size_of_val(self.results.as_slice())
+        text + lists + graph + size_of_val(self.results.as_slice()) + self.key_bytes
     }
 
     /// Returns the rows, and the best approximate score of any other row of `scope`, if one has a
@@ -161,6 +163,7 @@ impl Proposals {
                 Proposal::Key(key) => key.clone(),
                 Proposal::Row { file, segment, row_id } => {
                     let key = scope.files[*file].key(*segment, *row_id, access)?.detach();
+                    self.key_bytes += key.key_bytes();
                     *proposal = Proposal::Key(key.clone());
                     access.advance()?;
                     key

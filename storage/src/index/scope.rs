@@ -79,6 +79,8 @@ struct KeyScan {
     from: u32,
     visited: usize,
     shared: Vec<RowKey>,
+    /// The length of all keys that were added to `shared`. The search holds them until it ends.
+    key_bytes: usize,
 }
 
 pub(super) struct MemtableScope {
@@ -149,7 +151,7 @@ impl Scope {
         for sets in self.segments.iter().filter_map(|segment| segment.sets.as_ref()) {
             let next = sets.next.iter().map(|(_, matches)| matches);
             let all = [&sets.matching, &sets.admitted, &sets.orphans].into_iter().chain(next);
-            bytes += all.map(RowSet::heap_bytes).sum::<usize>();
+            bytes += all.map(RowSet::heap_bytes).sum::<usize>() + sets.scan.key_bytes;
         }
         for matches in self.memtables.iter().flat_map(|memtable| &memtable.matches) {
             bytes += matches.capacity() * size_of::<u64>();
@@ -439,6 +441,7 @@ impl KeyScan {
             if access.view.memtables().any(|memtable| memtable.partition(&key.partition).is_some())
                 || near.filter(|base| base.may_contain(&key.partition)).count() > 1
             {
+                self.key_bytes += key.key_bytes();
                 self.shared.push(key.detach());
             }
             self.from = row_id + 1;

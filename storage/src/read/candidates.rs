@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use helenus_platform::stretch;
+
 use super::filter::{RowKey, RowList};
 use crate::index::{IndexSearch, ReadAccess, Suspend};
 use crate::model::{PartitionBound, PartitionKey, PositionRange, Slice};
@@ -15,8 +17,12 @@ pub(super) enum Candidates {
 impl Candidates {
     /// Lists `rows`, which may be in any order.
     pub(super) fn listed(mut rows: Vec<RowKey>) -> Candidates {
-        rows.sort_unstable();
-        rows.dedup();
+        let compare = |a: &RowKey, b: &RowKey| {
+            stretch::checkpoint(a.key_bytes());
+            a.cmp(b)
+        };
+        rows.sort_unstable_by(compare);
+        rows.dedup_by(|a, b| compare(a, b).is_eq());
         Candidates::Listed(Arc::new(RowList { rows, end: None }))
     }
 
@@ -70,6 +76,7 @@ impl Candidates {
             }
             Candidates::Listed(list) if !list.has_whole_partition(partition) => {
                 let bound = at(if reversed { &range.end } else { &range.start });
+                stretch::checkpoint(bound.key_bytes());
                 let next = list.rows.partition_point(|key| *key < bound);
                 next.checked_sub(usize::from(reversed)).and_then(|at| list.rows.get(at)).cloned()
             }

@@ -3,6 +3,8 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use helenus_platform::stretch;
+
 use super::batch::ColumnValues;
 use super::command::Partitions;
 use crate::error::Result;
@@ -218,6 +220,7 @@ impl RowKey {
 
     /// Copies the key, so that it no longer keeps the block that it was read from in memory.
     pub(crate) fn detach(&self) -> RowKey {
+        stretch::checkpoint(self.key_bytes());
         let partition = self.partition.as_ref().to_key();
         let position = Slice::copy(&self.position);
         RowKey { partition, position }
@@ -227,8 +230,14 @@ impl RowKey {
         IndexedRow { key: &self.partition.key, position: &self.position, row }
     }
 
+    /// Returns the length of both parts. A client can make each 64 KiB long, and the rows of a
+    /// partition differ only after its key, so a loop that compares keys needs checkpoints.
+    pub(crate) fn key_bytes(&self) -> usize {
+        self.partition.key.len() + self.position.len()
+    }
+
     pub(crate) fn heap_bytes(&self) -> usize {
-        size_of::<RowKey>() + self.partition.key.len() + self.position.len()
+        size_of::<RowKey>() + self.key_bytes()
     }
 }
 

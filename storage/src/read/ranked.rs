@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use helenus_platform::collections::SortedSet;
 use helenus_platform::memory::{MemoryPermit, MemoryPool};
+use helenus_platform::stretch;
 
 use super::candidates::Candidates;
 use super::command::{Flow, Partitions, ReadCommand, Sink};
@@ -52,8 +53,9 @@ pub(super) struct RankedSearch {
     may_miss_rows: bool,
     /// The rows to read in the next round whatever their rank.
     orphans: Vec<RowKey>,
-    /// The rows that earlier rounds have read.
+    /// The rows that earlier rounds have read, and their heap bytes.
     visited: SortedSet<RowKey>,
+    visited_bytes: usize,
     memory: Option<MemoryPermit>,
     /// The newest log position of any row read, including those that were rejected.
     pub(super) newest_log_position: LogPosition,
@@ -73,7 +75,7 @@ struct BestRows {
     /// Only a text search can do without it.
     index: Option<IndexOptions>,
     partition: Option<PartitionKey>,
-    /// Best first.
+    /// Best first. Equal scores are in the order of their keys.
     rows: Vec<(f32, RowKey)>,
     vector: Vec<f32>,
     error: Option<Error>,
@@ -132,6 +134,7 @@ impl RankedSearch {
             may_miss_rows: false,
             orphans: Vec::new(),
             visited: SortedSet::new(),
+            visited_bytes: 0,
             memory: None,
             newest_log_position: LogPosition::START,
         };
@@ -154,8 +157,7 @@ impl RankedSearch {
     /// [`ErrorKind::Overloaded`] if other searches hold the memory.
     pub(super) fn reserve(&mut self, pool: &Arc<MemoryPool>) -> Result<()> {
         let Some(scope) = &self.scope else { return Ok(()) };
-        let keys = self.orphans.len() + self.visited.len();
-        let mut bytes = scope.heap_bytes() + keys * size_of::<RowKey>();
+        let mut bytes = scope.heap_bytes() + size_of_val(&self.orphans[..]) + self.visited_bytes;
         if let Stage::Proposing(proposals) = &self.stage {
             bytes += proposals.heap_bytes();
         }
@@ -194,7 +196,9 @@ impl RankedSearch {
     /// Scores the orphans, and those of `keys` that no earlier round has read.
     fn score(&mut self, keys: Vec<RowKey>, bound: Option<f32>) -> Stage {
         let keys = keys.into_iter().chain(self.orphans.drain(..));
-        let keys = keys.filter(|key| self.visited.insert(key.clone())).collect();
+        let keys = keys.inspect(|key| stretch::checkpoint(key.key_bytes()));
+        let keys: Vec<_> = keys.filter(|key| self.visited.insert(key.clone())).collect();
+        self.visited_bytes += keys.iter().map(RowKey::heap_bytes).sum::<usize>();
         let scan = ScanState::with_candidates(Some(Candidates::listed(keys)));
         Stage::Scoring(Box::new((scan, Default::default())), bound)
     }
@@ -204,7 +208,7 @@ impl RankedSearch {
         self.may_miss_rows = false;
         self.best.rows.clear();
         self.orphans = Vec::new();
-        self.visited = SortedSet::new();
+        (self.visited, self.visited_bytes) = (SortedSet::new(), 0);
         self.memory = None;
         if matches!(self.best.query.order, RankBy::Vector(_)) {
             metrics.vector_searches_exhaustive.add(1);
@@ -339,19 +343,19 @@ impl Sink for BestRows {
             Ok(None) => return Flow::Continue,
             Err(error) => return self.stop(error),
         };
-        let rank = self.rows.partition_point(|(other, _)| *other >= score);
-        if rank < self.query.limit {
+        let rank = self.rows.binary_search_by(|(other_score, other)| {
+            score.total_cmp(other_score).then_with(|| {
+                stretch::checkpoint(other.key_bytes());
+                (&other.partition, &*other.position).cmp(&(&partition, position))
+            })
+        });
+        // A row of an orphaned partition may also be proposed in a later round.
+        if let Err(rank) = rank
+            && rank < self.query.limit
+        {
             let key = RowKey { partition, position: Slice::copy(position) };
-            // A row of an orphaned partition may also be proposed in a later round.
-            if !self.rows[..rank]
-                .iter()
-                .rev()
-                .take_while(|row| row.0 == score)
-                .any(|row| row.1 == key)
-            {
-                self.rows.insert(rank, (score, key.detach()));
-                self.rows.truncate(self.query.limit);
-            }
+            self.rows.insert(rank, (score, key.detach()));
+            self.rows.truncate(self.query.limit);
         }
         Flow::Continue
     }

@@ -7,8 +7,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::index::{IndexKind, IndexOptions, Similarity};
 use helenus_storage::model::{
-    Cell, ColumnId, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice, Token,
-    position,
+    Cell, ColumnId, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Token, position,
 };
 use helenus_storage::read::{Cursor, IndexLookup, RankBy, Ranking, ReadStatus};
 use helenus_storage::{Budget, ErrorKind, JobKind, Options, Partitions, ReadCommand, TableOptions};
@@ -77,6 +76,11 @@ impl Fixture {
     }
 
     fn new(vectors: Vec<Option<Vec<f32>>>, similarity: Similarity) -> Fixture {
+        Fixture::with_keys(vectors, similarity, 4)
+    }
+
+    /// Creates the table with partition keys of `size` bytes.
+    fn with_keys(vectors: Vec<Option<Vec<f32>>>, similarity: Similarity, size: usize) -> Fixture {
         let Fixture { mut db, vectors, .. } = Fixture::unopened(vectors, similarity);
         db.open().unwrap();
         for (row, vector) in (0_u32..).zip(&vectors) {
@@ -88,7 +92,7 @@ impl Fixture {
                 builder.cell(Cell::live(ColumnId(VECTOR.id().0 as u32), 1, &bytes));
             }
             let token = Token(row.into());
-            let key = PartitionKey { token, key: Slice::copy(&row.to_be_bytes()) };
+            let key = PartitionKey { token, key: row.to_be_bytes().repeat(size / 4).into() };
             let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
             mutation.table(WIDE).row(&position::row(&[0x30, 0, 0]), &builder.finish().unwrap());
             db.write(&[&mutation.finish().unwrap()]).unwrap();
@@ -344,6 +348,19 @@ fn search_that_exceeds_the_memory_limit_alone_scores_all_rows() {
     let found = fixture.search(&query, Scope::Numbers(60), SMALL_STEPS);
     assert_eq!(fixture.count_correct(&query, Scope::Numbers(60), &found), LIMIT);
     assert_eq!(fixture.db.engine().metrics().vector_searches_exhaustive.get(), 1);
+}
+
+#[test]
+fn long_keys_count_towards_the_memory_limit() {
+    for (key_bytes, scans) in [(4, 0), (4 << 10, 1)] {
+        let mut fixture = Fixture::with_keys(vectors(100, 8), Similarity::Cosine, key_bytes);
+        fixture.db.options.search_memory_bytes_min = 32 << 10;
+        fixture.db.crash_and_reopen();
+        let query = vector(ROWS, 8);
+        let found = fixture.search(&query, Scope::All, SMALL_STEPS);
+        assert_eq!(fixture.count_correct(&query, Scope::All, &found), LIMIT);
+        assert_eq!(fixture.db.engine().metrics().vector_searches_exhaustive.get(), scans);
+    }
 }
 
 #[test]

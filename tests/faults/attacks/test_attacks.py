@@ -17,7 +17,7 @@ from pathlib import Path
 from cases import Case, power, undrawn_functions
 from launcher import retry, wait_for
 from search import Nodes
-from wire import ALL, QUORUM, SERVER_ERROR, Client, Failure, collection, counters, cpu_seconds, decimal, integer
+from wire import ALL, ONE, QUORUM, SERVER_ERROR, Client, Failure, collection, counters, cpu_seconds, decimal, integer
 
 BINARY = os.environ["BINARY_UNDER_TEST"]
 # On a busy machine, the measurement includes the time for which this process has no core.
@@ -206,7 +206,7 @@ class WithoutEstimates(TwoNodes):
 
     ENVIRONMENT = {"INJECT_ZERO_ESTIMATES": "1"}
 
-    def assert_harmless(self, text, **values):
+    def assert_harmless(self, text, consistency=ALL, **values):
         """Four connections send `text` 20 times each, and leave after others have been served."""
         self.execute("CREATE TABLE IF NOT EXISTS two.others (k int PRIMARY KEY)")
         delay = 0
@@ -215,7 +215,7 @@ class WithoutEstimates(TwoNodes):
             started = self.nodes.cpu()
             for stream in range(20):
                 for attacker in attackers:
-                    attacker.send(text, values, ALL, stream)
+                    attacker.send(text, values, consistency, stream)
             while self.nodes.cpu() < started + 1.5:
                 for request in ("INSERT INTO two.others (k) VALUES (1)", "SELECT k FROM two.others WHERE k = 1"):
                     before = [(node, cpu_seconds(node)) for node in self.nodes.members]
@@ -225,13 +225,7 @@ class WithoutEstimates(TwoNodes):
             for attacker in attackers:
                 attacker.reset()
         left_at = self.nodes.cpu()
-
-        def is_idle():
-            cpu = self.nodes.cpu()
-            time.sleep(0.25)
-            return self.nodes.cpu() - cpu < 0.025
-
-        wait_for(is_idle, "the work to stop", interval=0)
+        wait_for(self.nodes.is_idle, "the work to stop", interval=0)
         after = self.nodes.cpu() - left_at
         print(f"longest delay {delay:.3f} s of CPU, {after:.3f} s after the attackers left ... ", end="", flush=True)
         self.assertEqual(self.nodes.totals()[0], 0, "the binary was built without the platform's feature `simulation`")
@@ -248,6 +242,16 @@ class WithoutEstimates(TwoNodes):
     def test_conditional_update(self):
         self.create_prices("two.conditions", 1, ATTACK)
         self.assert_harmless(f"DELETE FROM two.conditions WHERE k = 1 AND c = 0 IF price IN ({repeat(':a', 4000)})", a=SHORT)
+
+    def test_vector_search_with_equal_scores_and_long_keys(self):
+        self.execute("CREATE TABLE two.ties (k blob, c int, v vector<float, 2>, PRIMARY KEY (k, c))")
+        self.execute("CREATE CUSTOM INDEX ON two.ties (v) USING 'sai'")
+        for start in range(0, 1000, 250):
+            rows = ", ".join(map(str, range(start, start + 250)))
+            self.execute(f"UPDATE two.ties SET v = [1, 1] WHERE k = :k AND c IN ({rows})", k=bytes(60_000))
+        search = "SELECT c FROM two.ties ORDER BY v ANN OF [1, 2] LIMIT 1000"
+        retry(lambda: self.client.run(search), Failure)
+        self.assert_harmless(search, consistency=ONE)
 
     def test_write_through_the_filter_of_a_view(self):
         self.execute("CREATE TABLE two.base (k frozen<list<int>>, c int, v int, PRIMARY KEY (k, c))")
