@@ -8,6 +8,9 @@ use super::filter::{RowKey, RowList};
 use crate::index::{IndexSearch, ReadAccess, Suspend};
 use crate::model::{PartitionBound, PartitionKey, PositionRange, Slice};
 
+/// The bytes of a key that cost one work unit in a search for the next candidate.
+const KEY_BYTES_PER_UNIT: u64 = 256;
+
 /// A superset of the rows that a read selects.
 pub(super) enum Candidates {
     Index(IndexSearch),
@@ -67,6 +70,8 @@ impl Candidates {
         reversed: bool,
         access: &mut ReadAccess<'_>,
     ) -> Result<Option<PositionRange>, Suspend> {
+        // Every comparison with a candidate starts with the whole partition key.
+        access.budget.spend((partition.key.len() + range.start.len()) as u64 / KEY_BYTES_PER_UNIT);
         let at =
             |position: &Slice| RowKey { partition: partition.clone(), position: position.clone() };
         let row = match self {
@@ -76,7 +81,6 @@ impl Candidates {
             }
             Candidates::Listed(list) if !list.has_whole_partition(partition) => {
                 let bound = at(if reversed { &range.end } else { &range.start });
-                stretch::checkpoint(bound.key_bytes());
                 let next = list.rows.partition_point(|key| *key < bound);
                 next.checked_sub(usize::from(reversed)).and_then(|at| list.rows.get(at)).cloned()
             }

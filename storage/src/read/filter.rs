@@ -24,6 +24,13 @@ pub enum RowSelection {
     Listed(Arc<RowList>),
 }
 
+impl RowSelection {
+    /// Returns whether this is a search for the best rows by a vector or a text.
+    pub fn is_ranked(&self) -> bool {
+        matches!(self, RowSelection::Filter(filter) if filter.ranking().is_some())
+    }
+}
+
 /// A conjunction of predicates, supplied by the application.
 ///
 /// The rows passed to it contain only the live cells of the read's selected columns.

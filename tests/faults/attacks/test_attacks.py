@@ -206,21 +206,21 @@ class WithoutEstimates(TwoNodes):
 
     ENVIRONMENT = {"INJECT_ZERO_ESTIMATES": "1"}
 
-    def assert_harmless(self, text, consistency=ALL, **values):
+    def assert_harmless(self, text, node=None, consistency=ALL, **values):
         """Four connections send `text` 20 times each, and leave after others have been served."""
         self.execute("CREATE TABLE IF NOT EXISTS two.others (k int PRIMARY KEY)")
         delay = 0
         with contextlib.ExitStack() as stack:
-            attackers = [stack.enter_context(Client(self.nodes.members[0])) for _ in range(4)]
+            other, *attackers = [stack.enter_context(Client(node or self.nodes.members[0])) for _ in range(5)]
             started = self.nodes.cpu()
             for stream in range(20):
                 for attacker in attackers:
                     attacker.send(text, values, consistency, stream)
             while self.nodes.cpu() < started + 1.5:
                 for request in ("INSERT INTO two.others (k) VALUES (1)", "SELECT k FROM two.others WHERE k = 1"):
-                    before = [(node, cpu_seconds(node)) for node in self.nodes.members]
-                    self.client.run(request, consistency=QUORUM)
-                    delay = max(delay, *(cpu_seconds(node) - cpu for node, cpu in before))
+                    before = [(member, cpu_seconds(member)) for member in self.nodes.members]
+                    other.run(request, consistency=QUORUM)
+                    delay = max(delay, *(cpu_seconds(member) - cpu for member, cpu in before))
                 time.sleep(0.01)
             for attacker in attackers:
                 attacker.reset()
@@ -244,14 +244,16 @@ class WithoutEstimates(TwoNodes):
         self.assert_harmless(f"DELETE FROM two.conditions WHERE k = 1 AND c = 0 IF price IN ({repeat(':a', 4000)})", a=SHORT)
 
     def test_vector_search_with_equal_scores_and_long_keys(self):
-        self.execute("CREATE TABLE two.ties (k blob, c int, v vector<float, 2>, PRIMARY KEY (k, c))")
-        self.execute("CREATE CUSTOM INDEX ON two.ties (v) USING 'sai'")
+        self.execute("CREATE TABLE one.ties (k blob, c int, v vector<float, 2>, PRIMARY KEY (k, c))")
+        self.execute("CREATE CUSTOM INDEX ON one.ties (v) USING 'sai'")
         for start in range(0, 1000, 250):
             rows = ", ".join(map(str, range(start, start + 250)))
-            self.execute(f"UPDATE two.ties SET v = [1, 1] WHERE k = :k AND c IN ({rows})", k=bytes(60_000))
-        search = "SELECT c FROM two.ties ORDER BY v ANN OF [1, 2] LIMIT 1000"
+            self.execute(f"UPDATE one.ties SET v = [1, 1] WHERE k = :k AND c IN ({rows})", k=bytes(60_000))
+        search = "SELECT c FROM one.ties ORDER BY v ANN OF [1, 2] LIMIT 1000"
         retry(lambda: self.client.run(search), Failure)
-        self.assert_harmless(search, consistency=ONE)
+        # One node has the rows, and the other sends it the searches.
+        for node in self.nodes.members:
+            self.assert_harmless(search, node, ONE)
 
     def test_write_through_the_filter_of_a_view(self):
         self.execute("CREATE TABLE two.base (k frozen<list<int>>, c int, v int, PRIMARY KEY (k, c))")

@@ -409,7 +409,8 @@ impl LocalReplica {
         account: Option<&Arc<ClientAccount>>,
     ) -> Result<ReadStatus, ReplicaError> {
         let is_expensive = read.is_restarted();
-        if is_expensive && account.is_some_and(|account| account.is_closed()) {
+        let is_long = is_expensive || read.command().read.selection.is_ranked();
+        if is_long && account.is_some_and(|account| account.is_closed()) {
             return Err(ReplicaError::Filter(LimitExceeded::Cancelled));
         }
         let round_time = Workers::round_time(&previous_status);

@@ -275,6 +275,10 @@ impl ReplicaVerbHandler {
                 read.restart();
                 (read, Ok(ReadStatus::Yield))
             }
+            // Its steps, such as scoring a memtable, are too long for the peer's other requests.
+            Ok(()) if request.command.read.selection.is_ranked() => {
+                (ReplicaRead::new(request.command), Ok(ReadStatus::Yield))
+            }
             Ok(()) if self.workers.cpu_shares().is_enabled() => {
                 let level = context.client.level();
                 let wait_max = context.deadline.saturating_sub(self.clock.monotonic()) / 4;

@@ -72,8 +72,7 @@ impl ReplicatedRead {
             concurrency.subreads_needed = Some(plan.subreads.len());
             distribute_rows(list, &mut plan.subreads);
         }
-        if matches!(&command.selection, RowSelection::Filter(filter) if filter.ranking().is_some())
-        {
+        if command.selection.is_ranked() {
             concurrency.subreads_needed = Some(plan.subreads.len());
         }
         Ok(Box::new(ReplicatedRead {
