@@ -200,12 +200,14 @@ def test_copy_round_trips(shell):
     out = shell.run(f"COPY sh.t ({columns}) FROM 'in.csv';")
     assert "10000 rows imported from 1 files" in out, out
     assert " 10000\n" in shell.run("SELECT count(*) FROM sh.t;")
-    out = shell.run(f"COPY sh.t ({columns}) TO 'out.csv' WITH PAGESIZE=500 AND HEADER=true;")
+    # On a busy machine, cqlsh exports 250 rows a second. By default, it allows 10 s for a page.
+    options = "HEADER=true AND PAGETIMEOUT=100"
+    out = shell.run(f"COPY sh.t ({columns}) TO 'out.csv' WITH PAGESIZE=500 AND {options};")
     assert "10000 rows exported to 1 files" in out, out
     shell.run("TRUNCATE sh.t;")
     out = shell.run(f"COPY sh.t ({columns}) FROM 'out.csv' WITH HEADER=true;")
     assert "10000 rows imported from 1 files" in out, out
-    shell.run(f"COPY sh.t ({columns}) TO 'again.csv' WITH HEADER=true;")
+    shell.run(f"COPY sh.t ({columns}) TO 'again.csv' WITH {options};")
     def read(name):
         with (shell.directory / name).open(newline="") as file:
             header, *rows = csv.reader(file)
