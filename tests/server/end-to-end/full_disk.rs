@@ -217,7 +217,11 @@ fn restart_and_drop_on_a_full_disk(disk: &SmallDisk<'_>, settings: &[&str]) {
         client = RawClient::open(node.address, ProtocolVersion::V5, false);
         assert_eq!(client.rows("SELECT k FROM k.t").len(), 400);
     }
+    // The start has begun a flush. A filler that raced it could take every step that the reserve
+    // releases, which no reserve survives.
+    node.pause();
     fill_disk(&filler);
+    node.resume();
     client.run("CREATE TABLE k.u (k int PRIMARY KEY)");
     client.run("DROP TABLE k.t");
     node.wait_for_log("automatic snapshot created");

@@ -204,6 +204,25 @@ impl Reserve {
         }
     }
 
+    /// Removes a file, and keeps its space if the disk is full, until the disk monitor next sets the
+    /// size. A flush that a crash has interrupted needs that space again, and a new commit log
+    /// segment would take it first.
+    fn reclaim(&self, path: &Path) -> io::Result<()> {
+        let free_before = self.free_bytes().unwrap_or(u64::MAX);
+        self.disk.remove(path)?;
+        if free_before >= self.segment_bytes {
+            return Ok(());
+        }
+        let _target_guard = self.target_bytes.lock();
+        // The disk monitor repeats this, and reports a failure.
+        if let Ok(file) = self.disk.open_write(&self.path)
+            && let (Ok(len), Ok(free_bytes)) = (file.len(), self.free_bytes())
+        {
+            let _ = self.grow(file.as_ref(), len + free_bytes.saturating_sub(free_before));
+        }
+        Ok(())
+    }
+
     /// Frees up to `bytes`, and returns whether any were left for `purpose`.
     fn release(&self, purpose: Purpose, bytes: u64) -> io::Result<bool> {
         // Free space that the log does not see is on another file system. The log's is read first,
@@ -356,7 +375,10 @@ impl Disk for ReservedDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.0.disk.remove(path)
+        match self.0.purpose(path) {
+            Some(Purpose::Flush) => self.0.reclaim(path),
+            _ => self.0.disk.remove(path),
+        }
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {

@@ -141,6 +141,34 @@ fn only_small_segments_use_the_reserve_wherever_the_log_is() {
 }
 
 #[test]
+fn interrupted_flush_returns_its_space_to_the_reserve() {
+    use crate::data_dir::reserve::{Reserve, for_flush};
+
+    let rows = vec![1; 400 << 10];
+    let fixture = Fixture::new();
+    let mut config = Config { data_dir: "/data".into(), ..Config::default() };
+    config.commit_log.segment_size = 1 << 18;
+    config.disk.reserved_space = 1 << 20;
+    let log_dir = crate::data_dir::commit_log_dir::path(&config);
+    let output = Path::new("/data/engine/table/output");
+    let start = || {
+        let mut platform = fixture.platform();
+        (Reserve::install(&mut platform, &config), platform.disk)
+    };
+    let (reserve, disk) = start();
+    disk.create_dir_all(output.parent().unwrap()).unwrap();
+    disk.create_dir_all(&log_dir).unwrap();
+    reserve.resize(1 << 20).unwrap();
+    fixture.disk.set_full(true);
+    for_flush(|| disk.create(output).unwrap().write_all_at(0, &rows).unwrap());
+
+    let (_, disk) = start();
+    for_flush(|| disk.remove(output).unwrap());
+    disk.create(&log_dir.join("segment")).unwrap().allocate(1 << 18).unwrap_err();
+    for_flush(|| disk.create(output).unwrap().write_all_at(0, &rows).unwrap());
+}
+
+#[test]
 fn database_without_a_reserve_fails_cleanly_on_a_full_disk() {
     let dir = Path::new(DIR);
     for free_blocks in 0..8 {
