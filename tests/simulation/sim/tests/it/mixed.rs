@@ -296,7 +296,7 @@ fn mixed_seeds_find_a_recovery_after_the_purge() {
 #[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_merge_over_purged_tombstones() {
     let fault = InjectedFault::MergeOverPurgedTombstones;
-    assert_found(fault, 0, "resurrected row", |_, mix| mix.faults.merging_restore);
+    assert_found(fault, 37, "resurrected row", |_, mix| mix.faults.merging_restore);
 }
 
 #[test]
