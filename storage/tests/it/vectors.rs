@@ -364,6 +364,15 @@ fn long_keys_count_towards_the_memory_limit() {
 }
 
 #[test]
+fn equal_scores_are_resolved_in_key_order() {
+    let fixture = Fixture::new(vec![Some(vector(0, 8)); 40], Similarity::Cosine).with_lists();
+    for paging in [Paging::NONE, SMALL_STEPS] {
+        let found = fixture.search(&vector(1, 8), Scope::Tokens(5, 40), paging);
+        assert_eq!(found, Vec::from_iter(5..15));
+    }
+}
+
+#[test]
 fn bundled_pages_give_the_same_rows() {
     let mut fixture = Fixture::new(vectors(ROWS, 384), Similarity::Cosine);
     let search = |fixture: &Fixture, number: u32| {
