@@ -150,8 +150,10 @@ impl Drop for ShardedWriter {
         if let Some((_, writer)) = self.writer.take() {
             let _ = writer.abandon();
         }
-        for table in &self.finished_files {
-            let _ = self.manifest.directory().disk.remove(table.path());
+        for table in self.finished_files.drain(..) {
+            let path = table.path().to_owned();
+            drop(table);
+            let _ = self.manifest.directory().disk.remove(&path);
         }
     }
 }

@@ -70,7 +70,7 @@ impl Engine {
             inner.commit(vec![Edit::Table(id, TableEdit::Drop(position))])?;
             table.is_dropped.store(true, Ordering::Release);
             table.fail_pending_snapshots();
-            inner.flushes.signal.notify_all();
+            inner.flushes.forget_failure(id);
             let empty_memtable = inner.memory.new_memtable(id, position);
             let view = inner.log.with_lock(|_| table.clear(&change_guard, empty_memtable));
             // This keeps the files readable for running reads. Any others go with the directory.
@@ -107,7 +107,7 @@ impl Engine {
             (tail, table.clear(&change_guard, inner.memory.new_memtable(id, tail)))
         });
         table.fail_pending_snapshots();
-        inner.flushes.signal.notify_all();
+        inner.flushes.forget_failure(id);
         reservation.commit(&truncation_edits(position, &view)).inspect_err(|error| {
             // Readers have already seen the empty table, but a restart may bring the data back.
             let cause = Error::invalid(format!("truncating failed: {error}"));

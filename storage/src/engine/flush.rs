@@ -46,7 +46,7 @@ enum FlushStage {
     AwaitWriters(FlushTarget),
     Write(FlushTarget, Box<Rewriter>),
     Index(FlushTarget, Box<UnindexedOutput>),
-    /// An earlier flush has failed. The memtable is written again after that one's retry.
+    /// This flush or an earlier one has failed. The memtable is written again later.
     Abandoned,
 }
 
@@ -82,6 +82,8 @@ impl FlushJob {
             Ok(JobStep::Done) => self.claim.record_success(),
             Ok(JobStep::Again | JobStep::WaitUntil(_)) => {}
             Err(error) => {
+                // Deletes the output now, since the caller may keep the job while it backs off.
+                self.stage = FlushStage::Abandoned;
                 inner.metrics.flush_failures.add(1);
                 self.claim.record_failure(error);
             }

@@ -50,10 +50,15 @@ pub(super) struct FlushScheduler {
 struct State {
     /// The running flushes of each table that has any.
     running: SortedMap<TableId, RunningFlushes>,
-    /// Earliest retry after a failure, on the monotonic clock.
-    retry_at: SortedMap<TableId, Duration>,
-    /// The error of each table whose last flush ran out of disk space or file descriptors.
-    shortage_errors: SortedMap<TableId, Arc<Error>>,
+    /// The tables whose last flush failed.
+    failures: SortedMap<TableId, Failure>,
+}
+
+#[derive(Clone)]
+struct Failure {
+    /// Earliest retry, on the monotonic clock.
+    retry_at: Duration,
+    cause: Arc<Error>,
 }
 
 #[derive(Default)]
@@ -88,20 +93,13 @@ impl FlushClaim {
     }
 
     pub(super) fn record_success(&self) {
-        let mut state = self.scheduler.state.lock();
-        state.retry_at.remove(&self.table.id);
-        state.shortage_errors.remove(&self.table.id);
+        self.scheduler.state.lock().failures.remove(&self.table.id);
     }
 
     pub(super) fn record_failure(&self, error: &Error) {
         let retry_at = self.scheduler.clock.monotonic() + RETRY_AFTER;
-        let mut state = self.scheduler.state.lock();
-        state.retry_at.insert(self.table.id, retry_at);
-        if error.kind().is_shortage() {
-            let cause = Error::new(error.kind(), error.to_string());
-            state.shortage_errors.insert(self.table.id, Arc::new(cause));
-        }
-        drop(state);
+        let cause = Arc::new(Error::new(error.kind(), error.to_string()));
+        self.scheduler.state.lock().failures.insert(self.table.id, Failure { retry_at, cause });
         // Let waiters observe the failure.
         self.scheduler.signal.notify_all();
     }
@@ -176,24 +174,30 @@ impl FlushScheduler {
         self.log_start.store(start.0, Ordering::Relaxed);
     }
 
-    /// Returns whether the table's last flush failed.
-    pub(super) fn has_failed(&self, table: TableId) -> bool {
-        self.state.lock().retry_at.contains_key(&table)
+    /// Returns the error of the table's last flush, if it failed.
+    pub(super) fn failure(&self, table: TableId) -> Option<Arc<Error>> {
+        self.state.lock().failures.get(&table).map(|failure| failure.cause.clone())
+    }
+
+    /// Forgets the failed flush of a table whose memtables have been discarded, and wakes waiters.
+    pub(super) fn forget_failure(&self, table: TableId) {
+        self.state.lock().failures.remove(&table);
+        self.signal.notify_all();
     }
 
     /// Returns whether the table has a running flush that is not the retry of a failed one.
     fn is_progressing(&self, table: TableId) -> bool {
         let state = self.state.lock();
-        state.running.contains_key(&table) && !state.retry_at.contains_key(&table)
+        state.running.contains_key(&table) && !state.failures.contains_key(&table)
     }
 
     /// Returns the error of a pending flush that failed with a shortage of this `kind`, if any.
     pub(super) fn shortage(&self, kind: ErrorKind, tables: &TableRegistry) -> Option<Arc<Error>> {
-        let mut errors = self.state.lock().shortage_errors.clone();
-        errors.retain(|_, error| error.kind() == kind);
-        // The table may have been dropped or truncated since the flush failed.
+        let mut failures = self.state.lock().failures.clone();
+        failures.retain(|_, failure| failure.cause.kind() == kind);
+        // The table may have been dropped or truncated while the flush failed.
         let is_pending = |id| tables.get(id).is_ok_and(|t| !t.view.load().flushing.is_empty());
-        errors.into_iter().find_map(|(id, cause)| is_pending(id).then_some(cause))
+        failures.into_iter().find_map(|(id, failure)| is_pending(id).then_some(failure.cause))
     }
 
     /// Returns whether a flush of the table may start. It runs beside others only if the next
@@ -201,7 +205,7 @@ impl FlushScheduler {
     fn may_start(&self, state: &State, table: &Table) -> bool {
         let Some(running) = state.running.get(&table.id) else { return true };
         !running.is_choosing
-            && !state.retry_at.contains_key(&table.id)
+            && !state.failures.contains_key(&table.id)
             && table.view.load().active.memtable.bytes() >= self.memtable_bytes_max
     }
 
@@ -214,7 +218,7 @@ impl FlushScheduler {
         let running = state.running.entry(table.id).or_default();
         running.count += 1;
         running.is_choosing = true;
-        let retry_at = state.retry_at.get(&table.id).copied();
+        let retry_at = state.failures.get(&table.id).map(|failure| failure.retry_at);
         Some(FlushClaim { scheduler: self.clone(), table: table.clone(), retry_at, memtable: None })
     }
 
@@ -233,7 +237,7 @@ impl FlushScheduler {
             let is_eligible = |table: &Table| {
                 let state = self.state.lock();
                 let is_backing_off =
-                    state.retry_at.get(&table.id).is_some_and(|until| now < *until);
+                    state.failures.get(&table.id).is_some_and(|failure| now < failure.retry_at);
                 is_backing_off == wants_backing_off && self.may_start(&state, table)
             };
             let table = self
@@ -248,7 +252,7 @@ impl FlushScheduler {
                 }
                 return claim;
             }
-            if self.state.lock().retry_at.is_empty() {
+            if self.state.lock().failures.is_empty() {
                 break;
             }
         }

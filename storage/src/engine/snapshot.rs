@@ -156,10 +156,9 @@ impl Snapshot {
                     let error = Error::new(error.kind(), error.to_string());
                     return Some(Err(error.in_table(table.name())));
                 }
-                None if self.inner.flushes.has_failed(table.id) => {
-                    let message = "snapshot failed because a required flush failed; see the log for the \
-                        cause";
-                    return Some(Err(Error::new(ErrorKind::Io, message).in_table(table.name())));
+                None if let Some(cause) = self.inner.flushes.failure(table.id) => {
+                    let message = format!("a flush that the snapshot needs has failed: {cause}");
+                    return Some(Err(Error::new(cause.kind(), message)));
                 }
                 None if self.inner.lifecycle.is_closed() => {
                     return Some(Err(Error::new(ErrorKind::Closed, "the engine is closed")));

@@ -606,6 +606,7 @@ impl SsTableWriter {
         };
         let result = publish();
         if result.is_err() {
+            drop(self);
             // The file may have either name. Ignore deletion errors in favor of the original error.
             let _ = disk.remove(&temp_path).or_else(|_| disk.remove(&path));
         }
@@ -690,10 +691,11 @@ impl SsTableWriter {
         Ok(())
     }
 
-    /// Aborts the write and deletes the file.
-    pub fn abandon(self) -> Result<()> {
-        let Some((disk, dir)) = &self.location else { return Ok(()) };
+    /// Aborts the write. Closes the file before it deletes it, so that its space is free at once.
+    pub fn abandon(mut self) -> Result<()> {
+        let Some((disk, dir)) = self.location.take() else { return Ok(()) };
         let path = dir.join(file_name(self.id) + UNFINISHED_SUFFIX);
+        drop(self);
         disk.remove(&path).map_err(|e| Error::io("removing an unfinished SSTable", &path, e))
     }
 }

@@ -256,6 +256,31 @@ fn full_memtables_on_full_disk_report_disk_full() {
 }
 
 #[test]
+fn failed_flush_deletes_its_output_and_tells_a_snapshot_why() {
+    let db = open_db(small_options(), TableOptions::default());
+    for n in 0..200 {
+        db.write(&[&put(0, n, 100, 10)]).unwrap();
+    }
+    let file_count = db.files().len();
+    let snapshot = db.engine().begin_snapshot(&[(TABLE, "/snapshot".into())]).unwrap();
+    // There is room for the file, but not for its contents.
+    db.disk.fill_except(200);
+    let mut job = db.engine().next_job(JobKind::Flush).unwrap();
+    let error = (0..1000).find_map(|_| job.step(&mut Budget::new(200)).err()).unwrap();
+    assert_eq!(db.files().len(), file_count);
+    let failure = snapshot.poll().unwrap().unwrap_err();
+    assert_eq!(failure.kind(), ErrorKind::DiskFull);
+    assert!(failure.to_string().contains(&error.to_string()), "{failure}");
+
+    // The failure says nothing about the rows that follow a truncation.
+    db.disk.set_full(false);
+    db.engine().truncate(TABLE, 0).unwrap();
+    db.write(&[&put(0, 0, 100, 10)]).unwrap();
+    let snapshot = db.engine().begin_snapshot(&[(TABLE, "/snapshot".into())]).unwrap();
+    assert!(snapshot.poll().is_none());
+}
+
+#[test]
 fn failed_sync_rejects_writes_and_serves_reads() {
     let db = open_db(small_options(), TableOptions::default());
     db.write(&[&put(0, 1, 5, 10)]).unwrap();

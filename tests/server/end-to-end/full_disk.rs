@@ -11,6 +11,8 @@ use helenus_launcher::{Node, TempDir};
 use helenus_client::raw::RawClient;
 use helenus_platform::random::{Random, SeededRandom};
 
+use crate::admin::helenus_ok;
+
 const MIB: usize = 1 << 20;
 
 /// Returns an incompressible value that is unique to `key`.
@@ -65,7 +67,7 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     let disk = SmallDisk::mount(&dir, 32);
     let ballast = disk.path().join("ballast");
     std::fs::write(&ballast, vec![1; 12 * MIB]).unwrap();
-    let settings = ["commit_log.segment_size=1MiB", "memtable.flush_size=512KiB"];
+    let settings = [SMALL_SEGMENTS, "memtable.flush_size=512KiB"];
     let node = Node::start(disk.path(), &settings);
     let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
     client.run(
@@ -183,22 +185,22 @@ fn full_disk_of_the_commit_log_does_not_use_up_the_reserve() {
     let bytes_before = reserved_bytes();
     // The start fails before it could grow the reserve again.
     fill_disk(&other_disk.path().join("filler"));
-    let settings = ["commit_log.segment_size=1MiB", &log_setting(other_disk.path())];
+    let settings = [SMALL_SEGMENTS, &log_setting(other_disk.path())];
     let (_, errors) = Node::start_failing(dir.path(), &settings);
     assert!(errors.contains("No space left"), "{errors}");
     assert_eq!(reserved_bytes(), bytes_before);
 }
 
+const SMALL_SEGMENTS: &str = "commit_log.segment_size=1MiB";
 const NO_FLUSH: &str = "memtable.flush_size=64MiB";
 
 fn log_setting(dir: &Path) -> String {
     format!("commit_log.directory={}", dir.display())
 }
 
-fn restart_and_drop_on_a_full_disk(disk: &SmallDisk<'_>, settings: &[&str]) {
-    let filler = disk.path().join("filler");
-    let settings = [&["commit_log.segment_size=1MiB"], settings].concat();
-    let mut node = Node::start(disk.path(), &settings);
+/// Starts a node, and writes 400 rows of 20 kB to `k.t`.
+fn start_with_rows(disk: &SmallDisk<'_>, settings: &[&str]) -> (Node, RawClient) {
+    let node = Node::start(disk.path(), settings);
     let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
     client.run(
         "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
@@ -210,27 +212,98 @@ fn restart_and_drop_on_a_full_disk(disk: &SmallDisk<'_>, settings: &[&str]) {
         let values = [BoundValue::Bytes(&key.to_be_bytes()), BoundValue::Bytes(&value)];
         assert!(matches!(client.execute(&insert, &values), Response::Result(_)));
     }
+    (node, client)
+}
+
+/// Returns a node with rows that has restarted three times on a full disk.
+fn restart_on_a_full_disk(disk: &SmallDisk<'_>, settings: &[&str]) -> (Node, RawClient) {
+    let settings = [&[SMALL_SEGMENTS], settings].concat();
+    let (mut node, mut client) = start_with_rows(disk, &settings);
     for _ in 0..3 {
         node.kill();
-        fill_disk(&filler);
+        fill_disk(&disk.path().join("filler"));
         node = Node::start(disk.path(), &settings);
         client = RawClient::open(node.address, ProtocolVersion::V5, false);
         assert_eq!(client.rows("SELECT k FROM k.t").len(), 400);
     }
-    // The start has begun a flush. A filler that raced it could take every step that the reserve
-    // releases, which no reserve survives.
+    (node, client)
+}
+
+/// Clears the snapshots, and waits until `insert` succeeds.
+fn assert_writes_resume(disk: &SmallDisk<'_>, client: &mut RawClient, insert: &str) {
+    helenus_ok(disk.path(), &["clearsnapshot", "--all"]);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while let Response::Error(error) = client.query(insert) {
+        assert!(Instant::now() < deadline, "still rejected: {error:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn restart_and_drop_on_a_full_disk(disk: &SmallDisk<'_>, settings: &[&str]) {
+    let (node, mut client) = restart_on_a_full_disk(disk, settings);
+    // The start has begun a flush, which the reserve covers only if no filler races it.
     node.pause();
-    fill_disk(&filler);
+    fill_disk(&disk.path().join("filler"));
     node.resume();
     client.run("CREATE TABLE k.u (k int PRIMARY KEY)");
     client.run("DROP TABLE k.t");
     node.wait_for_log("automatic snapshot created");
-    crate::admin::helenus_ok(disk.path(), &["clearsnapshot", "--all"]);
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while let Response::Error(error) = client.query("INSERT INTO k.u (k) VALUES (1)") {
-        assert!(Instant::now() < deadline, "still rejected: {error:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    assert_writes_resume(disk, &mut client, "INSERT INTO k.u (k) VALUES (1)");
+    assert_eq!(node.stop().code(), Some(0));
+}
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn table_is_dropped_after_a_filler_has_raced_its_flush() {
+    let dir = TempDir::new();
+    let disk = SmallDisk::mount(&dir, 32);
+    let (node, mut client) = restart_on_a_full_disk(&disk, &[NO_FLUSH]);
+    fill_disk(&disk.path().join("filler"));
+    client.run("CREATE TABLE k.u (k int PRIMARY KEY)");
+    client.run("DROP TABLE k.t");
+    assert_writes_resume(&disk, &mut client, "INSERT INTO k.u (k) VALUES (1)");
+    assert_eq!(node.stop().code(), Some(0));
+}
+
+/// Runs `statement` after a filler has won every such race, and so holds the flushes' part of the
+/// reserve.
+fn run_without_space_to_flush(disk: &SmallDisk<'_>, statement: &str) -> (Node, RawClient) {
+    let (node, mut client) = start_with_rows(disk, &[SMALL_SEGMENTS, NO_FLUSH]);
+    node.pause();
+    let reserve = std::fs::File::options().write(true).open(disk.path().join("data/RESERVE"));
+    reserve.unwrap().set_len(MIB as u64).unwrap();
+    fill_disk(&disk.path().join("filler"));
+    node.resume();
+    client.run(statement);
+    let snapshots = helenus_ok(disk.path(), &["listsnapshots"]);
+    assert!(snapshots.contains("deferred"), "{snapshots}");
+    (node, client)
+}
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn truncate_frees_space_without_a_flush() {
+    let dir = TempDir::new();
+    let disk = SmallDisk::mount(&dir, 32);
+    let (node, mut client) = run_without_space_to_flush(&disk, "TRUNCATE k.t");
+    assert_writes_resume(&disk, &mut client, "INSERT INTO k.t (k) VALUES (1)");
+    assert_eq!(client.rows("SELECT k FROM k.t").len(), 1);
+    assert_eq!(node.stop().code(), Some(0));
+}
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn drop_without_space_to_flush_can_be_undone_after_a_crash() {
+    let dir = TempDir::new();
+    let disk = SmallDisk::mount(&dir, 32);
+    let (node, _) = run_without_space_to_flush(&disk, "DROP TABLE k.t");
+    node.kill();
+    let node = Node::start(disk.path(), &[SMALL_SEGMENTS, NO_FLUSH]);
+    std::fs::remove_file(disk.path().join("filler")).unwrap();
+    node.wait_for_log("automatic snapshot created");
+    helenus_ok(disk.path(), &["undrop", "k.t"]);
+    let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
+    assert_eq!(client.rows("SELECT k FROM k.t").len(), 400);
     assert_eq!(node.stop().code(), Some(0));
 }
 

@@ -61,7 +61,7 @@ impl ApplyWorker {
             let Ok(next) = self.tasks.unless_stopped(next).await else { return };
             let result = match next {
                 ApplyTask::Prepare { old_state, changes, reply } => {
-                    let result = self.applier.prepare(&old_state, &changes).await;
+                    let result = self.applier.prepare(&old_state, &changes, false).await;
                     let result = result.map_err(|error| {
                         let message = format!("nothing was changed: {}", error.message);
                         MetadataError::Applier(ClientError::new(*error.kind, message))
@@ -156,7 +156,8 @@ impl ApplyWorker {
         if changes.is_empty() {
             return Ok(());
         }
-        let Err(error) = self.applier.prepare(old_state, changes).await else { return Ok(()) };
+        let result = self.applier.prepare(old_state, changes, true).await;
+        let Err(error) = result else { return Ok(()) };
         tracing::warn!(%error, "deferring the preparation of a committed change");
         self.defer(old_state, changes).await
     }

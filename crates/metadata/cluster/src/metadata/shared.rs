@@ -44,7 +44,8 @@ pub(super) type Result<T, E = MetadataError> = std::result::Result<T, E>;
 /// Applies the side effects of a change after it commits and before it becomes visible.
 pub trait Applier: Send + Sync {
     /// Prepares for `changes`, which were planned against `_old_state`. Runs before the proposal on
-    /// the proposing node, and before [`Applier::apply`] on every node. Blocks on disk I/O.
+    /// the proposing node, and with `_is_committed` before [`Applier::apply`] on every node. Blocks
+    /// on disk I/O.
     ///
     /// # Errors
     ///
@@ -54,6 +55,7 @@ pub trait Applier: Send + Sync {
         &'a self,
         _old_state: &'a ClusterState,
         _changes: &'a [helenus_schema::Change],
+        _is_committed: bool,
     ) -> BoxFuture<'a, Result<(), ClientError>> {
         Box::pin(std::future::ready(Ok(())))
     }

@@ -63,9 +63,10 @@ impl Applier for EngineApplier {
         &'a self,
         state: &'a ClusterState,
         changes: &'a [Change],
+        is_committed: bool,
     ) -> BoxFuture<'a, Result<()>> {
         let changes = if self.auto_snapshot { changes } else { &[] };
-        Box::pin(self.snapshots.take_automatic(state, changes))
+        Box::pin(self.snapshots.take_automatic(state, changes, is_committed))
     }
 
     fn defer_preparation(&self, state: &ClusterState, changes: &[Change]) -> Result<()> {

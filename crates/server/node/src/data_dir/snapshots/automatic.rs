@@ -1,7 +1,8 @@
 //! The snapshots that precede a `TRUNCATE` or `DROP`.
 //!
 //! A statement fails if its coordinator cannot take the snapshot. Once it has committed, a node that
-//! cannot take it [defers](super::deferred) it instead.
+//! cannot take it [defers](super::deferred) it instead. So does a coordinator that has no space to
+//! flush, because these statements are how space is freed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,9 +12,10 @@ use helenus_cluster::state::ClusterState;
 use helenus_platform::disk::Disk;
 use helenus_request::error::Error;
 use helenus_schema::{Change, Table, TableSource};
+use helenus_storage::ErrorKind;
 use helenus_storage::model::{LogPosition, TableId};
 
-use super::error::Result;
+use super::error::{Result, SnapshotError};
 use super::{DEFERRED_DIR_NAME, DIR_NAME, Snapshots};
 
 /// The stored tables whose data one change removes.
@@ -90,6 +92,7 @@ impl Snapshots {
         &self,
         state: &ClusterState,
         changes: &[Change],
+        is_committed: bool,
     ) -> std::result::Result<(), Error> {
         let removals: Vec<_> =
             changes.iter().filter_map(|change| RemovedTables::new(state, change)).collect();
@@ -99,7 +102,14 @@ impl Snapshots {
         let mut earlier = std::mem::take(&mut *self.recent.lock());
         for removed in removals {
             let name = removed.qualified_name();
-            self.take_one(state, removed, &mut earlier).await.map_err(|error| {
+            let result = self.take_one(state, removed, &mut earlier).await;
+            if let Err(SnapshotError::Engine(error)) = &result
+                && error.kind() == ErrorKind::DiskFull
+                && !is_committed
+            {
+                continue;
+            }
+            result.map_err(|error| {
                 Error::server(format!(
                     "the automatic snapshot (snapshot.auto_snapshot) of {name} failed: {error}; \
                      fix the cause (on a full disk, run `helenus clearsnapshot --all`) or \
