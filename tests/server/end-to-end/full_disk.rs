@@ -198,7 +198,8 @@ fn log_setting(dir: &Path) -> String {
     format!("commit_log.directory={}", dir.display())
 }
 
-/// Starts a node, and writes 400 rows of 20 kB to `k.t`.
+/// Starts a node, and writes 400 rows of 20 kB to `k.t`. The 20 small rows of `k.small` among them
+/// pin every segment of the commit log.
 fn start_with_rows(disk: &SmallDisk<'_>, settings: &[&str]) -> (Node, RawClient) {
     let node = Node::start(disk.path(), settings);
     let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
@@ -206,8 +207,12 @@ fn start_with_rows(disk: &SmallDisk<'_>, settings: &[&str]) -> (Node, RawClient)
         "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
     );
     client.run("CREATE TABLE k.t (k int PRIMARY KEY, v blob)");
+    client.run("CREATE TABLE k.small (k int PRIMARY KEY)");
     let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (?, ?)");
     for key in 0..400_u32 {
+        if key % 20 == 0 {
+            client.run(&format!("INSERT INTO k.small (k) VALUES ({key})"));
+        }
         let value = value(key);
         let values = [BoundValue::Bytes(&key.to_be_bytes()), BoundValue::Bytes(&value)];
         assert!(matches!(client.execute(&insert, &values), Response::Result(_)));
@@ -237,6 +242,7 @@ fn assert_writes_resume(disk: &SmallDisk<'_>, client: &mut RawClient, insert: &s
         assert!(Instant::now() < deadline, "still rejected: {error:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
+    assert_eq!(client.rows("SELECT k FROM k.small").len(), 20);
 }
 
 fn restart_and_drop_on_a_full_disk(disk: &SmallDisk<'_>, settings: &[&str]) {
@@ -276,7 +282,7 @@ fn run_without_space_to_flush(disk: &SmallDisk<'_>, statement: &str) -> (Node, R
     node.resume();
     client.run(statement);
     let snapshots = helenus_ok(disk.path(), &["listsnapshots"]);
-    assert!(snapshots.contains("deferred"), "{snapshots}");
+    assert!(snapshots.contains("deferred") && snapshots.contains(" MiB"), "{snapshots}");
     (node, client)
 }
 

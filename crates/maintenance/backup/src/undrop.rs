@@ -234,7 +234,8 @@ fn select<'a, 'h>(
     }
     let causes = format!(
         "Snapshots are missing after `helenus clearsnapshot`, with snapshot.auto_snapshot = false, \
-         and if a single node's tables were empty. {}",
+         and if a single node's tables were empty. One that `helenus listsnapshots` shows as \
+         deferred can be restored once its cause, such as a full disk, is fixed. {}",
         backup_remedy(context, name)
     );
     let Some(latest) = matching.next() else {

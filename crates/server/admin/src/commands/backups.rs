@@ -392,6 +392,7 @@ impl Command for ListRemovals {
     fn print(&self, out: Out<'_>, list: Self::Output) -> io::Result<()> {
         if list.removals.is_empty() {
             writeln!(out, "There are no automatic snapshots of a DROP or TRUNCATE")?;
+            writeln!(out, "`helenus listsnapshots` shows those that a node has deferred")?;
         } else {
             let mut columns = Columns::new(&list.removals);
             columns.add("Time", &|removal| removal.removed_at.clone());

@@ -224,6 +224,11 @@ impl DiskMonitor {
         engine.set_space_shortage(reason.map(shortage));
 
         // A flush frees commit log segments and the memtables' part of the reserve.
+        // After a DROP, a few rows of other tables can pin all segments.
+        let frees_space = reason.is_some()
+            && memtable_bytes <= base_bytes / 4
+            && engine.commit_log().is_larger_than(u64::MAX, base_bytes);
+        self.reserve.does_flush_free_space.store(frees_space, Ordering::Relaxed);
         let is_short = free_bytes < minimum * LOW_SPACE_FACTOR;
         let has_filled = reason.is_some() && !self.is_full;
         let is_log_disk_full =

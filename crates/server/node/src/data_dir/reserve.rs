@@ -11,7 +11,8 @@
 //! | Writes | May use |
 //! | --- | --- |
 //! | Identity, metadata log, manifest, directories, snapshots, a minimal commit log segment | All of it |
-//! | Flushes, and small commit log segments for the recovery of transactions | All but half of `Reserve::base_bytes` |
+//! | Flushes of small memtables that pin much of the commit log | All but a quarter of `Reserve::base_bytes` |
+//! | Other flushes, and small commit log segments for the recovery of transactions | All but half of `Reserve::base_bytes` |
 //! | Compactions, streaming, hints, full commit log segments, the audit log | None |
 
 use std::cell::Cell;
@@ -85,6 +86,8 @@ pub struct Reserve {
     /// The size to grow back to. Held while released space is used, so that it is not taken back.
     target_bytes: Mutex<u64>,
     is_below_target: AtomicBool,
+    /// Whether the memtables fit in a quarter of `base_bytes`, and a flush would free more.
+    pub(crate) does_flush_free_space: AtomicBool,
 }
 
 impl Reserve {
@@ -101,6 +104,7 @@ impl Reserve {
             newest_segment_bytes: AtomicU64::new(0),
             target_bytes: Mutex::new(0),
             is_below_target: AtomicBool::new(false),
+            does_flush_free_space: AtomicBool::new(false),
         });
         platform.disk = Arc::new(ReservedDisk(reserve.clone()));
         reserve
@@ -234,6 +238,9 @@ impl Reserve {
         }
         let floor = match purpose {
             Purpose::Metadata | Purpose::Log => 0,
+            Purpose::Flush if self.does_flush_free_space.load(Ordering::Relaxed) => {
+                self.base_bytes()? / 4
+            }
             Purpose::Flush | Purpose::SmallSegment => self.base_bytes()? / 2,
         };
         let file = self.disk.open_write(&self.path)?;

@@ -103,19 +103,18 @@ impl Snapshots {
         for removed in removals {
             let name = removed.qualified_name();
             let result = self.take_one(state, removed, &mut earlier).await;
-            if let Err(SnapshotError::Engine(error)) = &result
-                && error.kind() == ErrorKind::DiskFull
-                && !is_committed
-            {
-                continue;
-            }
-            result.map_err(|error| {
-                Error::server(format!(
-                    "the automatic snapshot (snapshot.auto_snapshot) of {name} failed: {error}; \
-                     fix the cause (on a full disk, run `helenus clearsnapshot --all`) or \
-                     restart the node with --set snapshot.auto_snapshot=false"
-                ))
-            })?;
+            let Err(error) = result else { continue };
+            let remedy = match &error {
+                _ if is_committed => "the statement takes effect, and its data is kept",
+                SnapshotError::Engine(error) if error.kind() == ErrorKind::DiskFull => continue,
+                _ => {
+                    "fix the cause (on a full disk, run `helenus clearsnapshot --all`) or restart \
+                     the node with --set snapshot.auto_snapshot=false"
+                }
+            };
+            return Err(Error::server(format!(
+                "the automatic snapshot (snapshot.auto_snapshot) of {name} failed: {error}; {remedy}"
+            )));
         }
         Ok(())
     }

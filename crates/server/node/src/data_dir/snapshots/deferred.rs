@@ -366,7 +366,10 @@ impl Snapshots {
         for manifest in &self.deferred.lock().manifests {
             for table in manifest.nodes.iter().flat_map(|node| &node.tables) {
                 let files = self.engine.statistics().table_files(TableId(table.id));
-                let bytes = files.iter().map(|(_, bytes)| bytes).sum();
+                let stats = self.engine.statistics().table_stats(TableId(table.id));
+                // Rows that are not flushed take about as much space in the commit log.
+                let bytes = files.iter().map(|(_, bytes)| bytes).sum::<u64>()
+                    + stats.map_or(0, |stats| stats.memtable_bytes);
                 entries.push(ListedSnapshot {
                     snapshot_name: manifest.name.clone(),
                     keyspace_name: table.keyspace.clone(),
