@@ -302,7 +302,7 @@ fn mixed_seeds_find_a_merge_over_purged_tombstones() {
 #[test]
 #[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_sweep_by_a_wrong_clock() {
-    assert_found(InjectedFault::SweepByUnguardedClock, 0, "missing row", |options, mix| {
+    assert_found(InjectedFault::SweepByUnguardedClock, 18, "missing row", |options, mix| {
         mix.faults.clock_jump && has_records_view(options, mix)
     });
 }
