@@ -22,6 +22,7 @@ mod manual;
 mod options;
 mod otlp;
 mod reload;
+mod reserved_ports;
 mod scale_down;
 mod serve;
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! `helenus bench --sweep`: runs a workload on temporary nodes with more and more threads.
-#![expect(clippy::disallowed_methods, reason = "manages real processes, ports and files")]
+#![expect(clippy::disallowed_methods, reason = "manages real processes and files")]
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -25,6 +25,7 @@ use serde::Serialize;
 
 use super::report::Summary;
 use super::{BenchError, BenchOptions, bench};
+use crate::reserved_ports::ReservedPorts;
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -171,17 +172,19 @@ fn print(out: &mut dyn Write, report: &Report, options: &BenchOptions) -> io::Re
 struct TemporaryNode {
     dir: PathBuf,
     address: SocketAddr,
+    _port: ReservedPorts<1>,
     process: Option<Child>,
 }
 
 impl TemporaryNode {
     fn start(threads: u16) -> io::Result<TemporaryNode> {
-        let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+        let port = ReservedPorts::new()?;
+        let [address] = port.addresses;
         let name = format!("helenus-bench-{}-{}", std::process::id(), address.port());
         let dir = std::env::temp_dir().join(name);
         let created = DirBuilder::new().mode(0o700).create(&dir);
         created.map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))?;
-        let mut node = TemporaryNode { dir, address, process: None };
+        let mut node = TemporaryNode { dir, address, _port: port, process: None };
         let mut command = crate::demo::helenus_in_foreground().map_err(io::Error::other)?;
         command.args(["serve", "--data-dir"]).arg(node.dir.join("data"));
         command.args(["--set=http.port=0", "--set=listen.storage_port=0"]);

@@ -1,9 +1,8 @@
 //! The demo's node processes and their temporary directory.
-#![expect(clippy::disallowed_methods, reason = "manages real processes, ports and log files")]
+#![expect(clippy::disallowed_methods, reason = "manages real processes and log files")]
 
 use std::fs::{self, DirBuilder, File};
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -17,6 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::DemoError;
+use crate::reserved_ports::ReservedPorts;
 
 pub(super) const NODE_COUNT: usize = 3;
 pub(super) const DIR_PREFIX: &str = "helenus-demo-";
@@ -53,8 +53,7 @@ pub(super) struct NodeLayout {
 #[derive(Debug)]
 pub(super) struct Cluster {
     dir: PathBuf,
-    /// The CQL, HTTP and internode address of each node.
-    addresses: [[SocketAddr; 3]; NODE_COUNT],
+    ports: ReservedPorts<{ 3 * NODE_COUNT }>,
     is_repair_enabled: bool,
     processes: [Option<Child>; NODE_COUNT],
 }
@@ -62,14 +61,14 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Chooses the ports and creates the temporary directory.
     pub(super) fn new(is_repair_enabled: bool) -> Result<Cluster, DemoError> {
-        let addresses = free_addresses().map_err(DemoError::NoPort)?;
+        let ports = ReservedPorts::new().map_err(DemoError::NoPort)?;
         let random = RealRandom::new().map_err(DemoError::Random)?;
         let dir = std::env::temp_dir().join(format!("{DIR_PREFIX}{:08x}", random.below(1 << 32)));
         DirBuilder::new()
             .mode(0o700)
             .create(&dir)
             .map_err(|error| DemoError::CreateDir(dir.clone(), error))?;
-        Ok(Cluster { dir, addresses, is_repair_enabled, processes: Default::default() })
+        Ok(Cluster { dir, ports, is_repair_enabled, processes: Default::default() })
     }
 
     /// Starts the nodes and waits until all accept clients.
@@ -77,7 +76,8 @@ impl Cluster {
         for index in 0..NODE_COUNT {
             self.start_node(index)?;
         }
-        for [cql, _, _] in self.addresses {
+        for index in 0..NODE_COUNT {
+            let [cql, _, _] = self.addresses(index);
             while Connection::open(&TokioNetwork, cql, &ConnectOptions::default()).await.is_err() {
                 if let Some(index) = (0..NODE_COUNT).find(|&index| self.process(index).is_none()) {
                     return Err(stopped_during_startup(&self.dir, index));
@@ -93,8 +93,8 @@ impl Cluster {
         if self.process(index).is_some() {
             return Err(DemoError::AlreadyRunning(index + 1));
         }
-        let [cql, http, internode] = self.addresses[index];
-        let [_, _, seed] = self.addresses[0];
+        let [cql, http, internode] = self.addresses(index);
+        let [_, _, seed] = self.addresses(0);
         let settings = [
             format!("listen.native_transport_port={}", cql.port()),
             format!("listen.storage_port={}", internode.port()),
@@ -123,7 +123,7 @@ impl Cluster {
 
     pub(super) fn layout(&mut self) -> Layout {
         let nodes = std::array::from_fn(|index| {
-            let [cql, http, internode] = self.addresses[index];
+            let [cql, http, internode] = self.addresses(index);
             NodeLayout { cql, http, internode, pid: self.process(index).map(Child::id) }
         });
         Layout { dir: self.dir.clone(), nodes }
@@ -142,6 +142,11 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Returns the CQL, HTTP and internode address of a node.
+    fn addresses(&self, index: usize) -> [SocketAddr; 3] {
+        self.ports.addresses.as_chunks().0[index]
     }
 
     /// Returns the process of a node, unless it has ended.
@@ -175,18 +180,4 @@ fn log_path(demo_dir: &Path, index: usize) -> PathBuf {
 pub(super) fn stopped_during_startup(demo_dir: &Path, index: usize) -> DemoError {
     let log = fs::read_to_string(log_path(demo_dir, index)).unwrap_or_else(|e| e.to_string());
     DemoError::NodeStopped { node: index + 1, log }
-}
-
-/// Returns the CQL, HTTP and internode address of each node. They differ only in their ports,
-/// because macOS has no loopback address other than 127.0.0.1.
-fn free_addresses() -> io::Result<[[SocketAddr; 3]; NODE_COUNT]> {
-    let mut addresses = [[SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); 3]; NODE_COUNT];
-    // Each port stays bound until all are chosen, so that they are distinct.
-    let mut listeners = Vec::new();
-    for address in addresses.as_flattened_mut() {
-        let listener = TcpListener::bind(*address)?;
-        *address = listener.local_addr()?;
-        listeners.push(listener);
-    }
-    Ok(addresses)
 }
