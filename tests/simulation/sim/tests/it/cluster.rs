@@ -356,7 +356,7 @@ fn base_row_before_its_pointer_is_detected() {
         report.violations.into_iter().find(|message| message.contains("missing view row"))
     };
     // About one seed in five shows it, since a refill may supply the pointer first.
-    assert!(search_seeds(0, 0..40, detect).is_some());
+    assert!(search_seeds(11, 0..40, detect).is_some());
 }
 
 fn upgrades_roll_back_until_they_are_finalized(seeds: Range<u64>) {

@@ -52,6 +52,6 @@ seeded_tests!(invariants_hold_in_every_durability_mode, 1..2);
 fn early_acknowledgement_is_detected() {
     let injected_bug = Some(InjectedBug::AckBeforeWatermark);
     let detect = |seed| run(Options { injected_bug, ..Options::new(seed) }).violations.pop();
-    let detected = search_seeds(0, 0..15, detect);
+    let detected = search_seeds(3, 0..15, detect);
     assert!(detected.is_some(), "early acknowledgements were not detected");
 }

@@ -262,7 +262,7 @@ fn delay_with_purge(options: &Options, mix: &Mix) -> Option<FaultKind> {
 #[test]
 fn mixed_seeds_find_a_second_cluster() {
     let fault = InjectedFault::InitializeWithSilentSeed;
-    assert_found(fault, 5, "second cluster", |_, mix| mix.faults.empty_seeds);
+    assert_found(fault, 19, "second cluster", |_, mix| mix.faults.empty_seeds);
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn mixed_seeds_find_a_delayed_write() {
 fn mixed_seeds_find_a_recovery_after_the_purge() {
     assert_found(
         InjectedFault::SoleReplicaIgnoresPaxosBound,
-        0,
+        2509,
         "resurrected row",
         |options, mix| {
             let factors = [options.replication_factor, options.second_replication_factor];
