@@ -9,7 +9,7 @@ use minicbor::{Decode, Encode};
 use crate::change::Change;
 
 /// The first release that supports each feature level. No release was at level 1.
-const FIRST_RELEASES: &[(u32, &str)] = &[(2, "0.9.0"), (3, "0.10.0"), (4, "0.11.0")];
+const FIRST_RELEASES: &[(u32, &str)] = &[(2, "0.9.0"), (3, "0.10.0"), (4, "0.11.0"), (5, "0.12.0")];
 /// Maximum length of a release's version.
 pub(crate) const RELEASE_BYTES_MAX: usize = 64;
 

@@ -15,7 +15,7 @@ use super::ring::{self, MEMBERS_MAX, NAME_BYTES_MAX, Ring, RingError, TOKENS_MAX
 pub use helenus_internode::BASE_LEVEL;
 
 /// The highest feature level (disk and wire formats) that this build supports.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = 5;
 /// The feature level from which coordinators request partial aggregates of decimals and expressions.
 pub const EXACT_AGGREGATES_LEVEL: u32 = 4;
 /// The feature level from which replicas compute the digests of scans.

@@ -278,7 +278,7 @@ fn rejected_join_reports_reason() {
     for (candidate, reason) in [
         (duplicate_host, "two nodes must not run from copies"),
         (address_conflict, "has the address"),
-        (outdated, "use Helenus 0.11.0 or later"),
+        (outdated, "use Helenus 0.12.0 or later"),
     ] {
         let error = join_rejection(&cluster, candidate);
         assert!(error.contains(reason), "{error}");
