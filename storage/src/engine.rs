@@ -71,6 +71,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::io_budget::IoBudget;
 use helenus_platform::signal::Signal;
 
+pub use archive::LogPin;
 pub use clock::{Downtime, TrustedClock};
 pub use compactions::{AbortedCompactions, Compactions, FinishedCompaction, RunningCompaction};
 pub use corruption::CorruptSsTable;
@@ -201,7 +202,7 @@ impl EngineInner {
             oldest.is_some_and(|oldest| oldest.is_none_or(|oldest| oldest >= end))
         };
         let is_obsolete = |id, start, end| state.covers(id, start, end) || is_flushed(id, end);
-        self.limit_unarchived_log();
+        self.limit_unread_log();
         match self.log.recycle(&is_obsolete, &|gaps| self.commit_gaps(gaps)) {
             // The caller's own work is complete, and the next flush recycles the segments.
             Err(error) if error.kind() == ErrorKind::TooManyOpenFiles => {}

@@ -51,8 +51,8 @@ mod worklist;
 pub use engine::{
     AbortedCompactions, Compactions, CompressionStats, CorruptSsTable, Digest, Downtime, Engine,
     ExportMode, ExportedFile, FinishedCompaction, IndexStatus, Ingest, IngestOutcome, Integrity,
-    Job, JobKind, JobStep, LogHandle, Quarantine, QuarantineReport, RangeExport, ReadTracker,
-    RequestTime, RunningCompaction, SalvageMode, ScanOptions, Snapshot, SnapshotFile,
+    Job, JobKind, JobStep, LogHandle, LogPin, Quarantine, QuarantineReport, RangeExport,
+    ReadTracker, RequestTime, RunningCompaction, SalvageMode, ScanOptions, Snapshot, SnapshotFile,
     SpaceShortage, SpanDigester, SpanScanner, SpanSink, Statistics, TableLatencies, TableStats,
     TrustedClock, UnrepairedData, WriteOutcome,
 };

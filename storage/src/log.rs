@@ -88,6 +88,9 @@ pub struct CommitLog {
     sync_requested: AtomicU64,
     archived: AtomicU64,
     archive_bytes_max: AtomicU64,
+    /// The positions from which readers other than the archive need the log.
+    pins: Mutex<Vec<LogPosition>>,
+    pinned_bytes_max: AtomicU64,
     watermark_signal: Signal,
     work_signal: Signal,
     failure: OnceLock<Arc<Error>>,
@@ -165,6 +168,8 @@ impl CommitLog {
             sync_requested: AtomicU64::new(0),
             archived: AtomicU64::new(0),
             archive_bytes_max: AtomicU64::new(0),
+            pins: Mutex::default(),
+            pinned_bytes_max: AtomicU64::new(u64::MAX),
             watermark_signal: Signal::for_requests(),
             work_signal: Signal::new(),
             failure: OnceLock::new(),
@@ -322,7 +327,7 @@ impl CommitLog {
     ) -> Result<usize> {
         let _recycling_guard = self.recycle_lock.lock();
         let mut segments = self.sealed_segments.recyclable(self.durable().0, is_flushed);
-        self.exempt_unarchived(&mut segments);
+        self.exempt_unread(&mut segments);
         if segments.is_empty() {
             return Ok(0);
         }

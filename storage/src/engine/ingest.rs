@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::File;
+use helenus_platform::encryption::active_key;
 use parking_lot::Mutex;
 
 use super::export::SpanWriter;
@@ -30,7 +31,9 @@ use crate::model::{
     ColumnId, DroppedColumns, PartitionBound, SsTableId, TableId, TableSpan, Token, TokenRanges,
 };
 use crate::read::{BlockList, Budget, MergeSource, SourceAccess};
-use crate::sstable::{BlockingAccess, SsTable, SsTableWriter, UNFINISHED_SUFFIX, adopt, file_name};
+use crate::sstable::{
+    BlockCache, BlockingAccess, SsTable, SsTableWriter, UNFINISHED_SUFFIX, adopt, file_name,
+};
 
 /// Bytes between incremental syncs of a received file. A commit log sync may queue behind each, so
 /// a slow stream syncs little at once.
@@ -96,6 +99,8 @@ struct IncomingFile {
     file: Option<Arc<dyn File>>,
     bytes_written: u64,
     bytes_synced: u64,
+    /// Set if the file was written for another table.
+    new_table: Option<TableId>,
 }
 
 impl Engine {
@@ -119,10 +124,58 @@ impl Engine {
         })
     }
 
+    /// Writes a memtable that belongs to no engine as an SSTable of `table` in `dir`, without adding
+    /// it to the table. Only `columns` are written. Returns `None` if that leaves no data. Blocks on
+    /// disk I/O.
+    pub fn write_memtable(
+        &self,
+        table: TableId,
+        memtable: Memtable,
+        columns: &[ColumnId],
+        dir: &Path,
+    ) -> Result<Option<Arc<SsTable>>> {
+        let _close_guard = self.inner.lifecycle.keep_open()?;
+        let table = self.inner.tables.get(table)?;
+        let sources = PinnedSources { memtables: vec![Arc::new(memtable)], sstables: Vec::new() };
+        let columns = columns.iter().map(|column| (*column, *column)).collect();
+        let input = ScanInput::Foreign(sources, columns, DroppedColumns::default());
+        let spans = TokenRanges::new(&[TokenRanges::WHOLE_RING]).spans();
+        self.inner.write_foreign(&table, input, &spans, dir)
+    }
+
     /// Returns the free disk space that flushes, the commit log and running compactions do not
     /// need. Blocks on disk I/O.
     pub fn available_disk_bytes(&self) -> u64 {
         self.inner.available_disk_bytes()
+    }
+}
+
+impl EngineInner {
+    /// Writes the part of `input` in `spans` as an SSTable of `table`, unless that part is empty.
+    fn write_foreign(
+        self: &Arc<Self>,
+        table: &Table,
+        input: ScanInput,
+        spans: &[TableSpan],
+        dir: &Path,
+    ) -> Result<Option<Arc<SsTable>>> {
+        let disk = &self.manifest.directory().disk;
+        let mut scanner = SpanScanner::new(self, input, spans, ScanOptions::KEEP_ALL)?;
+        let id = self.manifest.next_id()?;
+        let output = SsTableWriter::create(disk, dir, id, self.writer_options(table))?;
+        let mut writer = SpanWriter::new(output, u64::MAX);
+        let mut copy = || {
+            while !scanner.step(&mut writer, &mut Budget::new(STEP_UNITS))? {
+                self.lifecycle.check_open()?;
+            }
+            writer.close_partition()
+        };
+        let has_data = copy();
+        if !matches!(has_data, Ok(true)) {
+            let removal = writer.output.abandon();
+            return has_data.and(removal).map(|()| None);
+        }
+        writer.output.finish(&self.cache).map(Some)
     }
 }
 
@@ -134,8 +187,14 @@ impl Ingest {
             ingest.discard_incoming();
             let id = ingest.inner.manifest.next_id()?;
             let path = ingest.dir().join(file_name(id) + UNFINISHED_SUFFIX);
-            ingest.incoming =
-                Some(IncomingFile { id, path, file: None, bytes_written: 0, bytes_synced: 0 });
+            ingest.incoming = Some(IncomingFile {
+                id,
+                path,
+                file: None,
+                bytes_written: 0,
+                bytes_synced: 0,
+                new_table: None,
+            });
             Ok(id)
         })
     }
@@ -234,7 +293,7 @@ impl Ingest {
         let Some(file) = &incoming.file else { return Ok(None) };
         // With its original time, the file would count as covered by repairs that never saw it here.
         let written_at = self.inner.writer_options(&self.table).written_at;
-        adopt(file.as_ref(), &incoming.path, id, written_at)?;
+        adopt(file.as_ref(), &incoming.path, id, incoming.new_table, written_at)?;
         let path = dir.join(file_name(id));
         let io_error = |error| Error::io("finishing a streamed SSTable", &path, error);
         let disk = &self.inner.manifest.directory().disk;
@@ -264,6 +323,35 @@ impl Ingest {
         self.import_from(input, spans)
     }
 
+    /// Moves a whole foreign SSTable into the ingest, without reading its rows, and returns its size.
+    /// Returns `None`, and leaves the file alone, if it or this engine is encrypted.
+    ///
+    /// The caller must have verified the file, which must have no other link, lie on the engine's
+    /// file system, and have only columns that this table has under the same ids.
+    ///
+    /// # Errors
+    ///
+    /// `ErrorKind::Corrupt` if the file contains a partition that none of `spans` touches.
+    pub fn adopt(&mut self, path: &Path, spans: &[TableSpan]) -> Result<Option<u64>> {
+        let disk = self.inner.manifest.directory().disk.clone();
+        let original = SsTable::open(&*disk, path, &BlockCache::for_one_pass())?;
+        if original.header().encryption.is_some() || active_key(&*disk).is_some() {
+            return Ok(None);
+        }
+        let file_bytes = original.file_bytes();
+        drop(original);
+        self.begin_file()?;
+        self.run(|ingest| {
+            let incoming = ingest.incoming.as_mut().ok_or_else(no_incoming_file)?;
+            let io_error = |error| Error::io("moving an SSTable", path, error);
+            disk.rename(path, &incoming.path).map_err(io_error)?;
+            incoming.file = Some(disk.open_write(&incoming.path).map_err(io_error)?);
+            incoming.new_table = Some(ingest.table.id);
+            ingest.stage_incoming(spans, |_| Ok(()))
+        })?;
+        Ok(Some(file_bytes))
+    }
+
     /// Like [`Ingest::import`], for a memtable that belongs to no engine.
     pub fn import_memtable(
         &mut self,
@@ -280,25 +368,8 @@ impl Ingest {
     fn import_from(&mut self, input: ScanInput, spans: &[TableSpan]) -> Result<u64> {
         self.run(|ingest| {
             let spans = ingest.add_spans(spans);
-            let inner = &ingest.inner;
-            let disk = &ingest.inner.manifest.directory().disk;
-            let mut scanner = SpanScanner::new(inner, input, &spans, ScanOptions::KEEP_ALL)?;
-            let id = inner.manifest.next_id()?;
-            let options = inner.writer_options(&ingest.table);
-            let output = SsTableWriter::create(disk, &ingest.dir(), id, options)?;
-            let mut writer = SpanWriter::new(output, u64::MAX);
-            let mut copy = || {
-                while !scanner.step(&mut writer, &mut Budget::new(STEP_UNITS))? {
-                    inner.lifecycle.check_open()?;
-                }
-                writer.close_partition()
-            };
-            let has_data = copy();
-            if !matches!(has_data, Ok(true)) {
-                let removal = writer.output.abandon();
-                return has_data.and(removal).map(|()| 0);
-            }
-            let file = writer.output.finish(&inner.cache)?;
+            let written = ingest.inner.write_foreign(&ingest.table, input, &spans, &ingest.dir());
+            let Some(file) = written? else { return Ok(0) };
             let file_bytes = file.file_bytes();
             ingest.staged.push(file);
             Ok(file_bytes)

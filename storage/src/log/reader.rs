@@ -2,7 +2,7 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use helenus_platform::disk::Advice;
 
@@ -114,12 +114,46 @@ impl CommitLog {
         self.archive_bytes_max.store(bytes, Ordering::SeqCst);
     }
 
-    /// Removes the unarchived segments from `recyclable`, unless they exceed their limit.
-    pub(super) fn exempt_unarchived(&self, recyclable: &mut Vec<SealedSegment>) {
+    /// Keeps the segments from the durable position on, and returns that position.
+    pub(crate) fn pin(&self) -> LogPosition {
+        // A recycling that has not seen the pin must end before the position is read.
+        let _recycling_guard = self.recycle_lock.lock();
+        let position = self.durable();
+        self.pins.lock().push(position);
+        position
+    }
+
+    pub(crate) fn unpin(&self, position: LogPosition) {
+        let mut pins = self.pins.lock();
+        if let Some(index) = pins.iter().position(|pin| *pin == position) {
+            pins.swap_remove(index);
+        }
+    }
+
+    pub(crate) fn is_pinned(&self) -> bool {
+        !self.pins.lock().is_empty()
+    }
+
+    /// Limits the size of the segments that are kept only because of a pin.
+    pub(crate) fn set_pinned_bytes_max(&self, bytes: u64) {
+        self.pinned_bytes_max.store(bytes, Ordering::SeqCst);
+    }
+
+    /// Removes the unarchived and the pinned segments from `recyclable`, unless they exceed their
+    /// limits.
+    pub(super) fn exempt_unread(&self, recyclable: &mut Vec<SealedSegment>) {
         let archived = self.archived.load(Ordering::SeqCst);
-        let count = recyclable.iter().filter(|sealed| sealed.end >= archived).count();
-        if count as u64 * self.segment_bytes <= self.archive_bytes_max.load(Ordering::SeqCst) {
-            recyclable.retain(|sealed| sealed.end < archived);
+        self.exempt_from(archived, &self.archive_bytes_max, recyclable);
+        let pinned = self.pins.lock().iter().min().copied();
+        if let Some(position) = pinned {
+            self.exempt_from(position.0, &self.pinned_bytes_max, recyclable);
+        }
+    }
+
+    fn exempt_from(&self, start: u64, bytes_max: &AtomicU64, recyclable: &mut Vec<SealedSegment>) {
+        let count = recyclable.iter().filter(|sealed| sealed.end >= start).count();
+        if count as u64 * self.segment_bytes <= bytes_max.load(Ordering::SeqCst) {
+            recyclable.retain(|sealed| sealed.end < start);
         }
     }
 }

@@ -28,7 +28,7 @@ use super::properties::{SsTableProperties, Statistics};
 use super::section_reader::SectionReader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
-use crate::model::{LARGE_ROW_BYTES, LogPosition, SsTableId};
+use crate::model::{LARGE_ROW_BYTES, LogPosition, SsTableId, TableId};
 
 /// An open SSTable, shared by all its readers. Only its index file can change.
 pub struct SsTable {
@@ -65,12 +65,20 @@ pub(crate) fn parse_file_name(name: &str) -> Option<SsTableId> {
 }
 
 /// Rewrites the header of a file from another node, as if this node had written it as `id` at
-/// `written_at`. The footer keeps the checksum salt. Does not sync.
-pub(crate) fn adopt(file: &dyn File, path: &Path, id: SsTableId, written_at: u32) -> Result<()> {
+/// `written_at`, and moves it to `table` if that is given. The footer keeps the checksum salt. Does
+/// not sync.
+pub(crate) fn adopt(
+    file: &dyn File,
+    path: &Path,
+    id: SsTableId,
+    table: Option<TableId>,
+    written_at: u32,
+) -> Result<()> {
     let reader = SectionReader { path, file };
     let footer = reader.footer()?;
     let mut header = reader.header(footer.directory_offset)?;
     header.id = id;
+    header.table = table.unwrap_or(header.table);
     header.written_at = written_at;
     // The intervals refer to another commit log. Empty ones preserve the header's length.
     header.log_intervals.fill((LogPosition::START, LogPosition::START));
