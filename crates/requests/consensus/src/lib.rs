@@ -71,7 +71,7 @@ pub use cas::PendingCas;
 pub use electorate::{PaxosQuorum, intersects_quorums};
 pub use helenus_replica::paxos_table::Ballot;
 pub use metrics::{PaxosMetrics, TransactionMetrics};
-pub use paxos_repair::{PaxosRepair, PaxosRepairError};
+pub use paxos_repair::{BallotCut, PaxosRepair, PaxosRepairError};
 pub use serial_read::remove_filter_for_paxos;
 pub use store::{Bounds, PaxosStore, Scope, StoredPartition, logged_state};
 pub use transaction::{TransactionAccess, TransactionRequest, transaction_commit_level};

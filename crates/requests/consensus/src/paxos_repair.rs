@@ -17,6 +17,8 @@
 //! A transition can wait for a dead node indefinitely. Other repairs therefore continue meanwhile,
 //! in the ranges that it does not move.
 
+mod cut;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +48,7 @@ use helenus_storage::JobKind;
 use helenus_storage::model::{KeyspaceId, PartitionKey, Token, TokenRanges};
 use minicbor::{Decode, Encode};
 
+pub use self::cut::BallotCut;
 use crate::proposer::TransactionKind;
 use crate::{Ballot, Paxos, Scope, intersects_quorums};
 

@@ -129,6 +129,18 @@ impl BatchlogReplayer {
     }
 }
 
+/// Returns the mutations that a replay of `batch` would write at `now_micros`.
+pub fn mutations_to_replay(
+    state: &ClusterState,
+    batch: &Batch<'_>,
+    now_micros: i64,
+) -> Vec<Vec<u8>> {
+    if is_sealed(state, batch) {
+        return Vec::new();
+    }
+    replayable_mutations(state, batch, now_micros).unwrap_or_default()
+}
+
 fn is_sealed(state: &ClusterState, batch: &Batch<'_>) -> bool {
     tables_of(&batch.records).any(|table| state.is_sealed_against(table, batch.write_epoch))
 }

@@ -27,7 +27,7 @@ pub mod views;
 mod write;
 
 pub use batchlog::Batchlog;
-pub use batchlog_replay::BatchlogReplayer;
+pub use batchlog_replay::{BatchlogReplayer, mutations_to_replay};
 pub use counter_id::LocalCounterId;
 pub use counters::{CounterUpdate, CounterWriter, unassigned_counter_id};
 pub use drain::{DrainProgress, WriteGuard};
