@@ -60,7 +60,7 @@ pub enum InjectedFault {
     SkipChangeEvent,
     /// Change publishers make no progress.
     StallChangePublisher,
-    /// A member records its authenticator although the cluster is below that feature level.
+    /// A backup takes log tails although the cluster is below that feature level.
     UseLevelBeforeFinalization,
     /// A coordinator writes a base row before its view pointers.
     BaseRowBeforePointer,
@@ -107,6 +107,12 @@ pub enum InjectedFault {
     TrustPartlyKnownBound,
     /// A write may repeat any amount of keys in its change events, as in release 0.10.
     UnlimitedRepeatedKeys,
+    /// A backup has only the nodes' snapshots, without the writes that were logged between them.
+    BackupWithoutLogTail,
+    /// The log tails of a backup end without a Paxos repair.
+    BackupSkipsPaxosRepair,
+    /// The log tails of a backup lack the entries of the batchlog.
+    BackupSkipsBatchlog,
 }
 
 thread_local! {

@@ -168,7 +168,7 @@ pub(crate) async fn run(
     let context = &runner.context;
     let work = async {
         purpose.check_selection(&context.metadata.state())?;
-        let store = store::open(context, url)?;
+        let store = store::open(context, url, task)?;
         let clock = context.clock.clone();
         let id = context.random.next_u64();
         let mut lease = Lease::create(&*store, clock, id, Holder::Backup).await?;
@@ -468,7 +468,7 @@ pub(crate) async fn flush(
     lease: &str,
     task: &Task,
 ) -> Result<()> {
-    match store::open(context, url)?.size(lease).await {
+    match store::open(context, url, task)?.size(lease).await {
         Err(BackupError::Missing(_)) => return Err(BackupError::NotShared(url.to_owned())),
         result => result?,
     };
@@ -527,7 +527,7 @@ pub(crate) async fn upload(
     absent: &TableSet,
     task: &Task,
 ) -> Result<StepOutput> {
-    let store = store::open(context, url)?;
+    let store = store::open(context, url, task)?;
     let dir = context.temporary_dir()?;
     let Some((mut node, files)) = snapshot(context, epoch, absent, &dir.path, task).await? else {
         return Ok(StepOutput::Outdated { epoch: context.metadata.epoch() });

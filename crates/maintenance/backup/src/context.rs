@@ -36,6 +36,8 @@ pub struct BackupContext {
     pub write_timeout: Box<dyn Fn() -> Duration + Send + Sync>,
     /// The largest difference between the clocks of two nodes.
     pub clock_skew_max: Duration,
+    /// The memory for the data that is in flight to a repository, and again for that from it.
+    pub transfer_bytes: u64,
     pub data_dir: PathBuf,
     pub disk: Arc<dyn Disk>,
     pub random: Arc<dyn Random>,

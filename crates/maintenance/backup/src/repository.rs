@@ -324,7 +324,7 @@ pub(crate) async fn prune_cluster<F: Future<Output = Result<()>> + Send>(
     task: &Task,
 ) -> Result<PruneSummary> {
     let work = async {
-        let store = store::open(context, url)?;
+        let store = store::open(context, url, task)?;
         let clock = context.clock.clone();
         // This precedes the prune's own lease, for which backups and restores would wait.
         let wait = || {

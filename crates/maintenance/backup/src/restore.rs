@@ -78,7 +78,8 @@ pub(crate) async fn coordinate(
         return restore_to_moment(runner, options, at_micros, task).await;
     }
     let context = &runner.context;
-    let source = RestoreSource::open(context, &options.urls, options.backup.as_deref()).await?;
+    let source =
+        RestoreSource::open(context, &options.urls, options.backup.as_deref(), task).await?;
     if options.backup.is_none() {
         check_not_absent(&source, options.only.as_deref()).await?;
         check_not_dropped(&source, options.only.as_deref()).await?;
@@ -158,7 +159,9 @@ async fn restore_to_moment(
     let mut warnings = Vec::new();
     loop {
         task.set_activity("reading the repository");
-        let source = match restore_point::open(context, url, options, at_micros, &excluded).await {
+        let source = match restore_point::open(context, url, options, at_micros, &excluded, task)
+            .await
+        {
             Ok(source) => source,
             // Writes could take longer when the backup was taken than they can now.
             Err(BackupError::NotYetArchived { write_timeout, .. }) if write_timeout > awaited => {
@@ -695,7 +698,7 @@ pub(crate) async fn load(
     task: &Task,
 ) -> Result<u64> {
     let state = catch_up(context, step.epoch).await?;
-    let mut source = reopen_source(context, &step.source).await?;
+    let mut source = reopen_source(context, &step.source, task).await?;
     for copy in &step.skipped {
         source.manifest.remove_copy(&copy.host_id, copy.table);
     }

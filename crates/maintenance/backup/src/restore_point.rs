@@ -35,9 +35,10 @@ pub(crate) async fn open(
     options: &RestoreOptions,
     at_micros: i64,
     excluded: &[String],
+    task: &Task,
 ) -> Result<RestoreSource> {
     let name = options.backup.as_deref();
-    let store = store::open(context, url)?;
+    let store = store::open(context, url, task)?;
     let mut names = repository::names(&*store).await?;
     if names.is_empty() {
         return Err(BackupError::NoBackup(url.to_owned()));
@@ -101,7 +102,7 @@ pub(crate) async fn open(
             windows.push(window);
             continue;
         }
-        let mut source = RestoreSource::open(context, &[url.to_owned()], Some(name)).await?;
+        let mut source = RestoreSource::open(context, &[url.to_owned()], Some(name), task).await?;
         let mut point = RestorePoint::new(&timeline, &source.manifest, at_micros, excluded);
         source.advance(&timeline, &point)?;
         point.fingerprint = source.chunk_fingerprint();

@@ -125,7 +125,7 @@ impl Schedule {
     /// Updates `latest` and the metric, and returns the age of the latest backup.
     async fn refresh_latest(&mut self) -> Result<Option<Duration>> {
         let context = &self.runner.context;
-        let store = store::open(context, &context.config.url)?;
+        let store = store::open(context, &context.config.url, &Task::detached())?;
         let mut names = repository::own_names(context, &*store).await?;
         names.retain(|name| BackupKind::of(name) == BackupKind::Regular);
         let Some(name) = names.pop() else { return Ok(None) };
@@ -161,7 +161,7 @@ impl Schedule {
         let mut delay =
             if config.is_archiving() { config.archive_interval } else { CHECK_INTERVAL };
         let cluster = cluster_tag(context.metadata.cluster_id());
-        let store = store::open(context, &config.url)?;
+        let store = store::open(context, &config.url, &Task::detached())?;
         // What was archived while the clocks were ahead says nothing about the present.
         let names = repository::own_names(context, &*store).await?;
         let is_counted = |name: &&String| BackupKind::of(name) != BackupKind::Selective;

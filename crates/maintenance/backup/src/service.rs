@@ -201,7 +201,7 @@ impl BackupService {
     ) -> BoxFuture<'a, Result<Vec<ListedBackup>>> {
         Box::pin(async move {
             self.runner.context.require_directory(url)?;
-            let store = store::open(&self.runner.context, url)?;
+            let store = store::open(&self.runner.context, url, task)?;
             self.runner.context.with_cancellation(task, repository::list(&*store)).await
         })
     }
@@ -229,7 +229,7 @@ impl BackupService {
     pub fn rewrap<'a>(&'a self, url: &'a str, task: &'a Task) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             let context = &self.runner.context;
-            let store = store::open(context, url)?;
+            let store = store::open(context, url, task)?;
             context.with_cancellation(task, crate::keys::rewrap(&*context.disk, &*store)).await
         })
     }
@@ -265,7 +265,7 @@ async fn execute(runner: &StepRunner, step: BackupStep, task: &Task) -> Result<S
         BackupStep::Upload { url, epoch, absent } => {
             backup::upload(context, &url, epoch, &absent.unwrap_or_default(), task).await
         }
-        BackupStep::Measure(step) => space::measure(context, &step).await,
+        BackupStep::Measure(step) => space::measure(context, &step, task).await,
         BackupStep::Verify(step) => verify::verify(context, &step, task).await,
         BackupStep::Archive(until_micros) => {
             archiver.catch_up(context, until_micros, REQUESTED_ARCHIVE_TIMEOUT).await;

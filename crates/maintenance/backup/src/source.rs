@@ -63,6 +63,7 @@ impl RestoreSource {
         context: &BackupContext,
         urls: &[String],
         name: Option<&str>,
+        task: &Task,
     ) -> Result<RestoreSource> {
         let is_snapshot = |url: &String| {
             snapshot_dir(url).is_ok_and(|dir| {
@@ -71,7 +72,7 @@ impl RestoreSource {
         };
         let (store, taken_at_micros, manifest, name) = match urls {
             [url] if name.is_some() || !is_snapshot(url) => {
-                let store = store::open(context, url)?;
+                let store = store::open(context, url, task)?;
                 let mut names = repository::names(&*store).await?;
                 names.retain(|candidate| name.is_none_or(|name| name == candidate));
                 let now_micros = context.clock.wall_micros();

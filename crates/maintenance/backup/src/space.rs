@@ -91,8 +91,12 @@ fn share(bytes: u64, part: &TokenRanges, whole: &TokenRanges) -> u64 {
 }
 
 /// Estimates the space that a load takes on this node. Blocks on disk I/O.
-pub(crate) async fn measure(context: &BackupContext, step: &MeasureStep) -> Result<StepOutput> {
-    let source = reopen_source(context, &step.source).await?;
+pub(crate) async fn measure(
+    context: &BackupContext,
+    step: &MeasureStep,
+    task: &Task,
+) -> Result<StepOutput> {
+    let source = reopen_source(context, &step.source, task).await?;
     let schema = source.manifest.schema()?;
     let whole_ring = TokenRanges::new(&[TokenRanges::WHOLE_RING]);
     let mut loaded_bytes = 0_u64;

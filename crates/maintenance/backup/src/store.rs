@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
+use helenus_jobs::task::Task;
 use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::BoxFuture;
 
@@ -75,8 +76,8 @@ impl dyn Store + '_ {
     }
 }
 
-/// Opens the store at `url`, without accessing it.
-pub(crate) fn open(context: &BackupContext, url: &str) -> Result<Box<dyn Store>> {
+/// Opens the store at `url`, without accessing it. `task` shows when it waits for the server.
+pub(crate) fn open(context: &BackupContext, url: &str, _task: &Task) -> Result<Box<dyn Store>> {
     match BackupUrl::parse(url).map_err(BackupError::InvalidUrl)? {
         BackupUrl::Directory(root) => Ok(directory(context, root)),
         #[cfg(feature = "s3")]

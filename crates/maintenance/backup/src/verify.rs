@@ -15,7 +15,11 @@ use crate::steps::{self, StepRunner};
 use crate::{keys, member_source, purge_check, replay};
 
 /// Opens the source that the coordinator has opened.
-pub(crate) async fn reopen_source(context: &BackupContext, id: &SourceId) -> Result<RestoreSource> {
+pub(crate) async fn reopen_source(
+    context: &BackupContext,
+    id: &SourceId,
+    task: &Task,
+) -> Result<RestoreSource> {
     if let Some(parts) = &id.members {
         let source = member_source::open(context, parts).await?;
         if source.id.fingerprint != id.fingerprint {
@@ -24,7 +28,7 @@ pub(crate) async fn reopen_source(context: &BackupContext, id: &SourceId) -> Res
         }
         return Ok(source);
     }
-    match RestoreSource::open(context, &id.urls, id.name.as_deref()).await {
+    match RestoreSource::open(context, &id.urls, id.name.as_deref(), task).await {
         Ok(mut source) if source.id.fingerprint == id.fingerprint => {
             if let Some(point) = &id.point {
                 source.reopen_archive(point).await?;
@@ -61,7 +65,7 @@ pub(crate) async fn verify(
     }
     let purge_checks = step.purge_checks.as_deref().unwrap_or_default();
     purge_check::run(context, purge_checks)?;
-    let source = reopen_source(context, &step.source).await?;
+    let source = reopen_source(context, &step.source, task).await?;
     let mut files: Vec<(&str, u32, &FileEntry)> = Vec::new();
     for node in &source.manifest.nodes {
         for table in node.tables.iter().filter(|table| step.tables.contains(&table.id)) {
@@ -109,7 +113,7 @@ pub(crate) async fn verify_backup(
     task: &Task,
 ) -> Result<ListedBackup> {
     let context = &runner.context;
-    let source = RestoreSource::open(context, &[url.to_owned()], name.as_deref()).await?;
+    let source = RestoreSource::open(context, &[url.to_owned()], name.as_deref(), task).await?;
     let mut tables: Vec<_> = source.manifest.schema()?.tables().values().cloned().collect();
     // A backup has only the definition of a view.
     tables.retain(|table| !table.is_view());

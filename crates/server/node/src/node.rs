@@ -632,6 +632,7 @@ impl NodeBuilder {
             config: config.backup.clone(),
             write_timeout: Box::new(move || coordinator.longest_timeouts().write),
             clock_skew_max: config.clock.skew_max(),
+            transfer_bytes: config.backup_transfer_bytes(),
             data_dir: config.data_dir.clone(),
             disk: platform.disk.clone(),
             random: platform.random.clone(),

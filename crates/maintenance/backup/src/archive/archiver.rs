@@ -17,6 +17,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
 use helenus_consensus::logged_state;
+use helenus_jobs::task::Task;
 use helenus_platform::backoff::{Backoff, retry_delay};
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::Disk;
@@ -474,7 +475,10 @@ impl Worker<'_> {
         let mut destination = self.destination.lock().await;
         let store = match &mut destination.store {
             Some(store) => store.clone(),
-            unopened => unopened.insert(store::open(context, &context.config.url)?.into()).clone(),
+            unopened => {
+                let store = store::open(context, &context.config.url, &Task::detached())?;
+                unopened.insert(store.into()).clone()
+            }
         };
         let data_key = active_key(&*context.disk);
         if data_key != destination.published_key {

@@ -93,9 +93,6 @@ pub fn initial_changes(host: HostId, authenticator: Authenticator) -> Vec<Change
 /// Returns the changes that the member `host` is due to make, given its configuration.
 pub(crate) fn plan(state: &ClusterState, host: HostId, config: &AuthConfig) -> Vec<Change> {
     let is_available = state.feature_level >= AUTHENTICATION_LEVEL;
-    #[cfg(feature = "fault-injection")]
-    let is_available = is_available
-        || helenus_platform::fault_injection::InjectedFault::UseLevelBeforeFinalization.is_active();
     if !is_available || state.members.get(&host).is_none() || state.members.has_left(&host) {
         return Vec::new();
     }

@@ -23,6 +23,11 @@ pub(crate) const SEND_QUEUE_BYTES_MIN: u64 = 136 * MIB;
 const SEND_QUEUE_BYTES_MAX: u64 = 256 * MIB;
 const COMPRESSION_DIVISOR: u64 = 32;
 const COMPRESSION_BYTES_MAX: u64 = GIB;
+/// The share of the memory for the requests that a backup or a restore has in flight.
+const TRANSFER_DIVISOR: u64 = 16;
+const TRANSFER_BYTES_MIN: u64 = 16 * MIB;
+/// At 100 ms for each request, this fills a link of 10 Gbit/s.
+const TRANSFER_BYTES_MAX: u64 = 128 * MIB;
 /// The smallest memory limit of a server.
 const MEMORY_BYTES_MIN: u64 = 256 * MIB;
 /// The memory that a server needs beside its block cache and memtables.
@@ -127,6 +132,11 @@ impl Config {
     /// Returns the memory for compressing internode connections. It is used only as they open.
     pub(crate) fn internode_compression_bytes(&self) -> usize {
         (self.memory_bytes() / COMPRESSION_DIVISOR).min(COMPRESSION_BYTES_MAX) as usize
+    }
+
+    /// Returns the memory for the requests of backups and restores.
+    pub(crate) fn backup_transfer_bytes(&self) -> u64 {
+        (self.memory_bytes() / TRANSFER_DIVISOR).clamp(TRANSFER_BYTES_MIN, TRANSFER_BYTES_MAX)
     }
 
     fn memory_bytes(&self) -> u64 {
