@@ -59,7 +59,8 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Selects everything in the latest backup in the directory `repository`.
+    /// Selects everything in the directory `repository`: this database's latest backup, or the newest
+    /// moment of another database.
     pub fn new(repository: impl Into<PathBuf>) -> Self {
         Restore { repository: repository.into(), options: RestoreOptions::default() }
     }
@@ -67,6 +68,24 @@ impl Restore {
     /// Selects the backup with this [name](ListedBackup::name).
     pub fn backup(mut self, name: impl Into<String>) -> Self {
         self.options.backup = Some(name.into());
+        self
+    }
+
+    /// Considers only the backups of this database, whose id ends their names, like `--cluster`.
+    pub fn cluster(mut self, id: impl Into<String>) -> Self {
+        self.options.cluster = Some(id.into());
+        self
+    }
+
+    /// Accepts an incomplete backup, like `--partial`. Rows may then be missing.
+    pub fn partial(mut self) -> Self {
+        self.options.partial = true;
+        self
+    }
+
+    /// Accepts the backup of a cluster that required a login, which this database does not.
+    pub fn allow_weaker_authentication(mut self) -> Self {
+        self.options.allow_weaker_authentication = true;
         self
     }
 
@@ -212,7 +231,8 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Storage`] if the directory cannot be written.
+    /// [`ErrorKind::Storage`] if the directory cannot be written, or if some data is unreadable. The
+    /// backup then has the rest.
     pub async fn backup(&self, repository: impl AsRef<Path>) -> Result<BackupSummary> {
         let url = directory_url(repository.as_ref())?;
         self.run_backup_task(|backups, task| async move { backups.backup(&url, None, &task).await })
@@ -229,7 +249,7 @@ impl Session {
         self.run_backup_task(|backups, task| async move { backups.list(&url, &task).await }).await
     }
 
-    /// Deletes all but the newest `keep` backups of each database in the directory `repository`.
+    /// Deletes all but the newest `keep` backups of this database in the directory `repository`.
     ///
     /// # Errors
     ///
@@ -395,6 +415,7 @@ fn backup_error(error: BackupError) -> Error {
         BackupError::Store { .. }
         | BackupError::Corrupt { .. }
         | BackupError::Missing(_)
+        | BackupError::PartialBackup { .. }
         | BackupError::UnsupportedVersion { .. }
         | BackupError::UnsupportedLevel { .. }
         | BackupError::Engine(_) => ErrorKind::Storage,

@@ -10,6 +10,9 @@ use helenus_config::units::{DAY, GIB, MIB, SECOND, TIB};
 /// The file in a data directory that records how far the commit log is archived.
 pub const ARCHIVE_FILE: &str = "ARCHIVE";
 
+/// The directory in a data directory that holds what an unfinished restore has done so far.
+pub const RESTORE_DIR: &str = "restore";
+
 config_section! {
     /// Backup settings.
     pub struct BackupConfig {

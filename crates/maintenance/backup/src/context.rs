@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use helenus_auth::config::Authenticator;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
@@ -32,6 +33,8 @@ pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct BackupContext {
     pub cluster: ClusterContext,
     pub config: BackupConfig,
+    /// This node's `auth.authenticator`.
+    pub authenticator: Authenticator,
     /// Returns the longest timeout that a write in flight may have.
     pub write_timeout: Box<dyn Fn() -> Duration + Send + Sync>,
     /// The largest difference between the clocks of two nodes.
@@ -115,6 +118,11 @@ impl BackupContext {
         let dir = TemporaryDir { disk: self.disk.clone(), path: self.data_dir.join(name) };
         self.create_dir(&dir.path)?;
         Ok(dir)
+    }
+
+    /// Returns the disk space that a restore may fill. Blocks on disk I/O.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        (self.available_bytes)().min(self.engine.available_disk_bytes())
     }
 
     /// Fails if `url` names a directory that does not exist.

@@ -37,6 +37,12 @@ pub enum BackupError {
     NotShared(String),
     #[error("too few replicas to contain every write acknowledged by a quorum: {gaps}. {remedy}")]
     Incomplete { gaps: String, remedy: String },
+    /// The backup exists, and has everything that could be read.
+    #[error("backup {name} is incomplete:\n  {}\n{remedy}", .lines.join("\n  "))]
+    PartialBackup { name: String, lines: Vec<String>, remedy: &'static str },
+    /// The other tables have been restored.
+    #[error("restored {restored}, but not {missing}, which backup {name} lacks. {remedy}")]
+    PartialRestore { name: String, restored: String, missing: String, remedy: String },
     #[error(
         "the lease {0} was not renewed in time, so a concurrent operation may have ignored it; \
          check the connection to the repository and repeat the command"
@@ -53,10 +59,9 @@ pub enum BackupError {
     #[error("{0}")]
     NodesFailed(String),
     #[error(
-        "{cause}\nThe restore is incomplete and its tables may hold part of the data; repeat the \
-         command with {flags}"
+        "{cause}\nThe restore is incomplete and its tables may hold part of the data; {remedy}"
     )]
-    Interrupted { cause: Box<BackupError>, flags: String },
+    Interrupted { cause: Box<BackupError>, remedy: String },
     /// The key and the error of each chunk. The restore can try again without them.
     #[error("{} chunks of the commit log archive are missing or corrupt", .0.len())]
     LostChunks(Vec<(String, String)>),

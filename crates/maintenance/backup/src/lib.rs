@@ -19,6 +19,9 @@
 //! | `verify` | Checks the files of a source, and that its target tables are empty |
 //! | `restore_point` | Selects the backup, the schema and the archived chunks for a moment |
 //! | `replay` | Stages the chunks' mutations as SSTables, without splitting a transaction |
+//! | `choice` | Chooses the cluster, the backup and the moment that a restore means |
+//! | `reader` | Reads objects with several requests in flight |
+//! | `downloads` | Keeps a node's downloads and progress, for a repeated restore |
 //! | `member_source`, `member_store` | Reads snapshots that stay in the members' data directories |
 //! | `auto_snapshot` | Matches the automatic snapshots of different nodes |
 //! | `source` | Opens a backup or a set of snapshots |
@@ -40,8 +43,10 @@ mod archive;
 mod auto_snapshot;
 mod backup;
 mod bulk_load;
+mod choice;
 pub mod config;
 mod context;
+mod downloads;
 mod error;
 pub mod keys;
 mod lease;
@@ -50,6 +55,7 @@ mod member_source;
 mod member_store;
 mod message;
 mod purge_check;
+mod reader;
 mod replay;
 mod repository;
 mod restore;

@@ -19,11 +19,12 @@ use std::sync::Arc;
 use cql_lite::types::text::{hex, parse_hex, print_timestamp_iso};
 use helenus_auth::{RoleChange, Roles};
 use helenus_cluster::feature_level::RequiredLevel;
-use helenus_cluster::members::FEATURE_LEVEL;
+use helenus_cluster::members::{BACKUP_LEVEL, FEATURE_LEVEL};
 use helenus_cluster::operation::OperationKind;
 use helenus_cluster::placement::{Placement, ReplicationFactors};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
+use helenus_cluster::table_set::TableSet;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::CodecError;
@@ -52,7 +53,7 @@ pub(crate) const BYTES_MAX: u64 = 256 << 20;
 /// The contents and origin of a backup or snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    version: u32,
+    pub(crate) version: u32,
     /// The backup's name or the snapshot's tag.
     pub name: String,
     /// The start time in microseconds since the Unix epoch.
@@ -70,7 +71,7 @@ pub struct Manifest {
     pub(crate) keyspaces: SortedMap<String, KeyspaceEntry>,
     /// The encoded changes that create the roles, in hex. Snapshots have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    roles: Vec<String>,
+    pub(crate) roles: Vec<String>,
     /// The statement before which an automatic snapshot was taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removal: Option<Removal>,
@@ -80,6 +81,12 @@ pub struct Manifest {
     /// The tables that a backup omits or lacks. From feature level 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) absent: Vec<AbsentTable>,
+    /// What else the backup may lack, as sentences. From feature level 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) defects: Vec<String>,
+    /// The value of `auth.authenticator` that the cluster required. From feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) authenticator: Option<String>,
     /// The nodes that took part.
     pub nodes: Vec<NodeEntry>,
 }
@@ -158,6 +165,11 @@ pub struct FileEntry {
     /// The lowest and highest token in the file, if known.
     #[n(3)]
     pub tokens: Option<(i64, i64)>,
+    /// Set in a file of a log tail, whose data counts also outside the node's ranges. From feature
+    /// level 5.
+    #[n(4)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_tail: Option<bool>,
 }
 
 impl FileEntry {
@@ -180,6 +192,8 @@ impl Manifest {
             required_release: written.release,
             cluster_id: hex(&cluster.0),
             ring_epoch: state.ring_epoch,
+            authenticator: (state.feature_level >= BACKUP_LEVEL)
+                .then(|| state.authentication.required.to_string()),
             ..Manifest::default()
         }
     }
@@ -241,6 +255,7 @@ impl Manifest {
         if other.feature_level > self.feature_level {
             self.feature_level = other.feature_level;
             self.required_release.clone_from(&other.required_release);
+            self.authenticator.clone_from(&other.authenticator);
         }
     }
 
@@ -251,6 +266,12 @@ impl Manifest {
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &FileEntry> {
         self.nodes.iter().flat_map(NodeEntry::files)
+    }
+
+    /// Returns whether a table that the argument of `--only` selects has any data.
+    pub(crate) fn has_rows(&self, only: Option<&str>) -> bool {
+        let mut tables = self.nodes.iter().flat_map(|node| &node.tables);
+        tables.any(|t| !t.files.is_empty() && absent::is_selected(only, &t.keyspace, &t.table))
     }
 
     /// Removes one node's copy of a table, which then no longer counts as a replica.
@@ -282,7 +303,8 @@ impl Manifest {
             let intact = node.complete_ranges(table).intersection(local);
             let shared = intact.union(&node.replicated_ranges(table).intersection(&uncovered));
             for file in &entry.files {
-                let ranges = file.token_ranges().intersection(&shared);
+                let counted = if file.is_tail == Some(true) { local } else { &shared };
+                let ranges = file.token_ranges().intersection(counted);
                 files.extend((!ranges.is_empty()).then_some((node, file, ranges)));
             }
         }
@@ -291,13 +313,23 @@ impl Manifest {
 
     /// Decodes the definitions.
     pub fn schema(&self) -> Result<Schema> {
+        self.schema_without(&TableSet::default())
+    }
+
+    /// Decodes the definitions, except those of the `excluded` tables, of their views, and of the
+    /// keyspaces that have no other tables.
+    pub(crate) fn schema_without(&self, excluded: &TableSet) -> Result<Schema> {
         let corrupt =
             |detail: String| BackupError::corrupt(format!("{}'s schema", self.name), detail);
         let mut changes = Vec::new();
-        for text in self.keyspaces.values().flat_map(|keyspace| &keyspace.definitions) {
-            let bytes = parse_hex(text).ok_or_else(|| corrupt("invalid hex".to_owned()))?;
-            let change = encoding::decode::<Change>(&bytes);
-            changes.push(change.map_err(|error| corrupt(error.to_string()))?);
+        for keyspace in self.keyspaces.values() {
+            let mut definitions = Vec::new();
+            for text in &keyspace.definitions {
+                let bytes = parse_hex(text).ok_or_else(|| corrupt("invalid hex".to_owned()))?;
+                let change = encoding::decode::<Change>(&bytes);
+                definitions.push(change.map_err(|error| corrupt(error.to_string()))?);
+            }
+            changes.extend(absent::exclude_tables(definitions, excluded));
         }
         let mut names = SortedSet::new();
         for change in &changes {
@@ -607,8 +639,13 @@ pub(crate) mod tests {
 
     /// Returns a manifest with one node and one table.
     pub(crate) fn manifest(name: &str, cluster: u8, paths: &[&str]) -> Manifest {
-        let file =
-            |path: &&str| FileEntry { path: path.to_string(), bytes: 1, crc32: None, tokens: None };
+        let file = |path: &&str| FileEntry {
+            path: path.to_string(),
+            bytes: 1,
+            crc32: None,
+            tokens: None,
+            is_tail: None,
+        };
         let state = ClusterState::empty();
         let mut node = NodeEntry::new(&state, HostId::NIL, &[]);
         node.tables.push(TableEntry {

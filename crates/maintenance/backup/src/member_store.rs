@@ -1,5 +1,6 @@
 //! A read-only [`Store`] of the snapshots in the members' data directories, and the handler that
-//! serves them to other nodes. A key is `<host id>/<tag>/<path in the snapshot>`.
+//! serves them to other nodes. A key is `<host id>/<tag>/<path in the snapshot>`. The handler also
+//! serves the [downloads](crate::downloads) of a restore.
 
 use std::io;
 use std::ops::Range;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use async_lock::Semaphore;
 use bytes::{Bytes, BytesMut};
 use helenus_cluster::members::Member;
+use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Failure, RequestError, Rpc, Verb, VerbRegistry};
 use helenus_platform::BoxError;
 use helenus_platform::backoff::Backoff;
@@ -23,6 +25,7 @@ use minicbor::{Decode, Encode};
 
 use crate::auto_snapshot::{self, AutoSnapshot};
 use crate::context::{BackupContext, participants};
+use crate::downloads;
 use crate::error::{BackupError, Result};
 use crate::steps::{self, StepRunner};
 use crate::store::{Chunks, Store, Visitor};
@@ -64,6 +67,16 @@ pub(crate) enum SnapshotRequest {
         #[n(0)]
         name: Option<String>,
     },
+    /// Reads from an object that the receiver holds for a restore. From feature level 5.
+    #[n(3)]
+    ReadDownload {
+        #[n(0)]
+        key: String,
+        #[n(1)]
+        offset: u64,
+        #[n(2)]
+        length: usize,
+    },
 }
 
 impl Rpc for SnapshotRequest {
@@ -95,8 +108,16 @@ pub(crate) enum SnapshotResponse {
 struct LocalSnapshots {
     disk: Arc<dyn Disk>,
     root: PathBuf,
+    downloads_root: PathBuf,
     /// The epoch of this node's schema and ring when the request began.
     epoch: u64,
+}
+
+fn resolve(root: &Path, path: &str) -> io::Result<PathBuf> {
+    if !Path::new(path).components().all(|part| matches!(part, Component::Normal(_))) {
+        return Err(io::Error::other("the path leaves the snapshots directory"));
+    }
+    Ok(root.join(path))
 }
 
 impl LocalSnapshots {
@@ -104,15 +125,9 @@ impl LocalSnapshots {
         LocalSnapshots {
             disk: context.disk.clone(),
             root: context.data_dir.join("snapshots"),
+            downloads_root: downloads::objects_dir(&context.data_dir),
             epoch: context.metadata.state().required_epoch(),
         }
-    }
-
-    fn resolve(&self, path: &str) -> io::Result<PathBuf> {
-        if !Path::new(path).components().all(|part| matches!(part, Component::Normal(_))) {
-            return Err(io::Error::other("the path leaves the snapshots directory"));
-        }
-        Ok(self.root.join(path))
     }
 
     /// Blocks on disk I/O.
@@ -123,23 +138,30 @@ impl LocalSnapshots {
         }
     }
 
+    fn read_chunk(&self, path: &Path, offset: u64, length: usize) -> io::Result<SnapshotResponse> {
+        let file = self.disk.open(path)?;
+        if length > CHUNK_BYTES_MAX {
+            return Err(io::Error::other("the requested chunk is too large"));
+        }
+        if offset.saturating_add(length as u64) > file.len()? {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut chunk = vec![0; length];
+        file.read_exact_at(offset, &mut chunk)?;
+        Ok(SnapshotResponse::Chunk(chunk.into()))
+    }
+
     fn read(&self, request: &SnapshotRequest) -> io::Result<SnapshotResponse> {
         match request {
             SnapshotRequest::Size { path } => {
-                let file = self.disk.open(&self.resolve(path)?)?;
+                let file = self.disk.open(&resolve(&self.root, path)?)?;
                 Ok(SnapshotResponse::Size(file.len()?))
             }
             SnapshotRequest::Read { path, offset, length } => {
-                let file = self.disk.open(&self.resolve(path)?)?;
-                if *length > CHUNK_BYTES_MAX {
-                    return Err(io::Error::other("the requested chunk is too large"));
-                }
-                if offset.saturating_add(*length as u64) > file.len()? {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-                let mut chunk = vec![0; *length];
-                file.read_exact_at(*offset, &mut chunk)?;
-                Ok(SnapshotResponse::Chunk(chunk.into()))
+                self.read_chunk(&resolve(&self.root, path)?, *offset, *length)
+            }
+            SnapshotRequest::ReadDownload { key, offset, length } => {
+                self.read_chunk(&resolve(&self.downloads_root, key)?, *offset, *length)
             }
             SnapshotRequest::ListAutomatic { name } => {
                 let snapshots =
@@ -202,6 +224,40 @@ impl MemberStore {
             SnapshotResponse::Automatic { epoch, snapshots } => Ok((epoch, snapshots)),
             _ => Err("unexpected response".into()),
         }
+    }
+
+    /// Reads part of an object that `holder` has downloaded for a restore. Returns `None` if that
+    /// fails.
+    pub(crate) async fn read_download(
+        &self,
+        holder: &HostId,
+        key: &str,
+        range: Range<u64>,
+    ) -> Option<Bytes> {
+        let member = self.members.get(&holder.to_string())?;
+        let request =
+            |offset, length| SnapshotRequest::ReadDownload { key: key.to_owned(), offset, length };
+        self.read_range(member, range, request).await.ok()
+    }
+
+    /// Requests `range` in chunks. The error is the first result that is not the expected chunk.
+    async fn read_range(
+        &self,
+        member: &Member,
+        range: Range<u64>,
+        request: impl Fn(u64, usize) -> SnapshotRequest,
+    ) -> Result<Bytes, Result<SnapshotResponse, BoxError>> {
+        let mut bytes = BytesMut::with_capacity((range.end - range.start) as usize);
+        for offset in range.clone().step_by(CHUNK_BYTES_MAX) {
+            let length = (range.end - offset).min(CHUNK_BYTES_MAX as u64) as usize;
+            match self.request(member, request(offset, length)).await {
+                Ok(SnapshotResponse::Chunk(chunk)) if chunk.len() == length => {
+                    bytes.extend_from_slice(&chunk);
+                }
+                other => return Err(other),
+            }
+        }
+        Ok(bytes.freeze())
     }
 
     /// Returns the member that holds an object, and the object's path in its snapshots directory.
@@ -273,18 +329,11 @@ impl Store for MemberStore {
     fn get<'a>(&'a self, key: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
         Box::pin(async move {
             let (member, path) = self.split(key)?;
-            let mut bytes = BytesMut::new();
-            for offset in range.clone().step_by(CHUNK_BYTES_MAX) {
-                let length = (range.end - offset).min(CHUNK_BYTES_MAX as u64) as usize;
-                let request = SnapshotRequest::Read { path: path.to_owned(), offset, length };
-                match self.request(member, request).await {
-                    Ok(SnapshotResponse::Chunk(chunk)) if chunk.len() == length => {
-                        bytes.extend_from_slice(&chunk);
-                    }
-                    other => return Err(self.read_error(key, other)),
-                }
-            }
-            Ok(bytes.freeze())
+            let request =
+                |offset, length| SnapshotRequest::Read { path: path.to_owned(), offset, length };
+            self.read_range(member, range, request)
+                .await
+                .map_err(|other| self.read_error(key, other))
         })
     }
 
@@ -318,7 +367,7 @@ impl Store for MemberStore {
         if member.host_id != self.cluster.metadata().host_id() {
             return None;
         }
-        self.local.resolve(path).ok()
+        resolve(&self.local.root, path).ok()
     }
 }
 
@@ -336,7 +385,12 @@ mod tests {
             let contents = vec![7; CHUNK_BYTES_MAX + 1];
             disk.create(Path::new(path)).unwrap().write_all_at(0, &contents).unwrap();
         }
-        let snapshots = LocalSnapshots { disk, root: "/data/snapshots".into(), epoch: 0 };
+        let snapshots = LocalSnapshots {
+            disk,
+            root: "/data/snapshots".into(),
+            downloads_root: "/data/restore".into(),
+            epoch: 0,
+        };
         let read = |path: &str, offset, length| {
             snapshots.serve(&SnapshotRequest::Read { path: path.to_owned(), offset, length })
         };

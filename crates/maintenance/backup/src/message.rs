@@ -66,7 +66,8 @@ pub(crate) enum StepOutput {
         #[n(2)]
         file_errors: Vec<String>,
     },
-    /// Nothing was uploaded, because the node's schema or ring is newer than the coordinator's.
+    /// Nothing was uploaded, because the node's schema or ring is newer than the coordinator's, or
+    /// because the node has lost its snapshot.
     #[n(2)]
     Outdated {
         #[n(0)]
@@ -99,6 +100,9 @@ pub(crate) enum StepOutput {
         #[n(1)]
         available_bytes: u64,
     },
+    /// The output of the steps of feature level 5.
+    #[n(7)]
+    Done,
 }
 
 #[derive(Clone, Debug, Encode, Decode)]
@@ -120,6 +124,9 @@ pub(crate) enum BackupStep {
         /// The tables to leave out. From feature level 3.
         #[n(2)]
         absent: Option<TableSet>,
+        /// The snapshot to upload, instead of a new one. From feature level 5.
+        #[n(3)]
+        held: Option<HeldCut>,
     },
     #[n(2)]
     Verify(#[n(0)] VerifyStep),
@@ -131,6 +138,53 @@ pub(crate) enum BackupStep {
     /// From feature level 3.
     #[n(5)]
     Measure(#[n(0)] MeasureStep),
+    /// Begins a log tail, and takes a snapshot. This and the following steps are from feature level 5.
+    #[n(6)]
+    Snapshot(#[n(0)] SnapshotStep),
+    /// Ends the writes in the log tail of the snapshot with this id.
+    #[n(7)]
+    EndWrites(#[n(0)] u64),
+    /// Deletes the snapshot with this id.
+    #[n(8)]
+    ReleaseSnapshot(#[n(0)] u64),
+    /// Deletes what a node has kept to resume the restore with this key.
+    #[n(9)]
+    FinishRestore(#[n(0)] u32),
+}
+
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct SnapshotStep {
+    /// Names the snapshot in the later steps.
+    #[n(0)]
+    pub(crate) id: u64,
+    /// The node gives the snapshot up if this member is down.
+    #[n(1)]
+    pub(crate) coordinator: HostId,
+    #[n(2)]
+    pub(crate) epoch: u64,
+    /// The tables to leave out.
+    #[n(3)]
+    pub(crate) absent: TableSet,
+}
+
+/// The latest request time that a log tail has, by keyspace id. Other keyspaces have no limit.
+pub(crate) type KeyspaceBounds = SortedMap<u32, i64>;
+
+/// A snapshot that a node holds, and where its log tail ends.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct HeldCut {
+    #[n(0)]
+    pub(crate) id: u64,
+    #[n(1)]
+    pub(crate) bounds: KeyspaceBounds,
+}
+
+/// The fields of [`BackupStep::Upload`].
+pub(crate) struct UploadStep {
+    pub(crate) url: String,
+    pub(crate) epoch: u64,
+    pub(crate) absent: TableSet,
+    pub(crate) held: Option<HeldCut>,
 }
 
 impl BackupStep {
@@ -142,6 +196,10 @@ impl BackupStep {
             BackupStep::Load(_) => "loading SSTables",
             BackupStep::Archive(_) => "archiving the latest writes",
             BackupStep::Measure(_) => "checking the free disk space",
+            BackupStep::Snapshot(_) => "taking snapshots",
+            BackupStep::EndWrites(_) => "ending the log tails",
+            BackupStep::ReleaseSnapshot(_) => "deleting unused snapshots",
+            BackupStep::FinishRestore(_) => "deleting the downloads",
         }
     }
 
@@ -168,6 +226,27 @@ pub(crate) struct SourceId {
     /// The moment to which the archive advances the backup.
     #[n(4)]
     pub(crate) point: Option<RestorePoint>,
+    /// Makes the restore resumable. From feature level 5.
+    #[n(5)]
+    pub(crate) resumption: Option<Resumption>,
+}
+
+/// What the nodes of a restore keep, so that a repetition continues where it stopped.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct Resumption {
+    /// The same for each repetition of a restore.
+    #[n(0)]
+    pub(crate) key: u32,
+    /// The members that divide the downloads among them. Empty if the source needs none.
+    #[n(1)]
+    pub(crate) holders: Vec<HostId>,
+    /// The ids of the source's tables whose files they divide.
+    #[n(2)]
+    pub(crate) tables: Vec<u32>,
+    /// The ids of the source's tables, each with the id of a target that a restore has begun to
+    /// load it into, and that stays as it is.
+    #[n(3)]
+    pub(crate) begun: Vec<(u32, u32)>,
 }
 
 /// The tables that a restore reads from a member's snapshot.

@@ -22,6 +22,7 @@ use crate::archive::scope::Scope;
 use crate::archive::timeline::Chunk;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
+use crate::reader::ObjectReader;
 use crate::restore_plan::TableMapping;
 use crate::source::{ArchivedLog, RestoreSource};
 
@@ -100,7 +101,8 @@ pub(crate) async fn stage(
             continue;
         }
         let started_at = context.clock.monotonic();
-        read_chunk(source, chunk, task, |record, stamp, bytes| {
+        let body = download(source, chunk, task).await?;
+        visit_mutations(source, chunk, &body, |record, stamp, bytes| {
             let is_replayed = match chunk.kind {
                 ChunkKind::Mutations => !unfinished.omits(stamp, bytes)?,
                 ChunkKind::Proposals => unfinished.completes(index, record),
@@ -120,8 +122,8 @@ pub(crate) async fn stage(
                 }
             }
             Ok(())
-        })
-        .await?;
+        })?;
+        task.advance(chunk.bytes);
         while buffers.values().map(|b| b.memtable.bytes()).sum::<usize>() > MEMTABLE_BYTES_MAX
             && let Some(largest) = buffers.values_mut().max_by_key(|b| b.memtable.bytes())
             && !largest.memtable.is_empty()
@@ -170,25 +172,28 @@ fn flush(buffer: &mut TableBuffer, tables: &mut [TableLoad<'_>]) -> Result<u64> 
 
 async fn download(source: &RestoreSource, chunk: &Chunk, task: &Task) -> Result<Bytes> {
     check_cancelled(task)?;
-    let body = object::load_chunk(&*source.disk, &*source.store, chunk).await?;
+    object::check_size(&*source.store, chunk)?;
+    let bytes = source.get(&chunk.key, 0..chunk.bytes).await?;
     task.add_bytes(chunk.bytes);
-    Ok(body)
+    decode(source, chunk, &bytes)
+}
+
+fn decode(source: &RestoreSource, chunk: &Chunk, bytes: &Bytes) -> Result<Bytes> {
+    object::decode(Some(&*source.disk), &chunk.key, bytes, &source.store.location(&chunk.key))
 }
 
 fn corrupt(source: &RestoreSource, chunk: &Chunk, error: &helenus_storage::Error) -> BackupError {
     BackupError::corrupt(source.store.location(&chunk.key), error)
 }
 
-/// Downloads a chunk and passes each of its mutations to `visit`, after the index of its record and
-/// its stamp.
-async fn read_chunk(
+/// Passes each mutation in a chunk's `body` to `visit`, after the index of its record and its stamp.
+fn visit_mutations(
     source: &RestoreSource,
     chunk: &Chunk,
-    task: &Task,
+    body: &[u8],
     mut visit: impl FnMut(usize, RequestStamp, &[u8]) -> helenus_storage::Result<()>,
 ) -> Result<()> {
-    let body = download(source, chunk, task).await?;
-    let result = for_each_record(&body, |index, record| {
+    let result = for_each_record(body, |index, record| {
         if chunk.kind == ChunkKind::Mutations {
             let (stamp, mutation) = split_stamp(record)?;
             return visit(index, stamp, mutation);
@@ -199,48 +204,36 @@ async fn read_chunk(
         }
         Ok(())
     });
-    result.map_err(|error| corrupt(source, chunk, &error))?;
-    task.advance(chunk.bytes);
-    Ok(())
+    result.map_err(|error| corrupt(source, chunk, &error))
 }
 
-/// The outcome of [`verify`].
-#[derive(Default)]
-pub(crate) struct VerifiedChunks {
-    /// The key and the error of each chunk that is missing or corrupt.
-    pub(crate) lost: Vec<(String, String)>,
-    /// The size of the mutations up to the moment of the restore, by table id.
-    pub(crate) table_bytes: SortedMap<u32, u64>,
-}
-
-/// Reads and checks `chunks`.
+/// Checks the next object of `reader`, which is `chunk`. Adds the size of its mutations up to the
+/// moment of the restore to `table_bytes`, by table id.
 pub(crate) async fn verify(
     source: &RestoreSource,
-    chunks: &[&Chunk],
-    task: &Task,
-) -> Result<VerifiedChunks> {
+    reader: &mut ObjectReader<'_>,
+    chunk: &Chunk,
+    table_bytes: &mut SortedMap<u32, u64>,
+) -> Result<()> {
+    let mut bytes = Vec::new();
+    let collect = |_, piece: &[u8]| {
+        object::check_size(&*source.store, chunk)?;
+        bytes.extend_from_slice(piece);
+        Ok(())
+    };
+    reader.read_next(collect).await?;
+    let body = decode(source, chunk, &bytes.into())?;
     let at_micros = source.log.as_ref().map_or(i64::MAX, |log| log.at_micros);
-    let mut verified = VerifiedChunks::default();
-    for chunk in chunks {
-        let result = read_chunk(source, chunk, task, |_, stamp, bytes| {
-            let mutation = MutationRef::parse(bytes)?;
-            mutation.validate()?;
-            if chunk.kind == ChunkKind::Mutations && stamp.micros <= at_micros {
-                for update in mutation.encoded_updates() {
-                    let (table, update) = update?;
-                    *verified.table_bytes.entry(table.0).or_default() +=
-                        (mutation.header().len() + update.len()) as u64;
-                }
+    visit_mutations(source, chunk, &body, |_, stamp, bytes| {
+        let mutation = MutationRef::parse(bytes)?;
+        mutation.validate()?;
+        if chunk.kind == ChunkKind::Mutations && stamp.micros <= at_micros {
+            for update in mutation.encoded_updates() {
+                let (table, update) = update?;
+                *table_bytes.entry(table.0).or_default() +=
+                    (mutation.header().len() + update.len()) as u64;
             }
-            Ok(())
-        });
-        match result.await {
-            Ok(()) => {}
-            Err(error) if error.is_lost() => {
-                verified.lost.push((chunk.key.clone(), error.to_string()));
-            }
-            Err(error) => return Err(error),
         }
-    }
-    Ok(verified)
+        Ok(())
+    })
 }

@@ -74,9 +74,12 @@ pub struct ListedBackup {
     pub files: usize,
     /// Total size of the SSTables.
     pub bytes: u64,
-    /// The tables that it lacks, because too few of their replicas took part.
+    /// The tables that it lacks in whole or in part.
     #[serde(default)]
     pub missing_tables: Vec<String>,
+    /// What it should have contained and may not, as sentences. Empty if it is complete.
+    #[serde(default)]
+    pub shortfalls: Vec<String>,
     /// The tables of the keyspaces that it was asked to omit.
     #[serde(default)]
     pub omitted_tables: Vec<String>,
@@ -124,6 +127,7 @@ impl From<&Manifest> for ListedBackup {
             files: manifest.files().count(),
             bytes: manifest.files().fold(0, |sum, file| sum.saturating_add(file.bytes)),
             missing_tables: manifest.missing_tables().map(AbsentTable::qualified_name).collect(),
+            shortfalls: manifest.shortfalls(),
             omitted_tables: omitted.map(AbsentTable::qualified_name).collect(),
             ..ListedBackup::default()
         }
@@ -207,6 +211,9 @@ pub struct PruneSummary {
     pub deleted_archive_bytes: u64,
     /// Whether all SSTables were kept because a backup is running.
     pub files_deferred: bool,
+    /// Number of backups that belong to other clusters, and were therefore kept.
+    #[serde(default)]
+    pub foreign_backups: usize,
 }
 
 /// Returns a name such as `20261225T213000.123Z-9f3a01c4`. Names sort by time.
@@ -313,13 +320,12 @@ async fn describe(
     Ok(backup)
 }
 
-/// Prunes the repository at `url` under a lease, unless `task` is cancelled. While it watches a lease
-/// that is dated in the future, it calls `meanwhile` repeatedly.
+/// Prunes this cluster's backups at `url` under a lease, unless `task` is cancelled. While it watches
+/// a lease that is dated in the future, it calls `meanwhile` repeatedly.
 pub(crate) async fn prune_cluster<F: Future<Output = Result<()>> + Send>(
     context: &BackupContext,
     url: &str,
     keep: usize,
-    cluster: Option<&str>,
     meanwhile: impl Fn() -> F + Sync,
     task: &Task,
 ) -> Result<PruneSummary> {
@@ -342,23 +348,30 @@ pub(crate) async fn prune_cluster<F: Future<Output = Result<()>> + Send>(
         let id = context.random.next_u64();
         let mut lease = Lease::create(&*store, clock, id, Holder::Prune).await?;
         let now_micros = context.engine.purge_clock().guarded_micros(Downtime::Trusted);
-        let result = prune(&*store, &mut lease, keep, cluster, now_micros, task).await;
+        let cluster = cluster_tag(context.metadata.cluster_id());
+        let result = prune(&*store, &mut lease, keep, &cluster, now_micros, task).await;
         lease.release().await;
         result
     };
     context.with_cancellation(task, work).await
 }
 
-/// The backups of one cluster that a prune has kept so far, and that count toward `backup.keep`.
+/// The backups that a prune has kept so far, and that count toward `backup.keep`.
 #[derive(Default)]
 struct KeptBackups {
     count: usize,
+    /// Those without rows, which are not in `count` and displace only each other.
+    empty_count: usize,
     /// How many of them do not contain a table that existed at their time.
     absences: SortedMap<TableId, usize>,
 }
 
 impl KeptBackups {
     fn add(&mut self, manifest: &Manifest) {
+        if !manifest.has_rows(None) {
+            self.empty_count += 1;
+            return;
+        }
         self.count += 1;
         for table in &manifest.absent {
             *self.absences.entry(TableId(table.id)).or_default() += 1;
@@ -370,16 +383,25 @@ impl KeptBackups {
         let short = self.absences.iter().filter(|(_, absences)| self.count - **absences < keep);
         short.map(|(table, _)| *table).collect()
     }
+
+    /// Returns whether an older backup is needed beside these.
+    fn needs(&self, manifest: &Manifest, keep: usize) -> bool {
+        if !manifest.has_rows(None) {
+            return self.count + self.empty_count < keep;
+        }
+        let short_tables = self.short_tables(keep).difference(&manifest.absent_ids());
+        let mut tables = manifest.nodes.iter().flat_map(|node| &node.tables);
+        self.count < keep || tables.any(|table| short_tables.contains(TableId(table.id)))
+    }
 }
 
-/// Keeps the newest `keep` backups of each cluster and of each table, and deletes the others, then
-/// the SSTables and the part of the archive that no backup needs. With `cluster`, only the backups
-/// with that [`cluster_tag`] are deleted.
+/// Keeps the newest `keep` backups of each table of the cluster with this [`cluster_tag`], and deletes
+/// its others, then the SSTables and the part of its archive that no backup needs.
 async fn prune(
     store: &dyn Store,
     lease: &mut Lease<'_>,
     keep: usize,
-    cluster: Option<&str>,
+    cluster: &str,
     now_micros: i64,
     task: &Task,
 ) -> Result<PruneSummary> {
@@ -391,24 +413,22 @@ async fn prune(
         if task.is_cancelled() { Err(BackupError::Cancelled) } else { lease.renew().await }
     };
     let mut unused = store.list(SSTABLES).await?;
-    let mut kept_backups = SortedMap::<String, KeptBackups>::new();
-    let mut oldest_manifests = SortedMap::new();
-    for name in names(store).await?.into_iter().rev() {
-        let newer = kept_backups.entry(cluster_of(&name).to_owned()).or_default();
-        let is_selected = cluster.is_none_or(|tag| tag == cluster_of(&name));
-        let is_expired =
-            is_selected && newer.count >= keep && !holders.contains(&Holder::Reader(name.clone()));
-        let short_tables = newer.short_tables(keep);
-        if is_expired && short_tables.is_empty() {
-            summary.deleted_backups.insert(0, name);
+    let mut newer = KeptBackups::default();
+    let mut oldest_manifest = None;
+    let names = names(store).await?;
+    for name in names.iter().rev() {
+        let is_own = cluster_of(name) == cluster;
+        let may_delete = is_own && !holders.contains(&Holder::Reader(name.clone()));
+        if may_delete && newer.count >= keep && newer.short_tables(keep).is_empty() {
+            summary.deleted_backups.insert(0, name.clone());
             continue;
         }
         proceed().await?;
-        let manifest = match load(store, &name).await {
+        let manifest = match load(store, name).await {
             Ok(manifest) => manifest,
             // No table can be restored from it.
-            Err(error) if is_expired && error.is_lost() => {
-                summary.deleted_backups.insert(0, name);
+            Err(error) if may_delete && newer.count >= keep && error.is_lost() => {
+                summary.deleted_backups.insert(0, name.clone());
                 continue;
             }
             Err(error) => {
@@ -417,22 +437,23 @@ async fn prune(
                 )));
             }
         };
-        let is_needed = |table: &manifest::TableEntry| short_tables.contains(TableId(table.id));
-        if is_expired && !manifest.nodes.iter().flat_map(|node| &node.tables).any(is_needed) {
-            summary.deleted_backups.insert(0, name);
+        if may_delete && !newer.needs(&manifest, keep) {
+            summary.deleted_backups.insert(0, name.clone());
             continue;
-        }
-        // A backup from a clock that was ahead must not displace those that were taken after it.
-        let is_future = manifest.created_at_micros > now_micros.saturating_add(CLOCK_SKEW_MICROS);
-        if BackupKind::of(&name) != BackupKind::Extra && !is_future {
-            newer.add(&manifest);
         }
         for file in manifest.files() {
             unused.remove(&file.path);
         }
-        if is_selected {
-            oldest_manifests.insert(cluster_of(&name).to_owned(), manifest);
+        if !is_own {
+            summary.foreign_backups += 1;
+            continue;
         }
+        // A backup from a clock that was ahead must not displace those that were taken after it.
+        let is_future = manifest.created_at_micros > now_micros.saturating_add(CLOCK_SKEW_MICROS);
+        if BackupKind::of(name) != BackupKind::Extra && !is_future {
+            newer.add(&manifest);
+        }
+        oldest_manifest = Some(manifest);
     }
     // Manifests go first, so that an interrupted prune leaves only complete backups.
     for name in &summary.deleted_backups {
@@ -440,7 +461,7 @@ async fn prune(
         store.delete(&manifest_key(name)).await?;
     }
     // Without any manifest, the location may not be a repository, and its files may be unrelated.
-    if summary.files_deferred || kept_backups.is_empty() {
+    if summary.files_deferred || names.is_empty() {
         return Ok(summary);
     }
     task.set_total(unused.len() as u64, "files");
@@ -451,7 +472,7 @@ async fn prune(
         summary.deleted_bytes += bytes;
         task.advance(1);
     }
-    for (cluster, oldest) in &oldest_manifests {
+    if let Some(oldest) = &oldest_manifest {
         task.set_activity("pruning the commit log archive");
         for (key, bytes) in timeline::expired_objects(store, cluster, oldest).await? {
             proceed().await?;
@@ -516,7 +537,7 @@ mod tests {
         fn prune(&self) -> Result<PruneSummary> {
             let mut lease = self.lease(0, Holder::Prune);
             let task = Task::detached();
-            prune(&*self.store, &mut lease, 1, None, self.clock.wall_micros(), &task)
+            prune(&*self.store, &mut lease, 1, "a", self.clock.wall_micros(), &task)
                 .now_or_never()
                 .unwrap()
         }
@@ -537,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn prune_keeps_the_newest_backups_of_each_cluster_and_their_files() {
+    fn prune_keeps_the_newest_backups_and_those_of_other_clusters() {
         let fixture = Fixture::new();
         assert_eq!(fixture.prune().unwrap().deleted_backups, ["1-a", "2-a"]);
         assert_eq!(now(names(&*fixture.store)), ["0-b", "3-a"]);

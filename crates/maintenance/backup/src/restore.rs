@@ -1,48 +1,46 @@
-//! Restoring into a running cluster. The nodes verify the source, the coordinator creates the
-//! schema, and each node then imports its ranges from every node of the source.
+//! Coordinates a restore into a running cluster. The nodes verify the source, the coordinator creates
+//! the schema, and each node then [loads](load) its ranges from every node of the source.
 
-use std::path::Path;
+mod authentication;
+pub(crate) mod load;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::types::text::hex;
 use helenus_auth::{Resource, RoleChange};
 use helenus_cluster::change::{Change, TableCopy};
-use helenus_cluster::members::Member;
-use helenus_cluster::placement::Placement;
+use helenus_cluster::members::{BACKUP_LEVEL, Member};
 use helenus_cluster::state::ClusterState;
+use helenus_cluster::table_set::TableSet;
 use helenus_jobs::task::Task;
+use helenus_platform::checksum::crc32;
 use helenus_platform::collections::{SortedMap, SortedSet};
-use helenus_platform::io_budget::Work;
-use helenus_replica::outbox::QueueId;
-use helenus_replica::{LocalReplica, ReplicaError};
 use helenus_schema::{Schema, Table};
-use helenus_storage::IngestOutcome;
-use helenus_storage::model::{TableId, TokenRanges};
+use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::timeline::format_time;
-use crate::backup::is_unchanged;
-use crate::bulk_load::BulkLoads;
+use crate::archive::timeline::{format_exact_time, format_time};
+use crate::backup::snapshot::is_unchanged;
+use crate::choice::{self, Choice};
 use crate::config::BackupUrl;
-use crate::context::{BackupContext, catch_up, check_cancelled, micros, participants};
+use crate::context::{check_cancelled, micros, participants};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
-use crate::manifest::absent::list_names;
-use crate::manifest::{FileEntry, Manifest};
-use crate::message::{BackupStep, CorruptCopy, LoadStep, StepOutput, VerifyStep};
+use crate::manifest::absent::{AbsentTable, is_selected, list_names};
+use crate::message::{
+    BackupStep, CorruptCopy, LoadStep, Resumption, SourceId, StepOutput, VerifyStep,
+};
 use crate::purge_check::{self, MergedCopy, PurgeCheck};
-use crate::replay::{self, TableLoad};
-use crate::repository::{self, cluster_of};
+use crate::repository::SSTABLES;
 use crate::restore_access::Origin;
 use crate::restore_members;
-use crate::restore_plan::{RestoreOptions, RestorePlan, defines};
+use crate::restore_plan::{RestoreOptions, RestorePlan};
 use crate::restore_point;
 use crate::restore_roles::BackedUpRoles;
-use crate::source::RestoreSource;
+use crate::source::{RestoreSource, is_snapshot};
 use crate::space;
 use crate::steps::{self, StepRunner};
-use crate::verify::reopen_source;
 
 /// Number of loads attempted while the ring changes.
 const ATTEMPTS_MAX: usize = 3;
@@ -74,73 +72,31 @@ pub(crate) async fn coordinate(
     options: &RestoreOptions,
     task: &Task,
 ) -> Result<RestoreSummary> {
-    if let Some(at_micros) = options.at_micros {
-        return restore_to_moment(runner, options, at_micros, task).await;
-    }
     let context = &runner.context;
-    let source =
-        RestoreSource::open(context, &options.urls, options.backup.as_deref(), task).await?;
-    if options.backup.is_none() {
-        check_not_absent(&source, options.only.as_deref()).await?;
-        check_not_dropped(&source, options.only.as_deref()).await?;
+    let mut options = options.clone();
+    let mut notes = Vec::new();
+    if let [url] = options.urls.as_slice()
+        && options.backup.is_none()
+        && options.at_micros.is_none()
+        && !is_snapshot(context, url)
+    {
+        task.set_activity("reading the repository");
+        let choice = choice::choose(context, url, &options, task).await?;
+        let Choice { backup, at_micros, notes: choice_notes } = choice;
+        options.backup = Some(backup);
+        options.at_micros = at_micros;
+        notes = choice_notes;
     }
-    restore_source(runner, &source, options, task).await
-}
-
-/// Fails if the latest backup does not contain a selected table, and names one that does.
-async fn check_not_absent(latest: &RestoreSource, only: Option<&str>) -> Result<()> {
-    let absent = latest.manifest.absent_names(only);
-    if absent.is_empty() {
-        return Ok(());
-    }
-    let name = &latest.manifest.name;
-    let mut message = format!(
-        "the latest backup does not contain {}. Nothing was changed. To restore the tables that it \
-         has, pass --backup {name}",
-        list_names(&absent)
-    );
-    let ids = latest.manifest.absent_ids();
-    let lacks_none = |manifest: &Manifest| {
-        let mut tables = manifest.nodes.iter().flat_map(|node| &node.tables);
-        manifest.absent_names(only).is_empty() && tables.any(|t| ids.contains(TableId(t.id)))
-    };
-    if let Some(older) = find_last_backup(latest, lacks_none).await? {
-        message += &format!(". For the last one that lacks none, pass --backup {older}");
-    }
-    Err(BackupError::Rejected(message))
-}
-
-/// Fails if `only` was dropped before the latest backup, and names the last one that has it. A
-/// scheduled backup may follow the `DROP` before anyone has noticed the mistake.
-async fn check_not_dropped(latest: &RestoreSource, only: Option<&str>) -> Result<()> {
-    let Some(only) = only else { return Ok(()) };
-    if defines(&latest.manifest.schema()?, only) {
-        return Ok(());
-    }
-    let has_it = |manifest: &Manifest| manifest.schema().is_ok_and(|schema| defines(&schema, only));
-    let Some(older) = find_last_backup(latest, has_it).await? else { return Ok(()) };
-    Err(BackupError::Rejected(format!(
-        "the latest backup does not contain {only}. Nothing was changed. For the last one that \
-         does, pass --backup {older}"
-    )))
-}
-
-/// Returns the name of the last suitable backup of the cluster that took `latest`.
-async fn find_last_backup(
-    latest: &RestoreSource,
-    is_suitable: impl Fn(&Manifest) -> bool,
-) -> Result<Option<String>> {
-    // Snapshots are not in a repository.
-    let Some(latest_name) = &latest.id.name else { return Ok(None) };
-    for name in repository::names(&*latest.store).await?.into_iter().rev() {
-        // `backup list` reports an unreadable manifest.
-        if cluster_of(&name) == cluster_of(latest_name)
-            && repository::load(&*latest.store, &name).await.is_ok_and(|found| is_suitable(&found))
-        {
-            return Ok(Some(name));
+    let mut summary = match options.at_micros {
+        Some(at_micros) => restore_to_moment(runner, &options, at_micros, task).await?,
+        None => {
+            let name = options.backup.as_deref();
+            let source = RestoreSource::open(context, &options.urls, name, task).await?;
+            restore_source(runner, &source, &options, task).await?
         }
-    }
-    Ok(None)
+    };
+    summary.warnings.extend(notes);
+    Ok(summary)
 }
 
 async fn restore_to_moment(
@@ -246,12 +202,14 @@ pub(crate) async fn restore_source(
     task: &Task,
 ) -> Result<RestoreSummary> {
     source.manifest.check_level(&runner.context.metadata.state())?;
-    let schema = source.manifest.schema()?;
+    let excluded = if options.partial { TableSet::default() } else { source.manifest.absent_ids() };
+    let schema = source.manifest.schema_without(&excluded)?;
     let lease = source.lease(&runner.context).await;
     let mut restore = Restore {
         runner,
         options,
         source,
+        id: source.id.clone(),
         schema,
         lease,
         purge_checks: Vec::new(),
@@ -269,7 +227,9 @@ struct Restore<'a> {
     runner: &'a Arc<StepRunner>,
     options: &'a RestoreOptions,
     source: &'a RestoreSource,
-    /// The source's schema.
+    /// The id of the source for the steps.
+    id: SourceId,
+    /// The source's schema, without the incomplete tables unless the operator accepts them.
     schema: Schema,
     lease: Option<Lease<'a>>,
     /// One for each table that the source is merged into, unless the operator accepts resurrection.
@@ -286,6 +246,10 @@ impl Restore<'_> {
             lease.await_prunes(context, self.task).await?;
         }
         let state = context.metadata.state();
+        if !self.options.allow_weaker_authentication {
+            authentication::check(context, &state, self.source)?;
+        }
+        self.check_any_complete()?;
         let mut plan = self.plan(&state)?;
         let roles = self.selected_roles(&state)?;
         self.truncates = plan.truncates();
@@ -313,16 +277,9 @@ impl Restore<'_> {
         };
         context.metadata.change_with_drops(changes).await?;
 
-        let mut flags = if self.options.replace { "--replace" } else { "--force" }.to_owned();
-        // A relative time would select a later moment, and the latest backup may by then be one of
-        // the incomplete tables.
-        if let Some(at_micros) = self.options.at_micros {
-            flags += &format!(" --at {}", format_time(at_micros));
-        } else if let Some(name) = &self.source.id.name {
-            flags += &format!(" --backup {name}");
-        }
+        let remedy = self.remedy();
         let interrupted =
-            |error| BackupError::Interrupted { cause: Box::new(error), flags: flags.clone() };
+            |error| BackupError::Interrupted { cause: Box::new(error), remedy: remedy.clone() };
         let bytes = self.load(&plan, &skipped).await.map_err(interrupted)?;
         warnings.extend(self.merge_warning(&state, &plan));
         // The roles come last, so that applications cannot log in to a partially restored cluster.
@@ -333,21 +290,137 @@ impl Restore<'_> {
         if self.options.roles {
             context.metadata.change(changes).await.map_err(interrupted)?;
         }
+        self.forget_progress().await;
         warnings.extend(self.await_views(&plan.targets).await);
         let ids: Vec<TableId> = plan.targets.iter().map(|table| table.id).collect();
         warnings.extend(context.metadata.wait_for_transactions(&ids).await);
         let name = self.source.manifest.name.clone();
         let created_at = self.source.manifest.created_at();
-        let tables = plan.targets.iter().map(|t| t.qualified_name()).collect();
+        let tables: Vec<String> = plan.targets.iter().map(|t| t.qualified_name()).collect();
         tracing::info!(source = name, bytes, "restore complete");
         warnings.extend(plan.warnings);
-        let absent = self.source.manifest.absent_names(self.options.only.as_deref());
-        if !absent.is_empty() {
-            let absent = list_names(&absent);
-            warnings.push(format!("did not restore {absent}, which the backup does not contain"));
-        }
+        warnings.extend(self.describe_absences(&tables)?);
         let roles = roles.roles.iter().len();
         Ok(RestoreSummary { name, created_at, restored_to: None, tables, roles, bytes, warnings })
+    }
+
+    /// Iterates over the selected tables that the source does not have in full.
+    fn absent_tables(&self) -> impl Iterator<Item = &AbsentTable> {
+        let only = self.options.only.as_deref();
+        self.source.manifest.absent.iter().filter(move |t| is_selected(only, &t.keyspace, &t.table))
+    }
+
+    /// Fails if the source has all selected tables only in part, unless the operator accepts that.
+    fn check_any_complete(&self) -> Result<()> {
+        let only = self.options.only.as_deref();
+        let mut tables = self.schema.tables().values();
+        if tables.any(|table| is_selected(only, &table.keyspace, &table.name)) {
+            return Ok(());
+        }
+        let Some(table) = self.absent_tables().find(|table| table.is_partly_saved) else {
+            return Ok(());
+        };
+        Err(BackupError::Rejected(format!(
+            "backup {} is incomplete: {}. Nothing was changed. Restore another backup, or accept \
+             missing rows with --partial",
+            self.source.manifest.name,
+            table.gap.as_deref().unwrap_or_default()
+        )))
+    }
+
+    /// Returns warnings about what the source lacks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it should have had a table that is not among the `restored` ones, unless the operator
+    /// accepts that.
+    fn describe_absences(&self, restored: &[String]) -> Result<Vec<String>> {
+        let manifest = &self.source.manifest;
+        let mut warnings = Vec::new();
+        let mut skipped = Vec::new();
+        let mut missing = Vec::new();
+        for table in self.absent_tables() {
+            match &table.gap {
+                Some(_) if !self.options.partial => missing.push(table.qualified_name()),
+                Some(gap) if table.is_partly_saved => {
+                    warnings
+                        .push(format!("{gap}. Rows may be missing, and deleted rows may return"));
+                }
+                _ => skipped.push(table.qualified_name()),
+            }
+        }
+        if !missing.is_empty() {
+            let mut remedy = "Restore those with --only from an older backup".to_owned();
+            if self.absent_tables().any(|table| table.is_partly_saved) {
+                remedy += ", or add --partial to get the rows that this one has";
+            }
+            let restored =
+                if restored.is_empty() { "no table".into() } else { list_names(restored) };
+            let name = manifest.name.clone();
+            let missing = list_names(&missing);
+            return Err(BackupError::PartialRestore { name, restored, missing, remedy });
+        }
+        if !skipped.is_empty() {
+            let names = list_names(&skipped);
+            warnings.push(format!("did not restore {names}, which the backup does not contain"));
+        }
+        let defects = manifest.defects.iter().filter(|_| self.source.log.is_none());
+        warnings.extend(defects.map(|defect| format!("the backup is incomplete: {defect}")));
+        Ok(warnings)
+    }
+
+    /// Says how to complete a restore that has failed while it was loading.
+    fn remedy(&self) -> String {
+        let mut flags = String::new();
+        if self.id.resumption.is_none() {
+            flags += if self.options.replace { " --replace" } else { " --force" };
+        }
+        // The latest backup may by then be one of the incomplete tables, and a relative time would
+        // select a later moment.
+        if let Some(name) = &self.id.name {
+            flags += &format!(" --backup {name}");
+        }
+        if let Some(at_micros) = self.options.at_micros {
+            flags += &format!(" --at {}", format_exact_time(at_micros));
+        }
+        format!("repeat the command with{flags}")
+    }
+
+    /// Returns what `members` keep for a repetition, unless the source or the cluster cannot resume.
+    fn plan_resumption(
+        &self,
+        state: &ClusterState,
+        plan: &RestorePlan,
+        members: &[Arc<Member>],
+    ) -> Option<Resumption> {
+        if self.id.name.is_none() || state.feature_level < BACKUP_LEVEL {
+            return None;
+        }
+        let RestoreOptions { only, rename, at_micros, .. } = self.options;
+        let identity = format!("{} {at_micros:?} {only:?} {rename:?}", self.id.fingerprint);
+        let mut begun = Vec::new();
+        for (source, target) in plan.sources.iter().zip(&plan.targets) {
+            let loads = state.provenance(target.id).map_or(&[][..], |provenance| &provenance.loads);
+            if !self.options.replace && loads.iter().any(|(copy, _)| copy.origin == source.uuid) {
+                begun.push((source.id.0, target.id.0));
+            }
+        }
+        let needs_download = self.source.store.local_path(SSTABLES).is_none();
+        Some(Resumption {
+            key: crc32(identity.as_bytes()),
+            holders: members.iter().filter(|_| needs_download).map(|m| m.host_id).collect(),
+            tables: plan.sources.iter().map(|table| table.id.0).collect(),
+            begun,
+        })
+    }
+
+    /// Has the members delete what they have kept for a repetition.
+    async fn forget_progress(&self) {
+        let Some(resumption) = &self.id.resumption else { return };
+        let members = participants(&self.runner.context.metadata.state());
+        let step = |_| BackupStep::FinishRestore(resumption.key);
+        // A node that misses this forgets the restore after a day.
+        drop(steps::run(self.runner, &members, step, None, self.task).await);
     }
 
     fn is_import(&self) -> bool {
@@ -572,7 +645,7 @@ impl Restore<'_> {
             return Ok(());
         }
         let members = self.members(state, plan)?;
-        let steps = space::plan_steps(state, members, &self.source.id, plan, archived_bytes);
+        let steps = space::plan_steps(state, members, &self.id, plan, archived_bytes);
         space::check(self.runner, &steps, self.lease.as_mut(), self.task).await
     }
 
@@ -590,6 +663,7 @@ impl Restore<'_> {
             self.source.manifest.check_coverage(&self.source.backed_up(&plan.sources), remedy)?;
         }
         let members = self.members(state, plan)?;
+        self.id.resumption = self.plan_resumption(state, plan, &members);
         self.check_space(state, plan, &SortedMap::new()).await?;
         let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
         let mut empty_tables = Vec::new();
@@ -597,7 +671,7 @@ impl Restore<'_> {
             empty_tables.extend(existing.map(|table| table.id.0));
         }
         let step = VerifyStep {
-            source: self.source.id.clone(),
+            source: self.id.clone(),
             tables: plan.sources.iter().map(|table| table.id.0).collect(),
             share: (0, 1),
             empty_tables,
@@ -641,7 +715,7 @@ impl Restore<'_> {
             let plan = committed.refreshed(&state).ok_or_else(changed_concurrently)?;
             let members = self.members(&state, &plan)?;
             self.reset_repair_history(&plan.targets).await?;
-            let source = self.source.id.clone();
+            let source = self.id.clone();
             let epoch = state.required_epoch();
             let skipped = skipped.to_vec();
             let purge_checks = self.purge_checks_for_nodes(&state, &members);
@@ -688,118 +762,4 @@ impl Restore<'_> {
 fn changed_concurrently() -> BackupError {
     let message = "a target table was altered, truncated or dropped during the restore";
     BackupError::Rejected(message.to_owned())
-}
-
-/// Imports this node's natural and pending ranges, and returns the bytes added.
-pub(crate) async fn load(
-    context: &BackupContext,
-    bulk_loads: &BulkLoads,
-    step: &LoadStep,
-    task: &Task,
-) -> Result<u64> {
-    let state = catch_up(context, step.epoch).await?;
-    let mut source = reopen_source(context, &step.source, task).await?;
-    for copy in &step.skipped {
-        source.manifest.remove_copy(&copy.host_id, copy.table);
-    }
-    let source_schema = source.manifest.schema()?;
-    let targets = step.tables.iter().map(|mapping| TableId(mapping.target));
-    let bulk_load = bulk_loads.begin(context, targets.collect());
-    bulk_load.withdraw_views(context).await?;
-    let mut loads = Vec::new();
-    let mut has_counters = false;
-    for mapping in &step.tables {
-        let tables = (source_schema.table_by_id(TableId(mapping.source)))
-            .zip(state.schema.table_by_id(TableId(mapping.target)));
-        let (original, target) = tables.ok_or_else(changed_concurrently)?;
-        has_counters |= target.counter;
-        // One ingest per table, so that no compaction purges a tombstone before the rows that it
-        // shadows have arrived.
-        let ingest = context.engine.begin_ingest(target.id)?;
-        let ranges = local_ranges(context, &state, target);
-        loads.push(TableLoad { mapping, original, target, ranges, ingest });
-    }
-    // The open ingests prevent any further purge.
-    purge_check::run(context, step.purge_checks.as_deref().unwrap_or_default())?;
-    let files: Vec<_> =
-        loads.iter().map(|l| source.manifest.needed_files(l.original, &l.ranges)).collect();
-    let file_sizes = files.iter().flatten().map(|(_, file, _)| file.bytes);
-    let chunk_sizes = source.chunks().iter().map(|chunk| chunk.bytes);
-    task.set_total(file_sizes.chain(chunk_sizes).fold(0, u64::saturating_add), "bytes");
-    if has_counters {
-        // The source may hold shards under this node's counter id. An increment that is made before
-        // they are loaded would replace them.
-        (context.renew_counter_id)().map_err(BackupError::CounterId)?;
-    }
-    let dir = context.temporary_dir()?;
-    let mut bytes = replay::stage(context, &source, &mut loads, task).await?;
-    for (mut load, files) in loads.into_iter().zip(files) {
-        task.set_activity(load.target.qualified_name());
-        for (_, file, ranges) in files {
-            bytes += import(context, &source, &mut load, file, &ranges, &dir.path, task).await?;
-        }
-        check_cancelled(task)?;
-        if load.ingest.commit(step.epoch)? != IngestOutcome::Committed {
-            return Err(changed_concurrently());
-        }
-        let signalled = signal_resync(&context.replica, load.target.id).await;
-        signalled.map_err(|e| BackupError::Rejected(format!("signalling CDC consumers: {e}")))?;
-    }
-    Ok(bytes)
-}
-
-/// Durably queues a resync event for the table's change log, if it has one.
-async fn signal_resync(replica: &LocalReplica, table: TableId) -> Result<(), ReplicaError> {
-    let Some(outbox) = replica.outbox() else { return Ok(()) };
-    loop {
-        let space_freed = replica.space_freed();
-        match outbox.append_resync(QueueId::changes(table)) {
-            Err(ReplicaError::MemtablesFull) => space_freed.await,
-            Ok(Some(position)) => return replica.wait_until_durable(position).await,
-            result => return result.map(drop),
-        }
-    }
-}
-
-fn local_ranges(context: &BackupContext, state: &ClusterState, table: &Table) -> TokenRanges {
-    let Some(keyspace) = state.schema.keyspace(&table.keyspace) else {
-        return TokenRanges::default();
-    };
-    let host = context.metadata.host_id();
-    Placement::new(state, keyspace, &host).written_ranges(&host)
-}
-
-/// Stages `ranges` of `file`. A remote file is first downloaded into `dir`.
-async fn import(
-    context: &BackupContext,
-    source: &RestoreSource,
-    load: &mut TableLoad<'_>,
-    file: &FileEntry,
-    ranges: &TokenRanges,
-    dir: &Path,
-    task: &Task,
-) -> Result<u64> {
-    let TableLoad { mapping, original, ingest, .. } = load;
-    check_cancelled(task)?;
-    let spans = ranges.spans();
-    let columns = mapping.column_ids();
-    let dropped = original.engine_options().dropped_columns;
-    let mut started_at = context.clock.monotonic();
-    let bytes = if let Some(path) = source.store.local_path(&file.path) {
-        ingest.import(&path, &spans, &columns, &dropped)?
-    } else {
-        let disk = &context.disk;
-        let path = dir.join("download.sst");
-        let failed = |error| BackupError::store("write", path.display(), error);
-        let copy = disk.create(&path).map_err(failed)?;
-        let write = |offset, chunk: &[u8]| copy.write_all_at(offset, chunk).map_err(failed);
-        source.read(context, Work::Restore, file, task, write).await?;
-        started_at = context.clock.monotonic();
-        let bytes = ingest.import(&path, &spans, &columns, &dropped)?;
-        disk.remove(&path).map_err(failed)?;
-        bytes
-    };
-    task.advance(file.bytes);
-    context.pace(Work::Restore, started_at, bytes, task).await?;
-    Ok(bytes)
 }

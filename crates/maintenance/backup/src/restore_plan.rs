@@ -28,8 +28,12 @@ const TABLE_NAME_CHARS_MAX: usize = 222;
 pub struct RestoreOptions {
     /// One repository, or the snapshot directories of one or more nodes.
     pub urls: Vec<String>,
-    /// The backup's name. Defaults to the latest.
+    /// The backup's name. Without it and `at_micros`, this cluster's latest backup is restored, or
+    /// the newest moment of another cluster.
     pub backup: Option<String>,
+    /// The cluster whose backups count, by the end of their names.
+    #[serde(default)]
+    pub cluster: Option<String>,
     /// A keyspace or `keyspace.table` to restore instead of everything.
     pub only: Option<String>,
     /// A new name for `only`, in the same form.
@@ -38,8 +42,8 @@ pub struct RestoreOptions {
     pub replication_factor: Option<usize>,
     /// Merges into tables that are not empty.
     pub force: bool,
-    /// Accepts a source whose intact replicas do not intersect every write quorum, and a moment at
-    /// which the archive may have only a part of an unfinished logged batch.
+    /// Accepts an incomplete backup, a source whose intact replicas do not intersect every write
+    /// quorum, and a moment at which the archive may have only a part of an unfinished logged batch.
     pub partial: bool,
     /// Also adds the backup's roles and their permissions. Existing roles keep their options.
     #[serde(default)]
@@ -57,6 +61,9 @@ pub struct RestoreOptions {
     /// not come from.
     #[serde(default)]
     pub allow_readers: bool,
+    /// Accepts that clients need no login for rows whose cluster required one.
+    #[serde(default)]
+    pub allow_weaker_authentication: bool,
     /// Loads the data even if a node seems to lack the disk space.
     #[serde(default)]
     pub skip_space_check: bool,

@@ -13,12 +13,12 @@ use helenus_storage::model::TableId;
 
 use crate::archive::timeline::{Chunk, Detail, Timeline, apply_event, format_time};
 use crate::archive::window::{TableWindow, Window, Windows};
+use crate::choice;
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
+use crate::manifest::Manifest;
 use crate::manifest::absent::{is_selected, list_names};
-use crate::manifest::{Manifest, cluster_tag};
 use crate::message::RestorePoint;
-use crate::replay;
 use crate::repository::{self, cluster_of};
 use crate::restore_plan::RestoreOptions;
 use crate::source::{ArchivedLog, RestoreSource};
@@ -27,7 +27,7 @@ use crate::store;
 /// Opens the latest backup at `url` that can restore the selected tables to `at_micros`, advanced
 /// to that moment.
 ///
-/// Unless `options` name a backup, only one cluster's are considered: this one's, if there are any.
+/// Only the backups of [one cluster](choice::cluster_for_moment) are considered.
 /// A backup that is named may lack some of the tables.
 pub(crate) async fn open(
     context: &BackupContext,
@@ -50,17 +50,8 @@ pub(crate) async fn open(
         }
     }
     let clusters: SortedSet<&str> = names.iter().map(|name| cluster_of(name)).collect();
-    let own_cluster = cluster_tag(context.metadata.cluster_id());
-    let cluster = match clusters.first() {
-        Some(only_cluster) if clusters.len() == 1 => *only_cluster,
-        _ if clusters.contains(own_cluster.as_str()) => own_cluster.as_str(),
-        _ => {
-            return Err(BackupError::Rejected(format!(
-                "{url} has backups of several clusters: choose one with --backup NAME; see \
-                 `helenus backup list`"
-            )));
-        }
-    };
+    let cluster =
+        &choice::cluster_for_moment(context, url, &*store, &names, options, at_micros).await?;
     let mut timeline = Timeline::load(&*store, cluster, excluded, Detail::Chunks).await?;
     let mut windows = Vec::new();
     let mut obstacle = None;
@@ -116,7 +107,7 @@ pub(crate) async fn open(
         obstacle.unwrap_or_default()
     );
     if clusters.len() > 1 {
-        message += ". To use a backup of another cluster, name it with --backup";
+        message += ". To use the backups of another cluster, name it with --cluster";
     }
     Err(match write_timeout {
         Some(write_timeout) => BackupError::NotYetArchived { message, write_timeout },
@@ -260,30 +251,6 @@ impl RestoreSource {
             return Err(archive_changed());
         }
         Ok(())
-    }
-
-    /// Reads the part of the archive that follows a backup, and fails if a chunk is corrupt.
-    pub(crate) async fn verify_archive(&self, task: &Task) -> Result<()> {
-        let Some(base) = &self.manifest.archive else { return Ok(()) };
-        task.set_activity("verifying the commit log archive");
-        let timeline =
-            Timeline::load(&*self.store, cluster_of(&self.manifest.name), &[], Detail::Chunks)
-                .await?;
-        let rounds = timeline.rounds.values().flatten();
-        let rounds = rounds.filter(|round| round.until >= base.replay_from_micros());
-        let mut chunks: Vec<&Chunk> = rounds.flat_map(|round| &round.chunks).collect();
-        chunks.retain(|chunk| chunk.oldest.is_some());
-        let sizes = chunks.iter().map(|chunk| chunk.bytes);
-        task.set_total(sizes.fold(0, u64::saturating_add), "bytes");
-        task.set_completed(0);
-        let lost = replay::verify(self, &chunks, task).await?.lost;
-        let Some((_, error)) = lost.first() else { return Ok(()) };
-        Err(BackupError::Rejected(format!(
-            "{error}. The backup itself is intact, but its archive has {} unreadable chunks. Delete \
-             them, so that `helenus backup list` shows the real window and the cluster can open a \
-             new one",
-            lost.len()
-        )))
     }
 
     /// Returns the chunks of the archive that a restore replays.

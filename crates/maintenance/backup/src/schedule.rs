@@ -27,7 +27,7 @@ use crate::error::{BackupError, Result};
 use crate::manifest::{Manifest, cluster_tag, has_required_replicas, user_tables};
 use crate::repository::{self, BackupKind, CLOCK_SKEW_MICROS};
 use crate::steps::{RESTORE_STEP, StepRunner};
-use crate::store;
+use crate::store::{self, Store};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two listings of the backups.
@@ -48,6 +48,8 @@ pub(crate) struct Schedule {
     missing_tables: Arc<Gauge>,
     /// The name and start time of this cluster's latest regular backup.
     latest: Option<(String, i64)>,
+    /// The name of the latest backup that the metrics reflect.
+    reported: Option<String>,
     next_check_at: Duration,
     next_window_check_at: Duration,
     checked_load_epoch: u64,
@@ -60,20 +62,21 @@ impl Schedule {
             runner,
             last_success: registry.gauge(
                 "helenus_backup_last_success_timestamp_seconds",
-                "Start time of the latest backup at backup.url. Use the maximum over all nodes.",
+                "Start time of the latest complete backup at backup.url. Use the maximum over all nodes.",
                 Vec::new(),
             ),
             failures: registry.counter(
                 "helenus_backup_failures_total",
-                "Scheduled backups or prunes that failed.",
+                "Scheduled backups that failed or are incomplete, and their prunes that failed.",
                 Vec::new(),
             ),
             missing_tables: registry.gauge(
                 "helenus_backup_missing_tables",
-                "Tables that the latest backup at backup.url lacks. Use the maximum over all nodes.",
+                "Tables that the latest backup at backup.url lacks in whole or part. Use the maximum over all nodes.",
                 Vec::new(),
             ),
             latest: None,
+            reported: None,
             next_check_at: Duration::ZERO,
             next_window_check_at: Duration::ZERO,
             checked_load_epoch: 0,
@@ -89,23 +92,38 @@ impl Schedule {
     /// Returns the time after which the next backup is due.
     async fn back_up_if_due(&mut self) -> Result<Duration> {
         let interval = self.runner.context.config.interval;
-        let cluster = cluster_tag(self.runner.context.metadata.cluster_id());
         if let Some(age) = self.refresh_latest().await?.filter(|age| *age < interval) {
             return Ok(interval - age);
         }
         let BackupContext { config, task_registry, .. } = &self.runner.context;
         let task = task_registry.start("backup", format!("scheduled, to {}", config.url));
-        let result = self.back_up_and_prune(&cluster, &task).await;
+        let result = self.back_up_and_prune(&task).await;
         task.finish(result.as_ref().cloned().map_err(ToString::to_string));
-        result?;
+        self.accept_partial(result)?;
         self.refresh_latest().await?;
         Ok(interval)
     }
 
-    async fn back_up_and_prune(&self, cluster: &str, task: &Task) -> Result<serde_json::Value> {
+    /// Counts an incomplete backup as a failure, but does not repeat it: an extra one follows once it
+    /// can help.
+    fn accept_partial<T>(&self, result: Result<T>) -> Result<()> {
+        match result {
+            Err(error @ BackupError::PartialBackup { .. }) => {
+                tracing::warn!(%error, "a scheduled backup is incomplete");
+                self.failures.increment();
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+
+    async fn back_up_and_prune(&self, task: &Task) -> Result<serde_json::Value> {
         let context = &self.runner.context;
         let config = &context.config;
-        let summary = backup::run(&self.runner, &config.url, &Purpose::Regular, task).await?;
+        let summary = match backup::run(&self.runner, &config.url, &Purpose::Regular, task).await {
+            outcome @ (Ok(_) | Err(BackupError::PartialBackup { .. })) => outcome,
+            Err(error) => return Err(error),
+        };
         task.set_activity("pruning");
         // A prune can wait for minutes, which must not keep a window closed.
         let keep_window_open = || -> BoxFuture<'_, Result<()>> {
@@ -117,9 +135,8 @@ impl Schedule {
             })
         };
         let BackupConfig { url, keep, .. } = config;
-        repository::prune_cluster(context, url, *keep, Some(cluster), keep_window_open, task)
-            .await?;
-        Ok(serde_json::to_value(summary)?)
+        repository::prune_cluster(context, url, *keep, keep_window_open, task).await?;
+        Ok(serde_json::to_value(summary?)?)
     }
 
     /// Updates `latest` and the metric, and returns the age of the latest backup.
@@ -127,15 +144,17 @@ impl Schedule {
         let context = &self.runner.context;
         let store = store::open(context, &context.config.url, &Task::detached())?;
         let mut names = repository::own_names(context, &*store).await?;
+        names.retain(|name| BackupKind::of(name) != BackupKind::Selective);
+        if names.last() != self.reported.as_ref() {
+            self.report_last_success(&*store, &names).await?;
+            self.reported = names.last().cloned();
+        }
         names.retain(|name| BackupKind::of(name) == BackupKind::Regular);
         let Some(name) = names.pop() else { return Ok(None) };
         let started_at = match &self.latest {
             Some((cached, started_at)) if *cached == name => *started_at,
             _ => match repository::load(&*store, &name).await {
-                Ok(manifest) => {
-                    self.report_missing_tables(&manifest);
-                    manifest.created_at_micros
-                }
+                Ok(manifest) => manifest.created_at_micros,
                 Err(error) => {
                     tracing::warn!(%error, "cannot read the latest backup, taking another");
                     return Ok(None);
@@ -143,9 +162,26 @@ impl Schedule {
             },
         };
         self.latest = Some((name, started_at));
-        self.last_success.set(started_at / 1_000_000);
         let age = context.clock.wall_micros().saturating_sub(started_at);
         Ok(Some(Duration::from_micros(age.unsigned_abs())))
+    }
+
+    /// Sets the metrics from the latest of the backups `names`, and from the last complete one.
+    async fn report_last_success(&self, store: &dyn Store, names: &[String]) -> Result<()> {
+        for name in names.iter().rev() {
+            let manifest = match repository::load(store, name).await {
+                Err(error) if error.is_lost() => continue,
+                result => result?,
+            };
+            if Some(name) == names.last() {
+                self.report_missing_tables(&manifest);
+            }
+            if manifest.shortfalls().is_empty() {
+                self.last_success.set(manifest.created_at_micros / 1_000_000);
+                break;
+            }
+        }
+        Ok(())
     }
 
     fn report_missing_tables(&self, manifest: &Manifest) {
@@ -211,7 +247,7 @@ impl Schedule {
         let result = backup::run(&self.runner, url, &Purpose::Extra(needed), &task).await;
         let result = result.and_then(|summary| Ok(serde_json::to_value(summary)?));
         task.finish(result.as_ref().cloned().map_err(ToString::to_string));
-        result.map(|_| delay)
+        self.accept_partial(result).map(|()| delay)
     }
 }
 
@@ -223,12 +259,12 @@ impl Job for Schedule {
         let runner = self.runner.clone();
         let StepRunner { context, archiver, .. } = &*runner;
         let state = context.metadata.state();
-        // A new, empty cluster must not hide the backup that it is about to be restored from.
         let has_tables = state.user_keyspaces().any(|keyspace| !keyspace.tables.is_empty());
         if !has_tables || !is_scheduler(context) {
             // Only the scheduler keeps the metric current.
             self.missing_tables.set(0);
             self.latest = None;
+            self.reported = None;
             return Ok(Next::After(POLL_INTERVAL));
         }
         if is_restoring(context) || !archiver.is_warm(context) {

@@ -10,12 +10,12 @@ use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
 use crate::archive::Archiver;
-use crate::backup::{self, BackupSummary, KeyspaceSelection, Purpose};
+use crate::backup::{self, BackupSummary, KeyspaceSelection, Purpose, snapshot, upload};
 use crate::context::BackupContext;
-use crate::error::Result;
+use crate::error::{BackupError, Result};
 use crate::member_source;
 use crate::member_store;
-use crate::message::{BackupStep, SnapshotPart, StepOutput};
+use crate::message::{BackupStep, SnapshotPart, StepOutput, UploadStep};
 use crate::repository::{self, ListedBackup, PruneSummary};
 use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::RestoreOptions;
@@ -51,7 +51,7 @@ impl BackupService {
         let schedule = Schedule::new(runner.clone(), registry);
         let partial_requests = registry.counter(
             "helenus_backup_partial_requests_total",
-            "Backups that were requested on this node and lack a table with too few replicas.",
+            "Backups that were requested on this node and are incomplete.",
             Vec::new(),
         );
         let status = Arc::default();
@@ -71,6 +71,9 @@ impl BackupService {
         let runner = self.runner.clone();
         let record_ends = Box::pin(async move { runner.loads.record_ends(&runner.context).await });
         tasks.spawn("bulk loads", tasks.cancel_on_stop(record_ends));
+        let runner = self.runner.clone();
+        let expire = Box::pin(async move { runner.downloads.expire(&runner.context).await });
+        tasks.spawn("restore downloads", tasks.cancel_on_stop(expire));
         if !config.url.is_empty() {
             self.runner.context.spawn_worker(Box::pin(self.schedule.clone().run()));
         }
@@ -99,11 +102,10 @@ impl BackupService {
 
     /// Backs up the cluster, or the keyspaces of `selection`, to the repository at `url`.
     ///
-    /// The backup lacks a table unless the nodes that upload it intersect every write quorum.
-    ///
     /// # Errors
     ///
-    /// Fails, without creating a backup, if it would lack all tables.
+    /// After [`BackupError::PartialBackup`], a backup exists that has everything that could be read.
+    /// A table is incomplete unless the nodes that upload it intersect every write quorum.
     pub fn backup<'a>(
         &'a self,
         url: &'a str,
@@ -112,11 +114,11 @@ impl BackupService {
     ) -> BoxFuture<'a, Result<BackupSummary>> {
         Box::pin(async move {
             let purpose = selection.map_or(Purpose::Regular, Purpose::Selective);
-            let summary = backup::run(&self.runner, url, &purpose, task).await?;
-            if !summary.backup.missing_tables.is_empty() {
+            let result = backup::run(&self.runner, url, &purpose, task).await;
+            if matches!(result, Err(BackupError::PartialBackup { .. })) {
                 self.partial_requests.increment();
             }
-            Ok(summary)
+            result
         })
     }
 
@@ -124,10 +126,9 @@ impl BackupService {
     ///
     /// # Errors
     ///
-    /// After [`BackupError::Interrupted`] the tables may hold part of the data. After any other
-    /// error, no data has been loaded unless the task was cancelled.
-    ///
-    /// [`BackupError::Interrupted`]: crate::BackupError::Interrupted
+    /// After [`BackupError::Interrupted`] the tables may hold part of the data, and after
+    /// [`BackupError::PartialRestore`] some tables are missing. After any other error, no data has
+    /// been loaded unless the task was cancelled.
     pub fn restore<'a>(
         &'a self,
         options: &'a RestoreOptions,
@@ -210,7 +211,7 @@ impl BackupService {
     ///
     /// # Errors
     ///
-    /// Fails with the first file that is missing or corrupt.
+    /// Fails with the first file that is missing or corrupt, or with what the backup lacks.
     pub fn verify<'a>(
         &'a self,
         url: &'a str,
@@ -234,8 +235,8 @@ impl BackupService {
         })
     }
 
-    /// Deletes all but the newest `keep` backups of each cluster and of each table, and the files
-    /// that are then unused.
+    /// Deletes all but this cluster's newest `keep` backups of each table, and the files that are
+    /// then unused.
     ///
     /// # Errors
     ///
@@ -249,30 +250,41 @@ impl BackupService {
         Box::pin(async move {
             self.runner.context.require_directory(url)?;
             let idle = || std::future::ready(Ok(()));
-            repository::prune_cluster(&self.runner.context, url, keep, None, idle, task).await
+            repository::prune_cluster(&self.runner.context, url, keep, idle, task).await
         })
     }
 }
 
 /// Performs this node's part of a step.
 async fn execute(runner: &StepRunner, step: BackupStep, task: &Task) -> Result<StepOutput> {
-    let StepRunner { context, archiver, loads, .. } = runner;
+    let StepRunner { context, archiver, snapshots, downloads, .. } = runner;
     match step {
         BackupStep::Flush { url, lease } => {
-            backup::flush(context, &url, &lease, task).await?;
+            snapshot::flush(context, &url, &lease, task).await?;
             Ok(StepOutput::Flushed)
         }
-        BackupStep::Upload { url, epoch, absent } => {
-            backup::upload(context, &url, epoch, &absent.unwrap_or_default(), task).await
+        BackupStep::Snapshot(step) => snapshots.take_new(context, &step, task).await,
+        BackupStep::EndWrites(id) => snapshots.end_writes(context, id),
+        BackupStep::Upload { url, epoch, absent, held } => {
+            let step = UploadStep { url, epoch, absent: absent.unwrap_or_default(), held };
+            upload::upload(context, snapshots, step, task).await
         }
-        BackupStep::Measure(step) => space::measure(context, &step, task).await,
-        BackupStep::Verify(step) => verify::verify(context, &step, task).await,
+        BackupStep::ReleaseSnapshot(id) => {
+            snapshots.release(id);
+            Ok(StepOutput::Done)
+        }
+        BackupStep::Measure(step) => space::measure(context, downloads, &step, task).await,
+        BackupStep::Verify(step) => verify::verify(context, downloads, &step, task).await,
+        BackupStep::FinishRestore(key) => {
+            downloads.finish(key).await?;
+            Ok(StepOutput::Done)
+        }
         BackupStep::Archive(until_micros) => {
             archiver.catch_up(context, until_micros, REQUESTED_ARCHIVE_TIMEOUT).await;
             Ok(StepOutput::Archived)
         }
         BackupStep::Load(step) => {
-            Ok(StepOutput::Loaded { bytes: restore::load(context, loads, &step, task).await? })
+            Ok(StepOutput::Loaded { bytes: restore::load::run(runner, &step, task).await? })
         }
     }
 }

@@ -1,27 +1,32 @@
 //! The source of a restore: either a backup or a set of snapshots.
 
+use std::cmp::Reverse;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use helenus_cluster::state::ClusterState;
+use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
+use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::disk::Disk;
-use helenus_platform::io_budget::Work;
+use helenus_platform::runtime::BoxFuture;
 use helenus_storage::sstable::{BlockCache, Header, SsTable};
 
 use crate::archive::timeline::Chunk;
 use crate::config::BackupUrl;
-use crate::context::{BackupContext, check_cancelled};
+use crate::context::BackupContext;
+use crate::downloads;
 use crate::error::{BackupError, Result};
 use crate::keys::{self, DirectoryKeys};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{ArchiveBase, FileEntry, Manifest, SNAPSHOT_FILE_NAME};
-use crate::message::SourceId;
+use crate::member_store::MemberStore;
+use crate::message::{Resumption, SourceId};
 use crate::repository;
 use crate::store::{self, Store};
-
-const CHUNK_BYTES: u64 = 8 << 20;
 
 pub(crate) struct RestoreSource {
     pub(crate) id: SourceId,
@@ -33,6 +38,39 @@ pub(crate) struct RestoreSource {
     pub(crate) taken_at_micros: i64,
     /// Set for a restore to a moment.
     pub(crate) log: Option<ArchivedLog>,
+    /// Set once the members have downloaded the objects.
+    holders: Option<Holders>,
+}
+
+/// The members that hold the objects of a source.
+struct Holders {
+    by_key: SortedMap<String, HostId>,
+    members: MemberStore,
+    local_host: HostId,
+    local_dir: PathBuf,
+}
+
+/// One node's SSTable in a source.
+#[derive(Clone, Copy)]
+pub(crate) struct SourceFile<'a> {
+    pub(crate) host_id: &'a str,
+    pub(crate) table: u32,
+    pub(crate) entry: &'a FileEntry,
+}
+
+/// The objects of a source that one node verifies.
+pub(crate) struct Share<'a> {
+    pub(crate) files: Vec<SourceFile<'a>>,
+    pub(crate) chunks: Vec<&'a Chunk>,
+}
+
+impl<'a> Share<'a> {
+    /// Returns the key and size of each chunk, and then of each file.
+    pub(crate) fn objects(&self) -> Vec<(&'a str, u64)> {
+        let chunks = self.chunks.iter().map(|chunk| (chunk.key.as_str(), chunk.bytes));
+        let files = self.files.iter().map(|file| (file.entry.path.as_str(), file.entry.bytes));
+        chunks.chain(files).collect()
+    }
 }
 
 /// The mutations that a restore replays onto its backup.
@@ -55,37 +93,26 @@ impl RestoreSource {
     ) -> Result<RestoreSource> {
         id.fingerprint = crc32(&manifest.encode()?);
         let disk = context.disk.clone();
-        Ok(RestoreSource { id, disk, store, manifest, taken_at_micros, log: None })
+        Ok(RestoreSource { id, disk, store, manifest, taken_at_micros, log: None, holders: None })
     }
 
-    /// Opens the snapshots at `urls`, or else the named or latest backup of one repository.
+    /// Opens the backup `name` in one repository, or else the snapshots at `urls`.
     pub(crate) async fn open(
         context: &BackupContext,
         urls: &[String],
         name: Option<&str>,
         task: &Task,
     ) -> Result<RestoreSource> {
-        let is_snapshot = |url: &String| {
-            snapshot_dir(url).is_ok_and(|dir| {
-                context.disk.exists(&dir.join(SNAPSHOT_FILE_NAME)).unwrap_or(false)
-            })
-        };
-        let (store, taken_at_micros, manifest, name) = match urls {
-            [url] if name.is_some() || !is_snapshot(url) => {
+        let (store, taken_at_micros, manifest, name) = match (urls, name) {
+            ([url], Some(name)) => {
                 let store = store::open(context, url, task)?;
-                let mut names = repository::names(&*store).await?;
-                names.retain(|candidate| name.is_none_or(|name| name == candidate));
-                let now_micros = context.clock.wall_micros();
-                repository::check_order(&names, now_micros, context.metadata.cluster_id())?;
-                let name = names.pop().ok_or_else(|| match name {
-                    Some(name) => {
-                        BackupError::UnknownBackup { url: url.clone(), name: name.into() }
-                    }
-                    None => BackupError::NoBackup(url.clone()),
-                })?;
-                let manifest = repository::load(&*store, &name).await?;
+                let names = repository::names(&*store).await?;
+                if !names.iter().any(|candidate| candidate == name) {
+                    return Err(BackupError::UnknownBackup { url: url.clone(), name: name.into() });
+                }
+                let manifest = repository::load(&*store, name).await?;
                 keys::import(&*context.disk, &*store).await?;
-                (store, manifest.created_at_micros, manifest, Some(name))
+                (store, manifest.created_at_micros, manifest, Some(name.to_owned()))
             }
             _ if name.is_some() => {
                 return Err(BackupError::Rejected("--backup needs exactly one URL".to_owned()));
@@ -108,60 +135,98 @@ impl RestoreSource {
         lease.inspect_err(|error| tracing::warn!(%error, "reading a backup without a lease")).ok()
     }
 
-    /// Passes each chunk of `file` to `consume`, then checks the file's checksum.
-    pub(crate) async fn read(
-        &self,
-        context: &BackupContext,
-        work: Work,
-        file: &FileEntry,
-        task: &Task,
-        mut consume: impl FnMut(u64, &[u8]) -> Result<()>,
-    ) -> Result<()> {
-        let mut crc = Crc32::new();
-        for offset in (0..file.bytes).step_by(CHUNK_BYTES as usize) {
-            check_cancelled(task)?;
-            let started_at = context.clock.monotonic();
-            let end = file.bytes.min(offset.saturating_add(CHUNK_BYTES));
-            let chunk = self.store.get(&file.path, offset..end).await?;
-            crc.update(&chunk);
-            consume(offset, &chunk)?;
-            task.add_bytes(end - offset);
-            context.pace(work, started_at, end - offset, task).await?;
+    /// Returns the part of the chunks, and of the files of `tables`, that falls to the node with this
+    /// index among `count`.
+    pub(crate) fn share(&self, tables: &[u32], (index, count): (usize, usize)) -> Share<'_> {
+        let mut files = Vec::new();
+        for node in &self.manifest.nodes {
+            for table in node.tables.iter().filter(|table| tables.contains(&table.id)) {
+                let file = |entry| SourceFile { host_id: &node.host_id, table: table.id, entry };
+                files.extend(table.files.iter().map(file));
+            }
         }
+        // This evens out the shares. Below feature level 5, other nodes expect the manifest's order.
+        if self.id.resumption.is_some() {
+            files.sort_indirect_by_key(|file| (Reverse(file.entry.bytes), file.entry.path.clone()));
+        }
+        Share {
+            files: files.into_iter().skip(index).step_by(count.max(1)).collect(),
+            chunks: self.chunks().iter().skip(index).step_by(count.max(1)).collect(),
+        }
+    }
+
+    /// Reads from now on from the members that have downloaded the objects, if any have.
+    pub(crate) fn read_from_holders(&mut self, context: &BackupContext) {
+        let Some(Resumption { holders, tables, .. }) = &self.id.resumption else { return };
+        let mut by_key = SortedMap::new();
+        for (index, holder) in holders.iter().enumerate() {
+            let objects = self.share(tables, (index, holders.len())).objects();
+            by_key.extend(objects.into_iter().map(|(key, _)| (key.to_owned(), *holder)));
+        }
+        self.holders = (!by_key.is_empty()).then(|| Holders {
+            by_key,
+            members: MemberStore::new(context),
+            local_host: context.metadata.host_id(),
+            local_dir: downloads::objects_dir(&context.data_dir),
+        });
+    }
+
+    pub(crate) fn is_read_from_members(&self) -> bool {
+        self.holders.is_some() || self.id.members.is_some()
+    }
+
+    /// Reads part of an object from its holder, or else from the store.
+    pub(crate) fn get<'a>(
+        &'a self,
+        key: &'a str,
+        range: Range<u64>,
+    ) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(async move {
+            if let Some(Holders { by_key, members, .. }) = &self.holders
+                && let Some(holder) = by_key.get(key)
+                && let Some(bytes) = members.read_download(holder, key, range.clone()).await
+            {
+                return Ok(bytes);
+            }
+            self.store.get(key, range).await
+        })
+    }
+
+    /// Returns the path of an object of `bytes` bytes, if it can be read without a download.
+    pub(crate) fn local_path(&self, key: &str, bytes: u64) -> Option<PathBuf> {
+        let Some(holders) = &self.holders else { return self.store.local_path(key) };
+        if holders.by_key.get(key) != Some(&holders.local_host) {
+            return None;
+        }
+        let path = holders.local_dir.join(key);
+        let held_bytes = self.disk.open(&path).and_then(|file| file.len()).ok()?;
+        (held_bytes == bytes).then_some(path)
+    }
+
+    /// Fails unless the store has the object, with `bytes` bytes.
+    pub(crate) async fn check_size(&self, key: &str, bytes: u64) -> Result<()> {
+        let size = self.store.size(key).await?;
+        if size != bytes {
+            let detail = format!("it has {size} bytes, but the manifest records {bytes}");
+            return Err(BackupError::corrupt(self.store.location(key), detail));
+        }
+        Ok(())
+    }
+
+    /// Fails unless `crc` is the checksum that the manifest records for `file`, if it records any.
+    pub(crate) fn check_crc(&self, file: &FileEntry, crc: Crc32) -> Result<()> {
         if file.crc32.is_some_and(|expected| expected != crc.finish()) {
             let detail = "checksum mismatch";
             return Err(BackupError::corrupt(self.store.location(&file.path), detail));
         }
         Ok(())
     }
+}
 
-    pub(crate) async fn verify_file(
-        &self,
-        context: &BackupContext,
-        file: &FileEntry,
-        task: &Task,
-    ) -> Result<()> {
-        check_cancelled(task)?;
-        let size = self.store.size(&file.path).await?;
-        if size != file.bytes {
-            let detail = format!("it has {size} bytes, but the manifest records {}", file.bytes);
-            return Err(BackupError::corrupt(self.store.location(&file.path), detail));
-        }
-        match self.store.local_path(&file.path).filter(|_| file.crc32.is_none()) {
-            Some(path) => Ok(open_linked(&*context.disk, &path, size)?.verify()?),
-            None => {
-                let location = self.store.location(&file.path);
-                let check_header = |offset: u64, chunk: &[u8]| match offset {
-                    0 => {
-                        check_id(chunk, Path::new(&location))?;
-                        keys::check_readable(&*context.disk, chunk, &location)
-                    }
-                    _ => Ok(()),
-                };
-                self.read(context, Work::Backup, file, task, check_header).await
-            }
-        }
-    }
+/// Returns whether `url` is the directory of a snapshot, rather than a repository.
+pub(crate) fn is_snapshot(context: &BackupContext, url: &str) -> bool {
+    let has_manifest = |dir: PathBuf| context.disk.exists(&dir.join(SNAPSHOT_FILE_NAME));
+    snapshot_dir(url).is_ok_and(|dir| has_manifest(dir).unwrap_or(false))
 }
 
 /// Opens a snapshot's link to an SSTable of `bytes` bytes.

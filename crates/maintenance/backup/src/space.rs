@@ -15,10 +15,11 @@ use helenus_platform::collections::SortedMap;
 use helenus_storage::model::{TableId, TokenRanges};
 
 use crate::context::BackupContext;
+use crate::downloads::Downloads;
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
 use crate::manifest::{from_stored, to_stored};
-use crate::message::{BackupStep, MeasureStep, SourceId, StepOutput};
+use crate::message::{BackupStep, MeasureStep, Resumption, SourceId, StepOutput};
 use crate::restore_plan::RestorePlan;
 use crate::steps::{self, StepRunner};
 use crate::verify::reopen_source;
@@ -93,6 +94,7 @@ fn share(bytes: u64, part: &TokenRanges, whole: &TokenRanges) -> u64 {
 /// Estimates the space that a load takes on this node. Blocks on disk I/O.
 pub(crate) async fn measure(
     context: &BackupContext,
+    downloads: &Downloads,
     step: &MeasureStep,
     task: &Task,
 ) -> Result<StepOutput> {
@@ -102,20 +104,40 @@ pub(crate) async fn measure(
     let mut loaded_bytes = 0_u64;
     // A remote file is downloaded whole, one at a time.
     let mut download_bytes = 0;
+    let resumption = step.source.resumption.as_ref();
     for (id, archived_bytes) in &step.tables {
+        if let Some(resumption) = resumption
+            && let Some(tables) = resumption.begun.iter().find(|(source, _)| source == id)
+            && downloads.loaded_version(resumption.key, *tables).await.is_some()
+        {
+            continue;
+        }
         let table = schema.table_by_id(TableId(*id)).ok_or(BackupError::ClusterChanged)?;
         let local = from_stored(step.ranges.get(&table.keyspace).map_or(&[], Vec::as_slice));
         loaded_bytes = loaded_bytes.saturating_add(share(*archived_bytes, &local, &whole_ring));
         for (node, file, ranges) in source.manifest.needed_files(table, &local) {
-            let held = file.token_ranges().intersection(&node.replicated_ranges(table));
+            let mut held = file.token_ranges();
+            if file.is_tail.is_none() {
+                held = held.intersection(&node.replicated_ranges(table));
+            }
             loaded_bytes = loaded_bytes.saturating_add(share(file.bytes, &ranges, &held));
             if source.store.local_path(&file.path).is_none() {
                 download_bytes = file.bytes.max(download_bytes);
             }
         }
     }
-    Ok(StepOutput::Measured {
-        needed_bytes: loaded_bytes.saturating_add(download_bytes),
-        available_bytes: (context.available_bytes)().min(context.engine.available_disk_bytes()),
-    })
+    let mut needed_bytes = loaded_bytes.saturating_add(download_bytes);
+    let mut available_bytes = context.free_bytes();
+    if let Some(Resumption { holders, tables, .. }) = resumption
+        && let Some(index) = holders.iter().position(|host| *host == context.metadata.host_id())
+    {
+        let share = source.share(tables, (index, holders.len()));
+        // The only holder gives up each file as it loads it.
+        let file_count = if holders.len() == 1 { 0 } else { share.files.len() };
+        for (_, bytes) in share.objects().into_iter().take(share.chunks.len() + file_count) {
+            needed_bytes = needed_bytes.saturating_add(bytes);
+        }
+        available_bytes = available_bytes.saturating_add(downloads.total_bytes().await?);
+    }
+    Ok(StepOutput::Measured { needed_bytes, available_bytes })
 }

@@ -34,7 +34,7 @@ pub struct RepositoryStatus {
     pub last_backup: Option<String>,
     /// The time at which it began.
     pub last_backup_at: Option<String>,
-    /// Number of tables that it lacks, because they had too few replicas.
+    /// Number of tables that it lacks in whole or in part.
     #[serde(default)]
     pub missing_tables: usize,
     /// The first and last moment of each window in which all tables are restorable, oldest first.

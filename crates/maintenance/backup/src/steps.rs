@@ -4,6 +4,7 @@
 //! each response carries that task's status. Steps are idempotent: a node that has restarted simply
 //! begins again. A node cancels a step that is no longer polled.
 
+use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,10 +23,13 @@ use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::archive::Archiver;
+use crate::backup::snapshot::HeldSnapshots;
 use crate::bulk_load::BulkLoads;
 use crate::context::{BackupContext, check_cancelled};
+use crate::downloads::Downloads;
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
+use crate::manifest::absent::list_names;
 use crate::message::{BackupStep, StepOutput, StepProgress, StepRequest, StepStatus};
 
 /// A node delays its response by this long unless the step finishes.
@@ -55,6 +59,8 @@ pub(crate) struct StepRunner {
     pub(crate) context: BackupContext,
     pub(crate) archiver: Archiver,
     pub(crate) loads: BulkLoads,
+    pub(crate) snapshots: HeldSnapshots,
+    pub(crate) downloads: Downloads,
     executor: StepExecutor,
     /// The steps that this node runs or whose results it still holds, by id.
     steps: PolledJobs<u64, StepOutput>,
@@ -64,7 +70,9 @@ impl StepRunner {
     pub(crate) fn new(context: BackupContext, archiver: Archiver, executor: StepExecutor) -> Self {
         let steps =
             PolledJobs::new(context.task_registry.clone(), context.tasks.clone(), STEPS_MAX);
-        StepRunner { context, archiver, loads: BulkLoads::default(), executor, steps }
+        let downloads = Downloads::new(&context);
+        let (loads, snapshots) = Default::default();
+        StepRunner { context, archiver, loads, snapshots, downloads, executor, steps }
     }
 }
 
@@ -122,14 +130,41 @@ async fn run_locally(
 #[derive(Default)]
 pub(crate) struct StepResults {
     pub(crate) succeeded: Vec<(Arc<Member>, StepOutput)>,
-    /// The address and error of each failed node.
-    pub(crate) failures: Vec<String>,
+    pub(crate) failures: Vec<NodeFailure>,
+}
+
+/// A step that has failed on a member.
+pub(crate) struct NodeFailure {
+    pub(crate) member: Arc<Member>,
+    pub(crate) error: String,
+    /// Whether the member returned the error, rather than being down or silent.
+    pub(crate) is_reported: bool,
+}
+
+impl fmt::Display for NodeFailure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}: {}", address(&self.member), self.error)
+    }
+}
+
+/// Returns a line for each distinct error, after the nodes that had it.
+pub(crate) fn describe_failures(failures: &[NodeFailure]) -> String {
+    let mut nodes_by_error = SortedMap::<&str, Vec<String>>::new();
+    for NodeFailure { member, error, .. } in failures {
+        nodes_by_error.entry(error).or_default().push(member.internode_address.to_string());
+    }
+    let mut lines = Vec::new();
+    for (error, nodes) in nodes_by_error {
+        let noun = if nodes.len() == 1 { "node" } else { "nodes" };
+        lines.push(format!("{noun} {}: {error}", list_names(&nodes)));
+    }
+    lines.join("\n")
 }
 
 impl StepResults {
     pub(crate) fn require_all(self) -> Result<Vec<StepOutput>> {
         if !self.failures.is_empty() {
-            return Err(BackupError::NodesFailed(self.failures.join("\n")));
+            return Err(BackupError::NodesFailed(describe_failures(&self.failures)));
         }
         Ok(self.succeeded.into_iter().map(|(_, value)| value).collect())
     }
@@ -146,6 +181,8 @@ struct MemberStep<'a> {
     step: BackupStep,
     /// `None` until the end, and after a cancellation or another member's failure.
     outcome: Option<Result<StepOutput, String>>,
+    /// Whether the member has returned the outcome.
+    is_reported: bool,
     completed: u64,
     responded_at: Duration,
     progressed_at: Duration,
@@ -172,6 +209,7 @@ impl Job for MemberStep<'_> {
         let status = status?;
         let stall = self.observe(status.progress.completed);
         driver.report(member, |latest| *latest = status.progress);
+        self.is_reported = status.outcome.is_some();
         self.outcome = status.outcome.or(stall.map(|reason| Err(reason.to_owned())));
         Ok(if self.outcome.is_some() { Next::Done } else { Next::Step })
     }
@@ -267,11 +305,26 @@ pub(crate) async fn run(
     for (member, outcome) in members.iter().zip(outcomes) {
         match outcome {
             Some(Ok(value)) => results.succeeded.push((member.clone(), value)),
-            Some(Err(error)) => results.failures.push(format!("{}: {error}", address(member))),
+            Some(Err(error)) => results.failures.push(error),
             None => {}
         }
     }
     Ok(results)
+}
+
+/// Runs a step that only cleans up, without waiting for it.
+pub(crate) fn run_in_background(
+    runner: &Arc<StepRunner>,
+    members: Vec<Arc<Member>>,
+    step: BackupStep,
+) {
+    let tasks = &runner.context.tasks;
+    let runner = runner.clone();
+    let work = Box::pin(async move {
+        // Each node also cleans up by itself, later.
+        drop(run(&runner, &members, |_| step.clone(), None, &Task::detached()).await);
+    });
+    tasks.spawn("backup cleanup", tasks.cancel_on_stop(work));
 }
 
 pub(crate) fn address(member: &Member) -> String {
@@ -282,9 +335,9 @@ impl StepDriver<'_> {
     /// Returns the member's outcome, or `None` after a cancellation or another member's failure.
     async fn run_on(
         &self,
-        member: &Member,
+        member: &Arc<Member>,
         step: BackupStep,
-    ) -> Option<Result<StepOutput, String>> {
+    ) -> Option<Result<StepOutput, NodeFailure>> {
         let context = &self.runner.context;
         let now = context.clock.monotonic();
         let mut job = MemberStep {
@@ -292,6 +345,7 @@ impl StepDriver<'_> {
             member,
             step,
             outcome: None,
+            is_reported: false,
             completed: 0,
             responded_at: now,
             progressed_at: now,
@@ -317,7 +371,8 @@ impl StepDriver<'_> {
             };
             select(pin!(self.request(member, None)), pin!(cancelled)).await;
         }
-        outcome
+        let is_reported = job.is_reported;
+        Some(outcome?.map_err(|error| NodeFailure { member: member.clone(), error, is_reported }))
     }
 
     async fn request(

@@ -98,7 +98,13 @@ impl<'b> Output<'b> {
         let sstable = writer.finish(&BlockCache::new(0))?;
         let path = file_name(sstable.id());
         let bytes = sstable.file_bytes();
-        self.finished.push(FileEntry { path, bytes, crc32: None, tokens: Some(tokens) });
+        self.finished.push(FileEntry {
+            path,
+            bytes,
+            crc32: None,
+            tokens: Some(tokens),
+            is_tail: None,
+        });
         Ok(())
     }
 }

@@ -630,6 +630,7 @@ impl NodeBuilder {
         let backup_context = BackupContext {
             cluster: self.cluster_context(),
             config: config.backup.clone(),
+            authenticator: config.auth.authenticator,
             write_timeout: Box::new(move || coordinator.longest_timeouts().write),
             clock_skew_max: config.clock.skew_max(),
             transfer_bytes: config.backup_transfer_bytes(),

@@ -125,17 +125,16 @@ fn decrypt(disk: &dyn Disk, key: &str, body: &[u8], location: &str) -> Result<By
     Ok(plaintext.into())
 }
 
-/// Downloads and decodes a chunk.
-pub(crate) async fn load_chunk(disk: &dyn Disk, store: &dyn Store, chunk: &Chunk) -> Result<Bytes> {
-    let location = store.location(&chunk.key);
+/// Fails if a chunk's size is impossible. Call it before the download.
+pub(crate) fn check_size(store: &dyn Store, chunk: &Chunk) -> Result<()> {
     if !(1..=BYTES_MAX).contains(&chunk.bytes) {
-        return Err(BackupError::corrupt(location, format!("it has {} bytes", chunk.bytes)));
+        let detail = format!("it has {} bytes", chunk.bytes);
+        return Err(BackupError::corrupt(store.location(&chunk.key), detail));
     }
-    let bytes = store.get(&chunk.key, 0..chunk.bytes).await?;
-    decode(Some(disk), &chunk.key, &bytes, &location)
+    Ok(())
 }
 
-/// Downloads and decodes any other object.
+/// Downloads and decodes an object other than a chunk.
 pub(crate) async fn load(store: &dyn Store, key: &str) -> Result<Bytes> {
     let bytes = store.get_all(key, BYTES_MAX).await?;
     decode(None, key, &bytes, &store.location(key))

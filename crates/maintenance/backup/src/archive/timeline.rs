@@ -20,6 +20,14 @@ pub(crate) fn format_time(micros: i64) -> String {
     print_timestamp_iso(micros.div_euclid(1000))
 }
 
+/// Like [`format_time`], but keeps any microseconds, so that `--at` selects the same moment.
+pub(crate) fn format_exact_time(micros: i64) -> String {
+    match micros.rem_euclid(1000) {
+        0 => format_time(micros),
+        rest => format_time(micros).replace('Z', &format!("{rest:03}Z")),
+    }
+}
+
 /// One object with mutations or proposals.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {

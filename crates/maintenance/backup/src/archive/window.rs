@@ -3,7 +3,8 @@
 //! A moment is *covered* for a keyspace if the archive has its acknowledged writes, and the logged
 //! batches and decisions that may write it. A table's *window* starts when the backup has finished.
 //! It ends a write timeout before the first moment that is not covered, or earlier at a bulk load
-//! of that table or a break in the history. Design decision 0017 has the argument.
+//! of that table or a break in the history. The window of a single node ends just before that moment.
+//! Design decision 0017 has the argument.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::error::Result;
 use crate::manifest::{ArchiveBase, Manifest, has_required_replicas, lookback_micros, user_tables};
 
 /// The number of nodes of its data center on which a coordinator stores a logged batch.
-const BATCHLOG_COPIES: usize = 2;
+pub(crate) const BATCHLOG_COPIES: usize = 2;
 
 /// A span of restorable moments, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +64,8 @@ pub(crate) struct Windows {
     /// Contains the window of every table.
     pub(crate) shared: Window,
     pub(crate) tables: SortedMap<TableId, TableWindow>,
+    /// The time by which a window ends before the first moment that is not covered.
+    pub(crate) delay_micros: i64,
 }
 
 impl Windows {
@@ -155,18 +158,22 @@ struct Course {
     state: ClusterState,
     tables: SortedMap<TableId, TableWindow>,
     gaps: Gaps,
+    /// Whether the cluster has had only one member, so that any prefix of its log is consistent.
+    is_alone: bool,
 }
 
 impl Timeline {
     /// Returns the windows of a backup of this cluster, unless it was taken without an archive.
     pub(crate) fn windows(&self, manifest: &Manifest) -> Result<Option<Windows>> {
         let Some(base) = &manifest.archive else { return Ok(None) };
-        let Course { state, mut tables, gaps } = self.follow(base, base.state(&manifest.name)?)?;
+        let Course { state, mut tables, gaps, is_alone } =
+            self.follow(base, base.state(&manifest.name)?)?;
         let history_end = self.history_break(base, state.epoch);
         let tails = self.tails(&state, base, gaps.earliest().unwrap_or(i64::MIN));
+        let delay_micros = if is_alone { 0 } else { base.write_timeout_micros };
         let keyspace_window = |keyspace: Option<KeyspaceId>| {
             let gap = gaps.of(keyspace).unwrap_or(i64::MIN);
-            let end = gap.saturating_sub(base.write_timeout_micros);
+            let end = gap.saturating_sub(delay_micros);
             let end = end.min(history_end.unwrap_or(i64::MAX));
             let is_closed = history_end.is_some() || has_resumed(&tails, keyspace, gap);
             Window { first: base.finished_at_micros, last: end.saturating_sub(1), is_closed }
@@ -186,7 +193,7 @@ impl Timeline {
                 table.cause = "a restore, undrop or import has loaded data into it";
             }
         }
-        Ok(Some(Windows { shared: keyspace_window(None), tables }))
+        Ok(Some(Windows { shared: keyspace_window(None), tables, delay_micros }))
     }
 
     /// Applies the history that follows `base` to its `state`.
@@ -198,6 +205,7 @@ impl Timeline {
         let mut gaps = Gaps::default();
         let mut altered: SortedSet<_> = state.previous_replication.keys().copied().collect();
         let mut since = base.replay_from_micros();
+        let mut is_alone = state.members.active().count() == 1;
         for event in self.events_after(base) {
             let time = event.wall_micros.max(since);
             self.find_gaps(&state, &altered, since..time, &mut gaps);
@@ -217,11 +225,12 @@ impl Timeline {
                 }
             }
             altered.extend(next_state.previous_replication.keys());
+            is_alone &= next_state.members.hosts().eq(state.members.hosts());
             state = next_state;
             since = time;
         }
         self.find_gaps(&state, &altered, since..i64::MAX, &mut gaps);
-        Ok(Course { state, tables, gaps })
+        Ok(Course { state, tables, gaps, is_alone })
     }
 
     /// Returns the coverage, for a new backup, before each end of a node's archive after `gap`.
@@ -279,7 +288,12 @@ impl Timeline {
     }
 
     pub(crate) fn has_archived(&self, host: &HostId, moment: i64) -> bool {
-        let Some(intervals) = self.intervals.get(&host.to_string()) else { return false };
+        self.has_host_archived(&host.to_string(), moment)
+    }
+
+    /// Like [`Timeline::has_archived`], for the text of a host id.
+    pub(crate) fn has_host_archived(&self, host: &str, moment: i64) -> bool {
+        let Some(intervals) = self.intervals.get(host) else { return false };
         let index = intervals.partition_point(|(_, end)| *end <= moment);
         intervals.get(index).is_some_and(|(start, _)| *start <= moment)
     }

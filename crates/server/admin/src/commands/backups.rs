@@ -42,7 +42,7 @@ pub enum BackupAction {
     },
     /// Deletes old backups.
     Prune {
-        /// Number of backups to keep of each cluster. Defaults to `backup.keep`.
+        /// Number of this cluster's backups to keep. Defaults to `backup.keep`.
         keep: Option<NonZeroUsize>,
     },
 }
@@ -229,9 +229,12 @@ pub(crate) struct RestoreArgs {
     /// A repository, or one or more snapshot directories [default: the node's backup.url]
     #[arg(value_name = "URL")]
     urls: Vec<String>,
-    /// Name of the backup [default: the latest]
+    /// Name of the backup [default: this cluster's latest, or another cluster's newest moment]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
+    /// Use only the backups of this cluster, whose id ends their names
+    #[arg(long, value_name = "ID", conflicts_with = "backup")]
+    cluster: Option<String>,
     /// Restore to this moment with the commit log archive: 2026-12-29T10:15:00Z, or -10m for ten minutes ago
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_moment)]
     at: Option<i64>,
@@ -256,7 +259,10 @@ pub(crate) struct RestoreArgs {
     /// Accept the readers of a keyspace or table that the rows do not come from
     #[arg(long)]
     allow_readers: bool,
-    /// Accept too few intact replicas, such as one node's snapshot; writes may be missing
+    /// Accept that this cluster requires no login although the source's did
+    #[arg(long)]
+    allow_weaker_authentication: bool,
+    /// Accept an incomplete backup or too few intact replicas; writes may be missing
     #[arg(long)]
     partial: bool,
     /// Also restore the roles and their permissions; existing roles keep their passwords
@@ -273,6 +279,7 @@ impl Invoke for RestoreArgs {
         let options = RestoreOptions {
             urls: urls.collect::<Result<_, _>>()?,
             backup: self.backup,
+            cluster: self.cluster,
             only: self.only,
             rename: self.rename,
             replication_factor: self.replication_factor.map(NonZeroUsize::get),
@@ -283,6 +290,7 @@ impl Invoke for RestoreArgs {
             replace: self.replace,
             allow_resurrection: self.allow_resurrection,
             allow_readers: self.allow_readers,
+            allow_weaker_authentication: self.allow_weaker_authentication,
             skip_space_check: self.skip_space_check,
         };
         node.execute(options)
@@ -410,14 +418,17 @@ impl Command for ListRemovals {
 const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, or a directory that every node \
     can write at the same path. Each node uploads the SSTables that the repository lacks, using \
     its own AWS_* environment variables. The backup contains every write that was acknowledged at \
-    QUORUM or LOCAL_QUORUM before it began. If too many nodes are down to guarantee that for a \
-    table, the backup lacks that table and names it.\
+    QUORUM or LOCAL_QUORUM before it began. It holds each transaction and logged batch wholly \
+    or not at all. If nodes are down or files are corrupt, so that this cannot be guaranteed, it \
+    saves all that it can read, names the rest and fails.\
     \n\nExamples:\n  helenus backup\n  \
     helenus backup s3://backups/production\n  helenus backup /mnt/backups --omit \
     scratch,cache\n  helenus backup list /mnt/backups\n  \
     helenus backup verify /mnt/backups\n  helenus backup prune /mnt/backups --keep 7";
 
-const RESTORE_HELP: &str = "The needed files and the free disk space are checked before anything \
+const RESTORE_HELP: &str = "Without --backup and --at, this restores the cluster's own latest backup \
+    or, from another cluster, the newest moment that the repository has. An interrupted restore \
+    continues where it stopped when you repeat it. The needed files and the free disk space are checked before anything \
     changes. Missing keyspaces, types and tables are created, and all replicas must be up. Instead \
     of a backup URL, pass the snapshot directories of enough nodes to cover the ring.\
     \n\nExamples:\n  \
@@ -437,11 +448,11 @@ enum RepositoryCommand {
         #[arg(long, value_name = "NAME")]
         backup: Option<String>,
     },
-    /// Delete old backups and the files that no backup needs
+    /// Delete this cluster's old backups, and the files that no backup needs
     Prune {
         #[command(flatten)]
         repository: RepositoryArgs,
-        /// Number of backups to keep of each cluster [default: the node's backup.keep]
+        /// Number of this cluster's backups to keep [default: the node's backup.keep]
         #[arg(long, value_name = "COUNT")]
         keep: Option<NonZeroUsize>,
     },
@@ -507,30 +518,30 @@ fn contents(backup: &ListedBackup) -> String {
     format!("{tables} from {nodes}, {} in {}", format_size(*bytes), counted(*files, "SSTable"))
 }
 
-/// Names the tables that a backup does not contain.
+/// Says what a backup does not contain.
 fn write_absent_tables(out: Out<'_>, backup: &ListedBackup) -> io::Result<()> {
-    let ListedBackup { name, missing_tables, omitted_tables, .. } = backup;
+    let ListedBackup { name, shortfalls, omitted_tables, .. } = backup;
     if !omitted_tables.is_empty() {
         writeln!(out, "Backup {name} omits {}", list_names(omitted_tables))?;
     }
-    if !missing_tables.is_empty() {
-        let tables = list_names(missing_tables);
-        writeln!(
-            out,
-            "Warning: backup {name} lacks {tables}, of which too few replicas took part"
-        )?;
-    }
-    Ok(())
+    shortfalls
+        .iter()
+        .try_for_each(|line| writeln!(out, "Warning: backup {name} is incomplete: {line}"))
 }
 
 fn write_backup(out: Out<'_>, summary: BackupSummary, url: &str) -> io::Result<()> {
     writeln!(out, "Created backup {}: {}", summary.backup.name, contents(&summary.backup))?;
     writeln!(out, "Uploaded {} to {url}", format_size(summary.uploaded_bytes))?;
     write_absent_tables(out, &summary.backup)?;
-    let is_whole = summary.backup.missing_tables.is_empty();
-    let outcome = if is_whole { "used other replicas for" } else { "found" };
     for error in &summary.corrupt_files {
-        writeln!(out, "Warning: {outcome} a corrupt SSTable on {error}")?;
+        writeln!(out, "Warning: used other replicas for a corrupt SSTable on {error}")?;
+    }
+    if summary.lacks_log_tails {
+        writeln!(
+            out,
+            "Warning: until you run `helenus finalizeupgrade`, a backup may contain only part of a \
+             transaction or batch"
+        )?;
     }
     summary.skipped_nodes.iter().try_for_each(|node| writeln!(out, "Warning: skipped {node}"))
 }
@@ -573,6 +584,9 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
 
 fn write_backup_prune(out: Out<'_>, summary: PruneSummary) -> io::Result<()> {
     summary.deleted_backups.iter().try_for_each(|name| writeln!(out, "Deleted backup {name}"))?;
+    if summary.foreign_backups > 0 {
+        writeln!(out, "Kept {} of other clusters", counted(summary.foreign_backups, "backup"))?;
+    }
     if summary.files_deferred {
         return writeln!(out, "Kept all SSTables, because a backup is running; prune again later");
     }

@@ -262,7 +262,8 @@ impl Snapshots {
         let mut files_by_table: SortedMap<TableId, Vec<FileEntry>> = SortedMap::new();
         for file in files {
             let path = file.path.strip_prefix(&dir).unwrap_or(&file.path).display().to_string();
-            let entry = FileEntry { path, bytes: file.bytes, crc32: None, tokens: None };
+            let entry =
+                FileEntry { path, bytes: file.bytes, crc32: None, tokens: None, is_tail: None };
             files_by_table.entry(file.table).or_default().push(entry);
         }
         let mut dirs_to_sync = vec![dir.clone(), self.root(), self.dir.clone()];
