@@ -20,18 +20,18 @@ use crate::admin::{helenus, helenus_ok, sstables};
 use crate::cluster::{run, session};
 use crate::copy::Fixture;
 
-struct Cluster {
-    nodes: Vec<Node>,
-    dirs: Vec<TempDir>,
+pub(crate) struct Cluster {
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) dirs: Vec<TempDir>,
 }
 
 impl Cluster {
     /// Starts `size` nodes and waits until each sees all of them as normal.
-    fn start(size: usize) -> Cluster {
+    pub(crate) fn start(size: usize) -> Cluster {
         Cluster::start_with(size, &[])
     }
 
-    fn start_with(size: usize, settings: &[&str]) -> Cluster {
+    pub(crate) fn start_with(size: usize, settings: &[&str]) -> Cluster {
         let addresses: Vec<_> = (0..size).map(|_| free_address()).collect();
         let seeds = seeds_setting(&addresses[..1]);
         let settings = [settings, &[seeds.as_str()]].concat();
@@ -52,7 +52,7 @@ impl Cluster {
         cluster
     }
 
-    fn json(&self, arguments: &[&str]) -> Value {
+    pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let output = helenus_ok(self.dirs[0].path(), &[arguments, &["--json"]].concat());
         serde_json::from_str(&output).unwrap()
     }
@@ -135,7 +135,6 @@ async fn back_up_under_load_and_restore(url: &str) {
     let idle = source.json(&["backup", url]);
     let bytes = |field: &str| idle[field].as_u64().unwrap();
     assert!(bytes("uploaded_bytes") * 100 < bytes("bytes"), "{idle}");
-    drop(source);
 
     let name = under_load["name"].as_str().unwrap();
     let three_nodes = Cluster::start(3);
@@ -148,7 +147,7 @@ async fn back_up_under_load_and_restore(url: &str) {
     assert!(output.contains("lowered datacenter1 from 3 to 1"), "{output}");
     one_node.assert_contains(&expected).await;
 
-    let pruned = one_node.json(&["backup", "prune", url, "--keep", "1"]);
+    let pruned = source.json(&["backup", "prune", url, "--keep", "1"]);
     assert_eq!(pruned["deleted_backups"][0], name, "{pruned}");
     assert_eq!(one_node.json(&["backup", "list", url]).as_array().unwrap().len(), 1);
     assert_eq!(one_node.json(&["backup", "verify", url])["name"], idle["name"]);
@@ -238,7 +237,7 @@ async fn write_until_stopped(session: Session, is_stopped: Arc<AtomicBool>) -> V
     writes
 }
 
-async fn select_ints(session: &Session, cql: &str) -> Vec<i32> {
+pub(crate) async fn select_ints(session: &Session, cql: &str) -> Vec<i32> {
     let rows = session.query_unpaged(cql, ()).await.unwrap().into_rows_result().unwrap();
     rows.rows::<(Option<i32>,)>().unwrap().filter_map(|row| row.unwrap().0).collect()
 }
@@ -471,6 +470,7 @@ fn service_levels_are_restored_from_a_backup_without_roles() {
     assert!(is_success, "{errors}");
     let level = fixture.run("LIST SERVICE LEVEL olap");
     assert!(level.contains("olap"), "{level}");
+    fixture.run("INSERT INTO k.t (k) VALUES (1)");
     helenus_ok(dir, &["backup", &url]);
     fixture.run("DROP SERVICE LEVEL olap; DROP KEYSPACE k");
     helenus_ok(dir, &["restore", &url, "--roles"]);

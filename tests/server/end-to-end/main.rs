@@ -26,6 +26,7 @@ mod data_directory;
 mod demo;
 mod descriptors;
 mod dialects;
+mod disaster;
 mod encryption;
 mod ephemeral;
 mod expensive;

@@ -439,6 +439,7 @@ fn newer_backup_is_refused_untouched() {
     let source = open_embedded(&dir.path().join("source"), FEATURE_LEVEL).unwrap();
     source.query(CREATE_KEYSPACE, ()).unwrap();
     source.query("CREATE TABLE k.t (a int PRIMARY KEY)", ()).unwrap();
+    source.query("INSERT INTO k.t (a) VALUES (1)", ()).unwrap();
     source.backup(&repository).unwrap();
     source.backup(&repository).unwrap();
     source.close().unwrap();

@@ -163,8 +163,8 @@ fn no_rows(url: &str, hint: &str) -> BackupError {
     ))
 }
 
-/// Returns the cluster whose backups a restore to `at_micros` considers: this one if it had a backup
-/// with rows by then, and otherwise the only one with rows.
+/// Returns the cluster whose backups a restore to `at_micros` considers: this one if it has rows and
+/// had a backup by then, and otherwise the only one with rows.
 pub(crate) async fn cluster_for_moment(
     context: &BackupContext,
     url: &str,
@@ -178,8 +178,10 @@ pub(crate) async fn cluster_for_moment(
     if clusters.len() > 1
         && let Some(backups) = clusters.iter().find(|backups| backups.cluster == own)
     {
-        let is_earlier = |m: &Manifest| m.has_rows(None) && m.created_at_micros <= at_micros;
-        if backups.find_last(is_earlier).await.is_some() {
+        let is_earlier = |manifest: &Manifest| manifest.created_at_micros <= at_micros;
+        if backups.find_last(is_earlier).await.is_some()
+            && backups.describe_rows(true).await?.is_some()
+        {
             return Ok(own);
         }
     }

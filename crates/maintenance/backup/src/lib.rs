@@ -88,6 +88,8 @@ pub use restore::RestoreSummary;
 pub use restore_plan::{RestoreOptions, check_columns};
 pub use service::BackupService;
 pub use status::RepositoryStatus;
+#[cfg(feature = "simulation")]
+pub use store::REMOTE_DIRECTORY;
 pub use undrop::{ListedRemoval, RemovalList, UndropOptions, UndropSummary};
 
 /// The codecs of this crate's private messages and records, for their pinned examples.

@@ -14,6 +14,8 @@ use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::BoxFuture;
 
 pub(crate) use directory::DirectoryStore;
+#[cfg(feature = "simulation")]
+pub use directory::REMOTE_DIRECTORY;
 
 use crate::config::BackupUrl;
 use crate::context::BackupContext;

@@ -739,7 +739,9 @@ impl Simulation {
                 machine.set_absent();
             }
         }
-        if options.mix.is_some() {
+        let is_remote = options.mix.is_some_and(|mix| mix.remote_backups);
+        helenus_backup::REMOTE_DIRECTORY.set(is_remote.then_some(workload::records::BACKUP_URL));
+        if options.mix.is_some() || options.upgrades {
             mixed::mount_shared_disk(&mut cluster);
         }
         // A sole replica that acknowledged a write may lose the range.

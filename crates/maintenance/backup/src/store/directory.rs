@@ -17,6 +17,13 @@ use crate::error::{BackupError, Result};
 /// The size and alignment of the writes that bypass the page cache.
 const DIRECT_WRITE_BYTES: usize = 256 << 10;
 
+#[cfg(feature = "simulation")]
+thread_local! {
+    /// A repository that simulations on this thread download from, as from an object store.
+    pub static REMOTE_DIRECTORY: std::cell::Cell<Option<&'static str>> =
+        const { std::cell::Cell::new(None) };
+}
+
 pub(crate) struct DirectoryStore {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) random: Arc<dyn Random>,
@@ -149,6 +156,10 @@ impl Store for DirectoryStore {
     }
 
     fn local_path(&self, key: &str) -> Option<PathBuf> {
+        #[cfg(feature = "simulation")]
+        if REMOTE_DIRECTORY.get().is_some_and(|dir| self.root == Path::new(dir)) {
+            return None;
+        }
         Some(self.root.join(key))
     }
 }

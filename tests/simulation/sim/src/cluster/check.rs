@@ -9,9 +9,9 @@ use helenus_cluster::state::ClusterState;
 use helenus_gossip::ClusterId;
 use helenus_platform::collections::{SortedMap, SortedSet};
 
+use super::indexed_table::IndexedTable;
 use super::oracle::Guarantee;
 use super::queues::queue_usage;
-use super::workload::indexed_table;
 use super::workload::{Inspector, TABLES, changes, multi_partition, records};
 use super::{
     CHECK_INTERVAL, RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, Simulation, Workload, dead_node,
@@ -142,8 +142,7 @@ impl Simulation {
             Workload::Schema => Vec::new(),
             Workload::Transactions => vec![transaction::CREATE_TABLE.to_owned()],
             Workload::Indexes => {
-                let create =
-                    |client| indexed_table(&self.options, client).create(&self.cluster.random);
+                let create = |client| IndexedTable::new("sim", client).create(&self.cluster.random);
                 (0..self.options.clients).flat_map(create).collect()
             }
             Workload::Changes => vec![changes::CREATE_TABLE.to_owned()],

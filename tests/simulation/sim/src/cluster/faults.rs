@@ -91,8 +91,6 @@ pub enum FaultKind {
     InstallBinary(usize, u32),
     /// Runs `finalizeupgrade` on the node.
     FinalizeUpgrade(usize),
-    /// Sends the node statements that use the newest feature level.
-    UseNewFeatures(usize),
     /// An incident, which waits for the recovery from the previous one.
     Incident(Incident),
 }

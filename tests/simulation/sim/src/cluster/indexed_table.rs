@@ -87,8 +87,6 @@ pub struct Query {
 pub struct IndexedTable {
     /// Whether queries also use `OR` and `IS [NOT] NULL`, which need feature level 3.
     pub uses_extended_filters: bool,
-    /// Whether `x` has a text index, which needs feature level 4.
-    pub has_text_index: bool,
     keyspace: &'static str,
     name: String,
     /// Without indexes, `LIKE` is invalid. With them, `ORDER BY` and `IN` on the partition key are.
@@ -114,7 +112,6 @@ impl IndexedTable {
         let (name, has_indexes) = (format!("indexed{number}"), number % 3 != 2);
         IndexedTable {
             uses_extended_filters: false,
-            has_text_index: has_indexes,
             keyspace,
             name,
             has_indexes,
@@ -134,10 +131,7 @@ impl IndexedTable {
             ));
             let options = "WITH OPTIONS = {'similarity_function': 'euclidean'}";
             statements.push(format!("CREATE INDEX ON {table} (e) USING 'sai' {options}"));
-            if self.has_text_index {
-                statements
-                    .push(format!("CREATE CUSTOM INDEX ON {table} (x) USING 'fulltext_index'"));
-            }
+            statements.push(format!("CREATE CUSTOM INDEX ON {table} (x) USING 'fulltext_index'"));
             let initial = (0..INDEX_TARGETS.len()).filter(|_| random.next_bool(0.7));
             statements.extend(initial.map(|index| self.create_index(index)));
         }
@@ -308,14 +302,14 @@ impl IndexedTable {
         let mut partitions = self.scan(now_in_seconds);
         let mut relations = Vec::from_iter(self.restrict_partitions(random, &mut partitions));
         let mut columns = vec!["s", "t", "a", "b", "u", "c", "d", "m", "w"];
-        columns.extend(self.has_text_index.then_some("r"));
+        columns.extend(self.has_indexes.then_some("r"));
         for _ in 0..random.below(3) {
             let column = columns.swap_remove(random.below(columns.len() as u64) as usize);
             let (relation, matches) = predicate(random, column);
             relations.push(relation);
             partitions.iter_mut().for_each(|(_, rows)| rows.retain(&matches));
         }
-        let is_text = self.has_text_index && random.next_bool(0.5);
+        let is_text = self.has_indexes && random.next_bool(0.5);
         let rows = partitions.iter().flat_map(|(_, rows)| rows);
         let mut ranks: Vec<u64> = rows.filter_map(|row| row.get(&("r", 0)).copied()).collect();
         ranks.retain(|r| *r > 0 || !is_text);
@@ -349,7 +343,7 @@ impl IndexedTable {
         if !is_distinct {
             columns.extend(["a", "b", "u", "c", "d", "m", "m"]);
             columns.extend(self.has_indexes.then_some("w"));
-            columns.extend(self.has_text_index.then_some("r"));
+            columns.extend(self.has_indexes.then_some("r"));
         }
         let all_columns = columns.clone();
         let count = pick(random, &[1, 1, 1, 1, 2, 2, 2, 3]).min(columns.len());

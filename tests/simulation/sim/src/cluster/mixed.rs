@@ -44,6 +44,8 @@ pub struct Mix {
     pub encryption: bool,
     /// Whether the nodes take backups and archive their commit logs.
     pub archive: bool,
+    /// Whether restores download the operator's backups, as from an object store.
+    pub remote_backups: bool,
     /// Whether coordinators store hints.
     pub hints: bool,
     /// Whether `DROP` and `TRUNCATE` take a snapshot.
@@ -126,6 +128,8 @@ pub struct RareFaults {
     pub scale_down: bool,
     /// The operator merges an old backup into a table.
     pub merging_restore: bool,
+    /// The operator takes backups during the faults, each of which must hold whole transactions.
+    pub backups: bool,
     /// After the other faults, all disks fill up, and the operator drops a table.
     pub full_cluster: bool,
     /// This node is down during all other faults, and until the jobs have finished without it.
@@ -212,11 +216,16 @@ impl Options {
             empty_seeds: topology_changes && random.next_bool(0.25),
             scale_down: false,
             merging_restore: workloads.contains(Workload::Records) && random.next_bool(0.1),
+            backups: false,
             full_cluster: random.next_bool(0.1),
             dead_node: has_dead_node.then(|| outage.below(nodes as u64) as usize),
         };
         if topology_changes && !faults.empty_seeds {
             faults.scale_down = SeededRandom::new(seed ^ 0x5ca_1ed0).next_bool(0.4);
+        }
+        let backups = SeededRandom::new(seed ^ 0xbac_c0b5);
+        if workloads.contains(Workload::MultiPartition) && !faults.merging_restore {
+            faults.backups = backups.next_bool(0.4);
         }
         let is_long = faults.long_delay || faults.merging_restore;
         // With more nodes, the mode ends before the workloads start.
@@ -227,6 +236,7 @@ impl Options {
             record_tables: [(); 2].map(|()| TableFeatures::draw(random, scylla)),
             encryption: random.next_bool(0.25),
             archive: random.next_bool(0.2),
+            remote_backups: backups.next_bool(0.5),
             hints,
             auto_snapshot: random.next_bool(0.5),
             busy: SeededRandom::new(seed ^ 0xb5_5e).next_bool(0.4),
@@ -363,6 +373,11 @@ impl Mix {
             add(start, millis(1_000, 8_000), silence);
             for empty in [options.nodes, options.nodes + 1] {
                 add(start + millis(0, 500), Duration::ZERO, FaultKind::Join(empty));
+            }
+        }
+        if self.faults.backups {
+            for _ in 0..2 {
+                add(millis(500, 9_000), Duration::ZERO, FaultKind::Backup(node()));
             }
         }
         if self.faults.merging_restore {

@@ -212,14 +212,12 @@ impl Simulation {
             }
             (FaultKind::InstallBinary(_, level), true) => self.install_binary(machine, *level),
             (FaultKind::FinalizeUpgrade(_), true) => self.request_finalization(machine),
-            (FaultKind::UseNewFeatures(node), true) => self.request_new_features(*node),
             (
                 FaultKind::Join(_)
                 | FaultKind::Backup(_)
                 | FaultKind::MergingRestore(..)
                 | FaultKind::InstallBinary(..)
                 | FaultKind::FinalizeUpgrade(_)
-                | FaultKind::UseNewFeatures(_)
                 | FaultKind::Decommission(_)
                 | FaultKind::ScaleDown(_)
                 | FaultKind::SetReplicationFactor(_),
@@ -320,7 +318,6 @@ fn primary_node(kind: &FaultKind) -> usize {
         | FaultKind::MergingRestore(node, _)
         | FaultKind::InstallBinary(node, _)
         | FaultKind::FinalizeUpgrade(node)
-        | FaultKind::UseNewFeatures(node)
         | FaultKind::Join(node)
         | FaultKind::Decommission(node) => *node,
         FaultKind::ClockJump(_)

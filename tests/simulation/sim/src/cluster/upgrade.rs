@@ -6,31 +6,21 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use cql_lite::wire::Consistency;
 use helenus_admin::FinalizeUpgrade;
-use helenus_cluster::authentication::AuthenticationState;
 use helenus_cluster::health::Condition;
 use helenus_cluster::members::FEATURE_LEVEL;
-use helenus_internode::Verb;
 use helenus_node::Node;
 use helenus_platform::random::{Random, SeededRandom};
-use helenus_platform::runtime::Runtime;
 
 use super::faults::random_millis;
-use super::workload::Inspector;
+use super::workload::records::new_backup;
 use super::{Fault, FaultKind, RANGE_MOVEMENT_TIMEOUT, Simulation};
 use crate::harness::Machine;
 
 /// The level of the older binary.
 pub(super) const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
-/// The verbs that the newest level introduces.
-const NEW_VERBS: [Verb; 2] = [Verb::ClientLeft, Verb::TextStatistics];
-/// Statements that use the newest level if it is active, and those that prepare for them.
-const NEW_STATEMENTS: [&str; 3] = [
-    "CREATE TABLE IF NOT EXISTS sim.texts (k int PRIMARY KEY, body text)",
-    "CREATE CUSTOM INDEX IF NOT EXISTS ON sim.texts (body) USING 'fulltext_index'",
-    "SELECT k FROM sim.texts ORDER BY BM25(body, 'word') LIMIT 1",
-];
+/// The descriptions of the backup steps that the newest level introduces.
+const NEW_STEPS: [&str; 2] = ["taking snapshots", "ending the log tails"];
 /// Part of the reason with which an older binary stops or refuses to start.
 const REFUSAL: &str = "but this binary supports only level";
 
@@ -40,8 +30,8 @@ pub(super) struct UpgradeState {
     is_finalization_requested: Cell<bool>,
 }
 
-/// Generates a rolling upgrade. Rollbacks, attempts to finalize and uses of the new features fall
-/// at random times, so some precede it and some race with each other.
+/// Generates a rolling upgrade. Rollbacks, attempts to finalize and backups, which use the new
+/// level, fall at random times, so some precede it and some race with each other.
 pub(super) fn plan(seed: u64, machines: usize, duration: Duration) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -64,27 +54,16 @@ pub(super) fn plan(seed: u64, machines: usize, duration: Duration) -> Vec<Fault>
     }
     for _ in 0..4 {
         add(random_millis(&random, millis / 4, millis), FaultKind::FinalizeUpgrade(pick()));
-        add(random_millis(&random, 0, millis), FaultKind::UseNewFeatures(pick()));
+        add(random_millis(&random, 0, millis), FaultKind::Backup(pick()));
     }
     faults
 }
 
 /// Describes something of the newest level that the node has stored or sent.
 fn new_level_usage(node: &Node) -> Option<String> {
-    if *node.metadata().state().authentication != AuthenticationState::default() {
-        return Some("stores an authenticator".to_owned());
-    }
-    let state = node.metadata().state();
-    if state.schema.keyspace("sim").is_some_and(|sim| sim.index("texts_body_idx").is_some()) {
-        return Some("has a text index".to_owned());
-    }
-    sent_new_verb(node).map(|verb| format!("sent {verb:?}"))
-}
-
-fn sent_new_verb(node: &Node) -> Option<Verb> {
-    let mut stats = node.internode()?.metrics().verb_stats();
-    stats.retain(|stats| stats.queue_time.count() > 0);
-    stats.iter().map(|stats| stats.verb).find(|verb| NEW_VERBS.contains(verb))
+    let tasks = node.task_registry().list();
+    let step = tasks.iter().find(|task| NEW_STEPS.contains(&task.description.as_str()))?;
+    Some(format!("has run the step '{}'", step.description))
 }
 
 impl Simulation {
@@ -107,18 +86,6 @@ impl Simulation {
             tracing::info!(?result, "finalizeupgrade returned");
         };
         machine.group.runtime().spawn("operator", Box::pin(task));
-    }
-
-    pub(super) fn request_new_features(&self, node: usize) {
-        let context = self.workload_context();
-        let task = async move {
-            let Ok(mut inspector) = Inspector::connect(context, node).await else { return };
-            for statement in NEW_STATEMENTS {
-                let result = inspector.execute(statement, Consistency::Quorum).await;
-                tracing::info!(statement, error = result.err(), "tried a new feature");
-            }
-        };
-        self.cluster.runtime.spawn("operator", Box::pin(task));
     }
 
     /// Upgrades the nodes that have stopped because their binary is too old.
@@ -184,22 +151,13 @@ impl Simulation {
         let node = self.cluster.node(number);
         self.retry_until_ok("finalizing the upgrade", || {
             let node = node.clone();
-            let context = self.workload_context();
             async move {
-                helenus_admin::execute(&node, FinalizeUpgrade)
-                    .await
-                    .map_err(|error| error.to_string())?;
-                let mut inspector = Inspector::connect(context, number).await?;
-                for statement in NEW_STATEMENTS {
-                    inspector.execute(statement, Consistency::Quorum).await?;
-                }
-                Ok(())
+                let finalized = helenus_admin::execute(&node, FinalizeUpgrade).await;
+                finalized.map(drop).map_err(|error| error.to_string())
             }
         })?;
-        self.retry_until_ok("recording the authenticator", || {
-            let required = node.metadata().state().authentication.required;
-            let is_recorded = required == node.config().auth.authenticator;
-            async move { is_recorded.then_some(()).ok_or(format!("{required} is required")) }
+        self.retry_until_ok("a backup at the new level", || {
+            self.cluster.admin_request(number, new_backup().into())
         })?;
         if self.serving_nodes().any(|(_, node)| new_level_usage(&node).is_some()) {
             self.count("new level used", 1);

@@ -211,7 +211,7 @@ impl ClientTask {
         let random = SeededRandom::new(seed);
         let skew_micros = i64::try_from(random.below(CLIENT_SKEW_MAX_MICROS)).unwrap_or(0);
         let (connection, private_table) = (None, None);
-        let indexed_table = indexed_table(&context.options, number);
+        let indexed_table = IndexedTable::new("sim", number);
         ClientTask {
             workload,
             number,
@@ -677,11 +677,4 @@ impl Inspector {
         }
         Ok(names)
     }
-}
-
-/// Returns the empty table of a client of [`Workload::Indexes`].
-pub(super) fn indexed_table(options: &super::Options, client: u64) -> IndexedTable {
-    let mut table = IndexedTable::new("sim", client);
-    table.has_text_index &= !options.upgrades;
-    table
 }

@@ -111,7 +111,7 @@ fn restore_copy(cluster: &SimCluster, micros: i64, copy: &str) -> Result<Value, 
 
 /// Returns the sorted rows of a query of `int` or `bigint` columns. Nulls become -1.
 #[track_caller]
-fn select(cluster: &SimCluster, cql: &str) -> Vec<Vec<i64>> {
+pub(crate) fn select(cluster: &SimCluster, cql: &str) -> Vec<Vec<i64>> {
     let rows = cluster.execute(0, cql, Consistency::Quorum).unwrap();
     let mut rows: Vec<Vec<i64>> =
         rows.iter().map(|row| row.into_iter().map(integer).collect()).collect();

@@ -388,7 +388,9 @@ seeded_tests!(upgrades_roll_back_until_they_are_finalized, 0..4);
 fn use_of_an_unfinalized_level_is_detected() {
     let options =
         Options { upgrades: true, nodes: 3, duration: SHORT_DURATION / 2, ..Options::new(0) };
-    let report = InjectedFault::UseLevelBeforeFinalization.scope(|| run_plan(&options, &[]));
+    let kind = FaultKind::Backup(0);
+    let plan = [Fault { start_time: Duration::ZERO, duration: Duration::ZERO, kind }];
+    let report = InjectedFault::UseLevelBeforeFinalization.scope(|| run_plan(&options, &plan));
     let is_detected = |message: &String| message.contains("before the finalization");
     assert!(report.violations.iter().any(is_detected), "{:?}", report.violations);
 }

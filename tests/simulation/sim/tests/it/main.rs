@@ -14,6 +14,7 @@ mod node;
 mod paxos;
 mod reads;
 mod seeds;
+mod whole_backups;
 
 use std::ops::Range;
 

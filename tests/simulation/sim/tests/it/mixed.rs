@@ -65,6 +65,17 @@ fn mixed_seeds_replace_nodes_by_name() {
 }
 
 #[test]
+fn mixed_seeds_restore_their_backups() {
+    let has_backups = |seed: &u64| {
+        let options = Options::mixed(*seed);
+        let faults = options.mix.unwrap().faults;
+        faults.backups && !faults.long_delay && options.nodes == 3
+    };
+    let mut seeds = (0..).filter(has_backups).take(20);
+    assert_seen_together(&["backups restored"], seeds.next().unwrap(), seeds);
+}
+
+#[test]
 fn mixed_seeds_scan_and_skip_column_blocks() {
     assert_seen_together(&["column blocks scanned", "column blocks skipped"], 6, 0..20);
 }
@@ -120,12 +131,13 @@ fn mixed_seeds_scale_down_and_read_virtual_tables() {
     });
 }
 
-/// Turns off ScyllaDB's table options, monitoring and scale-downs, which would change the schedule
-/// of a run that finds a known bug.
+/// Turns off ScyllaDB's table options, monitoring, scale-downs and backups, which would change the
+/// schedule of a run that finds a known bug.
 fn with_pinned_schedule(mut options: Options) -> Options {
     let mix = options.mix.as_mut().unwrap();
     mix.monitoring = false;
     mix.faults.scale_down = false;
+    mix.faults.backups = false;
     for table in &mut mix.record_tables {
         table.rate_limit = false;
         table.tombstone_mode = TombstoneMode::Repair;

@@ -6,6 +6,7 @@
 //! Requests are sent in bursts, and faults begin during them. Few requests then suffice for much
 //! contention and many interrupted transactions.
 
+mod backups;
 mod bank;
 mod request;
 
@@ -58,6 +59,8 @@ pub(crate) struct MultiPartition {
     appends: [usize; HOT_PARTITIONS],
     /// The list of each key in use, according to the latest responses.
     expected: SortedMap<Key, Vec<TransactionId>>,
+    /// The keys that each transaction writes.
+    writes: SortedMap<TransactionId, Vec<Key>>,
     /// For [`crate::cluster::Report::events`].
     events: Vec<&'static str>,
 }
@@ -131,7 +134,8 @@ impl MultiPartition {
         for key in &keys {
             self.expected.entry(*key).or_default();
         }
-        let id = self.history.invoke(keys);
+        let id = self.history.invoke(keys.clone());
+        self.writes.insert(id, keys);
         self.bank.invoke(id, request);
         id
     }
@@ -310,7 +314,7 @@ impl Simulation {
                 }
             })?;
         }
-        Ok(())
+        self.check_backups()
     }
 
     fn await_paxos_purge(&self) -> Result<(), String> {

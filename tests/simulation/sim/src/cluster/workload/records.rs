@@ -34,8 +34,13 @@ const MARKER: &str = "Zq7xW2pLk9vRt4Ym";
 /// The keys of the views and indexes. The empty one has the lowest token.
 const TAGS: [&str; 4] = ["", "a", "b", MARKER];
 /// The repository of [`FaultKind::Backup`](crate::cluster::FaultKind::Backup).
-const BACKUP_URL: &str = "/shared/backups";
+pub(in crate::cluster) const BACKUP_URL: &str = "/shared/backups";
 const MINUTE_MICROS: i64 = 60_000_000;
+
+/// Returns the command of [`FaultKind::Backup`](crate::cluster::FaultKind::Backup).
+pub(in crate::cluster) fn new_backup() -> Backup {
+    Backup { url: BACKUP_URL.into(), action: BackupAction::Create }
+}
 
 /// What is known about an insert or a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -504,8 +509,7 @@ impl Simulation {
     }
 
     pub(in crate::cluster) fn request_backup(&self, node: usize) {
-        let command = Backup { url: BACKUP_URL.into(), action: BackupAction::Create };
-        self.send_command(node, command.into());
+        self.send_command(node, new_backup().into());
     }
 
     pub(in crate::cluster) fn request_merge(&self, node: usize, table: usize) {

@@ -324,7 +324,7 @@ fn gap_is_not_filled_from_another_cluster() {
     await_window(&cluster, 0);
     // The first backup waits until it can have a window.
     assert_eq!(list(&cluster, 0).len(), 2);
-    assert_fails(replace(&cluster, in_other_window), "name it with --backup");
+    assert_fails(replace(&cluster, in_other_window), "has rows of several clusters");
     assert_eq!(keys(&cluster, "k.t"), [7]);
 }
 

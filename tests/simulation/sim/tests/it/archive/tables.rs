@@ -29,6 +29,12 @@ fn back_up(cluster: &SimCluster) -> Value {
     cluster.admin(0, Backup { url: URL.into(), action: BackupAction::Create }).unwrap()
 }
 
+fn back_up_without_single_replica_table(cluster: &SimCluster) {
+    let result = cluster.admin(0, Backup { url: URL.into(), action: BackupAction::Create });
+    assert_fails(result, "is incomplete");
+    assert_eq!(list(cluster, 0).pop().unwrap()["missing_tables"], json!(["single.t"]));
+}
+
 fn has_table(cluster: &SimCluster, keyspace: &str, table: &str) -> bool {
     cluster.node(0).metadata().schema().table(keyspace, table).is_some()
 }
@@ -160,9 +166,8 @@ fn keyspace_without_its_quorum_ends_only_its_own_windows() {
         let only = Some("single.t".into());
         let options = RestoreOptions { backup, ..at(end) };
         let result = target.admin(0, RestoreOptions { only, ..options.clone() });
-        assert_fails(result, "does not contain single.t");
-        let summary = target.admin(0, options).unwrap();
-        assert!(summary["warnings"].to_string().contains("did not restore single.t"), "{summary}");
+        assert_fails(result, "a range of single.t has 0 of 1 required replicas");
+        assert_fails(target.admin(0, options), "restored k.t, k.x, but not single.t");
         assert_eq!(keys(&target, "k.t"), [0, 1, 2]);
         assert!(!has_table(&target, "single", "t"));
     }
@@ -174,7 +179,7 @@ fn extra_backup_waits_for_the_quorum_of_its_table() {
     add_single_replica_table(&cluster);
     cluster.stop(2);
     wait(&cluster, 20);
-    assert_eq!(back_up(&cluster)["missing_tables"], json!(["single.t"]));
+    back_up_without_single_replica_table(&cluster);
     wait(&cluster, 60);
     assert_eq!(list(&cluster, 0).len(), 2);
     cluster.start(2);
@@ -199,7 +204,7 @@ fn extra_backup_follows_the_removal_of_a_lost_node() {
     wait(&cluster, 10);
     cluster.destroy(3);
     wait(&cluster, 20);
-    assert_eq!(back_up(&cluster)["missing_tables"], json!(["single.t"]));
+    back_up_without_single_replica_table(&cluster);
     cluster.admin(0, RemoveNode { target: cluster.ip(3).to_string(), force: true }).unwrap();
     wait(&cluster, 180);
     let backups = list(&cluster, 0);

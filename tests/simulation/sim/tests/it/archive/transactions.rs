@@ -438,7 +438,8 @@ fn backup_completes_a_transaction_that_its_snapshots_would_split() {
         await_window(&bank.cluster, 1);
         !list(&bank.cluster, 1).last().unwrap()["restorable_from"].is_null()
     };
-    bank.cluster.admin(1, create()).unwrap();
+    let error = bank.cluster.admin(1, create()).unwrap_err();
+    assert!(error.contains("k.accounts may have only a part of a transaction"), "{error}");
     assert!(!has_window(&bank));
 
     bank.drops.borrow_mut().clear();

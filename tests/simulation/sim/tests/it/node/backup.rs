@@ -177,15 +177,32 @@ fn backup_must_intersect_the_local_quorum_of_each_data_center() {
     backup(&cluster).unwrap();
     take_down(&cluster, 1);
     assert_fails(backup(&cluster), "k.t has 1 of 2 required replicas in datacenter1");
-    assert_eq!(list(&cluster, 0).len(), 1);
+    let missing: Vec<_> = list(&cluster, 0).iter().map(|b| b["missing_tables"].clone()).collect();
+    assert_eq!(missing, [json!(["k.t"]), json!([]), json!(["k.t"])]);
 }
 
 #[test]
-fn directory_that_is_not_shared_is_detected_before_any_upload() {
+fn directory_that_is_not_shared_is_detected_before_a_node_uploads_to_it() {
     let cluster = SimCluster::new(4, 3).start_all();
     populate(&cluster, 3);
     assert_fails(backup(&cluster), "is not the same location on this node");
-    assert!(cluster.nodes().all(|node| files(cluster.disk(node), URL).is_empty()));
+    assert!((1..3).all(|node| files(cluster.disk(node), URL).is_empty()));
+}
+
+/// The others have every acknowledged write, but the node would be left out of every later backup.
+#[test]
+fn healthy_node_that_cannot_reach_the_repository_fails_the_backup() {
+    let shared = shared_disk();
+    let mut cluster = SimCluster::new(4, 3);
+    cluster.machines[..2].iter_mut().for_each(|machine| machine.shared_disk = Some(shared.clone()));
+    let cluster = cluster.start_all();
+    populate(&cluster, 3);
+    let expected = format!("node {}:7000 was up, but did not save its data", cluster.ip(2));
+    assert_fails(backup(&cluster), &expected);
+    assert_fails(cluster.admin(0, command(BackupAction::Verify { name: None })), &expected);
+    let target = start(5, 1, &shared);
+    assert!(restore(&target, options()).unwrap()["warnings"].to_string().contains(&expected));
+    assert_eq!(count(&target, "k.t"), 100);
 }
 
 #[test]
@@ -258,6 +275,12 @@ fn restore_of_a_dropped_table_names_the_last_backup_that_has_it() {
     backup(&cluster).unwrap();
     run(&cluster, "INSERT INTO k.t (a) VALUES (1)");
     let last = name_of(&backup(&cluster).unwrap());
+    cluster.create_keyspace("other", 2);
+    cluster.ddl("CREATE TABLE other.t (a int PRIMARY KEY)");
+    run(&cluster, "INSERT INTO other.t (a) VALUES (1)");
+    cluster.ddl("TRUNCATE k.t");
+    backup(&cluster).unwrap();
+    assert_fails(restore(&cluster, renamed("k.t", "k.u")), &format!("pass --backup {last}"));
     cluster.ddl("DROP KEYSPACE k");
     backup(&cluster).unwrap();
 
@@ -486,11 +509,16 @@ fn interrupted_restore_fails_and_can_be_repeated() {
     cluster.run_until("the load", || step_count(&cluster, 0, "loading SSTables") > 0);
     cluster.disk(2).set_full(true);
     cluster.run_until("the restore", || result.get().is_some());
-    assert_fails(result.get().unwrap().clone(), "repeat the command with --force --backup 20");
+    assert_fails(result.get().unwrap().clone(), "repeat the command with --backup 20");
     cluster.restart(2);
     cluster.await_all_up();
-    restore(&cluster, RestoreOptions { force: true, ..renamed("k", "copy") }).unwrap();
+    restore(&cluster, renamed("k", "copy")).unwrap();
     assert_eq!(cluster.count_rows(2, "SELECT * FROM copy.t", One), 100);
+    assert_fails(restore(&cluster, renamed("k", "copy")), "copy.t is not empty");
+}
+
+fn is_held(path: impl AsRef<Path>) -> bool {
+    path.as_ref().to_string_lossy().contains("/.backup-")
 }
 
 /// Delays the messages between nodes 0 and 2, so that each step takes a while.
@@ -512,13 +540,17 @@ fn backup_restarts_if_a_table_is_truncated_between_the_snapshots() {
     slow_down_steps(&cluster);
     // Node 0, the metadata leader, applies the truncation before node 2's request reaches it.
     let result = cluster.spawn(cluster.admin_request(2, command(BackupAction::Create).into()));
-    cluster.run_until("the first snapshot", || step_count(&cluster, 2, "uploading SSTables") > 0);
+    cluster.run_until("the first snapshot", || step_count(&cluster, 2, "taking snapshots") > 0);
     cluster.execute(1, "TRUNCATE k.t", All).unwrap();
     cluster.run_until("the backup", || result.get().is_some());
     assert_eq!(result.get().unwrap().as_ref().unwrap()["nodes"], 3);
-    assert_eq!(step_count(&cluster, 2, "uploading SSTables"), 2);
-    restore(&cluster, options()).unwrap();
-    assert_eq!(count(&cluster, "k.t"), 0);
+    assert_eq!(step_count(&cluster, 2, "taking snapshots"), 2);
+    assert_eq!(list(&cluster, 0)[0]["files"], 0);
+    cluster.run_until("the first snapshots are deleted", || {
+        !cluster
+            .nodes()
+            .any(|node| files(cluster.disk(node), "/data/snapshots").iter().any(is_held))
+    });
 }
 
 #[test]
@@ -609,7 +641,7 @@ fn backup_fails_if_the_only_replica_is_corrupt() {
     let (path, bytes) = sstable(&cluster, 0, "t");
     cluster.disk(0).flip_bit(&path, bytes * 2).unwrap();
     assert_fails(backup(&cluster), "helenus scrub");
-    assert!(list(&cluster, 0).is_empty());
+    assert_eq!(list(&cluster, 0)[0]["missing_tables"], json!(["k.t"]));
 }
 
 /// Backs up 5 MB in one SSTable, and returns the path of its object.
@@ -705,7 +737,7 @@ fn metric(cluster: &SimCluster, name: &str) -> u64 {
 }
 
 #[test]
-fn partial_backup_names_what_it_lacks_and_restores_no_empty_table() {
+fn partial_backup_names_what_it_lacks_and_restores_it_only_on_request() {
     let shared = shared_disk();
     let source = start(30, 3, &shared);
     populate_two_keyspaces(&source);
@@ -714,32 +746,35 @@ fn partial_backup_names_what_it_lacks_and_restores_no_empty_table() {
     insert(&source, 100..110);
     let mut partial = Vec::new();
     for _ in 0..3 {
-        let summary = backup(&source).unwrap();
-        assert_eq!(summary["missing_tables"], json!(["single.t"]), "{summary}");
-        partial.push(name_of(&summary));
+        assert_fails(backup(&source), "a range of single.t has 0 of 1 required replicas");
+        partial.push(name_of(&list(&source, 0).pop().unwrap()));
     }
     assert_eq!(metric(&source, "helenus_backup_partial_requests_total"), 3);
-    source.admin(0, command(BackupAction::Verify { name: None })).unwrap();
+    assert_fails(source.admin(0, command(BackupAction::Verify { name: None })), "is incomplete");
     let prune = command(BackupAction::Prune { keep: NonZeroUsize::new(1) });
     assert_eq!(source.admin(0, prune).unwrap()["deleted_backups"], json!(partial[..2]));
+    let is_readable = |key: &i32| {
+        source.execute(0, &format!("SELECT * FROM single.t WHERE a = {key}"), One).is_ok()
+    };
+    let readable_rows = (0..20).filter(is_readable).count();
+    assert!((1..20).contains(&readable_rows));
     drop(source);
 
     let target = start(31, 1, &shared);
-    assert_fails(restore(&target, options()), "the latest backup does not contain single.t");
+    assert_fails(restore(&target, options()), "does not contain all of single.t");
     assert_fails(restore(&target, renamed("single", "copy")), &format!("--backup {complete}"));
     assert!(!has_keyspace(&target, "k"));
     let named = RestoreOptions { backup: partial.pop(), ..options() };
     let only = Some("single.t".into());
-    assert_fails(
-        restore(&target, RestoreOptions { only, ..named.clone() }),
-        "not contain single.t",
-    );
-    let summary = restore(&target, named).unwrap();
-    assert!(summary["warnings"].to_string().contains("did not restore single.t"), "{summary}");
+    assert_fails(restore(&target, RestoreOptions { only, ..named.clone() }), "with --partial");
+    assert_fails(restore(&target, named), "restored k.t, but not single.t");
     assert!(count(&target, "k.t") == 110 && !has_keyspace(&target, "single"));
     restore(&target, RestoreOptions { backup: Some(complete), ..renamed("single", "copy") })
         .unwrap();
     assert_eq!(count(&target, "copy.t"), 20);
+    let summary = restore(&target, RestoreOptions { partial: true, ..renamed("single", "rest") });
+    assert!(summary.unwrap()["warnings"].to_string().contains("Rows may be missing"));
+    assert_eq!(count(&target, "rest.t"), readable_rows);
 }
 
 #[test]
@@ -747,18 +782,20 @@ fn corrupt_table_does_not_stop_the_backup_of_its_keyspace() {
     let cluster = start(32, 1, &shared_disk());
     populate(&cluster, 1);
     cluster.ddl("CREATE TABLE k.u (a int PRIMARY KEY, v int)");
-    cluster.ddl(
-        "CREATE MATERIALIZED VIEW k.by_v AS SELECT * FROM k.u WHERE v IS NOT NULL AND a IS NOT \
-         NULL PRIMARY KEY (v, a)",
-    );
+    for (view, base) in [("by_v", "u"), ("t_by_v", "t")] {
+        cluster.ddl(&format!(
+            "CREATE MATERIALIZED VIEW k.{view} AS SELECT * FROM k.{base} WHERE v IS NOT NULL AND a \
+             IS NOT NULL PRIMARY KEY (v, a)"
+        ));
+    }
     flush(&cluster, 0);
     let (path, bytes) = sstable(&cluster, 0, "t");
     cluster.disk(0).flip_bit(&path, bytes * 2).unwrap();
-    let summary = backup(&cluster).unwrap();
-    assert_eq!(summary["missing_tables"], json!(["k.t"]), "{summary}");
-    cluster.admin(0, command(BackupAction::Verify { name: None })).unwrap();
-    let options = RestoreOptions { backup: Some(name_of(&summary)), ..renamed("k", "copy") };
-    assert_eq!(restore(&cluster, options).unwrap()["tables"], json!(["copy.u"]));
+    assert_fails(backup(&cluster), "a range of k.t has 0 of 1");
+    let listed = list(&cluster, 0).pop().unwrap();
+    assert_eq!(listed["missing_tables"], json!(["k.t"]), "{listed}");
+    let options = RestoreOptions { backup: Some(name_of(&listed)), ..renamed("k", "copy") };
+    assert_fails(restore(&cluster, options), "restored copy.u, but not k.t");
 }
 
 #[test]
@@ -771,15 +808,94 @@ fn scheduled_backup_reports_its_missing_tables_until_an_extra_one_has_them() {
     });
     populate_two_keyspaces(&cluster);
     cluster.run_for(Duration::from_secs(10));
+    let last_success = || metric(&cluster, "helenus_backup_last_success_timestamp_seconds");
+    let first_success = last_success();
     cluster.stop(2);
     cluster.run_for(Duration::from_secs(420));
     assert_eq!((metric(&cluster, MISSING), list(&cluster, 0).len()), (1, 2));
-    assert_eq!(metric(&cluster, "helenus_backup_failures_total"), 0);
+    assert_eq!(metric(&cluster, "helenus_backup_failures_total"), 1);
+    assert_eq!(last_success(), first_success);
     cluster.start(2);
     cluster.run_for(Duration::from_secs(150));
     let backups = list(&cluster, 0);
     assert!(backups.len() == 3 && name_of(&backups[2]).contains("-extra-"), "{backups:?}");
     assert_eq!(metric(&cluster, MISSING), 0);
+    assert!(last_success() > first_success + 400);
+}
+
+#[test]
+fn backups_without_rows_displace_none_that_has_rows() {
+    let cluster = start(38, 1, &shared_disk());
+    populate(&cluster, 1);
+    let with_rows = name_of(&backup(&cluster).unwrap());
+    cluster.ddl("TRUNCATE k.t");
+    let empty = [(); 2].map(|()| name_of(&backup(&cluster).unwrap()));
+    let pruned = cluster.admin(0, command(BackupAction::Prune { keep: NonZeroUsize::new(1) }));
+    assert_eq!(pruned.unwrap()["deleted_backups"], json!(empty[..1]));
+    assert_eq!(name_of(&restore(&cluster, options()).unwrap()), with_rows);
+    assert_eq!(count(&cluster, "k.t"), 100);
+}
+
+/// Returns the bytes that the nodes hold of unfinished restores.
+fn downloaded_bytes(cluster: &SimCluster) -> u64 {
+    let bytes_on = |node: usize| -> u64 {
+        let paths = files(cluster.disk(node), "/data/restore/objects");
+        paths.iter().map(|path| cluster.disk(node).open(path).unwrap().len().unwrap()).sum()
+    };
+    cluster.nodes().map(bytes_on).sum()
+}
+
+#[test]
+fn nodes_download_each_object_once_and_a_repetition_needs_none() {
+    helenus_backup::REMOTE_DIRECTORY.set(Some(URL));
+    let shared = shared_disk();
+    let source = start(39, 4, &shared);
+    populate(&source, 3);
+    let backup_bytes = backup(&source).unwrap()["bytes"].as_u64().unwrap();
+    drop(source);
+    let target = start(40, 5, &shared);
+    slow_down_steps(&target);
+    let result = target.spawn(target.admin_request(0, options().into()));
+    target.run_until("the load", || step_count(&target, 0, "loading SSTables") > 0);
+    assert_eq!(downloaded_bytes(&target), backup_bytes);
+    target.kill(0);
+    target.run_until("the restore", || result.get().is_some());
+    target.start(0);
+    target.await_all_up();
+
+    // One download has been damaged since, and the repository has lost all other objects.
+    let holder =
+        target.nodes().find(|node| !files(target.disk(*node), "/data/restore/objects").is_empty());
+    let disk = target.disk(holder.unwrap());
+    let damaged = files(disk, "/data/restore/objects").remove(0);
+    disk.open_write(&damaged).unwrap().write_all_at(200, b"damage").unwrap();
+    for path in files(&*shared, "/shared/backups/sstables") {
+        if path.file_name() != damaged.file_name() {
+            shared.remove(&path).unwrap();
+        }
+    }
+    assert_eq!(restore(&target, options()).unwrap()["warnings"], json!([]));
+    assert_eq!(count(&target, "k.t"), 100);
+    assert!(target.nodes().all(|node| files(target.disk(node), "/data/restore").is_empty()));
+}
+
+#[test]
+fn downloads_of_an_abandoned_restore_are_deleted_after_a_day() {
+    helenus_backup::REMOTE_DIRECTORY.set(Some(URL));
+    let shared = shared_disk();
+    let cluster = start(41, 1, &shared);
+    populate(&cluster, 1);
+    cluster.create_keyspace("single", 1);
+    cluster.ddl("CREATE TABLE single.t (a int PRIMARY KEY)");
+    run(&cluster, "INSERT INTO single.t (a) VALUES (1)");
+    backup(&cluster).unwrap();
+    cluster.ddl("DROP KEYSPACE k");
+    cluster.ddl("DROP KEYSPACE single");
+    shared.remove(&files(&*shared, "/shared/backups/sstables")[0]).unwrap();
+    assert_fails(restore(&cluster, options()), "has no intact replica");
+    assert!(downloaded_bytes(&cluster) > 0);
+    cluster.run_for(Duration::from_hours(26));
+    assert_eq!(downloaded_bytes(&cluster), 0);
 }
 
 #[test]

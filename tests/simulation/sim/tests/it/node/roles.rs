@@ -254,12 +254,18 @@ fn restore_adds_roles_and_keeps_existing_passwords() {
         "CREATE SERVICE LEVEL olap WITH shares = 70",
         "ATTACH SERVICE LEVEL olap TO readers",
     ]);
-    source.admin(0, Backup { url: url.into(), action: BackupAction::Create }).unwrap();
+    let back_up = |cluster: &SimCluster| {
+        let summary = cluster.admin(0, Backup { url: url.into(), action: BackupAction::Create });
+        summary.unwrap()["name"].as_str().map(str::to_owned)
+    };
+    let latest = std::cell::RefCell::new(back_up(&source));
     drop(source);
 
     let target = start_sharing(secured(5, 1, "new"));
     let restore = |roles| {
-        let options = RestoreOptions { urls: vec![url.into()], force: true, ..Default::default() };
+        let backup = latest.borrow().clone();
+        let urls = vec![url.into()];
+        let options = RestoreOptions { urls, backup, force: true, ..Default::default() };
         target.admin(0, RestoreOptions { roles, allow_readers: true, ..options })
     };
     assert_eq!(restore(false).unwrap()["roles"], 0);
@@ -288,7 +294,7 @@ fn restore_adds_roles_and_keeps_existing_passwords() {
     app.assert_reports("DROP TABLE k.t", "error 2100");
 
     // A backup of this cluster restores revoked memberships and keeps newer grants.
-    target.admin(0, Backup { url: url.into(), action: BackupAction::Create }).unwrap();
+    latest.replace(back_up(&target));
     root.run_all(&["REVOKE readers FROM app", "GRANT app TO readers"]);
     let error = restore(true).unwrap_err();
     assert!(error.contains("granting readers to app forms a cycle"), "{error}");

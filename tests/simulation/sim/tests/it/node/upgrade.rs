@@ -122,7 +122,7 @@ fn paxos_repair_records_ranges_before_the_finalization() {
 /// An older binary would return a running mean where the coordinator expects a sum.
 #[test]
 fn peers_aggregate_decimals_only_after_the_finalization() {
-    let cluster = upgraded_cluster(48, 3, OLD_LEVEL);
+    let cluster = upgraded_cluster(48, 3, helenus_cluster::members::EXACT_AGGREGATES_LEVEL - 1);
     cluster.await_all_up();
     cluster.create_keyspace("sole", 1);
     cluster.ddl("CREATE TABLE sole.t (k int PRIMARY KEY, d decimal)");

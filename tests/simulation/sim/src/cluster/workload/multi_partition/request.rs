@@ -49,7 +49,7 @@ pub(super) struct Row {
 }
 
 impl Row {
-    fn decode(list: Option<&[u8]>, balance: Option<&[u8]>) -> Option<Row> {
+    pub(super) fn decode(list: Option<&[u8]>, balance: Option<&[u8]>) -> Option<Row> {
         let mut row = Row { list: Vec::new(), balance: bigint(balance).map(u64::cast_signed) };
         if let Some(list) = list {
             for element in list_elements(list).ok()? {

@@ -1,0 +1,291 @@
+//! A backup has each transaction and each logged batch wholly or not at all, without an archive.
+//!
+//! A transfer updates two accounts and inserts a row into another table. A batch inserts one row into
+//! each of three partitions of two plain tables.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use cql_lite::wire::{Consistency, QueryOptions};
+use helenus_admin::{Backup, BackupAction, RestoreOptions};
+use helenus_internode::Verb;
+use helenus_internode::fault_injection::{Interceptor, VerbFault};
+use helenus_platform::disk::{Disk, MemoryDisk};
+use helenus_platform::fault_injection::InjectedFault;
+use helenus_platform::net::Latency;
+use helenus_platform::random::Random;
+use helenus_sim::SimCluster;
+use serde_json::Value;
+
+use crate::archive::select;
+use crate::{search_seeds, seeded_tests};
+
+const URL: &str = "/shared/backups";
+const ACCOUNTS: u64 = 16;
+const INITIAL_BALANCE: i64 = 1_000_000;
+const BACKUPS: usize = 4;
+
+fn start(seed: u64, nodes: usize, shared: &Arc<dyn Disk>) -> SimCluster {
+    let mut cluster = SimCluster::new(seed, nodes).configure(|_, config| {
+        config.timeouts.write = Duration::from_millis(500);
+        config.cluster.tokens.num_tokens = 2;
+        config.repair.enabled = false;
+    });
+    cluster.machines.iter_mut().for_each(|machine| machine.shared_disk = Some(shared.clone()));
+    cluster.start_all()
+}
+
+/// What goes wrong shortly before or during a backup.
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    None,
+    /// A coordinator crashes and restarts.
+    Crash,
+    /// It stays down until the backup has ended.
+    Outage,
+    /// It is cut off from the others until then.
+    Isolation,
+    /// Its peers drop mutations for a moment, so that its writes apply only to itself.
+    LostWrites,
+}
+
+/// A backup, and the requests that had been acknowledged when it began.
+struct Taken {
+    outcome: Result<Value, String>,
+    acknowledged: Vec<i64>,
+}
+
+struct Bank {
+    cluster: SimCluster,
+    /// Whether each request was acknowledged, by its id. Those with even ids are transfers.
+    requests: Vec<Arc<OnceLock<bool>>>,
+    /// The nodes that drop mutations.
+    deaf_nodes: Rc<RefCell<Vec<usize>>>,
+    _interceptor: Interceptor,
+}
+
+impl Bank {
+    fn open(seed: u64, shared: &Arc<dyn Disk>) -> Bank {
+        let cluster = start(seed, [3, 5, 4][(seed % 3) as usize], shared);
+        cluster.create_keyspace("k", 3);
+        for table in [
+            "accounts (id int PRIMARY KEY, balance int)",
+            "transfers (id int PRIMARY KEY, payer int, payee int)",
+        ] {
+            cluster.ddl(&format!("CREATE TABLE k.{table} WITH transactional_mode = 'mixed_reads'"));
+        }
+        cluster.ddl("CREATE TABLE k.orders (id int PRIMARY KEY)");
+        cluster.ddl("CREATE TABLE k.lines (id int, line int, PRIMARY KEY ((id, line)))");
+        for id in 0..ACCOUNTS {
+            let cql = format!("UPDATE k.accounts SET balance = {INITIAL_BALANCE} WHERE id = {id}");
+            cluster.execute(0, &cql, Consistency::Quorum).unwrap();
+        }
+        let max = Duration::from_millis(20);
+        let latency = Latency { min: max / 10, max, spike_probability: 0.02, spike_max: max * 10 };
+        for first in cluster.nodes() {
+            for second in 0..first {
+                cluster.set_latency(first, second, latency);
+            }
+        }
+        let deaf_nodes = Rc::<RefCell<Vec<usize>>>::default();
+        let is_deaf = deaf_nodes.clone();
+        let current_node = cluster.current_node();
+        let interceptor = Interceptor::install(move |message| {
+            let is_write = matches!(message.verb, Verb::Mutation | Verb::HintedMutation);
+            (is_write && is_deaf.borrow().contains(&current_node()?)).then_some(VerbFault::Hang)
+        });
+        Bank { cluster, requests: Vec::new(), deaf_nodes, _interceptor: interceptor }
+    }
+
+    fn below(&self, bound: u64) -> u64 {
+        self.cluster.random.below(bound)
+    }
+
+    fn random_node(&self) -> usize {
+        self.below(self.cluster.machines.len() as u64) as usize
+    }
+
+    /// Starts a transfer and a batch on `node`, if it serves. A transfer's amount is its id plus one.
+    fn request(&mut self, node: usize) {
+        if !self.cluster.is_serving(node) {
+            return;
+        }
+        let id = self.requests.len();
+        let payer = self.below(ACCOUNTS);
+        let payee = (payer + 1 + self.below(ACCOUNTS - 1)) % ACCOUNTS;
+        let next = id + 1;
+        let transfer = format!(
+            "BEGIN TRANSACTION \
+             UPDATE k.accounts SET balance -= {next} WHERE id = {payer}; \
+             UPDATE k.accounts SET balance += {next} WHERE id = {payee}; \
+             INSERT INTO k.transfers (id, payer, payee) VALUES ({id}, {payer}, {payee}); \
+             COMMIT TRANSACTION"
+        );
+        let batch = format!(
+            "BEGIN BATCH INSERT INTO k.orders (id) VALUES ({next}); \
+             INSERT INTO k.lines (id, line) VALUES ({next}, 0); \
+             INSERT INTO k.lines (id, line) VALUES ({next}, 1); APPLY BATCH"
+        );
+        for cql in [transfer, batch] {
+            let mut client = self.cluster.connect(node);
+            self.requests.push(self.cluster.spawn(async move {
+                let options =
+                    QueryOptions { consistency: Consistency::Quorum, ..Default::default() };
+                matches!(client.execute(&cql, options).await, Ok(Ok(_)))
+            }));
+        }
+    }
+
+    fn run_load(&mut self, steps: u64) {
+        for _ in 0..steps {
+            self.request(self.random_node());
+            self.cluster.run_for(Duration::from_millis(self.below(60)));
+        }
+    }
+
+    fn inject(&mut self, fault: Fault, victim: usize) {
+        if matches!(fault, Fault::LostWrites) {
+            self.deaf_nodes.replace(self.cluster.nodes().filter(|node| *node != victim).collect());
+        }
+        for _ in 0..3 {
+            self.request(victim);
+        }
+        self.cluster.run_for(Duration::from_millis(self.below(200)));
+        match fault {
+            Fault::None => {}
+            Fault::Crash => self.cluster.restart(victim),
+            Fault::Outage => self.cluster.crash(victim),
+            Fault::Isolation => self.cluster.partition(&[victim]),
+            Fault::LostWrites => self.deaf_nodes.borrow_mut().clear(),
+        }
+    }
+
+    /// Takes a backup under load, around one fault.
+    fn back_up(&mut self) -> Taken {
+        let faults =
+            [Fault::None, Fault::Crash, Fault::Outage, Fault::Isolation, Fault::LostWrites];
+        let fault = faults[self.below(faults.len() as u64) as usize];
+        let victim = self.random_node();
+        let coordinator = (victim + 1) % self.cluster.machines.len();
+        let is_fault_first = self.below(2) == 0;
+        self.run_load(4);
+        if is_fault_first {
+            self.inject(fault, victim);
+            // Sometimes the batchlog is replayed meanwhile.
+            self.cluster.run_for(Duration::from_secs([0, 0, 12][self.below(3) as usize]));
+        }
+        let ids = 0..self.requests.len();
+        let acknowledged = ids.filter(|id| self.requests[*id].get() == Some(&true));
+        let acknowledged = acknowledged.map(|id| id as i64).collect();
+        let command = Backup { url: URL.into(), action: BackupAction::Create };
+        let outcome = self.cluster.spawn(self.cluster.admin_request(coordinator, command.into()));
+        if !is_fault_first {
+            self.run_load(self.below(10));
+            self.inject(fault, victim);
+        }
+        for _ in 0..40 {
+            if outcome.get().is_none() {
+                self.run_load(1);
+            }
+        }
+        self.cluster.run_until("the backup ends", || outcome.get().is_some());
+        self.cluster.heal();
+        if matches!(fault, Fault::Outage) {
+            self.cluster.start(victim);
+        }
+        self.cluster.await_all_up();
+        Taken { outcome: outcome.get().unwrap().clone(), acknowledged }
+    }
+}
+
+/// Returns what is wrong with the bank in `keyspace`.
+fn audit(cluster: &SimCluster, keyspace: &str, acknowledged: &[i64]) -> Result<(), String> {
+    let transfers = select(cluster, &format!("SELECT id, payer, payee FROM {keyspace}.transfers"));
+    let mut expected = vec![INITIAL_BALANCE; ACCOUNTS as usize];
+    for row in &transfers {
+        expected[row[1] as usize] -= row[0] + 1;
+        expected[row[2] as usize] += row[0] + 1;
+    }
+    let accounts = select(cluster, &format!("SELECT id, balance FROM {keyspace}.accounts"));
+    let balances: Vec<i64> = accounts.iter().map(|row| row[1]).collect();
+    if balances != expected {
+        return Err(format!("a transfer is split: {balances:?} instead of {expected:?}"));
+    }
+    let orders = select(cluster, &format!("SELECT id FROM {keyspace}.orders")).concat();
+    let lines = select(cluster, &format!("SELECT id FROM {keyspace}.lines")).concat();
+    if !lines.iter().copied().eq(orders.iter().flat_map(|id| [*id; 2])) {
+        return Err(format!("a batch is split: orders {orders:?}, lines {lines:?}"));
+    }
+    let is_present = |id: &&i64| orders.contains(id) || transfers.iter().any(|row| row[0] == **id);
+    match acknowledged.iter().find(|id| !is_present(id)) {
+        Some(id) => Err(format!("request {id} is missing")),
+        None => Ok(()),
+    }
+}
+
+/// Returns the number of backups that succeeded, or what is wrong with one of them.
+fn run(seed: u64) -> Result<usize, String> {
+    helenus_backup::REMOTE_DIRECTORY.set(seed.is_multiple_of(2).then_some(URL));
+    let shared: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
+    let mut bank = Bank::open(seed, &shared);
+    let backups: Vec<Taken> = (0..BACKUPS).map(|_| bank.back_up()).collect();
+    drop(bank);
+    let target = start(seed, 1, &shared);
+    let mut succeeded = 0;
+    for Taken { outcome, acknowledged } in backups {
+        let summary = match outcome {
+            Ok(summary) => summary,
+            Err(error) => {
+                println!("seed {seed}: {error}");
+                continue;
+            }
+        };
+        succeeded += 1;
+        let copy = format!("copy{succeeded}");
+        let options = RestoreOptions {
+            urls: vec![URL.into()],
+            backup: summary["name"].as_str().map(str::to_owned),
+            only: Some("k".into()),
+            rename: Some(copy.clone()),
+            ..RestoreOptions::default()
+        };
+        target.admin(0, options).unwrap();
+        audit(&target, &copy, &acknowledged).map_err(|tear| format!("{tear}, in {summary}"))?;
+    }
+    Ok(succeeded)
+}
+
+fn every_backup_restores_a_right_total(seeds: Range<u64>) {
+    let mut succeeded = 0;
+    for seed in seeds.clone() {
+        succeeded += run(seed).unwrap_or_else(|tear| panic!("seed {seed}: {tear}"));
+    }
+    let taken = seeds.count() * BACKUPS;
+    println!("{succeeded} of {taken} backups succeeded, and were restored");
+    assert!(4 * succeeded >= 3 * taken, "only {succeeded} of {taken} backups succeeded");
+}
+seeded_tests!(every_backup_restores_a_right_total, 1..5);
+
+#[track_caller]
+fn assert_detected(fault: InjectedFault, recorded_seed: u64, expected: &str) {
+    let detect = |seed| fault.scope(|| run(seed)).err().filter(|tear| tear.contains(expected));
+    assert!(search_seeds(recorded_seed, 0..60, detect).is_some(), "{fault:?} was not detected");
+}
+
+#[test]
+fn backup_without_log_tails_is_detected() {
+    assert_detected(InjectedFault::BackupWithoutLogTail, 0, "is split");
+}
+
+#[test]
+fn log_tails_without_a_paxos_repair_are_detected() {
+    assert_detected(InjectedFault::BackupSkipsPaxosRepair, 2, "a transfer is split");
+}
+
+#[test]
+fn log_tails_without_the_batchlog_are_detected() {
+    assert_detected(InjectedFault::BackupSkipsBatchlog, 2, "a batch is split");
+}
