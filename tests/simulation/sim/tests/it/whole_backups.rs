@@ -50,6 +50,8 @@ enum Fault {
     Isolation,
     /// Its peers drop mutations for a moment, so that its writes apply only to itself.
     LostWrites,
+    /// They do so until the batchlog has been replayed, and drop hints until the backup has ended.
+    LostReplays,
 }
 
 /// A backup, and the requests that had been acknowledged when it began.
@@ -62,14 +64,14 @@ struct Bank {
     cluster: SimCluster,
     /// Whether each request was acknowledged, by its id. Those with even ids are transfers.
     requests: Vec<Arc<OnceLock<bool>>>,
-    /// The nodes that drop mutations.
-    deaf_nodes: Rc<RefCell<Vec<usize>>>,
+    /// The requests that are dropped, each with the node that drops it.
+    drops: Rc<RefCell<Vec<(usize, Verb)>>>,
     _interceptor: Interceptor,
 }
 
 impl Bank {
     fn open(seed: u64, shared: &Arc<dyn Disk>) -> Bank {
-        let cluster = start(seed, [3, 5, 4][(seed % 3) as usize], shared);
+        let cluster = start(seed, [3, 7, 4][(seed % 3) as usize], shared);
         cluster.create_keyspace("k", 3);
         for table in [
             "accounts (id int PRIMARY KEY, balance int)",
@@ -90,14 +92,20 @@ impl Bank {
                 cluster.set_latency(first, second, latency);
             }
         }
-        let deaf_nodes = Rc::<RefCell<Vec<usize>>>::default();
-        let is_deaf = deaf_nodes.clone();
+        let drops = Rc::<RefCell<Vec<(usize, Verb)>>>::default();
+        let rules = drops.clone();
         let current_node = cluster.current_node();
         let interceptor = Interceptor::install(move |message| {
-            let is_write = matches!(message.verb, Verb::Mutation | Verb::HintedMutation);
-            (is_write && is_deaf.borrow().contains(&current_node()?)).then_some(VerbFault::Hang)
+            rules.borrow().contains(&(current_node()?, message.verb)).then_some(VerbFault::Hang)
         });
-        Bank { cluster, requests: Vec::new(), deaf_nodes, _interceptor: interceptor }
+        Bank { cluster, requests: Vec::new(), drops, _interceptor: interceptor }
+    }
+
+    /// Makes every node drop `verbs`, and no others.
+    fn drop_requests(&self, verbs: &[Verb]) {
+        let rules =
+            self.cluster.nodes().flat_map(|node| verbs.iter().map(move |verb| (node, *verb)));
+        self.drops.replace(rules.collect());
     }
 
     fn below(&self, bound: u64) -> u64 {
@@ -147,8 +155,8 @@ impl Bank {
     }
 
     fn inject(&mut self, fault: Fault, victim: usize) {
-        if matches!(fault, Fault::LostWrites) {
-            self.deaf_nodes.replace(self.cluster.nodes().filter(|node| *node != victim).collect());
+        if matches!(fault, Fault::LostWrites | Fault::LostReplays) {
+            self.drop_requests(&[Verb::Mutation, Verb::HintedMutation]);
         }
         for _ in 0..3 {
             self.request(victim);
@@ -159,18 +167,24 @@ impl Bank {
             Fault::Crash => self.cluster.restart(victim),
             Fault::Outage => self.cluster.crash(victim),
             Fault::Isolation => self.cluster.partition(&[victim]),
-            Fault::LostWrites => self.deaf_nodes.borrow_mut().clear(),
+            Fault::LostWrites => self.drop_requests(&[]),
+            Fault::LostReplays => {
+                self.cluster.run_for(Duration::from_secs(15));
+                self.drop_requests(&[Verb::HintedMutation]);
+            }
         }
     }
 
+    fn random_fault(&self) -> Fault {
+        use Fault::{Crash, Isolation, LostReplays, LostWrites, Outage};
+        [Fault::None, Crash, Outage, Isolation, LostWrites, LostReplays][self.below(6) as usize]
+    }
+
     /// Takes a backup under load, around one fault.
-    fn back_up(&mut self) -> Taken {
-        let faults =
-            [Fault::None, Fault::Crash, Fault::Outage, Fault::Isolation, Fault::LostWrites];
-        let fault = faults[self.below(faults.len() as u64) as usize];
+    fn back_up(&mut self, fault: Fault) -> Taken {
         let victim = self.random_node();
         let coordinator = (victim + 1) % self.cluster.machines.len();
-        let is_fault_first = self.below(2) == 0;
+        let is_fault_first = matches!(fault, Fault::LostReplays) || self.below(2) == 0;
         self.run_load(4);
         if is_fault_first {
             self.inject(fault, victim);
@@ -193,6 +207,7 @@ impl Bank {
         }
         self.cluster.run_until("the backup ends", || outcome.get().is_some());
         self.cluster.heal();
+        self.drop_requests(&[]);
         if matches!(fault, Fault::Outage) {
             self.cluster.start(victim);
         }
@@ -227,11 +242,11 @@ fn audit(cluster: &SimCluster, keyspace: &str, acknowledged: &[i64]) -> Result<(
 }
 
 /// Returns the number of backups that succeeded, or what is wrong with one of them.
-fn run(seed: u64) -> Result<usize, String> {
+fn run(seed: u64, choose_fault: fn(&Bank) -> Fault) -> Result<usize, String> {
     helenus_backup::REMOTE_DIRECTORY.set(seed.is_multiple_of(2).then_some(URL));
     let shared: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     let mut bank = Bank::open(seed, &shared);
-    let backups: Vec<Taken> = (0..BACKUPS).map(|_| bank.back_up()).collect();
+    let backups: Vec<Taken> = (0..BACKUPS).map(|_| bank.back_up(choose_fault(&bank))).collect();
     drop(bank);
     let target = start(seed, 1, &shared);
     let mut succeeded = 0;
@@ -261,7 +276,8 @@ fn run(seed: u64) -> Result<usize, String> {
 fn every_backup_restores_a_right_total(seeds: Range<u64>) {
     let mut succeeded = 0;
     for seed in seeds.clone() {
-        succeeded += run(seed).unwrap_or_else(|tear| panic!("seed {seed}: {tear}"));
+        succeeded +=
+            run(seed, Bank::random_fault).unwrap_or_else(|tear| panic!("seed {seed}: {tear}"));
     }
     let taken = seeds.count() * BACKUPS;
     println!("{succeeded} of {taken} backups succeeded, and were restored");
@@ -269,9 +285,17 @@ fn every_backup_restores_a_right_total(seeds: Range<u64>) {
 }
 seeded_tests!(every_backup_restores_a_right_total, 1..5);
 
+/// With seven nodes, a part may have no replica among the coordinator and the batchlog's nodes.
+#[test]
+fn batch_whose_replay_has_only_left_hints_is_whole() {
+    assert_eq!(run(1, |_| Fault::LostReplays), Ok(BACKUPS));
+}
+
 #[track_caller]
 fn assert_detected(fault: InjectedFault, recorded_seed: u64, expected: &str) {
-    let detect = |seed| fault.scope(|| run(seed)).err().filter(|tear| tear.contains(expected));
+    let detect = |seed| {
+        fault.scope(|| run(seed, Bank::random_fault)).err().filter(|tear| tear.contains(expected))
+    };
     assert!(search_seeds(recorded_seed, 0..60, detect).is_some(), "{fault:?} was not detected");
 }
 

@@ -167,7 +167,7 @@ fn keyspace_without_its_quorum_ends_only_its_own_windows() {
         let options = RestoreOptions { backup, ..at(end) };
         let result = target.admin(0, RestoreOptions { only, ..options.clone() });
         assert_fails(result, "a range of single.t has 0 of 1 required replicas");
-        assert_fails(target.admin(0, options), "restored k.t, k.x, but not single.t");
+        assert_fails(target.admin(0, options), "but not single.t, which backup");
         assert_eq!(keys(&target, "k.t"), [0, 1, 2]);
         assert!(!has_table(&target, "single", "t"));
     }
