@@ -12,6 +12,7 @@ use helenus_client::raw::RawClient;
 use helenus_platform::random::{Random, SeededRandom};
 
 use crate::admin::helenus_ok;
+use crate::undrop::wait_until;
 
 const MIB: usize = 1 << 20;
 
@@ -310,6 +311,22 @@ fn drop_without_space_to_flush_can_be_undone_after_a_crash() {
     helenus_ok(disk.path(), &["undrop", "k.t"]);
     let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
     assert_eq!(client.rows("SELECT k FROM k.t").len(), 400);
+    assert_eq!(node.stop().code(), Some(0));
+}
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn truncation_and_drop_without_space_to_flush_can_both_be_undone() {
+    let dir = TempDir::new();
+    let disk = SmallDisk::mount(&dir, 32);
+    let (node, mut client) = run_without_space_to_flush(&disk, "TRUNCATE k.t");
+    client.run("DROP KEYSPACE k");
+    std::fs::remove_file(disk.path().join("filler")).unwrap();
+    let records = disk.path().join("data/deferred-snapshots");
+    wait_until("the snapshots", || std::fs::read_dir(&records).unwrap().next().is_none());
+    helenus_ok(disk.path(), &["undrop", "k"]);
+    assert_eq!(client.rows("SELECT k FROM k.small").len(), 20);
+    assert_eq!(client.rows("SELECT k FROM k.t").len(), 0);
     assert_eq!(node.stop().code(), Some(0));
 }
 

@@ -58,4 +58,5 @@ mod tasks;
 mod tls;
 mod topology;
 mod transactions;
+mod undrop;
 mod upgrade;

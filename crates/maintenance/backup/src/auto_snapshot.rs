@@ -23,6 +23,15 @@ use crate::restore_plan::split_name;
 
 /// The number of its newest matching snapshots that a node reports.
 const SNAPSHOTS_MAX: usize = 1000;
+/// The sibling of the snapshots' directory that has a manifest for each deferred one.
+const DEFERRED_DIR_NAME: &str = "deferred-snapshots";
+
+impl Removal {
+    /// Returns whether this statement removes all the rows that `other` does.
+    pub fn includes(&self, other: &Removal) -> bool {
+        other.tables.iter().all(|table| self.tables.contains(table))
+    }
+}
 
 /// An automatic snapshot, as its holder reports it.
 #[derive(Clone, Debug, Encode, Decode)]
@@ -51,6 +60,9 @@ pub(crate) fn list_local(
     root: &Path,
     name: Option<&str>,
 ) -> std::io::Result<Vec<AutoSnapshot>> {
+    if name.is_some() {
+        check_none_deferred(disk, root, name)?;
+    }
     if !disk.exists(root)? {
         return Ok(Vec::new());
     }
@@ -80,6 +92,27 @@ pub(crate) fn list_local(
         }
     }
     Ok(snapshots)
+}
+
+/// Fails while a snapshot of `name` is deferred. An older one would be taken for it: that of a
+/// failed attempt at the statement, or of an earlier table with the name.
+fn check_none_deferred(disk: &dyn Disk, root: &Path, name: Option<&str>) -> std::io::Result<()> {
+    let dir = root.with_file_name(DEFERRED_DIR_NAME);
+    if !disk.exists(&dir)? {
+        return Ok(());
+    }
+    for tag in disk.list_names(&dir)? {
+        // The file is still being written, or the snapshot has just been taken.
+        let Ok(manifest) = Manifest::load(disk, &dir.join(&tag)) else { continue };
+        let is_taken = disk.exists(&root.join(&tag).join(SNAPSHOT_FILE_NAME)).unwrap_or(false);
+        if !is_taken && let Some(AutoSnapshot { tag, .. }) = describe(tag, manifest, name) {
+            return Err(std::io::Error::other(format!(
+                "its automatic snapshot {tag} is deferred: fix the cause in its log, such as a \
+                 full disk, or give up that node's rows with `helenus clearsnapshot --tag {tag}`"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Returns `None` unless the snapshot is an automatic one that matches `name`.

@@ -1,5 +1,7 @@
 //! Undoing a DROP or TRUNCATE: finds its automatic snapshots on the members, and restores them.
 
+mod opted_out;
+
 use std::sync::Arc;
 
 use cql_lite::types::text::print_timestamp_iso;
@@ -165,7 +167,9 @@ pub(crate) async fn run(
     let is_selected = |other: &&Arc<Table>| {
         !other.is_derived() && candidate.table.is_none_or(|table| table.id == other.id.0)
     };
-    let tables: Vec<Arc<Table>> = schema.tables().values().filter(is_selected).cloned().collect();
+    let tables = schema.tables().values().filter(is_selected).cloned();
+    let (opted_out, tables): (Vec<_>, Vec<_>) =
+        tables.partition(|table| opted_out::has_no_copy(&source.manifest, table));
 
     let mut warnings = Vec::new();
     for failure in &failures {
@@ -177,6 +181,8 @@ pub(crate) async fn run(
     } else if let Err(error) = source.manifest.check_coverage(&tables, PARTIAL_RISK) {
         warnings.push(error.to_string());
     }
+    let remedy = backup_remedy(context, name);
+    warnings.extend(opted_out::check(&opted_out, &tables, options.partial, &remedy)?);
     // The rows that were written after a TRUNCATE are newer than the restored ones, and remain.
     let is_same_table = options.rename.as_ref().is_none_or(|new| new == name)
         && candidate.table.is_some_and(|t| state.schema.table_by_id(TableId(t.id)).is_some());
@@ -212,6 +218,9 @@ fn name_absent_nodes(error: BackupError, failures: &[String]) -> BackupError {
     ))
 }
 
+const CAUSES: &str = "Snapshots are missing after `helenus clearsnapshot`, with \
+                      snapshot.auto_snapshot or the table's allow_auto_snapshot set to false, and \
+                      if a single node's tables were empty";
 const PARTIAL_RISK: &str = "Rows may be missing, and deleted rows may return";
 const COUNTER_MERGE: &str = "a counter that was incremented in both tables may not hold the sum; \
                              restore under another name with --as to read the old values";
@@ -232,12 +241,8 @@ fn select<'a, 'h>(
             ))
         });
     }
-    let causes = format!(
-        "Snapshots are missing after `helenus clearsnapshot`, with snapshot.auto_snapshot = false, \
-         and if a single node's tables were empty. One that `helenus listsnapshots` shows as \
-         deferred can be restored once its cause, such as a full disk, is fixed. {}",
-        backup_remedy(context, name)
-    );
+    let causes = opted_out::explain_truncation(state, name).unwrap_or_else(|| CAUSES.to_owned());
+    let causes = format!("{causes}. {}", backup_remedy(context, name));
     let Some(latest) = matching.next() else {
         return Err(BackupError::Rejected(format!(
             "no node has an automatic snapshot of a DROP or TRUNCATE of {name}; \

@@ -196,7 +196,7 @@ impl Snapshots {
         if let Some(view) = views.iter().find(|view| !is_included(view)) {
             return Err(SnapshotError::View(format!("{}.{}", view.keyspace, view.name)));
         }
-        self.begin_described(self.describe(state, tag, &tables), Engine::begin_snapshot)
+        self.begin_described(self.describe(state, tag, &tables), &[], Engine::begin_snapshot)
     }
 
     fn describe(&self, state: &ClusterState, tag: &str, tables: &[Arc<Table>]) -> Manifest {
@@ -204,9 +204,15 @@ impl Snapshots {
         describe(manifest, state, self.host_id, tables)
     }
 
-    fn begin_described(&self, manifest: Manifest, begin: BeginSnapshot) -> Result<PendingSnapshot> {
+    /// Links the files of the tables that `manifest` lists, except for those in `empty`.
+    fn begin_described(
+        &self,
+        manifest: Manifest,
+        empty: &[TableId],
+        begin: BeginSnapshot,
+    ) -> Result<PendingSnapshot> {
         let dir = self.root().join(&manifest.name);
-        let result = self.begin_in_dir(manifest, begin, &dir);
+        let result = self.begin_in_dir(manifest, empty, begin, &dir);
         if result.is_err() {
             self.remove_incomplete_dir(&dir);
         }
@@ -216,6 +222,7 @@ impl Snapshots {
     fn begin_in_dir(
         &self,
         mut manifest: Manifest,
+        empty: &[TableId],
         begin: BeginSnapshot,
         dir: &Path,
     ) -> Result<PendingSnapshot> {
@@ -236,6 +243,7 @@ impl Snapshots {
             targets.push((table.id, path));
         }
         assert_eq!(targets.len(), node.tables.len(), "a manifest defines all of its tables");
+        targets.retain(|(table, _)| !empty.contains(table));
         let snapshot = begin(&self.engine, &targets)?;
         Ok(PendingSnapshot { snapshot, manifest, node, dir: dir.to_path_buf() })
     }

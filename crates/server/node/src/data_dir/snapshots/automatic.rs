@@ -3,6 +3,15 @@
 //! A statement fails if its coordinator cannot take the snapshot. Once it has committed, a node that
 //! cannot take it [defers](super::deferred) it instead. So does a coordinator that has no space to
 //! flush, because these statements are how space is freed.
+//!
+//! A snapshot defines every table of its statement. How it lists one tells `helenus undrop` whether
+//! this node counts as a replica:
+//!
+//! | Table | In the snapshot |
+//! | --- | --- |
+//! | Withheld for an earlier statement | Listed without files: it has accepted no write since |
+//! | With `allow_auto_snapshot = false` | Not listed. A `TRUNCATE` of it has no snapshot at all |
+//! | Any other | Listed with its files |
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,9 +20,9 @@ use helenus_backup::{Removal, RemovalKind};
 use helenus_cluster::state::ClusterState;
 use helenus_platform::disk::Disk;
 use helenus_request::error::Error;
-use helenus_schema::{Change, Table, TableSource};
-use helenus_storage::ErrorKind;
+use helenus_schema::{Change, Schema, Table, TableSource};
 use helenus_storage::model::{LogPosition, TableId};
+use helenus_storage::{Engine, ErrorKind};
 
 use super::error::{Result, SnapshotError};
 use super::{DEFERRED_DIR_NAME, DIR_NAME, Snapshots};
@@ -26,13 +35,19 @@ pub(super) struct RemovedTables<'a> {
     pub(super) tables: Vec<Arc<Table>>,
 }
 
+/// Returns whether the rows of `table` may be kept. A change log holds those of its base table.
+pub(super) fn allows_snapshot(schema: &Schema, table: &Table) -> bool {
+    let base = schema.base_of(table);
+    table.options.allow_auto_snapshot && base.is_none_or(|base| base.options.allow_auto_snapshot)
+}
+
 impl<'a> RemovedTables<'a> {
-    /// Returns `None` unless `change`, which follows `state`, removes data.
+    /// Returns `None` unless `change`, which follows `state`, removes data and needs a snapshot.
     pub(super) fn new(state: &'a ClusterState, change: &'a Change) -> Option<RemovedTables<'a>> {
         let schema = &state.schema;
         let (kind, name, mut tables) = match change {
             Change::Truncate { table } => {
-                let table = schema.table_by_id(*table)?;
+                let table = schema.table_by_id(*table).filter(|t| allows_snapshot(schema, t))?;
                 (RemovalKind::Truncate, &table.name, vec![table.clone()])
             }
             Change::DropTable { name, id, .. } => {
@@ -102,7 +117,7 @@ impl Snapshots {
         let mut earlier = std::mem::take(&mut *self.recent.lock());
         for removed in removals {
             let name = removed.qualified_name();
-            let result = self.take_one(state, removed, &mut earlier).await;
+            let result = self.take_one(state, removed, is_committed, &mut earlier).await;
             let Err(error) = result else { continue };
             let remedy = match &error {
                 _ if is_committed => "the statement takes effect, and its data is kept",
@@ -123,6 +138,7 @@ impl Snapshots {
         &self,
         state: &ClusterState,
         mut removed: RemovedTables<'_>,
+        is_committed: bool,
         earlier: &mut Vec<RecentSnapshot>,
     ) -> Result<()> {
         // Another node's DROP may have been applied since this change was planned. That one has
@@ -130,17 +146,38 @@ impl Snapshots {
         removed.tables.retain(|table| self.engine.has_table(table.id));
         let RemovedTables { kind, tables, .. } = &removed;
         let removal = Removal::new(*kind, state, tables);
-        // The data of a withheld table belongs to an earlier statement.
-        let mut copied = tables.clone();
-        copied.retain(|table| !table.is_view() && !self.engine.is_withheld(table.id));
-        if !self.is_needed(state, removal.is_some(), &copied) {
+        let mut defined = tables.clone();
+        defined.retain(|table| !table.is_view());
+        let mut copied = Vec::new();
+        let mut empty = Vec::new();
+        let mut has_opted_out = false;
+        for table in &defined {
+            if !allows_snapshot(&state.schema, table) {
+                has_opted_out = true;
+            } else if self.deferred.lock().retains_earlier_data(state, table.id) {
+                empty.push(table.id);
+            } else if !self.engine.is_withheld(table.id) {
+                copied.push(table.clone());
+            }
+        }
+        // Without any data to save, a failure is no reason to reject the statement.
+        if copied.is_empty() && !is_committed {
+            return Ok(());
+        }
+        // `undrop` learns from a snapshot without data that this node's part was empty, or that a
+        // table had opted out. A single node omits the former, which no other node can need.
+        let has_replica = !copied.is_empty() || !empty.is_empty();
+        let is_informative = has_opted_out || (has_replica && self.is_one_of_several(state));
+        let is_needed = (removal.is_some() && is_informative)
+            || copied.iter().any(|table| self.has_data(table));
+        if !is_needed {
             return Ok(());
         }
         let stats =
             copied.iter().filter_map(|table| self.engine.statistics().table_stats(table.id));
         let snapshot = RecentSnapshot {
             tag: removed.unused_tag(&*self.disk, &self.dir, self.clock.wall_micros()),
-            generations: copied.iter().map(|t| (t.id, state.truncated_at(t.id))).collect(),
+            generations: defined.iter().map(|t| (t.id, state.truncated_at(t.id))).collect(),
             epoch: state.epoch,
             writes: stats.map(|stats| stats.writes).sum(),
         };
@@ -157,14 +194,13 @@ impl Snapshots {
             other => other,
         };
 
-        let mut defined = tables.clone();
-        defined.retain(|table| !table.is_view());
         let mut manifest = self.describe(state, &snapshot.tag, &defined);
         manifest.removal = removal;
+        let is_listed = |id| empty.contains(&id) || copied.iter().any(|table| table.id == id);
         for node in &mut manifest.nodes {
-            node.tables.retain(|entry| copied.iter().any(|table| table.id.0 == entry.id));
+            node.tables.retain(|entry| is_listed(TableId(entry.id)));
         }
-        let pending = self.begin_described(manifest, helenus_storage::Engine::begin_snapshot)?;
+        let pending = self.begin_described(manifest, &empty, Engine::begin_snapshot)?;
         let files = self.await_flushes(&pending).await;
         self.finish(pending, files)?;
         log_created(&snapshot.tag);
@@ -177,17 +213,13 @@ impl Snapshots {
         self.deferred.lock().forget(&self.engine, &copied)
     }
 
-    /// A snapshot without data proves that this node's part was empty, so that it counts as a replica
-    /// for `helenus undrop`. It is omitted only if no other node can need that proof.
-    fn is_needed(&self, state: &ClusterState, is_restorable: bool, tables: &[Arc<Table>]) -> bool {
-        let has_data = |table: &Arc<Table>| {
-            let is_flushed = self.engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
-            !is_flushed || !self.engine.statistics().table_files(table.id).is_empty()
-        };
-        let is_one_of_several =
-            state.ring.members().len() > 1 && state.ring.index_of(&self.host_id).is_some();
-        let is_proof_needed = is_restorable && is_one_of_several && !tables.is_empty();
-        is_proof_needed || tables.iter().any(has_data)
+    fn has_data(&self, table: &Table) -> bool {
+        let is_flushed = self.engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
+        !is_flushed || !self.engine.statistics().table_files(table.id).is_empty()
+    }
+
+    fn is_one_of_several(&self, state: &ClusterState) -> bool {
+        state.ring.members().len() > 1 && state.ring.index_of(&self.host_id).is_some()
     }
 }
 

@@ -2,7 +2,9 @@
 //!
 //! The node records the snapshot's manifest, without files, in `deferred-snapshots/<tag>`. It then
 //! applies the statement by [withholding](Engine::withhold) the tables, so that the metadata log
-//! continues, and deletes their data once the snapshot exists or has been cleared.
+//! continues, and deletes their data once the snapshot exists or has been cleared. The record lists
+//! only the tables whose data it keeps. Any other table that it defines has opted out of snapshots,
+//! or was already withheld for an earlier statement, and so was empty.
 //!
 //! | A snapshot is deferred | Because |
 //! | --- | --- |
@@ -18,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use helenus_backup::Removal;
-use helenus_backup::manifest::Manifest;
+use helenus_backup::manifest::{Manifest, NodeEntry};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::backoff::{Backoff, retry_delay};
@@ -30,7 +32,7 @@ use helenus_schema::{Change, Table};
 use helenus_storage::model::{KeyspaceId, TableId};
 use helenus_storage::{Budget, Engine, JobKind, JobStep, TableOptions};
 
-use super::automatic::{RemovedTables, log_created};
+use super::automatic::{RemovedTables, allows_snapshot, log_created};
 use super::error::{Result, io_error};
 use super::{ListedSnapshot, PendingSnapshot, Snapshots, describe, write_file};
 use crate::data_dir::applier::engine_tables;
@@ -40,6 +42,15 @@ const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(2));
 
 fn table_ids(manifest: &Manifest) -> impl Iterator<Item = TableId> {
     manifest.nodes.iter().flat_map(|node| &node.tables).map(|table| TableId(table.id))
+}
+
+/// Returns the tables of a record that were withheld for an earlier statement.
+fn empty_tables(manifest: &Manifest) -> Result<Vec<Arc<Table>>> {
+    let schema = manifest.schema()?;
+    let mut tables: Vec<Arc<Table>> = schema.tables().values().cloned().collect();
+    tables.retain(|table| !table.is_derived() && allows_snapshot(&schema, table));
+    tables.retain(|table| table_ids(manifest).all(|kept| kept != table.id));
+    Ok(tables)
 }
 
 /// Returns whether the statement has been applied, so that its tables hold exactly its data.
@@ -102,22 +113,43 @@ impl DeferredSnapshots {
         self.manifests.iter().flat_map(table_ids).any(|other| other == table)
     }
 
+    /// Returns whether the table's data is kept for a statement that `state` has applied. The table
+    /// has accepted no write since, so it is empty as far as a later statement is concerned.
+    pub(super) fn retains_earlier_data(&self, state: &ClusterState, table: TableId) -> bool {
+        self.manifests.iter().any(|manifest| {
+            table_ids(manifest).any(|other| other == table)
+                && manifest.removal.as_ref().is_some_and(|removal| removal.has_happened(state))
+        })
+    }
+
     /// Durably defers the snapshots of what `changes` remove from `state`. Can be repeated.
     pub(crate) fn record(&mut self, state: &ClusterState, changes: &[Change]) -> Result<()> {
         for change in changes {
             let Some(mut removed) = RemovedTables::new(state, change) else { continue };
             // The data of change logs and views is never restored.
             removed.tables.retain(|table| !table.is_derived());
-            if removed.tables.iter().all(|table| self.retains(table.id)) {
+            // Another record has the same rows, and this one must not call the table empty.
+            removed.tables.retain(|table| {
+                !self.retains(table.id) || self.retains_earlier_data(state, table.id)
+            });
+            let removal = Removal::new(removed.kind, state, &removed.tables);
+            let is_kept = |id: TableId| {
+                let table = state.schema.table_by_id(id);
+                !self.retains(id) && table.is_some_and(|t| allows_snapshot(&state.schema, t))
+            };
+            let is_recorded = self.manifests.iter().any(|other| {
+                other.removal.as_ref().zip(removal.as_ref()).is_some_and(|(a, b)| a.includes(b))
+            });
+            if removal.is_none() || is_recorded {
                 continue;
             }
             let now = self.clock.wall_micros();
             let tag = removed.unused_tag(&*self.disk, &self.data_dir, now);
             let empty = Manifest::new(&tag, now, self.cluster_id, state);
             let mut manifest = describe(empty, state, self.host_id, &removed.tables);
-            manifest.removal = Removal::new(removed.kind, state, &removed.tables);
+            manifest.removal = removal;
             for node in &mut manifest.nodes {
-                node.tables.retain(|table| !self.retains(TableId(table.id)));
+                node.tables.retain(|table| is_kept(TableId(table.id)));
             }
             self.store(&manifest)?;
             self.manifests.push(manifest);
@@ -156,7 +188,10 @@ impl DeferredSnapshots {
     /// Removes the records that a snapshot of `tables` has made unnecessary.
     pub(super) fn forget(&mut self, engine: &Engine, tables: &[Arc<Table>]) -> Result<()> {
         let is_copied = |id| !engine.is_withheld(id) && tables.iter().any(|table| table.id == id);
-        for tag in self.tags(|manifest| table_ids(manifest).all(is_copied)) {
+        let is_replaced = |manifest: &Manifest| {
+            table_ids(manifest).next().is_some() && table_ids(manifest).all(is_copied)
+        };
+        for tag in self.tags(is_replaced) {
             self.remove(&tag)?;
         }
         Ok(())
@@ -346,7 +381,13 @@ impl Snapshots {
             return Ok(None);
         }
         self.remove_incomplete_dir(&dir);
-        self.begin_described(manifest.clone(), Engine::begin_withheld_snapshot).map(Some)
+        let empty = empty_tables(manifest)?;
+        let mut manifest = manifest.clone();
+        for node in &mut manifest.nodes {
+            node.tables.extend(NodeEntry::for_whole_ring(self.host_id, &empty).tables);
+        }
+        let empty: Vec<TableId> = empty.iter().map(|table| table.id).collect();
+        self.begin_described(manifest, &empty, Engine::begin_withheld_snapshot).map(Some)
     }
 
     /// Gives up the deferred snapshot `tag`, or all of them, and returns their tags.

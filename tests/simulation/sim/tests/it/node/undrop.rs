@@ -374,6 +374,38 @@ fn failed_snapshot_keeps_the_data_without_stalling_the_metadata_log() {
 }
 
 #[test]
+fn each_of_several_deferred_statements_can_be_undone_after_restarts() {
+    let cluster = start(19, 2, 1);
+    populate(&cluster);
+    break_snapshots(&cluster, 1);
+    let mut expected = vec![20];
+    for (statement, keys) in
+        [("TRUNCATE k.t", 100..120), ("TRUNCATE k.t", 200..230), ("DROP KEYSPACE k", 0..0)]
+    {
+        remove(&cluster, statement);
+        cluster.restart(1);
+        cluster.await_all_up();
+        // Node 1 rejects its part.
+        let write = |key: &i32| {
+            cluster.execute(0, &format!("INSERT INTO k.t (a) VALUES ({key})"), Quorum).is_ok()
+        };
+        expected.push(keys.filter(write).count());
+    }
+    assert_fails(&cluster, named("k"), "is deferred");
+    fix_snapshots(&cluster, 1);
+    let removals = list(&cluster, Some("k.t"));
+    assert_eq!(removals.len(), 3, "{removals:?}");
+    for (index, removal) in removals.into_iter().enumerate() {
+        let copy = format!("copy.t{index}");
+        let snapshot = Some(removal.snapshot);
+        undrop(&cluster, UndropOptions { snapshot, rename: Some(copy.clone()), ..named("k.t") })
+            .unwrap();
+        assert!(expected[index] > 0);
+        assert_eq!(count(&cluster, &copy), expected[index]);
+    }
+}
+
+#[test]
 fn replica_with_a_deferred_snapshot_neither_serves_nor_spreads_truncated_rows() {
     let cluster = start(12, 3, 3);
     populate(&cluster);
