@@ -211,4 +211,5 @@ fn ignored_options_produce_warnings() {
     let defaults = map(&[("class", "SizeTieredCompactionStrategy"), ("min_threshold", "4")]);
     assert!(warnings(&[("compaction", defaults), ("read_repair", text("none"))]).is_empty());
     assert!(warnings(&[("speculative_retry", text("NEVER"))]).is_empty());
+    assert!(warnings(&[("allow_auto_snapshot", text("false"))]).is_empty());
 }

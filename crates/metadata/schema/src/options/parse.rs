@@ -284,12 +284,11 @@ impl TableOptions {
     }
 
     /// Returns the options that have no effect, and whether each equals its value in `defaults`.
-    fn ignored_options(&self, defaults: &TableOptions) -> [(&'static str, bool); 10] {
+    fn ignored_options(&self, defaults: &TableOptions) -> [(&'static str, bool); 9] {
         let same_write_policy = self.additional_write_policy == defaults.additional_write_policy;
         let same_period = self.memtable_flush_period_in_ms == defaults.memtable_flush_period_in_ms;
         [
             ("additional_write_policy", same_write_policy),
-            ("allow_auto_snapshot", self.allow_auto_snapshot == defaults.allow_auto_snapshot),
             ("caching", self.caching == defaults.caching),
             ("crc_check_chance", self.crc_check_chance == defaults.crc_check_chance),
             ("extensions", self.extensions == defaults.extensions),
