@@ -54,6 +54,7 @@ mod single_copy;
 mod startup;
 mod streaming;
 mod sweep;
+mod task_problems;
 mod tasks;
 mod tls;
 mod topology;

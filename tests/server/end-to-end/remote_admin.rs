@@ -300,8 +300,20 @@ fn superuser_backs_up_and_restores_remotely() {
     let manifest = std::fs::read_dir(format!("{repository}/backups")).unwrap().next().unwrap();
     assert_eq!(manifest.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
 
-    assert_eq!(node.admin("operator", "tasks --json").succeeds().trim(), "[]");
-    let tasks = node.admin("cassandra", "tasks --json").succeeds();
+    // A refusal names the roles that could read the rows, but not to a monitoring role.
+    node.cql(&SCHEMA.replace("shop", "other"));
+    node.cql("CREATE ROLE mallory; GRANT SELECT ON KEYSPACE other TO mallory");
+    let copy = format!("restore {repository} --only shop.orders --as other.copy");
+    node.admin("cassandra", &copy).fails_with("may read them: mallory");
+    for command in ["status", "tasks --json"] {
+        let report = node.admin("operator", command).succeeds();
+        assert!(
+            report.contains("may read them: [hidden]") && !report.contains("mallory"),
+            "{report}"
+        );
+    }
+
+    let tasks = node.admin("operator", "tasks --json").succeeds();
     let tasks: Vec<Value> = serde_json::from_str(&tasks).unwrap();
     assert!(tasks.len() >= 3, "{tasks:?}");
     for task in tasks {

@@ -23,6 +23,7 @@ mod nodetool;
 mod peers;
 mod percentiles;
 pub mod protocol;
+mod redaction;
 mod registration;
 mod registry;
 mod remote;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use helenus_client::terminal::printable;
 use helenus_cluster::health::Condition;
-use helenus_jobs::task::TaskState;
+use helenus_jobs::task::{TaskState, TaskStatus};
 use helenus_node::config::Dialect;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::collections::{IndirectSort, SortedMap};
@@ -30,10 +30,11 @@ use crate::commands::partitions::{
 use crate::commands::repair::RepairStatus;
 use crate::commands::statements::{StatementReport, StatementStats};
 use crate::commands::stats::{Info, NodeInfo};
-use crate::commands::tasks::{ListTasks, is_backup_task};
+use crate::commands::tasks::{ListTasks, is_backup_task, is_step};
 use crate::commands::traffic::RequestHistory;
 use crate::error::Result;
 use crate::peers::{PEER_TIMEOUT, execute_on_members, gather_within, node_name};
+use crate::redaction::without_secrets;
 
 /// Health checks run `helenus status`, so it waits only briefly for a peer.
 const STATUS_TIMEOUT_MILLIS: u64 = 500;
@@ -90,7 +91,12 @@ impl Problem {
     fn restrict(&mut self, client: &RemoteClient<'_>) -> bool {
         match &mut self.subject {
             ProblemSubject::Cluster | ProblemSubject::Errors | ProblemSubject::Repair => true,
-            ProblemSubject::Task { kind } => !is_backup_task(kind),
+            ProblemSubject::Task { kind } => {
+                if is_backup_task(kind) {
+                    self.detail = without_secrets(&self.detail);
+                }
+                true
+            }
             ProblemSubject::Statement { keyspace, table, .. } => {
                 client.may_select(client.table(keyspace, table))
             }
@@ -309,23 +315,29 @@ impl Checks {
     async fn tasks(&self) -> Result<Vec<Problem>> {
         let members = self.on_members(ListTasks::default()).await?;
         let since_millis = self.node.store.clock.wall_micros() / 1000 - FAILED_TASK_MILLIS;
+        let mut tasks = Vec::new();
+        for (name, listed) in &members {
+            // Nodes of earlier releases also list the steps that have finished.
+            tasks
+                .extend(listed.iter().filter(|task| !is_step(&task.kind)).map(|task| (name, task)));
+        }
+        tasks.sort_indirect_by_key(|(_, task)| end_millis(task));
         let mut failures = SortedMap::<String, (usize, String)>::new();
-        for (name, tasks) in members {
-            for task in tasks {
-                let end_millis =
-                    (task.started_at_micros / 1000).saturating_add_unsigned(task.elapsed_millis);
-                if task.state == TaskState::Failed && end_millis > since_millis {
-                    let (count, example) = failures.entry(task.kind).or_default();
-                    *count += 1;
-                    *example = format!("{name}: {}", task.error.unwrap_or_default());
-                }
+        for &(name, task) in &tasks {
+            if task.state != TaskState::Failed || end_millis(task) <= since_millis {
+                continue;
+            }
+            if !tasks.iter().any(|(node, other)| is_successful_retry(other, task, *node == name)) {
+                let (count, latest) = failures.entry(task.kind.clone()).or_default();
+                *count += 1;
+                *latest = format!("{name}: {}", task.error.as_deref().unwrap_or_default());
             }
         }
         let mut problems = Vec::new();
-        for (kind, (count, example)) in failures {
+        for (kind, (count, latest)) in failures {
             let tasks = counted(count, &format!("{kind} task"));
             let title = format!("{tasks} failed in the last hour");
-            problems.push(Problem::warning(title, example).about(ProblemSubject::Task { kind }));
+            problems.push(Problem::warning(title, latest).about(ProblemSubject::Task { kind }));
         }
         Ok(problems)
     }
@@ -358,6 +370,23 @@ impl Checks {
                       be parsed or prepared may not be listed.";
         Ok(vec![Problem::warning(title, detail).about(ProblemSubject::Errors)])
     }
+}
+
+fn end_millis(task: &TaskStatus) -> i64 {
+    (task.started_at_micros / 1000).saturating_add_unsigned(task.elapsed_millis)
+}
+
+/// Returns whether `task` has done what `failed` could not.
+///
+/// Any node can retry a backup or a restore, and usually does so with corrected arguments. Other
+/// tasks work on one node's part of the tables that they name.
+fn is_successful_retry(task: &TaskStatus, failed: &TaskStatus, is_same_node: bool) -> bool {
+    let is_same_work =
+        is_backup_task(&task.kind) || (is_same_node && task.description == failed.description);
+    task.kind == failed.kind
+        && is_same_work
+        && task.state == TaskState::Completed
+        && task.started_at_micros > failed.started_at_micros
 }
 
 fn down_problem(name: &str, member: &NodeStatus) -> Problem {

@@ -21,6 +21,7 @@ use crate::cli::progress::{details, elapsed};
 use crate::command::{Command, EncodedOutput, Filter, Reply, Scope};
 use crate::error::{AdminError, Result};
 use crate::protocol::{WAIT_TASK, WaitTask};
+use crate::redaction::without_secrets;
 
 /// Each task that a command starts occupies a thread.
 const RUNNING_TASKS_MAX: usize = 64;
@@ -97,13 +98,20 @@ impl Command for ListTasks {
     const NAME: &str = "listtasks";
     const ACCESS: Access = Access::Read;
     const FILTER: Option<Filter<Self>> = Some(|_, _, tasks| {
-        tasks.retain(|task| !is_backup_task(&task.kind));
+        for task in tasks.iter_mut().filter(|task| is_backup_task(&task.kind)) {
+            let texts = [&mut task.activity, &mut task.waiting, &mut task.error];
+            for text in texts.into_iter().flatten().chain([&mut task.description]) {
+                *text = without_secrets(text);
+            }
+        }
         Ok(())
     });
     type Output = Vec<TaskStatus>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(node.store.task_registry.list()))
+        let mut tasks = node.store.task_registry.list();
+        tasks.retain(|task| !(is_step(&task.kind) && task.state.is_finished()));
+        Ok(Reply::Done(tasks))
     }
 
     fn print(&self, out: Out<'_>, mut tasks: Self::Output) -> io::Result<()> {
@@ -192,7 +200,13 @@ impl Command for CancelTask {
     }
 }
 
-/// Returns whether only a superuser may see or cancel a task of this kind.
+/// Returns whether a task is one node's part of a backup or restore, whose task reports its outcome.
+pub(super) fn is_step(kind: &str) -> bool {
+    matches!(kind, "backup step" | "restore step")
+}
+
+/// Returns whether only a superuser may cancel a task of this kind, or get its result. Others see
+/// its texts [`without_secrets`].
 pub(super) fn is_backup_task(kind: &str) -> bool {
     ["backup", "restore", "undrop", "import"].iter().any(|prefix| kind.starts_with(prefix))
 }
