@@ -462,7 +462,8 @@ def test_source_has_its_own_credentials_and_tls(target, migrate, tmp_path):
         subprocess.run([*shell, "-e", script], check=True)
         flags = [f"--from-{name}={value}" for name, value in options.items()]
         assert "log in with --from-username" in migrate(flags[0], source=address, code=1)
-        migrate(*flags, source=address)
+        assert "the target serves anonymous clients" in migrate(*flags, source=address, code=1)
+        migrate(*flags, "--allow-weaker-authentication", source=address)
     assert rows(target, "SELECT k FROM secure.t") == [(1,)]
 
 

@@ -287,7 +287,7 @@ def test_schema_is_checked_in_the_dialect_of_the_target(helenus, migrate, tmp_pa
         assert "constraint on x in table dialects.t" in unsupported(output)
 
 
-def test_service_levels_are_named(cassandra, migrate, tmp_path):
+def test_service_levels_and_a_missing_login_are_named(cassandra, migrate, tmp_path):
     address = SUBNET.address(31)
     settings = ["auth.authenticator=password", "auth.superuser_password=secret"]
     with (
@@ -296,8 +296,12 @@ def test_service_levels_are_named(cassandra, migrate, tmp_path):
     ):
         session.execute("CREATE SERVICE LEVEL reports WITH shares = 100")
         login = ["--from-username=cassandra", "--from-password=secret"]
-        output = migrate("--check", *login, source=address, target=SOURCE, code=1)
+        hosts = {"source": address, "target": SOURCE}
+        output = migrate("--check", *login, **hosts, code=1)
+        refusal = migrate("--schema", "--skip-unsupported", *login, **hosts, code=1)
     assert "unsupported: service level reports: Cassandra has no service levels" in output
+    assert "unsafe: the source requires a login" in output
+    assert "--allow-weaker-authentication" in refusal
 
 
 @extended

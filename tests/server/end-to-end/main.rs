@@ -36,6 +36,7 @@ mod guardrails;
 mod indexes;
 mod layouts;
 mod limits;
+mod migrate;
 mod node_names;
 mod nodetool;
 mod panics;

@@ -42,6 +42,15 @@ pub enum MigrateError {
         .0.join(", ")
     )]
     Attach(Vec<String>),
+    #[error(
+        "the source requires a login, but the target serves anonymous clients, who could read the \
+         migrated rows. Require a login in the target (auth.authenticator = \"password\" in \
+         Helenus, PasswordAuthenticator in Cassandra) and pass --username, or accept that with \
+         --allow-weaker-authentication"
+    )]
+    WeakerAuthentication,
+    #[error("cannot find out whether anonymous clients are refused: {0}")]
+    UnknownAuthentication(Box<MigrateError>),
     #[error("the source has no user keyspace named {keyspace}")]
     UnknownKeyspace { keyspace: String },
     #[error("the source has no table named {keyspace}.{table}")]

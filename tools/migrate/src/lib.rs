@@ -7,6 +7,7 @@
 //! docs/migrate/move-in.md has the procedure.
 
 mod access;
+mod authentication;
 mod catalog;
 mod checkpoint;
 mod completion;
@@ -105,6 +106,9 @@ pub struct MigrateOptions {
     /// Confirm that both roles have the UNMASK permission on tables with masked columns
     #[arg(long)]
     unmasked: bool,
+    /// Accept a target that serves anonymous clients although the source requires a login
+    #[arg(long)]
+    allow_weaker_authentication: bool,
     /// Report what cannot be migrated; in a Cassandra target, this uses a temporary keyspace
     #[arg(long, group = "step", help_heading = STEPS)]
     check: bool,
@@ -350,7 +354,8 @@ impl Migration<'_> {
 ///
 /// # Errors
 ///
-/// Fails if a cluster is unreachable, an object is unsupported, or `--verify` finds a difference.
+/// Fails if a cluster is unreachable, the target has weaker authentication, an object is
+/// unsupported, or `--verify` finds a difference.
 pub fn run(options: &MigrateOptions) -> Result<()> {
     let runtime = Arc::new(TokioRuntime::new(1).map_err(MigrateError::Threads)?);
     let connect = |side, host, args, consistency| {
@@ -361,6 +366,8 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
         source: connect(Side::Source, &options.from, &source_args, options.from_consistency)?,
         target: connect(Side::Target, &options.to, &options.target, options.consistency)?,
     };
+    // Loading the plan already creates a keyspace in a Cassandra target.
+    let is_refused = runtime.block_on(authentication::check(options, runtime.clone()))?;
     let mut plan = runtime.block_on(SchemaPlan::load(sessions, options))?;
     let is_copy = !(options.check || options.schema || options.verify || options.finish);
 
@@ -390,6 +397,9 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
     checked_rows?;
     if !plan.unsupported.is_empty() && !options.skip_unsupported {
         return Err(MigrateError::UnsupportedObjects(plan.unsupported.len()));
+    }
+    if is_refused {
+        return Err(MigrateError::WeakerAuthentication);
     }
     if options.check {
         outln!("Tables that can be migrated: {}", plan.tables.len());

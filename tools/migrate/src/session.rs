@@ -17,7 +17,7 @@ use helenus_request::dialect::Dialect;
 use super::error::ClusterError;
 use super::{MigrateError, Result};
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// With [`BACKOFF`], a request is retried for about a minute.
 const ATTEMPTS_MAX: u32 = 12;
 const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(10));
@@ -31,7 +31,7 @@ pub(super) enum Side {
 }
 
 impl Side {
-    fn error(self, cause: impl Into<ClusterError>) -> MigrateError {
+    pub(super) fn error(self, cause: impl Into<ClusterError>) -> MigrateError {
         match self {
             Side::Source => MigrateError::Source(cause.into()),
             Side::Target => MigrateError::Target(cause.into()),
