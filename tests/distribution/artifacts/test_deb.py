@@ -55,6 +55,8 @@ def test_install_upgrade_and_purge(system):
     assert system.run("systemd-analyze verify helenus.service 2>&1") == ""
     assert system.run("dpkg --verify helenus") == ""
     assert system.run("stat --format '%U:%G %a' /etc/helenus") == "root:helenus 750"
+    # Shared backup directories rely on these ids.
+    assert system.run("id helenus") == "uid=60942(helenus) gid=60942(helenus) groups=60942(helenus),60943(helenus-backup)"
 
     system.run(f"sed -i 's/^# cluster_name = .*/cluster_name = \"Shop\"/' {CONFIG}")
     system.run("systemctl enable --now helenus")
@@ -93,3 +95,10 @@ def test_install_upgrade_and_purge(system):
     system.run("systemctl start helenus")
     system.wait_ready()
     assert system.cql("SELECT id FROM shop.items") == ["7"]
+
+
+def test_user_of_an_earlier_release_keeps_its_id_and_joins_the_backup_group(system):
+    system.run("useradd --system --user-group --uid 321 helenus")
+    system.run(f"{INSTALL} /helenus.deb")
+    assert system.run("id --user helenus") == "321"
+    assert "60943" in system.run("id --groups helenus").split()

@@ -49,6 +49,7 @@ mod restore_access;
 mod scylla_driver;
 #[cfg(target_os = "linux")]
 mod seed_addresses;
+mod shared_directory;
 mod shell;
 mod short_pages;
 mod single_copy;

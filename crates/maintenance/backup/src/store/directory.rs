@@ -1,5 +1,23 @@
 //! A [`Store`] in a directory. An object is written to a temporary file, synced and renamed.
 
+#[cfg(unix)]
+mod sharing;
+/// New files inherit the permissions of their directory.
+#[cfg(not(unix))]
+mod sharing {
+    use std::path::Path;
+
+    pub(super) fn is_shared(_dir: &Path) -> bool {
+        false
+    }
+
+    pub(super) fn inherit(_path: &Path) {}
+
+    pub(super) fn explain(error: &std::io::Error, _path: &Path) -> String {
+        error.to_string()
+    }
+}
+
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -16,6 +34,7 @@ use crate::error::{BackupError, Result};
 
 /// The size and alignment of the writes that bypass the page cache.
 const DIRECT_WRITE_BYTES: usize = 256 << 10;
+const TEMPORARY_SUFFIX: &str = ".tmp";
 
 #[cfg(feature = "simulation")]
 thread_local! {
@@ -40,7 +59,9 @@ impl DirectoryStore {
         let is_missing = !self.disk.exists(dir)?;
         if is_missing || parent.starts_with(&self.root) {
             self.create_dir(parent)?;
-            if is_missing {
+            if is_missing && sharing::is_shared(parent) {
+                self.create_shared_dir(dir)?;
+            } else if is_missing {
                 self.disk.create_dir_all(dir)?;
             }
             self.disk.sync_dir(parent)?;
@@ -48,12 +69,40 @@ impl DirectoryStore {
         Ok(())
     }
 
+    /// Creates `dir` under another name first, so that no other node ever finds it private, not
+    /// even after a crash.
+    fn create_shared_dir(&self, dir: &Path) -> io::Result<()> {
+        let temp_path = self.temporary_path(dir);
+        self.disk.create_dir_all(&temp_path)?;
+        sharing::inherit(&temp_path);
+        let Err(error) = self.disk.rename(&temp_path, dir) else { return Ok(()) };
+        self.disk.remove_dir_all(&temp_path)?;
+        // Another node may have been faster.
+        if self.disk.exists(dir)? { Ok(()) } else { Err(error) }
+    }
+
+    fn temporary_path(&self, path: &Path) -> PathBuf {
+        let mut name = path.as_os_str().to_owned();
+        name.push(format!(".{:016x}{TEMPORARY_SUFFIX}", self.random.next_u64()));
+        name.into()
+    }
+
+    fn create_file(&self, dir: &Path, path: &Path) -> io::Result<Arc<dyn File>> {
+        let create = || self.create_dir(dir).and_then(|()| self.disk.create(path));
+        let file = match create() {
+            // Another node that was creating the directory has replaced it while it was empty.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => create()?,
+            result => result?,
+        };
+        sharing::inherit(path);
+        Ok(file)
+    }
+
     async fn write(&self, path: &Path, temp_path: &Path, mut chunks: Chunks<'_>) -> Result<()> {
-        let failed = |error| BackupError::store("write", path.display(), error);
         let dir = path.parent().unwrap_or(&self.root);
-        self.create_dir(dir).map_err(failed)?;
-        // Manifests contain password hashes.
-        let file = self.disk.create(temp_path).map_err(failed)?;
+        let failed =
+            |error| BackupError::store("write", path.display(), sharing::explain(&error, dir));
+        let file = self.create_file(dir, temp_path).map_err(failed)?;
         let mut offset = 0;
         while let Some(chunk) = chunks.next().await.transpose()? {
             write_uncached(&*file, offset, &chunk).map_err(failed)?;
@@ -66,7 +115,10 @@ impl DirectoryStore {
     fn read_error(&self, key: &str, error: &io::Error) -> BackupError {
         match error.kind() {
             io::ErrorKind::NotFound => BackupError::Missing(self.location(key)),
-            _ => BackupError::store("read", self.location(key), error),
+            _ => {
+                let cause = sharing::explain(error, &self.root.join(key));
+                BackupError::store("read", self.location(key), cause)
+            }
         }
     }
 }
@@ -88,8 +140,9 @@ fn write_uncached(file: &dyn File, mut offset: u64, bytes: &[u8]) -> io::Result<
 impl Store for DirectoryStore {
     fn put<'a>(&'a self, key: &'a str, _: u64, chunks: Chunks<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let temp_path = self.root.join(format!("{key}.{:016x}.tmp", self.random.next_u64()));
-            let result = self.write(&self.root.join(key), &temp_path, chunks).await;
+            let path = self.root.join(key);
+            let temp_path = self.temporary_path(&path);
+            let result = self.write(&path, &temp_path, chunks).await;
             if result.is_err() {
                 // If this fails too, the next prune removes a partial SSTable.
                 drop(self.disk.remove(&temp_path));
@@ -122,15 +175,16 @@ impl Store for DirectoryStore {
                     Ok(entries) => entries,
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                     Err(error) => {
-                        return Err(BackupError::store("list", self.location(&dir), error));
+                        let cause = sharing::explain(&error, &self.root.join(&dir));
+                        return Err(BackupError::store("list", self.location(&dir), cause));
                     }
                 };
                 for entry in entries {
                     let key = format!("{dir}/{}", entry.name);
-                    if entry.is_dir {
-                        dirs.push(key);
-                    } else {
+                    if !entry.is_dir {
                         visit(key, entry.len);
+                    } else if !key.ends_with(TEMPORARY_SUFFIX) {
+                        dirs.push(key);
                     }
                 }
             }
@@ -144,7 +198,7 @@ impl Store for DirectoryStore {
             let dir = path.parent().unwrap_or(&self.root);
             match self.disk.remove(&path).and_then(|()| self.disk.sync_dir(dir)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    Err(BackupError::store("delete", path.display(), error))
+                    Err(BackupError::store("delete", path.display(), sharing::explain(&error, dir)))
                 }
                 _ => Ok(()),
             }
