@@ -92,12 +92,19 @@ impl Schedule {
     /// Returns the time after which the next backup is due.
     async fn back_up_if_due(&mut self) -> Result<Duration> {
         let interval = self.runner.context.config.interval;
-        if let Some(age) = self.refresh_latest().await?.filter(|age| *age < interval) {
+        let age = self.refresh_latest().await;
+        if let Ok(Some(age)) = age
+            && age < interval
+        {
             return Ok(interval - age);
         }
         let BackupContext { config, task_registry, .. } = &self.runner.context;
         let task = task_registry.start("backup", format!("scheduled, to {}", config.url));
-        let result = self.back_up_and_prune(&task).await;
+        // As a task, a repository that cannot be read shows in `helenus status`.
+        let result = match age {
+            Ok(_) => self.back_up_and_prune(&task).await,
+            Err(error) => Err(error),
+        };
         task.finish(result.as_ref().cloned().map_err(ToString::to_string));
         self.accept_partial(result)?;
         self.refresh_latest().await?;

@@ -1,10 +1,14 @@
 //! Replays logged batches that their coordinators abandoned.
+//!
+//! A batch stays in the batchlog until a quorum has each of its mutations. A backup has no hints, so
+//! it could otherwise hold only a part of the batch.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, WriteType};
 use helenus_cluster::state::ClusterState;
+use helenus_platform::collections::SortedSet;
 use helenus_replica::batchlog::{Batch, SCAN_BATCHES_MAX, decode, remove, select_batches};
 use helenus_replica::tables_of;
 use helenus_request::context::RequestContext;
@@ -30,6 +34,8 @@ pub struct BatchlogReplayer {
     /// The last batch of a full scan. The next scan follows it, so that batches that keep failing
     /// cannot hide the others.
     resume_after: Mutex<Option<Vec<u8>>>,
+    /// The ids of the batches that await a quorum, and have been written or hinted meanwhile.
+    hinted: Mutex<SortedSet<Vec<u8>>>,
 }
 
 impl BatchlogReplayer {
@@ -55,6 +61,7 @@ impl BatchlogReplayer {
                 Vec::new(),
             ),
             resume_after: Mutex::default(),
+            hinted: Mutex::default(),
         }
     }
 
@@ -80,6 +87,9 @@ impl BatchlogReplayer {
         // A scan that continues another has seen only the end of the batchlog.
         let found = if after.is_some() { SCAN_BATCHES_MAX } else { batches.len() };
         self.abandoned.set(found as i64);
+        if found == 0 {
+            self.hinted.lock().clear();
+        }
         let mut count = 0;
         let mut result = Ok(());
         for (id, entry) in batches {
@@ -114,18 +124,40 @@ impl BatchlogReplayer {
                 let mutations = replayable_mutations(&state, &batch, now);
                 if let Some(mutations) = &mutations {
                     let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
-                    replay_mutations(&self.coordinator, &records, state.epoch, &batch).await?;
+                    if !self.deliver(id, &records, state.epoch, &batch).await? {
+                        return Ok(false);
+                    }
                 } else {
                     tracing::warn!(created_at, "dropping logged batch older than gc_grace_seconds");
                 }
                 mutations.is_some()
             }
         };
+        self.hinted.lock().remove(id);
         // If the removal fails, the batch is replayed again, which is idempotent.
         match remove(replica, id, clock.wall_micros()) {
             Err(error) if !error.is_memtable_full() => Err(error.into()),
             _ => Ok(is_replayed),
         }
+    }
+
+    /// Writes the mutations of a batch, and returns whether a quorum has each. The first time that
+    /// fails, they go to the replicas that are up, and into hints for the others.
+    async fn deliver(
+        &self,
+        id: &[u8],
+        records: &[&[u8]],
+        write_epoch: u64,
+        batch: &Batch<'_>,
+    ) -> Result<bool> {
+        let write = |level| replay_mutations(&self.coordinator, records, write_epoch, batch, level);
+        let Err(error) = write(Consistency::Quorum).await else { return Ok(true) };
+        tracing::debug!(%error, "an abandoned batch awaits a quorum");
+        if !self.hinted.lock().contains(id) {
+            write(Consistency::Any).await?;
+            self.hinted.lock().insert(id.to_vec());
+        }
+        Ok(false)
     }
 }
 
@@ -169,7 +201,7 @@ fn replayable_mutations(
     Some(batch.records.iter().filter_map(filter_record).collect())
 }
 
-/// Writes mutations of `batch` at ANY, so each reaches a replica or is hinted.
+/// Writes mutations of `batch` at `consistency`.
 ///
 /// Their view pointers were written before the batch was stored. After a fence, they are written
 /// again at QUORUM.
@@ -178,11 +210,11 @@ async fn replay_mutations(
     records: &[&[u8]],
     write_epoch: u64,
     batch: &Batch<'_>,
+    consistency: Consistency,
 ) -> Result<()> {
     if records.is_empty() {
         return Ok(());
     }
-    let consistency = Consistency::Any;
     let kind = WriteType::UnloggedBatch;
     let options = WriteOptions::new(consistency, kind, records.len());
     let options = WriteOptions {

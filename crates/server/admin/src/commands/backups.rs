@@ -250,7 +250,7 @@ pub(crate) struct RestoreArgs {
     /// Merge into tables that are not empty; newer writes and deletes remain
     #[arg(short, long)]
     force: bool,
-    /// Replace the rows and definitions of existing tables, after the usual automatic snapshot
+    /// Replace the rows and definitions of existing tables, after the automatic snapshot that they allow
     #[arg(long, conflicts_with = "force")]
     replace: bool,
     /// Accept that deleted rows return if a table has purged their tombstones
@@ -345,7 +345,7 @@ pub(crate) struct UndropArgs {
     /// Merge into a table that was created again and is not empty; its newer writes remain
     #[arg(short, long)]
     force: bool,
-    /// Discard the rows written since, after the usual automatic snapshot
+    /// Discard the rows written since, after the automatic snapshot that the table allows
     #[arg(long, conflicts_with = "force")]
     replace: bool,
     /// Accept that deleted rows return if a table has purged their tombstones
