@@ -61,9 +61,10 @@ persistence:
 # The repository for scheduled backups and point-in-time restores. Set one of url,
 # volume.storageClass and volume.existingClaim; without any, nothing is backed up.
 backup:
-  # s3://BUCKET/PREFIX
+  # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX
   url: ""
-  # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY,
+  # GOOGLE_SERVICE_ACCOUNT_KEY, or AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY.
   existingSecret: ""
   # A ReadWriteMany volume, which all pods mount at /backups. The pods' user must be able to write it.
   volume:

@@ -34,7 +34,7 @@ use self::coverage::Omissions;
 pub use self::purpose::KeyspaceSelection;
 pub(crate) use self::purpose::Purpose;
 use self::transactions::Transactions;
-use crate::context::{BackupContext, CATCH_UP_TIMEOUT, check_cancelled, micros, participants};
+use crate::context::{BackupContext, CATCH_UP_TIMEOUT, micros, participants};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{ArchiveBase, ClockSpread, Manifest, NodeEntry, user_tables};
@@ -134,7 +134,7 @@ async fn coordinate(
         if is_older_level {
             manifest.defects.clear();
         }
-        uploaded_bytes += commit(store, lease, &manifest, task).await?;
+        uploaded_bytes += commit(context, store, lease, &manifest, task).await?;
         let Omissions { skipped_nodes, corrupt_files, .. } = omissions;
         if !backup.shortfalls.is_empty() {
             let mut lines = backup.shortfalls;
@@ -382,20 +382,22 @@ async fn clock_spread(context: &BackupContext, state: &ClusterState) -> ClockSpr
 
 /// Checks that every file is in the repository, writes the manifest and returns its size.
 async fn commit(
+    context: &BackupContext,
     store: &dyn Store,
     lease: &mut Lease<'_>,
     manifest: &Manifest,
     task: &Task,
 ) -> Result<u64> {
     task.set_activity("writing the manifest");
-    let objects = store.list(SSTABLES).await?;
-    if let Some(file) = manifest.files().find(|file| objects.get(&file.path) != Some(&file.bytes)) {
-        return Err(BackupError::Missing(store.location(&file.path)));
-    }
+    let check = || async {
+        let objects = store.list(SSTABLES).await?;
+        match manifest.files().find(|file| objects.get(&file.path) != Some(&file.bytes)) {
+            Some(file) => Err(BackupError::Missing(store.location(&file.path))),
+            None => Ok(()),
+        }
+    };
+    let key = repository::manifest_key(&manifest.name);
     let bytes = manifest.encode()?;
-    let size = bytes.len() as u64;
-    lease.renew().await?;
-    check_cancelled(task)?;
-    store.put_all(&repository::manifest_key(&manifest.name), bytes).await?;
-    Ok(size)
+    lease.commit(&key, &bytes, check, |delay| context.sleep(delay, task), task).await?;
+    Ok(bytes.len() as u64)
 }

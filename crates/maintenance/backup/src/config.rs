@@ -17,8 +17,8 @@ config_section! {
     /// Backup settings.
     pub struct BackupConfig {
         /// Repository for scheduled backups and the commit log archive; empty disables both. Use the
-        /// same value on every node. A directory must be shared by all nodes. S3 credentials, region
-        /// and endpoint come from the AWS_* environment variables.
+        /// same value on every node. A directory must be shared by all nodes. The credentials and
+        /// endpoint of a bucket come from the AWS_*, GOOGLE_* or AZURE_* environment variables.
         url: String = String::new() => key("backup.url", URL),
         /// Time between the starts of scheduled backups.
         interval: Duration = DAY => key("backup.interval", Time(SECOND, 365 * DAY)),
@@ -48,19 +48,58 @@ impl BackupConfig {
 }
 
 const URL: Custom<String> = Custom {
-    valid_values: "an absolute path, s3://BUCKET/PREFIX without credentials, or empty",
+    valid_values: "an absolute path, s3://, gs:// or az://BUCKET/PREFIX, or empty",
     parse: |text| (text.is_empty() || BackupUrl::parse(text).is_ok()).then(|| text.to_owned()),
     show: String::clone,
 };
+
+/// The interface of an object store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Provider {
+    /// Amazon S3, or a compatible server.
+    S3,
+    /// Google Cloud Storage.
+    Google,
+    /// Azure Blob Storage.
+    Azure,
+}
+
+impl Provider {
+    /// Returns the provider whose scheme starts `url`.
+    pub fn of(url: &str) -> Option<Provider> {
+        let providers = [Provider::S3, Provider::Google, Provider::Azure];
+        providers.into_iter().find(|provider| url.starts_with(provider.scheme()))
+    }
+
+    /// Returns the start of its URLs, such as `s3://`.
+    pub fn scheme(self) -> &'static str {
+        match self {
+            Provider::S3 => "s3://",
+            Provider::Google => "gs://",
+            Provider::Azure => "az://",
+        }
+    }
+
+    /// Returns the start of the names of its environment variables, such as `AWS_`.
+    pub fn variable_prefix(self) -> &'static str {
+        match self {
+            Provider::S3 => "AWS_",
+            Provider::Google => "GOOGLE_",
+            Provider::Azure => "AZURE_",
+        }
+    }
+}
 
 /// A parsed backup URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupUrl<'a> {
     /// An absolute path, optionally written as `file:///path`.
     Directory(&'a str),
-    /// `s3://bucket/prefix`.
-    S3 {
-        /// The bucket name.
+    /// `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
+    Bucket {
+        /// The provider that the scheme names.
+        provider: Provider,
+        /// The name of the bucket or container.
         bucket: &'a str,
         /// The key prefix, without leading or trailing slashes. May be empty.
         prefix: &'a str,
@@ -74,22 +113,25 @@ impl BackupUrl<'_> {
     ///
     /// Returns what was expected. It never quotes the URL, which might contain credentials.
     pub fn parse(url: &str) -> Result<BackupUrl<'_>, &'static str> {
-        let Some(rest) = url.strip_prefix("s3://") else {
+        let Some(provider) = Provider::of(url) else {
             let path = url.strip_prefix("file://").unwrap_or(url);
             return if std::path::Path::new(path).has_root() {
                 let trimmed = path.trim_end_matches('/');
                 Ok(BackupUrl::Directory(if trimmed.is_empty() { "/" } else { trimmed }))
             } else {
-                Err("expected an absolute path or s3://BUCKET/PREFIX")
+                Err("expected an absolute path, or s3://, gs:// or az://BUCKET/PREFIX")
             };
         };
+        let rest = &url[provider.scheme().len()..];
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
         if bucket.is_empty() || !bucket.chars().all(is_allowed) || prefix.contains(['@', '?']) {
-            return Err("expected s3://BUCKET/PREFIX; set credentials and the endpoint in the \
-                        AWS_* environment variables of each node");
+            return Err(
+                "expected BUCKET/PREFIX after the scheme; set credentials and the endpoint \
+                        in the AWS_*, GOOGLE_* or AZURE_* environment variables of each node",
+            );
         }
-        Ok(BackupUrl::S3 { bucket, prefix: prefix.trim_matches('/') })
+        Ok(BackupUrl::Bucket { provider, bucket, prefix: prefix.trim_matches('/') })
     }
 }
 
@@ -98,14 +140,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_absolute_paths_and_plain_s3_urls_are_accepted() {
+    fn only_absolute_paths_and_plain_bucket_urls_are_accepted() {
         assert_eq!(BackupUrl::parse("file:///a/b"), Ok(BackupUrl::Directory("/a/b")));
         assert_eq!(BackupUrl::parse("/a/b/"), Ok(BackupUrl::Directory("/a/b")));
-        assert_eq!(
-            BackupUrl::parse("s3://b/x/y/"),
-            Ok(BackupUrl::S3 { bucket: "b", prefix: "x/y" })
-        );
-        for url in ["", "a/b", "gs://b", "s3://", "s3://key:secret@b/x", "s3://b/x?token=1"] {
+        for (scheme, provider) in
+            [("s3", Provider::S3), ("gs", Provider::Google), ("az", Provider::Azure)]
+        {
+            let expected = BackupUrl::Bucket { provider, bucket: "b", prefix: "x/y" };
+            assert_eq!(BackupUrl::parse(&format!("{scheme}://b/x/y/")), Ok(expected));
+            for rest in ["", "key:secret@b/x", "key:se/cret@b", "b/x?sig=1"] {
+                assert!(BackupUrl::parse(&format!("{scheme}://{rest}")).is_err(), "{rest}");
+            }
+        }
+        for url in ["", "a/b", "ftp://b"] {
             assert!(BackupUrl::parse(url).is_err(), "{url}");
         }
     }

@@ -23,6 +23,7 @@ use helenus_storage::Engine;
 
 use crate::config::{BackupConfig, BackupUrl};
 use crate::error::{BackupError, Result};
+use crate::upload_memory::UploadMemory;
 
 /// Time for a cancelled operation to clean up before it is dropped.
 const CANCELLATION_GRACE: Duration = Duration::from_secs(5);
@@ -41,6 +42,7 @@ pub struct BackupContext {
     pub clock_skew_max: Duration,
     /// The memory for the data that is in flight to a repository, and again for that from it.
     pub transfer_bytes: u64,
+    pub upload_memory: Arc<UploadMemory>,
     pub data_dir: PathBuf,
     pub disk: Arc<dyn Disk>,
     pub random: Arc<dyn Random>,
@@ -92,7 +94,7 @@ impl BackupContext {
     }
 
     /// Awaits `work`, which should clean up and fail when `task` is cancelled. It is dropped if it
-    /// takes too long to do so, for example while retrying a request to S3.
+    /// takes too long to do so, for example while an object store does not answer.
     pub(crate) fn with_cancellation<'a, T: 'a>(
         &'a self,
         task: &'a Task,

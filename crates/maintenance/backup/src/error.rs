@@ -20,6 +20,11 @@ pub enum BackupError {
     #[error("{0} is missing")]
     Missing(String),
     #[error(
+        "{0} is in an archive storage class and cannot be read; have the provider restore the \
+         repository's objects (S3: RestoreObject, Azure: rehydration), then repeat the command"
+    )]
+    Archived(String),
+    #[error(
         "{location} has format version {version}, but this program reads {supported}: use a \
          matching version"
     )]

@@ -5,9 +5,13 @@
 //! operation waits until the prunes that it sees have ended. This needs no conditional writes and
 //! works across clusters.
 //!
-//! The lease of a crashed operation expires. A holder that cannot renew gives up after half the
-//! lease's duration, which leaves the other half for clock skew and requests in flight. Both sides
-//! also count monotonic time, because a clock that is set back leaves the expiry in the future.
+//! The lease of a crashed operation expires. For its holder, a lease *lapses* after half its
+//! duration without a renewal, which leaves the other half for clock skew and requests in flight. Both
+//! sides also count monotonic time, because a clock that is set back leaves the expiry in the future.
+//!
+//! A prune whose lease has lapsed fails. Any other holder takes its lease again, but a prune may have
+//! overlooked it meanwhile: a reader then fails on a missing object, and a backup finds out in
+//! [`Lease::commit`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +22,18 @@ use helenus_platform::clock::Clock;
 use helenus_platform::collections::SortedMap;
 use serde::{Deserialize, Serialize};
 
-use crate::context::BackupContext;
+use crate::context::{BackupContext, check_cancelled, micros};
 use crate::error::{BackupError, Result, describe_invalid_json};
 use crate::store::Store;
 
 const DIR: &str = "leases";
 pub(crate) const DURATION_MICROS: i64 = 600_000_000;
+const DURATION: Duration = Duration::from_micros(DURATION_MICROS as u64);
+const LAPSE_AFTER: Duration = Duration::from_micros(DURATION_MICROS as u64 / 2);
+/// Time allowed for deleting a lease that blocks no other operation.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Each attempt lasts until the lease lapses.
+const COMMIT_ATTEMPTS_MAX: usize = 3;
 const RENEW_AFTER_MICROS: i64 = 60_000_000;
 /// The pause between two reads of the leases by [`delete_postdated`].
 pub(crate) const WATCH_INTERVAL: Duration = Duration::from_secs(15);
@@ -79,7 +89,7 @@ pub(crate) async fn delete_postdated<F: Future<Output = Result<()>>>(
     let mut unchanged = read_records(store).await?;
     let latest_expiry = clock.wall_micros().saturating_add(DURATION_MICROS + DURATION_MICROS / 2);
     unchanged.retain(|_, record| record.expires_at_micros > latest_expiry);
-    let deadline = clock.monotonic() + Duration::from_micros(DURATION_MICROS as u64);
+    let deadline = clock.monotonic() + DURATION;
     let mut is_overdue = false;
     while !unchanged.is_empty() && !is_overdue {
         wait().await?;
@@ -100,6 +110,8 @@ pub(crate) struct Lease<'a> {
     holder: Holder,
     renewed_at_micros: i64,
     renewed_at_monotonic: Duration,
+    /// Whether the lease was taken again since it last waited for prunes.
+    was_retaken: bool,
     /// The leases of the prunes that this one waits for, by key.
     prunes: SortedMap<String, Record>,
     /// Monotonic.
@@ -113,25 +125,56 @@ impl<'a> Lease<'a> {
         id: u64,
         holder: Holder,
     ) -> Result<Lease<'a>> {
-        let lease = Lease {
+        let mut lease = Lease {
             store,
             key: format!("{DIR}/{id:016x}.json"),
             holder,
             renewed_at_micros: clock.wall_micros(),
             renewed_at_monotonic: clock.monotonic(),
+            was_retaken: false,
             prunes: SortedMap::new(),
             prunes_changed_at: clock.monotonic(),
             clock,
         };
-        lease.write(lease.renewed_at_micros).await?;
+        lease.extend().await?;
+        // The write may have waited for the end of an outage.
+        if lease.is_overdue() {
+            lease.extend().await?;
+        }
+        lease.was_retaken = false;
         Ok(lease)
     }
 
-    async fn write(&self, now: i64) -> Result<()> {
-        let record =
-            Record { holder: self.holder.clone(), expires_at_micros: now + DURATION_MICROS };
+    async fn write(&self, expires_at_micros: i64) -> Result<()> {
+        let record = Record { holder: self.holder.clone(), expires_at_micros };
         let text = format!("{:LEASE_BYTES$}", serde_json::to_string(&record)?);
         self.store.put_all(&self.key, text.into_bytes()).await
+    }
+
+    async fn extend(&mut self) -> Result<()> {
+        let now = self.clock.wall_micros();
+        let now_monotonic = self.clock.monotonic();
+        self.write(now + DURATION_MICROS).await?;
+        self.was_retaken |= self.is_overdue();
+        self.renewed_at_micros = now;
+        self.renewed_at_monotonic = now_monotonic;
+        if self.holder == Holder::Prune && !self.is_overdue() {
+            self.store.set_deadline(Some(now_monotonic + LAPSE_AFTER));
+        }
+        Ok(())
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.age_micros() >= micros(LAPSE_AFTER)
+    }
+
+    /// Returns whether a prune may have overlooked this lease since it last waited for prunes.
+    fn has_lapsed(&self) -> bool {
+        self.was_retaken || self.is_overdue()
+    }
+
+    fn expired(&self) -> BackupError {
+        BackupError::LeaseExpired(self.store.location(&self.key))
     }
 
     fn micros_since(&self, monotonic: Duration) -> i64 {
@@ -143,25 +186,22 @@ impl<'a> Lease<'a> {
         wall_age.max(self.micros_since(self.renewed_at_monotonic))
     }
 
-    /// Renews the lease if that is due, and fails if it can no longer be relied on.
+    /// Renews the lease if that is due.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a prune's lease has lapsed, or if another could not be written for its whole duration.
     pub(crate) async fn renew(&mut self) -> Result<()> {
-        if self.age_micros() < RENEW_AFTER_MICROS {
-            return Ok(());
-        }
-        let now = self.clock.wall_micros();
-        let now_monotonic = self.clock.monotonic();
-        let result = self.write(now).await;
-        if self.age_micros() > DURATION_MICROS / 2 {
-            return Err(BackupError::LeaseExpired(self.store.location(&self.key)));
-        }
-        match result {
-            Ok(()) => {
-                self.renewed_at_micros = now;
-                self.renewed_at_monotonic = now_monotonic;
+        let is_prune = self.holder == Holder::Prune;
+        if self.age_micros() >= RENEW_AFTER_MICROS && !(is_prune && self.has_lapsed()) {
+            match self.extend().await {
+                Ok(()) => {}
+                Err(error @ BackupError::Cancelled) => return Err(error),
+                Err(error) if self.age_micros() >= DURATION_MICROS => return Err(error),
+                Err(error) => tracing::warn!(%error, "cannot renew backup lease, retrying"),
             }
-            Err(error) => tracing::warn!(%error, "cannot renew backup lease, retrying"),
         }
-        Ok(())
+        if is_prune && self.has_lapsed() { Err(self.expired()) } else { Ok(()) }
     }
 
     /// Returns the holders of the other leases that have not expired by `now_micros`. A prune also
@@ -209,22 +249,86 @@ impl<'a> Lease<'a> {
         context: &BackupContext,
         task: &Task,
     ) -> Result<()> {
-        let mut backoff = Backoff::default();
-        while self.sees_prune().await? {
-            task.set_waiting(Some(
-                "a prune of the repository to finish; a crashed one expires after 10 minutes"
-                    .into(),
-            ));
-            context.sleep(backoff.next_delay(), task).await?;
-            self.renew().await?;
-        }
-        task.set_waiting(None);
-        Ok(())
+        self.await_prunes_with(|delay| context.sleep(delay, task), task).await
     }
 
-    pub(crate) async fn release(self) {
-        if let Err(error) = self.store.delete(&self.key).await {
-            tracing::warn!(%error, "cannot delete backup lease; it will expire");
+    async fn await_prunes_with<S: Future<Output = Result<()>>>(
+        &mut self,
+        sleep: impl Fn(Duration) -> S,
+        task: &Task,
+    ) -> Result<()> {
+        let mut backoff = Backoff::default();
+        loop {
+            self.renew().await?;
+            self.was_retaken = false;
+            if self.sees_prune().await? {
+                task.set_waiting(Some(
+                    "a prune of the repository to finish; a crashed one expires after 10 minutes"
+                        .into(),
+                ));
+            } else if !self.is_overdue() {
+                task.set_waiting(None);
+                return Ok(());
+            }
+            sleep(backoff.next_delay()).await?;
         }
     }
+
+    /// Writes the manifest `key`, such that no prune can have deleted a file that `check` has seen.
+    ///
+    /// # Errors
+    ///
+    /// Fails with the error of `check`. If that is [`BackupError::Missing`], no manifest remains.
+    pub(crate) async fn commit<C: Future<Output = Result<()>>, S: Future<Output = Result<()>>>(
+        &mut self,
+        key: &str,
+        manifest: &[u8],
+        check: impl Fn() -> C,
+        sleep: impl Fn(Duration) -> S,
+        task: &Task,
+    ) -> Result<()> {
+        let mut may_be_written = false;
+        for _ in 0..COMMIT_ATTEMPTS_MAX {
+            if self.has_lapsed() {
+                self.await_prunes_with(&sleep, task).await?;
+            }
+            let checked = check().await;
+            if may_be_written && matches!(checked, Err(BackupError::Missing(_))) {
+                self.store.delete(key).await?;
+            }
+            checked?;
+            self.renew().await?;
+            check_cancelled(task)?;
+            if self.has_lapsed() {
+                continue;
+            }
+            self.store.set_deadline(Some(self.renewed_at_monotonic + LAPSE_AFTER));
+            let written = self.store.put_all(key, manifest.to_vec()).await;
+            self.store.set_deadline(None);
+            if !self.has_lapsed() {
+                return written;
+            }
+            may_be_written = true;
+        }
+        Err(self.expired())
+    }
+
+    /// Deletes the lease. A prune's blocks other operations, so that is retried until it expires.
+    pub(crate) async fn release(self) {
+        let mut deadline = self.clock.monotonic() + RELEASE_TIMEOUT;
+        if self.holder == Holder::Prune {
+            deadline = deadline.max(self.renewed_at_monotonic + DURATION);
+        }
+        self.store.set_deadline(Some(deadline));
+        if let Err(error) = self.store.delete(&self.key).await {
+            // The credentials may allow writes but no deletes.
+            let is_ended = self.write(0).await.is_ok();
+            let outcome = if is_ended { "marked it as expired" } else { "it will expire" };
+            tracing::warn!(%error, "cannot delete backup lease; {outcome}");
+        }
+        self.store.set_deadline(None);
+    }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,4 +1,4 @@
-//! Cluster backup to a directory or S3, and restore into a running cluster.
+//! Cluster backup to a directory or an object store, and restore into a running cluster.
 //!
 //! The node that receives a command coordinates it. It splits the command into steps, which every
 //! node runs on its own data (`steps.rs`). SSTables move directly between the nodes and the
@@ -36,8 +36,9 @@
 //! | `lease` | Excludes concurrent operations on a repository |
 //! | [`keys`] | The wrapped data keys of encrypted backups and snapshots |
 //! | [`manifest`] | The contents of a backup or snapshot, and its quorum coverage |
-//! | `store` | Object storage: a directory or S3 |
+//! | `store` | Object storage: a directory, S3, Google Cloud Storage or Azure |
 //! | `context` | The node's services, and cancellation |
+//! | `upload_memory` | Limits the payload of all uploads of a node |
 
 mod archive;
 mod auto_snapshot;
@@ -73,6 +74,7 @@ mod status;
 mod steps;
 mod store;
 mod undrop;
+mod upload_memory;
 mod verify;
 
 #[cfg(feature = "fault-injection")]
@@ -91,6 +93,7 @@ pub use status::RepositoryStatus;
 #[cfg(feature = "simulation")]
 pub use store::REMOTE_DIRECTORY;
 pub use undrop::{ListedRemoval, RemovalList, UndropOptions, UndropSummary};
+pub use upload_memory::{Reservation, UploadMemory};
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
 pub const CODECS: &[helenus_platform::encoding::Codec] = helenus_platform::encoding::codecs![

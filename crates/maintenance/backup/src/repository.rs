@@ -578,7 +578,6 @@ mod tests {
         }
         fixture.clock.advance(Duration::from_micros(DURATION_MICROS as u64));
         assert_eq!(fixture.prune().unwrap().deleted_files, 3);
-        assert!(matches!(lease.renew().now_or_never(), Some(Err(BackupError::LeaseExpired(_)))));
     }
 
     #[test]
@@ -625,7 +624,6 @@ mod tests {
         fixture.clock.set_wall_micros(0);
         assert_eq!(watch(None), 630);
         assert_eq!(fixture.prune().unwrap().deleted_files, 3);
-        assert!(matches!(backup.renew().now_or_never(), Some(Err(BackupError::LeaseExpired(_)))));
     }
 
     #[test]

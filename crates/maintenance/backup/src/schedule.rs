@@ -92,12 +92,11 @@ impl Schedule {
     /// Returns the time after which the next backup is due.
     async fn back_up_if_due(&mut self) -> Result<Duration> {
         let interval = self.runner.context.config.interval;
-        let age = self.refresh_latest().await;
-        if let Ok(Some(age)) = age
-            && age < interval
-        {
-            return Ok(interval - age);
-        }
+        let age = match self.refresh_latest().await {
+            Ok(Some(age)) if age < interval => return Ok(interval - age),
+            Err(error) if self.latest_age().is_some_and(|age| age < interval) => return Err(error),
+            age => age,
+        };
         let BackupContext { config, task_registry, .. } = &self.runner.context;
         let task = task_registry.start("backup", format!("scheduled, to {}", config.url));
         // As a task, a repository that cannot be read shows in `helenus status`.
@@ -149,7 +148,7 @@ impl Schedule {
     /// Updates `latest` and the metric, and returns the age of the latest backup.
     async fn refresh_latest(&mut self) -> Result<Option<Duration>> {
         let context = &self.runner.context;
-        let store = store::open(context, &context.config.url, &Task::detached())?;
+        let store = store::open_background(context)?;
         let mut names = repository::own_names(context, &*store).await?;
         names.retain(|name| BackupKind::of(name) != BackupKind::Selective);
         if names.last() != self.reported.as_ref() {
@@ -169,8 +168,13 @@ impl Schedule {
             },
         };
         self.latest = Some((name, started_at));
-        let age = context.clock.wall_micros().saturating_sub(started_at);
-        Ok(Some(Duration::from_micros(age.unsigned_abs())))
+        Ok(self.latest_age())
+    }
+
+    fn latest_age(&self) -> Option<Duration> {
+        let (_, started_at) = self.latest.as_ref()?;
+        let age = self.runner.context.clock.wall_micros().saturating_sub(*started_at);
+        Some(Duration::from_micros(age.unsigned_abs()))
     }
 
     /// Sets the metrics from the latest of the backups `names`, and from the last complete one.
@@ -204,7 +208,7 @@ impl Schedule {
         let mut delay =
             if config.is_archiving() { config.archive_interval } else { CHECK_INTERVAL };
         let cluster = cluster_tag(context.metadata.cluster_id());
-        let store = store::open(context, &config.url, &Task::detached())?;
+        let store = store::open_background(context)?;
         // What was archived while the clocks were ahead says nothing about the present.
         let names = repository::own_names(context, &*store).await?;
         let is_counted = |name: &&String| BackupKind::of(name) != BackupKind::Selective;

@@ -263,7 +263,7 @@ fn replaced(path: &Path) -> helenus_storage::Error {
 fn snapshot_dir(url: &str) -> Result<PathBuf> {
     match BackupUrl::parse(url).map_err(BackupError::InvalidUrl)? {
         BackupUrl::Directory(path) => Ok(path.into()),
-        BackupUrl::S3 { .. } => Err(BackupError::InvalidUrl("a snapshot must be a directory")),
+        BackupUrl::Bucket { .. } => Err(BackupError::InvalidUrl("a snapshot must be a directory")),
     }
 }
 

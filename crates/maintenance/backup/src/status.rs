@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::types::text::print_timestamp_iso;
-use helenus_jobs::task::Task;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -101,7 +100,7 @@ impl StatusCache {
 
 /// Returns this cluster's readable backups, oldest first.
 async fn list_own_backups(context: &BackupContext) -> Result<Vec<ListedBackup>> {
-    let store = store::open(context, &context.config.url, &Task::detached())?;
+    let store = store::open_background(context)?;
     let cluster = cluster_tag(context.metadata.cluster_id());
     let mut backups = repository::list(&*store).await?;
     backups.retain(|backup| backup.error.is_none() && cluster_of(&backup.name) == cluster);

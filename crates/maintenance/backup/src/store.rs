@@ -1,11 +1,12 @@
-//! The [`Store`] trait: objects in a directory or an S3 bucket.
+//! The [`Store`] trait: objects in a directory or in a bucket of an object store.
 
+#[cfg(feature = "cloud")]
+mod cloud;
 mod directory;
-#[cfg(feature = "s3")]
-mod s3;
 
 use std::ops::Range;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
@@ -32,6 +33,8 @@ pub(crate) type Visitor<'a> = &'a mut (dyn FnMut(String, u64) + Send);
 /// The futures may block on disk I/O, so they must run on a worker thread.
 pub(crate) trait Store: Send + Sync {
     /// Creates or replaces an object of `bytes` bytes, atomically and durably.
+    ///
+    /// A put may hold memory that the node's other puts wait for, so it must be polled until it ends.
     fn put<'a>(&'a self, key: &'a str, bytes: u64, chunks: Chunks<'a>)
     -> BoxFuture<'a, Result<()>>;
 
@@ -46,6 +49,15 @@ pub(crate) trait Store: Send + Sync {
 
     /// Deletes an object durably, if it exists.
     fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<()>>;
+
+    /// Fails if an object that is listed cannot be read, as in an archive storage class.
+    fn probe<'a>(&'a self, _key: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Makes a store that retries fail its requests, instead of sending any after the monotonic
+    /// time `deadline`.
+    fn set_deadline(&self, _deadline: Option<Duration>) {}
 
     /// Returns an object's URL or path, for messages.
     fn location(&self, key: &str) -> String;
@@ -78,14 +90,41 @@ impl dyn Store + '_ {
     }
 }
 
-/// Opens the store at `url`, without accessing it. `task` shows when it waits for the server.
-pub(crate) fn open(context: &BackupContext, url: &str, _task: &Task) -> Result<Box<dyn Store>> {
+/// What a store is opened for.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "cloud"), expect(dead_code, reason = "a directory does not retry"))]
+enum Usage<'a> {
+    Task(&'a Task),
+    Background,
+}
+
+/// Opens the store at `url`, without accessing it.
+///
+/// It retries passing errors for ten minutes, unless `task` is cancelled. `task` shows the wait.
+pub(crate) fn open(context: &BackupContext, url: &str, task: &Task) -> Result<Box<dyn Store>> {
+    open_for(context, url, Usage::Task(task))
+}
+
+/// Opens the store at `backup.url` for a caller that reports an outage and retries by itself.
+///
+/// Requests fail within seconds. Puts do not wait for the memory of other uploads, so the caller
+/// must limit their payloads.
+pub(crate) fn open_background(context: &BackupContext) -> Result<Box<dyn Store>> {
+    open_for(context, &context.config.url, Usage::Background)
+}
+
+#[cfg_attr(not(feature = "cloud"), expect(unused_variables, reason = "a directory does not retry"))]
+fn open_for(context: &BackupContext, url: &str, usage: Usage<'_>) -> Result<Box<dyn Store>> {
     match BackupUrl::parse(url).map_err(BackupError::InvalidUrl)? {
         BackupUrl::Directory(root) => Ok(directory(context, root)),
-        #[cfg(feature = "s3")]
-        BackupUrl::S3 { bucket, prefix } => Ok(Box::new(s3::S3Store::open(bucket, prefix)?)),
-        #[cfg(not(feature = "s3"))]
-        BackupUrl::S3 { .. } => Err(BackupError::InvalidUrl("this build does not support S3")),
+        #[cfg(feature = "cloud")]
+        BackupUrl::Bucket { provider, bucket, prefix } => {
+            Ok(Box::new(cloud::CloudStore::open(context, provider, bucket, prefix, usage)?))
+        }
+        #[cfg(not(feature = "cloud"))]
+        BackupUrl::Bucket { .. } => {
+            Err(BackupError::InvalidUrl("this build does not support object stores"))
+        }
     }
 }
 

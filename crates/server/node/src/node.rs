@@ -634,6 +634,7 @@ impl NodeBuilder {
             write_timeout: Box::new(move || coordinator.longest_timeouts().write),
             clock_skew_max: config.clock.skew_max(),
             transfer_bytes: config.backup_transfer_bytes(),
+            upload_memory: Arc::default(),
             data_dir: config.data_dir.clone(),
             disk: platform.disk.clone(),
             random: platform.random.clone(),

@@ -17,7 +17,6 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
 use helenus_consensus::logged_state;
-use helenus_jobs::task::Task;
 use helenus_platform::backoff::{Backoff, retry_delay};
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::Disk;
@@ -476,7 +475,7 @@ impl Worker<'_> {
         let store = match &mut destination.store {
             Some(store) => store.clone(),
             unopened => {
-                let store = store::open(context, &context.config.url, &Task::detached())?;
+                let store = store::open_background(context)?;
                 unopened.insert(store.into()).clone()
             }
         };

@@ -238,6 +238,11 @@ impl<'a> Uploader<'a> {
         expected_crc: u32,
         progress: &FileProgress<'_>,
     ) -> Result<bool> {
+        if let Err(error) = self.store.probe(key).await {
+            check_cancelled(self.task)?;
+            tracing::warn!(%error, "replacing an object in the backup repository");
+            return Ok(false);
+        }
         let Some(rotation) = &self.rotation else { return Ok(true) };
         // After a difference or an error, the checksum tells which copy is damaged.
         if let Some(ranges) = rotation.due_ranges(key, source.bytes)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use helenus_auth::audit::Category;
-use helenus_backup::config::BackupUrl;
+use helenus_backup::config::{BackupUrl, Provider};
 use helenus_backup::{
     BackupError, BackupSummary, KeyspaceSelection, ListedBackup, ListedRemoval, PruneSummary,
     RemovalList, RepositoryStatus, RestoreOptions, RestoreSummary, UndropOptions, UndropSummary,
@@ -65,7 +65,7 @@ pub enum BackupOutput {
 /// Starts a task that operates on a backup repository.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Backup {
-    /// `s3://bucket/prefix` or an absolute path. Empty selects the node's `backup.url`.
+    /// A bucket's URL or an absolute path. Empty selects the node's `backup.url`.
     pub url: String,
     /// The operation.
     pub action: BackupAction,
@@ -124,14 +124,14 @@ impl Command for Backup {
     }
 }
 
-/// Back up the whole cluster to a directory or S3, or list, verify and prune backups
+/// Back up the whole cluster to a directory or a bucket, or list, verify and prune backups
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP_HELP)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
     command: Option<RepositoryCommand>,
-    /// Repository: s3://BUCKET/PREFIX or a shared directory [default: the node's backup.url]
+    /// Repository: an s3://, gs:// or az:// URL, or a shared directory [default: the node's backup.url]
     url: Option<String>,
     /// Back up only these keyspaces, separated by commas
     #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
@@ -415,12 +415,13 @@ impl Command for ListRemovals {
     }
 }
 
-const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, or a directory that every node \
+const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, \
+    az://CONTAINER/PREFIX, or a directory that every node \
     can write at the same path. Each node uploads the SSTables that the repository lacks, using \
-    its own AWS_* environment variables. The backup contains every write that was acknowledged at \
-    QUORUM or LOCAL_QUORUM before it began. It holds each transaction and logged batch wholly \
-    or not at all. If nodes are down or files are corrupt, so that this cannot be guaranteed, it \
-    saves all that it can read, names the rest and fails.\
+    its own AWS_*, GOOGLE_* or AZURE_* environment variables. The backup contains every write that \
+    was acknowledged at QUORUM or LOCAL_QUORUM before it began, and each transaction and logged \
+    batch wholly or not at all. If nodes are down or files are corrupt, so that this cannot be \
+    guaranteed, it saves all that it can read, names the rest and fails.\
     \n\nExamples:\n  helenus backup\n  \
     helenus backup s3://backups/production\n  helenus backup /mnt/backups --omit \
     scratch,cache\n  helenus backup list /mnt/backups\n  \
@@ -463,7 +464,7 @@ struct RepositoryArgs {
     // Declares the options. `invoke` receives their values.
     #[command(flatten)]
     node: NodeArgs,
-    /// Repository: s3://BUCKET/PREFIX or a directory [default: the node's backup.url]
+    /// Repository: an s3://, gs:// or az:// URL, or a directory [default: the node's backup.url]
     url: Option<String>,
 }
 
@@ -489,13 +490,14 @@ fn parse_moment(text: &str) -> Result<i64, &'static str> {
 ///
 /// A bare relative path is rejected, because it may be a mistyped URL or subcommand.
 pub(super) fn absolute(node: &NodeArgs, url: String) -> CliResult<String> {
-    if url.starts_with("s3://") || url.starts_with("file://") {
+    if Provider::of(&url).is_some() || url.starts_with("file://") {
         return Ok(url);
     }
     if !["/", "./", "../"].into_iter().any(|prefix| url.starts_with(prefix)) {
         // The URL is not quoted, since it might contain credentials.
-        let message = "invalid backup URL: expected s3://BUCKET/PREFIX, file:///PATH, an absolute \
-                       path, or a relative path that starts with ./ or ../";
+        let message = "invalid backup URL: expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, \
+                       az://CONTAINER/PREFIX, file:///PATH, an absolute path, or a relative path \
+                       that starts with ./ or ../";
         return Err(CliError::usage(message));
     }
     absolute_path(node, &url, "the nodes")

@@ -101,7 +101,7 @@ impl Command for EncryptionRewrite {
 /// Starts a task that wraps the data keys in a repository with the cluster's master key.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct EncryptionRewrap {
-    /// `s3://bucket/prefix`, or the absolute path of a repository or a copied snapshot.
+    /// A bucket's URL, or the absolute path of a repository or a copied snapshot.
     pub url: String,
 }
 
@@ -144,7 +144,7 @@ enum EncryptionCommand {
     Rewrap {
         #[command(flatten)]
         node: NodeArgs,
-        /// Repository or copied snapshot: s3://BUCKET/PREFIX or a directory
+        /// Repository or copied snapshot: an s3://, gs:// or az:// URL, or a directory
         url: String,
     },
 }
