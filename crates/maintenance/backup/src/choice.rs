@@ -12,13 +12,14 @@ use helenus_jobs::task::Task;
 use helenus_platform::collections::SortedMap;
 use helenus_storage::model::TableId;
 
-use crate::archive::timeline::{Detail, Timeline};
+use crate::archive::timeline::{Detail, Timeline, format_exact_time};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::manifest::absent::list_names;
 use crate::manifest::{Manifest, cluster_tag};
 use crate::repository::{self, BackupKind, cluster_of};
 use crate::restore_plan::{RestoreOptions, defines};
+use crate::steps::StepRunner;
 use crate::store::{self, Store};
 
 /// What a restore reads.
@@ -28,6 +29,14 @@ pub(crate) struct Choice {
     pub(crate) at_micros: Option<i64>,
     /// Warnings about what the repository holds beyond that.
     pub(crate) notes: Vec<String>,
+}
+
+/// Returns the flags of `helenus restore` that select a backup and a moment.
+pub(crate) fn flags(backup: &str, at_micros: Option<i64>) -> String {
+    match at_micros {
+        Some(micros) => format!("--backup {backup} --at {}", format_exact_time(micros)),
+        None => format!("--backup {backup}"),
+    }
 }
 
 /// The backups of one cluster.
@@ -208,15 +217,50 @@ pub(crate) async fn to_verify(context: &BackupContext, url: &str, task: &Task) -
 }
 
 /// Chooses for a restore that names neither a backup nor a moment.
+///
+/// # Errors
+///
+/// Fails with the choices if an unfinished restore has read something else, because the cluster may
+/// since have backed up its incomplete tables.
 pub(crate) async fn choose(
-    context: &BackupContext,
+    runner: &StepRunner,
     url: &str,
     options: &RestoreOptions,
     task: &Task,
 ) -> Result<Choice> {
-    let store = store::open(context, url, task)?;
+    let store = store::open(&runner.context, url, task)?;
     let names = repository::names(&*store).await?;
-    let clusters = Backups::group(&*store, url, &names, options.cluster.as_deref())?;
+    let chosen = choose_latest(&runner.context, url, &*store, &names, options).await;
+    let mut unfinished = runner.downloads.unfinished().await?;
+    unfinished.retain(|flags| names.iter().any(|name| flags.contains(name)));
+    let mut choices = String::new();
+    for flags in &unfinished {
+        choices += &format!("\n  {flags} (continues the unfinished restore)");
+    }
+    match chosen {
+        Ok(choice) => {
+            let latest = flags(&choice.backup, choice.at_micros);
+            if unfinished.is_empty() || unfinished.contains(&latest) {
+                return Ok(choice);
+            }
+            Err(BackupError::Rejected(format!(
+                "a restore from {url} is unfinished, and later backups may hold its incomplete \
+                 tables. Nothing was changed. Pass one of:{choices}\n  {latest} (the latest)"
+            )))
+        }
+        Err(BackupError::Rejected(message)) => Err(BackupError::Rejected(message + &choices)),
+        Err(error) => Err(error),
+    }
+}
+
+async fn choose_latest(
+    context: &BackupContext,
+    url: &str,
+    store: &dyn Store,
+    names: &[String],
+    options: &RestoreOptions,
+) -> Result<Choice> {
+    let clusters = Backups::group(store, url, names, options.cluster.as_deref())?;
     let cluster_id = context.metadata.cluster_id();
     let own = cluster_tag(cluster_id);
     let backups = select_cluster(url, clusters, &own).await?;

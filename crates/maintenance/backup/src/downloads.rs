@@ -5,7 +5,8 @@
 //!
 //! ```text
 //! restore/objects/<key>                      an object, or its beginning
-//! restore/progress/<key>/verified            the restore has passed its checks on this node
+//! restore/progress/<key>/verified            the restore has passed its checks on this node; the
+//!                                            text is the flags that select its source
 //! restore/progress/<key>/<source>-<target>   this node has loaded a table
 //! ```
 
@@ -123,9 +124,25 @@ impl Downloads {
         Ok(self.files.list(OBJECTS).await?.values().sum())
     }
 
-    pub(crate) async fn mark_verified(&self, restore: u32) -> Result<()> {
+    /// Records that a restore has passed its checks, and the `flags` that select its source.
+    pub(crate) async fn mark_verified(&self, restore: u32, flags: String) -> Result<()> {
         self.touch();
-        self.files.put_all(&format!("{PROGRESS}/{restore:08x}/{VERIFIED}"), Vec::new()).await
+        let key = format!("{PROGRESS}/{restore:08x}/{VERIFIED}");
+        self.files.put_all(&key, flags.into_bytes()).await
+    }
+
+    /// Returns the `flags` of the restores that have passed their checks here, and not finished.
+    pub(crate) async fn unfinished(&self) -> Result<SortedSet<String>> {
+        let mut restores = SortedSet::new();
+        for key in self.files.list(PROGRESS).await?.keys() {
+            // The restore may have finished since the listing.
+            if key.ends_with(VERIFIED)
+                && let Ok(flags) = self.files.get_all(key, MARK_BYTES_MAX).await
+            {
+                restores.insert(String::from_utf8_lossy(&flags).into_owned());
+            }
+        }
+        Ok(restores)
     }
 
     /// Returns whether an earlier run of the restore has passed its checks here, and not finished.

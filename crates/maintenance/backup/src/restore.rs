@@ -20,7 +20,7 @@ use helenus_schema::{Schema, Table};
 use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::timeline::{format_exact_time, format_time};
+use crate::archive::timeline::format_time;
 use crate::backup::snapshot::is_unchanged;
 use crate::choice::{self, Choice};
 use crate::config::BackupUrl;
@@ -81,7 +81,7 @@ pub(crate) async fn coordinate(
         && !is_snapshot(context, url)
     {
         task.set_activity("reading the repository");
-        let choice = choice::choose(context, url, &options, task).await?;
+        let choice = choice::choose(runner, url, &options, task).await?;
         let Choice { backup, at_micros, notes: choice_notes } = choice;
         options.backup = Some(backup);
         options.at_micros = at_micros;
@@ -378,10 +378,7 @@ impl Restore<'_> {
         // The latest backup may by then be one of the incomplete tables, and a relative time would
         // select a later moment.
         if let Some(name) = &self.id.name {
-            flags += &format!(" --backup {name}");
-        }
-        if let Some(at_micros) = self.options.at_micros {
-            flags += &format!(" --at {}", format_exact_time(at_micros));
+            flags += &format!(" {}", choice::flags(name, self.options.at_micros));
         }
         format!("repeat the command with{flags}")
     }

@@ -104,7 +104,9 @@ pub(crate) async fn verify(
     // The verification may have taken hours.
     purge_check::run(context, purge_checks)?;
     if let Some(resumption) = resumption {
-        downloads.mark_verified(resumption.key).await?;
+        let name = step.source.name.as_deref().unwrap_or_default();
+        let at_micros = step.source.point.as_ref().map(|point| point.at_micros);
+        downloads.mark_verified(resumption.key, choice::flags(name, at_micros)).await?;
     }
     let lost_chunks = damage.chunks.iter().map(|(c, e)| (c.key.clone(), e.to_string())).collect();
     Ok(StepOutput::Verified { corrupt, lost_chunks, archived_bytes: Some(damage.archived_bytes) })

@@ -517,6 +517,26 @@ fn interrupted_restore_fails_and_can_be_repeated() {
     assert_fails(restore(&cluster, renamed("k", "copy")), "copy.t is not empty");
 }
 
+#[test]
+fn repeated_restore_does_not_take_a_backup_of_its_incomplete_tables() {
+    let cluster = start(13, 3, &shared_disk());
+    populate(&cluster, 3);
+    let complete = name_of(&backup(&cluster).unwrap());
+    slow_down_steps(&cluster);
+    let replace = || RestoreOptions { replace: true, ..options() };
+    cluster.admin_detached(0, replace()).unwrap();
+    cluster.run_until("the load", || step_count(&cluster, 0, "loading SSTables") > 0);
+    cluster.restart(0);
+    cluster.await_all_up();
+    cluster.execute(0, "INSERT INTO k.t (a, v) VALUES (-1, 0)", All).unwrap();
+    backup(&cluster).unwrap();
+    let choice = format!("--backup {complete} (continues the unfinished restore)");
+    assert_fails(restore(&cluster, replace()), &choice);
+    restore(&cluster, RestoreOptions { backup: Some(complete), ..replace() }).unwrap();
+    assert_eq!(cluster.count_rows(2, "SELECT * FROM k.t", All), 100);
+    restore(&cluster, replace()).unwrap();
+}
+
 fn is_held(path: impl AsRef<Path>) -> bool {
     path.as_ref().to_string_lossy().contains("/.backup-")
 }
