@@ -30,6 +30,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const COMPLETION_IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 /// The progress of an upload is observed in steps of this size.
 const FRAME_BYTES: usize = 64 << 10;
+/// The end of an upload leaves the socket's buffer unobserved. It gets the time that a slow link takes.
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+const SLOW_BYTES_PER_SECOND: usize = 32 << 10;
 /// The limit on a response, unless a longer range was requested.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// A request has one of these if it asks the machine's metadata service for credentials.
@@ -195,7 +198,9 @@ impl HttpService for Transport {
         let authority = request.uri().authority().map_or("", |authority| authority.as_str());
         let host = authority.rsplit('@').next().unwrap_or_default().to_owned();
         let is_metadata = METADATA_HEADERS.iter().any(|name| request.headers().contains_key(*name));
-        let mut idle_timeout = self.idle_timeout;
+        let buffered_bytes = request.body().content_length().min(SOCKET_BUFFER_BYTES);
+        let drain_time = Duration::from_secs((buffered_bytes / SLOW_BYTES_PER_SECOND) as u64);
+        let mut idle_timeout = self.idle_timeout.saturating_add(drain_time);
         if is_completion(&request) {
             idle_timeout = idle_timeout.max(COMPLETION_IDLE_TIMEOUT);
         }
