@@ -194,7 +194,8 @@ pub(crate) const CI: &[Step] = &[
         needs: &["packages", "build"],
         after: &[],
         commands: &[
-            "tests/harness/with-s3 cargo test --workspace --locked --test it -- --ignored backup::s3_",
+            "filters='backup::s3_ object_stores::s3_'",
+            "tests/harness/with-s3 cargo test --workspace --locked --test it -- --ignored $filters",
         ],
     },
     Step {
@@ -203,7 +204,7 @@ pub(crate) const CI: &[Step] = &[
         needs: &["packages", "build"],
         after: &[],
         commands: &[
-            "others='--skip backup::s3_ --skip mixed:: --skip more_seeds'",
+            "others='--skip backup::s3_ --skip object_stores:: --skip mixed:: --skip more_seeds'",
             "cargo test --workspace --locked --test it -- --ignored $others",
             // Root ignores permissions, so the step `tests` may not have seen the rejection.
             "runner=\"target.'cfg(unix)'.runner='setpriv --bounding-set -dac_override'\"",
@@ -285,6 +286,18 @@ pub(crate) const EXTENDED: &[Step] = &[
             "cargo clippy --package helenus-shell --features parquet --locked -- -D warnings",
             "cargo build --features parquet --locked",
             "tests/run parquet target/debug/helenus",
+        ],
+    },
+    Step {
+        name: "emulators",
+        summary: "Backups to emulators of Azure's and Google's object stores",
+        needs: &[],
+        after: &[],
+        commands: &[
+            "tests='cargo test --workspace --locked --test it -- --ignored'",
+            "tests/harness/with-azurite $tests object_stores::azure_",
+            "tests/harness/with-gcs $tests object_stores::google_emulator",
+            "tests/harness/with-s3 --anonymous $tests object_stores::google_client",
         ],
     },
     Step {

@@ -39,6 +39,7 @@ mod limits;
 mod migrate;
 mod node_names;
 mod nodetool;
+mod object_stores;
 mod panics;
 mod peer_authentication;
 mod recovery;

@@ -1,0 +1,3 @@
+module fault-proxy
+
+go 1.27
