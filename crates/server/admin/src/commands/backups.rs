@@ -131,7 +131,7 @@ impl Command for Backup {
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
     command: Option<RepositoryCommand>,
-    /// Repository: an s3://, gs:// or az:// URL, or a shared directory [default: the node's backup.url]
+    /// Repository: s3://, gs:// or az:// URL, or shared directory [default: the node's backup.url]
     url: Option<String>,
     /// Back up only these keyspaces, separated by commas
     #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]

@@ -24,7 +24,9 @@ pub(super) enum Kind {
     Archived,
     /// The server does not support the checksum of an upload.
     ChecksumUnsupported,
-    /// The credentials, the bucket or the endpoint are wrong.
+    /// The endpoint has a bad certificate, or is no object store.
+    Unusable,
+    /// The credentials or the bucket are wrong.
     Rejected,
     Cancelled,
 }
@@ -42,6 +44,7 @@ impl Failure {
         let variables = format!("the node's {}* environment variables", provider.variable_prefix());
         let remedy = match self.kind {
             Kind::Unreachable => format!("check the network, and the endpoint in {variables}"),
+            Kind::Unusable => format!("check the endpoint in {variables}, and its certificate"),
             Kind::NoCredentials => format!("set them in {variables}"),
             Kind::Rejected => format!("check the bucket, and the credentials in {variables}"),
             Kind::ChecksumUnsupported => "set AWS_CHECKSUM_ALGORITHM=none on each node".to_owned(),
@@ -94,7 +97,7 @@ impl From<object_store::Error> for Failure {
                 TransportError::Connect { .. } => Kind::Unreachable,
                 TransportError::Interrupted { .. } => Kind::Unavailable,
                 TransportError::NoCredentials => Kind::NoCredentials,
-                TransportError::Unusable { .. } => Kind::Rejected,
+                TransportError::Unusable { .. } => Kind::Unusable,
             };
             return Failure { kind, cause: error.to_string() };
         }
