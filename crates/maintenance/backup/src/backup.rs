@@ -6,14 +6,10 @@
 //! | `purpose` | The coordinator | Selects the keyspaces |
 //! | `transactions` | The coordinator | Completes the transactions that the snapshots may split |
 //! | `coverage` | The coordinator | Records what the backup lacks |
-//! | `snapshot` | Each node | Flushes, and links the SSTables |
-//! | `tail` | Each node | Copies the writes between the nodes' snapshots from the commit log |
 //! | `upload` | Each node | Uploads the files that the repository lacks |
 
 mod coverage;
 mod purpose;
-pub(crate) mod snapshot;
-mod tail;
 mod transactions;
 pub(crate) mod upload;
 

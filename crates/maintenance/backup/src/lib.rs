@@ -21,13 +21,14 @@
 //! | `replay` | Stages the chunks' mutations as SSTables, without splitting a transaction |
 //! | `choice` | Chooses the cluster, the backup and the moment that a restore means |
 //! | `reader` | Reads objects with several requests in flight |
-//! | `downloads` | Keeps a node's downloads and progress, for a repeated restore |
 //! | `member_source`, `member_store` | Reads snapshots that stay in the members' data directories |
 //! | `auto_snapshot` | Matches the automatic snapshots of different nodes |
 //! | `source` | Opens a backup or a set of snapshots |
 //! | `rotation` | Selects the share of the reused files that a backup verifies |
 //! | `repository` | Lists and prunes backups |
 //! | `steps`, `message` | Starts and polls the steps on each node |
+//! | `snapshot` | A node's snapshot for a backup, with its log tail |
+//! | `downloads` | Keeps a node's downloads and progress, for a repeated restore |
 //! | `bulk_load`, `restore_members` | Withdraws views during a load, on the members that it needs |
 //! | `archive` | Archives the commit log, and finds the restorable window of each table |
 //! | `restore_plan` | Maps the tables of a source to those of the cluster |
@@ -68,6 +69,7 @@ mod restore_roles;
 mod rotation;
 mod schedule;
 mod service;
+mod snapshot;
 mod source;
 mod space;
 mod status;

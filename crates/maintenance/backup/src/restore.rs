@@ -21,7 +21,6 @@ use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::timeline::format_time;
-use crate::backup::snapshot::is_unchanged;
 use crate::choice::{self, Choice};
 use crate::config::BackupUrl;
 use crate::context::{check_cancelled, micros, participants};
@@ -38,6 +37,7 @@ use crate::restore_members;
 use crate::restore_plan::{RestoreOptions, RestorePlan};
 use crate::restore_point;
 use crate::restore_roles::BackedUpRoles;
+use crate::snapshot::is_unchanged;
 use crate::source::{RestoreSource, is_snapshot};
 use crate::space;
 use crate::steps::{self, StepRunner};

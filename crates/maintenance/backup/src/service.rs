@@ -10,7 +10,7 @@ use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
 use crate::archive::Archiver;
-use crate::backup::{self, BackupSummary, KeyspaceSelection, Purpose, snapshot, upload};
+use crate::backup::{self, BackupSummary, KeyspaceSelection, Purpose, upload};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::member_source;
@@ -20,6 +20,7 @@ use crate::repository::{self, ListedBackup, PruneSummary};
 use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::RestoreOptions;
 use crate::schedule::Schedule;
+use crate::snapshot;
 use crate::space;
 use crate::status::{RepositoryStatus, StatusCache};
 use crate::steps::{StepExecutor, StepRunner};

@@ -23,7 +23,6 @@ use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::archive::Archiver;
-use crate::backup::snapshot::HeldSnapshots;
 use crate::bulk_load::BulkLoads;
 use crate::context::{BackupContext, check_cancelled};
 use crate::downloads::Downloads;
@@ -31,6 +30,7 @@ use crate::error::{BackupError, Result};
 use crate::lease::Lease;
 use crate::manifest::absent::list_names;
 use crate::message::{BackupStep, StepOutput, StepProgress, StepRequest, StepStatus};
+use crate::snapshot::HeldSnapshots;
 
 /// A node delays its response by this long unless the step finishes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

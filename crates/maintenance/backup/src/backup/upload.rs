@@ -19,13 +19,13 @@ use helenus_storage::model::{TableId, Token};
 use helenus_storage::sstable::{SsTable, Verification, salvage};
 use parking_lot::Mutex;
 
-use super::snapshot::{HeldSnapshots, Snapshot, outdated};
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::manifest::FileEntry;
 use crate::message::{StepOutput, UploadStep};
 use crate::repository::SSTABLES;
 use crate::rotation::Rotation;
+use crate::snapshot::{HeldSnapshots, Snapshot, outdated};
 use crate::source::{check_id, open_linked};
 use crate::store::{self, Store};
 

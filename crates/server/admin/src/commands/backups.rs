@@ -429,9 +429,10 @@ const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, \
 
 const RESTORE_HELP: &str = "Without --backup and --at, this restores the cluster's own latest backup \
     or, from another cluster, the newest moment that the repository has. An interrupted restore \
-    continues where it stopped when you repeat it. The needed files and the free disk space are checked before anything \
-    changes. Missing keyspaces, types and tables are created, and all replicas must be up. Instead \
-    of a backup URL, pass the snapshot directories of enough nodes to cover the ring.\
+    continues where it stopped when you repeat it. The needed files and the free disk space are \
+    checked before anything changes. Missing keyspaces, types and tables are created, and all \
+    replicas must be up. Instead of a backup URL, pass the snapshot directories of enough nodes to \
+    cover the ring.\
     \n\nExamples:\n  \
     helenus restore s3://backups/production\n  helenus restore /mnt/backups --at -10m --only \
     shop.orders --replace\n  helenus restore /mnt/backups --only shop.orders \

@@ -1,6 +1,8 @@
 //! A node's part of a backup before the upload: the flush, and the snapshot that it holds between
 //! the steps.
 
+mod tail;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +18,7 @@ use helenus_storage::model::TableId;
 use helenus_storage::{Engine, JobKind, SnapshotFile};
 use parking_lot::Mutex;
 
-use super::tail::LogTail;
+use self::tail::LogTail;
 use crate::context::{BackupContext, TemporaryDir, catch_up};
 use crate::error::{BackupError, Result};
 use crate::manifest::{NodeEntry, user_tables};
@@ -90,18 +92,18 @@ pub(crate) async fn flush(
 }
 
 /// Links to a node's SSTables as of one position in its commit log. Dropping it blocks on disk I/O.
-pub(super) struct Snapshot {
-    pub(super) node: NodeEntry,
-    pub(super) files: Vec<SnapshotFile>,
+pub(crate) struct Snapshot {
+    pub(crate) node: NodeEntry,
+    pub(crate) files: Vec<SnapshotFile>,
     /// `None` if the backup has no log tails.
-    pub(super) tail: Option<LogTail>,
-    pub(super) dir: TemporaryDir,
+    pub(crate) tail: Option<LogTail>,
+    pub(crate) dir: TemporaryDir,
 }
 
 impl Snapshot {
     /// Snapshots all but the `absent` tables. Returns `None` if the tables or the ring changed after
     /// `epoch`.
-    pub(super) async fn take(
+    pub(crate) async fn take(
         context: &BackupContext,
         epoch: u64,
         absent: &TableSet,
@@ -206,7 +208,7 @@ impl HeldSnapshots {
     }
 
     /// Returns `None` if the node has restarted since the snapshot, or has given it up.
-    pub(super) fn remove(&self, id: u64) -> Option<Snapshot> {
+    pub(crate) fn remove(&self, id: u64) -> Option<Snapshot> {
         self.0.lock().remove(&id)
     }
 
@@ -217,6 +219,6 @@ impl HeldSnapshots {
 }
 
 /// Returns the output that makes the coordinator start over.
-pub(super) fn outdated(context: &BackupContext) -> StepOutput {
+pub(crate) fn outdated(context: &BackupContext) -> StepOutput {
     StepOutput::Outdated { epoch: context.metadata.epoch() }
 }

@@ -22,7 +22,7 @@ use helenus_storage::model::{LogPosition, MutationRef, RequestStamp, TableId};
 use helenus_storage::sstable::SsTable;
 use helenus_storage::{Downtime, Engine, LogPin};
 
-use super::snapshot::is_unchanged;
+use super::is_unchanged;
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::message::KeyspaceBounds;
@@ -31,7 +31,7 @@ use crate::message::KeyspaceBounds;
 const MEMTABLE_BYTES_MAX: usize = 16 << 20;
 
 /// A log tail that has begun.
-pub(super) struct LogTail {
+pub(crate) struct LogTail {
     pin: LogPin,
     /// Only the entries of the batchlog are taken from the records that follow.
     writes_end: Option<LogPosition>,
@@ -40,7 +40,7 @@ pub(super) struct LogTail {
 
 impl LogTail {
     /// Begins a tail with the batches that the batchlog holds now. Call it before the snapshot.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         context: &BackupContext,
         state: &Arc<ClusterState>,
         tables: &[Arc<Table>],
@@ -73,13 +73,13 @@ impl LogTail {
         Ok(LogTail { pin, writes_end: None, writer })
     }
 
-    pub(super) fn end_writes(&mut self, position: LogPosition) {
+    pub(crate) fn end_writes(&mut self, position: LogPosition) {
         self.writes_end.get_or_insert(position);
     }
 
     /// Ends the tail, and returns its SSTables. Writes whose stamps exceed the `bounds` of their
     /// keyspaces are left out. Returns `None` if the tables or the ring have changed since it began.
-    pub(super) async fn finish(
+    pub(crate) async fn finish(
         self,
         context: &BackupContext,
         bounds: &KeyspaceBounds,
