@@ -429,10 +429,14 @@ impl OutageCheck<'_> {
     fn check_backup(&mut self, keyspace: &str) -> Result<(), String> {
         let url = format!("{BACKUP_URL}/{keyspace}");
         let command = Backup { url, action: BackupAction::Create };
-        let summary = self.poll_command(self.coordinator(), command.into())?;
-        let missing = summary["missing_tables"].as_array().ok_or("no list of missing tables")?;
-        if missing.iter().filter_map(Value::as_str).any(|table| table.starts_with(keyspace)) {
-            return Err(format!("it lacks {missing:?}"));
+        if let Err(error) = self.poll_command(self.coordinator(), command.into()) {
+            // The backup fails if another keyspace lacks its quorums.
+            let has_keyspace = error.contains("is incomplete")
+                && !error.contains(&format!(" {keyspace}."))
+                && !error.contains("more tables");
+            if !has_keyspace {
+                return Err(error);
+            }
         }
         self.count("backups", 1);
         Ok(())

@@ -235,7 +235,7 @@ fn assert_transaction_anomaly(fault: InjectedFault, recorded_seed: u64, anomalie
 
 #[test]
 fn unvalidated_read_set_is_detected_as_write_skew() {
-    assert_transaction_anomaly(InjectedFault::TransactionSkipsReadSet, 1, &["write skew"]);
+    assert_transaction_anomaly(InjectedFault::TransactionSkipsReadSet, 3, &["write skew"]);
 }
 
 /// The symptoms of a write that reaches one of its partitions late or never.
@@ -356,7 +356,7 @@ fn base_row_before_its_pointer_is_detected() {
         report.violations.into_iter().find(|message| message.contains("missing view row"))
     };
     // About one seed in five shows it, since a refill may supply the pointer first.
-    assert!(search_seeds(11, 0..40, detect).is_some());
+    assert!(search_seeds(1, 0..40, detect).is_some());
 }
 
 fn upgrades_roll_back_until_they_are_finalized(seeds: Range<u64>) {

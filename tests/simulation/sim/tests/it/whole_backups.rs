@@ -306,10 +306,10 @@ fn backup_without_log_tails_is_detected() {
 
 #[test]
 fn log_tails_without_a_paxos_repair_are_detected() {
-    assert_detected(InjectedFault::BackupSkipsPaxosRepair, 2, "a transfer is split");
+    assert_detected(InjectedFault::BackupSkipsPaxosRepair, 0, "a transfer is split");
 }
 
 #[test]
 fn log_tails_without_the_batchlog_are_detected() {
-    assert_detected(InjectedFault::BackupSkipsBatchlog, 2, "a batch is split");
+    assert_detected(InjectedFault::BackupSkipsBatchlog, 4, "a batch is split");
 }

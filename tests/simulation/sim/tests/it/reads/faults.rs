@@ -179,6 +179,8 @@ seeded_tests!(read_repair_uses_spare_when_replica_disk_is_full, 1..4);
 fn read_repair_uses_distinct_spares_for_two_full_disks(seeds: Range<u64>) {
     for seed in seeds {
         let cluster = ReadCluster::new(seed, 5, 5);
+        // A speculative read would contact a spare.
+        cluster.ddl("ALTER TABLE k.t WITH speculative_retry = 'NEVER'");
         (0..20).for_each(|_| cluster.write(&[0]));
         write_sentinel_row(&cluster, &[0], 0);
         cluster.deprioritize_replicas(0, &[3, 4]);
