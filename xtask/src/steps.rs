@@ -194,8 +194,7 @@ pub(crate) const CI: &[Step] = &[
         needs: &["packages", "build"],
         after: &[],
         commands: &[
-            "filters='backup::s3_ object_stores::s3_'",
-            "tests/harness/with-s3 cargo test --workspace --locked --test it -- --ignored $filters",
+            "tests/harness/with-s3 cargo test --workspace --locked --test it -- --ignored ::s3_",
         ],
     },
     Step {
@@ -204,7 +203,7 @@ pub(crate) const CI: &[Step] = &[
         needs: &["packages", "build"],
         after: &[],
         commands: &[
-            "others='--skip backup::s3_ --skip object_stores:: --skip mixed:: --skip more_seeds'",
+            "others='--skip ::s3_ --skip object_stores:: --skip mixed:: --skip more_seeds'",
             "cargo test --workspace --locked --test it -- --ignored $others",
             // Root ignores permissions, so the step `tests` may not have seen the rejection.
             "runner=\"target.'cfg(unix)'.runner='setpriv --bounding-set -dac_override'\"",

@@ -218,7 +218,7 @@ def test_secure_cluster_requires_tls_and_a_password(monkeypatch):
 
 def test_guide_undoes_a_delete_and_a_drop_with_one_command_each(clean_project):
     guide = (ROOT / "docs/operate/install.md").read_text().split("## Undo a mistake")[1].split("\n## ")[0]
-    list_backups, restore, undrop = re.findall(r"^docker compose exec (.*)$", guide, re.MULTILINE)
+    list_backups, restore, undrop, restore_all = re.findall(r"^docker compose exec (.*)$", guide, re.MULTILINE)
     compose("up", "-d", "--no-build")
     nodes = [container(node) for node in ADDRESSES]
     wait_ready(*nodes)
@@ -250,6 +250,17 @@ def test_guide_undoes_a_delete_and_a_drop_with_one_command_each(clean_project):
     cql("INSERT INTO shop.orders (id) VALUES (3); DROP TABLE shop.orders")
     follow(undrop)
     assert orders() == ["1", "2", "3"]
+
+    compose("exec", "-T", "node1", "helenus", "backup")
+    cql("INSERT INTO shop.orders (id) VALUES (4)")
+    # The restorable window ends a write timeout before the archive does.
+    time.sleep(3)
+    compose("down")
+    run("docker", "volume", "rm", *(f"{PROJECT}_{node}" for node in ADDRESSES))
+    compose("up", "-d", "--no-build", "--wait")
+    nodes = [container(node) for node in ADDRESSES]
+    follow(restore_all)
+    assert orders() == ["1", "2", "3", "4"]
 
 
 def test_no_row_is_lost_and_replicas_converge_after_failures(clean_project):

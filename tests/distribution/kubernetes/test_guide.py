@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+import time
 import urllib.request
 
 from kube import PASSWORD, attempt, run, wait_until
@@ -12,8 +13,9 @@ def test_connect_open_the_console_and_restore(release):
     values = "--set=auth.existingSecret=superuser,backup.volume.storageClass=shared"
     release.install(values, "--wait")
     release.wait_healthy()
-    release.cql("CREATE KEYSPACE shop WITH replication = {'class': 'NetworkTopologyStrategy', 'datacenter1': 3};"
-                "CREATE TABLE shop.orders (id text PRIMARY KEY); INSERT INTO shop.orders (id) VALUES ('first')")
+    schema = ("CREATE KEYSPACE shop WITH replication = {'class': 'NetworkTopologyStrategy', 'datacenter1': 3};"
+              "CREATE TABLE shop.orders (id text PRIMARY KEY)")
+    release.cql(f"{schema}; INSERT INTO shop.orders (id) VALUES ('first')")
     query = "SELECT id FROM shop.orders"
 
     run("kubectl", "run", release.namespace, "--restart=Never", "--image=localhost/helenus:test", "--",
@@ -48,9 +50,15 @@ def test_connect_open_the_console_and_restore(release):
 
     # All volumes are lost.
     release.admin(0, "backup")
+    release.cql("INSERT INTO shop.orders (id) VALUES ('archived')", "--consistency-level", "QUORUM")
+    # The restorable window ends a write timeout before the archive does.
+    time.sleep(3)
     release.helm("uninstall")
     release.kubectl("delete", "pvc", "data-helenus-0", "data-helenus-1", "data-helenus-2")
     release.install(values, "--wait")
     release.wait_healthy()
-    release.admin(0, "restore")
-    assert "first" in release.cql(query)
+    # The application creates its tables, and the new cluster backs them up.
+    release.cql(schema)
+    release.admin(0, "backup")
+    release.admin(0, "restore", "--roles")
+    assert sorted(release.cql(query).split()) == ["archived", "first", "id"]

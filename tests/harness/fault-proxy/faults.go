@@ -34,6 +34,7 @@ type faults struct {
 	delay, completionDelay                  time.Duration
 	unavailableUntil                        time.Time
 	rate, cutEvery, stalls, lostCompletions int
+	downloadLimit                           int
 	objectLock, noBulkDelete, noChecksums   bool
 	signedUploads                           bool
 	deniedMethod, archivedPath              string
@@ -56,6 +57,8 @@ func (f *faults) set(name, value string) (err error) {
 		f.cutEvery, err = strconv.Atoi(value)
 	case "stall": // never answers the next N requests
 		f.stalls, err = strconv.Atoi(value)
+	case "download_limit": // nor any request once this many bytes have been downloaded
+		f.downloadLimit, err = strconv.Atoi(value)
 	case "rate": // of each body, in bytes per second
 		f.rate, err = strconv.Atoi(value)
 	case "completion_delay": // of the completion of a multipart upload
@@ -80,7 +83,7 @@ func (f *faults) set(name, value string) (err error) {
 	return err
 }
 
-func (f *faults) plan(r *http.Request) plan {
+func (f *faults) plan(r *http.Request, downloadedBytes int64) plan {
 	plan := plan{delay: f.delay, rate: f.rate, refusal: f.refusal(r)}
 	plan.signUpload = f.signedUploads && r.Method == http.MethodPut
 	f.requests++
@@ -88,6 +91,8 @@ func (f *faults) plan(r *http.Request) plan {
 		plan.delay += f.completionDelay
 	}
 	switch {
+	case f.downloadLimit > 0 && downloadedBytes >= int64(f.downloadLimit):
+		plan.cut = stall
 	case f.stalls > 0:
 		f.stalls--
 		plan.cut = stall

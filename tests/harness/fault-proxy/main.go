@@ -94,7 +94,7 @@ func (p *proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	var plan plan
 	p.locked(func() {
-		plan = p.faults.plan(r)
+		plan = p.faults.plan(r, p.counters.DownloadedBytes)
 		p.counters.Requests++
 		if plan.refusal != nil || plan.cut != noCut {
 			p.counters.Faults++

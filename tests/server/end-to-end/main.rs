@@ -27,6 +27,7 @@ mod demo;
 mod descriptors;
 mod dialects;
 mod disaster;
+mod downloads;
 mod encryption;
 mod ephemeral;
 mod expensive;

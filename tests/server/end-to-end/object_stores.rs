@@ -22,7 +22,7 @@ const PART_BYTES: u64 = 8 << 20;
 /// They fill an SSTable of two parts.
 const ROWS_OF_TWO_PARTS: i32 = 150;
 
-fn variable(name: &str) -> String {
+pub(crate) fn variable(name: &str) -> String {
     std::env::var(name).unwrap_or_else(|_| panic!("run this test through tests/harness/with-*"))
 }
 
@@ -46,13 +46,13 @@ fn s3_request(path: &str, arguments: &[&str]) -> String {
     curl(&[&signature, arguments, &[&url]].concat())
 }
 
-struct Proxy {
+pub(crate) struct Proxy {
     process: Child,
-    url: String,
+    pub(crate) url: String,
 }
 
 impl Proxy {
-    fn start(upstream: &str) -> Proxy {
+    pub(crate) fn start(upstream: &str) -> Proxy {
         static BINARY: LazyLock<String> = LazyLock::new(|| {
             let binary = format!("{}/fault-proxy", env!("CARGO_TARGET_TMPDIR"));
             let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/harness/fault-proxy");
@@ -69,11 +69,11 @@ impl Proxy {
     }
 
     /// Changes the faults, and returns the counters.
-    fn set(&self, faults: &str) -> Value {
+    pub(crate) fn set(&self, faults: &str) -> Value {
         serde_json::from_str(&curl(&[&format!("{}/_proxy?{faults}", self.url)])).unwrap()
     }
 
-    fn count(&self, counter: &str) -> u64 {
+    pub(crate) fn count(&self, counter: &str) -> u64 {
         self.set("")[counter].as_u64().unwrap()
     }
 }
@@ -103,13 +103,13 @@ struct Options<'a> {
     settings: &'a [&'a str],
 }
 
-fn value(key: i32) -> Vec<u8> {
+pub(crate) fn value(key: i32) -> Vec<u8> {
     let mut bytes = vec![0; ROW_BYTES];
     SeededRandom::new(key as u64).fill(&mut bytes);
     bytes
 }
 
-fn wait_until(event: &str, mut condition: impl FnMut() -> bool) {
+pub(crate) fn wait_until(event: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {event}");
