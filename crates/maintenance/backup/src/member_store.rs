@@ -1,6 +1,6 @@
 //! A read-only [`Store`] of the snapshots in the members' data directories, and the handler that
 //! serves them to other nodes. A key is `<host id>/<tag>/<path in the snapshot>`. The handler also
-//! serves the [downloads](crate::downloads) of a restore.
+//! serves the [`downloads`] of a restore.
 
 use std::io;
 use std::ops::Range;
