@@ -1,8 +1,8 @@
 //! The batchlog, which makes a logged batch atomic across nodes.
 //!
 //! Before sending a logged batch's mutations, the coordinator stores them on two other nodes (or
-//! locally, if too few of them are healthy). The copies are removed once enough replicas have
-//! acknowledged. If the coordinator dies or gives up in between, the batchlog replicas replay the
+//! locally, if too few of them are healthy). The copies are removed once a quorum has each
+//! mutation. If the coordinator dies or gives up in between, the batchlog replicas replay the
 //! mutations later. As in Cassandra, batches are not isolated: reads may observe part of one.
 //!
 //! A decommissioning node transfers its stored batches to peers before it leaves.

@@ -1,7 +1,8 @@
 //! Replays logged batches that their coordinators abandoned.
 //!
 //! A batch stays in the batchlog until a quorum has each of its mutations. A backup has no hints, so
-//! it could otherwise hold only a part of the batch.
+//! it could otherwise hold only a part of the batch. After the hint window, one replica suffices, so
+//! that a long outage cannot fill the disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,8 @@ use crate::write::{WriteMode, WriteOptions};
 
 /// A batch is replayed once it is older than this many write timeouts.
 const REPLAY_AGE_IN_TIMEOUTS: u32 = 2;
+/// The number of hinted batches that are remembered. One that is forgotten is hinted again.
+const HINTED_MAX: usize = 1 << 16;
 
 /// Replays the abandoned batches in this node's batchlog.
 pub struct BatchlogReplayer {
@@ -66,15 +69,22 @@ impl BatchlogReplayer {
     }
 
     /// Replays the batches found by one scan of the batchlog. Blocks on disk I/O.
-    pub async fn run_round(&self) {
-        if let Err(error) = self.replay_abandoned().await {
-            self.failed.increment();
-            tracing::warn!(%error, "batchlog replay failed, retrying");
+    ///
+    /// Returns whether it is working off a backlog, so that the next round is due at once.
+    pub async fn run_round(&self) -> bool {
+        match self.replay_abandoned().await {
+            Ok(count) => count > SCAN_BATCHES_MAX as u64 / 2,
+            Err(error) => {
+                self.failed.increment();
+                tracing::warn!(%error, "batchlog replay failed, retrying");
+                false
+            }
         }
     }
 
-    /// Returns the last error, if any. A batch that fails does not block the others.
-    async fn replay_abandoned(&self) -> Result<()> {
+    /// Returns the number of replayed batches, or the last error. A batch that fails does not block
+    /// the others.
+    async fn replay_abandoned(&self) -> Result<u64> {
         let Coordinator { replica, clock, .. } = &*self.coordinator;
         let age = self.coordinator.longest_timeouts().write * REPLAY_AGE_IN_TIMEOUTS;
         let now = clock.wall_micros();
@@ -102,7 +112,7 @@ impl BatchlogReplayer {
             self.replayed.add(count);
             tracing::info!(count, "replayed abandoned batches");
         }
-        result
+        result.map(|()| count)
     }
 
     /// Returns whether the batch was replayed, rather than dropped or postponed.
@@ -141,8 +151,8 @@ impl BatchlogReplayer {
         }
     }
 
-    /// Writes the mutations of a batch, and returns whether a quorum has each. The first time that
-    /// fails, they go to the replicas that are up, and into hints for the others.
+    /// Writes the mutations of a batch, and returns whether it may be removed. The first time that
+    /// they miss a quorum, they go to the replicas that are up, and into hints for the others.
     async fn deliver(
         &self,
         id: &[u8],
@@ -153,9 +163,18 @@ impl BatchlogReplayer {
         let write = |level| replay_mutations(&self.coordinator, records, write_epoch, batch, level);
         let Err(error) = write(Consistency::Quorum).await else { return Ok(true) };
         tracing::debug!(%error, "an abandoned batch awaits a quorum");
+        let age_micros = self.coordinator.clock.wall_micros().abs_diff(batch.created_micros);
+        if Duration::from_micros(age_micros) > self.coordinator.require_peers()?.hints.window() {
+            write(Consistency::Any).await?;
+            return Ok(true);
+        }
         if !self.hinted.lock().contains(id) {
             write(Consistency::Any).await?;
-            self.hinted.lock().insert(id.to_vec());
+            let mut hinted = self.hinted.lock();
+            if hinted.len() == HINTED_MAX {
+                hinted.clear();
+            }
+            hinted.insert(id.to_vec());
         }
         Ok(false)
     }
@@ -222,6 +241,7 @@ async fn replay_mutations(
         pointer_epoch: batch.write_epoch,
         pointer_quorum: Some(Consistency::Quorum),
         mode: WriteMode::Replay,
+        is_capped_to_replicas: true,
         space: coordinator.space_for_backlog(),
         ..options
     };

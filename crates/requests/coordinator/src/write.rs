@@ -271,14 +271,14 @@ impl ReplicatedWrite {
     pub async fn outcome(self) -> Result<Option<LogPosition>> {
         let _guard = self.guard;
         match self.pending {
-            PendingWrite::Replicas(in_flight) => in_flight.outcome().await,
+            PendingWrite::Replicas(mut in_flight) => in_flight.outcome().await,
             PendingWrite::Delegated(outcome) => outcome.await,
         }
     }
 }
 
 impl InFlightWrite {
-    async fn outcome(mut self: Box<Self>) -> Result<Option<LogPosition>> {
+    async fn outcome(&mut self) -> Result<Option<LogPosition>> {
         loop {
             match self.wait_for_outcome().await {
                 #[cfg(feature = "fault-injection")]
@@ -294,7 +294,7 @@ impl InFlightWrite {
                     self.handler.hints.wait_for_flush().await?;
                     return Ok(self.position);
                 }
-                ReplicationOutcome::StalePlan => self = Box::pin(self.replan()).await?,
+                ReplicationOutcome::StalePlan => *self = *Box::pin(self.replan()).await?,
             }
         }
     }

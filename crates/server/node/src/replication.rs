@@ -225,8 +225,8 @@ impl Replication {
     /// Periodically replays logged batches abandoned by their coordinators.
     async fn replay_batchlog(self: Arc<Self>, tasks: Supervisor) {
         while !tasks.is_stopping() {
-            self.batchlog_replayer.run_round().await;
-            if tasks.sleep(BatchlogReplayer::INTERVAL).await.is_err() {
+            let has_backlog = self.batchlog_replayer.run_round().await;
+            if !has_backlog && tasks.sleep(BatchlogReplayer::INTERVAL).await.is_err() {
                 return;
             }
         }

@@ -208,6 +208,7 @@ impl WriteAttempt<'_> {
         &self,
         locks: Option<PartitionGuard>,
     ) -> impl Future<Output = Result<Option<LogPosition>>> + Send + use<> {
+        use cql_lite::wire::Consistency::{All, EachQuorum, LocalQuorum, Quorum};
         let WriteAttempt { write_epoch, options, .. } = *self;
         let records: Vec<Bytes> = self.records.iter().map(|r| Bytes::copy_from_slice(r)).collect();
         let coordinator = self.coordinator.clone();
@@ -225,15 +226,29 @@ impl WriteAttempt<'_> {
             let start = attempt.retry(None, |attempt| attempt.replicate()).await;
             drop(locks);
             // The batchlog replicas replay the batch regardless of any failure from here on.
-            let start =
+            let mut write =
                 start.map_err(|error| to_indeterminate(error, options.write_type, counts))?;
-            let position = start.outcome().await?;
+            let position = write.outcome().await?;
             if let Some(position) = position {
                 // Wait for the commit log before removing the entry: losing the local part to a
                 // power failure would leave the batch partially applied.
                 coordinator.replica.wait_until_logged(position).await?;
             }
-            batchlog.remove(logged_batch);
+            if matches!(options.consistency, Quorum | LocalQuorum | EachQuorum | All) {
+                batchlog.remove(logged_batch);
+                return Ok(position);
+            }
+            // Until a quorum has each part, a backup may find one only in the batchlog.
+            let has_quorum = write.handler.clone().wait_for_quorum();
+            let coordinator = coordinator.clone();
+            let remove = async move {
+                if has_quorum.await
+                    && let Ok(batchlog) = coordinator.batchlog()
+                {
+                    batchlog.remove(logged_batch);
+                }
+            };
+            batchlog.reads.runtime.spawn_isolated("batch-removal", Box::pin(remove));
             Ok(position)
         }
     }

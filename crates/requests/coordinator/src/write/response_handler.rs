@@ -1,8 +1,9 @@
 //! Tracks replica acknowledgements for each mutation of a write and stores hints for replicas that
 //! miss it.
 
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Waker;
+use std::task::{Poll, Waker};
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
 use helenus_cluster::consistency_level::BlockFor;
@@ -64,6 +65,22 @@ impl MutationState {
     fn add_failure(&mut self, node_index: NodeIndex, reason: u16) {
         self.failures
             .extend(self.placement.node(node_index).map(|node| (node.target.address, reason)));
+    }
+
+    /// Returns whether a quorum of the cluster or of this data center has acknowledged, or every
+    /// replica if there are fewer.
+    fn has_quorum(&self) -> bool {
+        let MutationState { placement, acked, .. } = self;
+        let Ok(message) = mutation_message::decode(&self.payload) else { return false };
+        let Ok(mutation) = MutationRef::parse(message.mutation) else { return false };
+        let replicas = placement.replicas(mutation.key().token.0);
+        let meets = |consistency| {
+            let block_for = placement.block_for_write(consistency, replicas, acked);
+            placement.is_satisfied(&block_for, acked)
+        };
+        meets(Consistency::LocalQuorum)
+            || meets(Consistency::Quorum)
+            || replicas.write_targets().all(|replica| acked.contains(replica))
     }
 
     /// Updates the status once the consistency level is met or unreachable.
@@ -155,6 +172,27 @@ impl WriteResponseHandler {
             }
         }
         true
+    }
+
+    /// Waits until a quorum has each mutation of a write that has succeeded. Returns `false` once
+    /// too few replicas can still respond.
+    pub(super) async fn wait_for_quorum(self: Arc<Self>) -> bool {
+        let mut next = 0;
+        poll_fn(|context| {
+            let mut state = self.lock();
+            while let Some(mutation) = state.mutations.get(next) {
+                if mutation.has_quorum() {
+                    next += 1;
+                } else if mutation.waiting.is_empty() {
+                    return Poll::Ready(false);
+                } else {
+                    state.waker = Some(context.waker().clone());
+                    return Poll::Pending;
+                }
+            }
+            Poll::Ready(true)
+        })
+        .await
     }
 
     fn mutation_response_counts(&self, mutation: &MutationState) -> ResponseCounts {

@@ -62,15 +62,17 @@ struct Taken {
 
 struct Bank {
     cluster: SimCluster,
-    /// Whether each request was acknowledged, by its id. Those with even ids are transfers.
+    /// Whether each request was acknowledged by a quorum, by its id. Even ids are transfers.
     requests: Vec<Arc<OnceLock<bool>>>,
+    /// The consistency levels that the batches use in turn.
+    batch_levels: &'static [Consistency],
     /// The requests that are dropped, each with the node that drops it.
     drops: Rc<RefCell<Vec<(usize, Verb)>>>,
     _interceptor: Interceptor,
 }
 
 impl Bank {
-    fn open(seed: u64, shared: &Arc<dyn Disk>) -> Bank {
+    fn open(seed: u64, shared: &Arc<dyn Disk>, batch_levels: &'static [Consistency]) -> Bank {
         let cluster = start(seed, [3, 7, 4][(seed % 3) as usize], shared);
         cluster.create_keyspace("k", 3);
         for table in [
@@ -98,7 +100,7 @@ impl Bank {
         let interceptor = Interceptor::install(move |message| {
             rules.borrow().contains(&(current_node()?, message.verb)).then_some(VerbFault::Hang)
         });
-        Bank { cluster, requests: Vec::new(), drops, _interceptor: interceptor }
+        Bank { cluster, requests: Vec::new(), batch_levels, drops, _interceptor: interceptor }
     }
 
     /// Makes every node drop `verbs`, and no others.
@@ -137,12 +139,13 @@ impl Bank {
              INSERT INTO k.lines (id, line) VALUES ({next}, 0); \
              INSERT INTO k.lines (id, line) VALUES ({next}, 1); APPLY BATCH"
         );
-        for cql in [transfer, batch] {
+        let batch_level = self.batch_levels[id / 2 % self.batch_levels.len()];
+        for (cql, consistency) in [(transfer, Consistency::Quorum), (batch, batch_level)] {
             let mut client = self.cluster.connect(node);
             self.requests.push(self.cluster.spawn(async move {
-                let options =
-                    QueryOptions { consistency: Consistency::Quorum, ..Default::default() };
-                matches!(client.execute(&cql, options).await, Ok(Ok(_)))
+                let options = QueryOptions { consistency, ..Default::default() };
+                let result = client.execute(&cql, options).await;
+                consistency == Consistency::Quorum && matches!(result, Ok(Ok(_)))
             }));
         }
     }
@@ -243,9 +246,18 @@ fn audit(cluster: &SimCluster, keyspace: &str, acknowledged: &[i64]) -> Result<(
 
 /// Returns the number of backups that succeeded, or what is wrong with one of them.
 fn run(seed: u64, choose_fault: fn(&Bank) -> Fault) -> Result<usize, String> {
+    use Consistency::{Any, One, Quorum};
+    run_at(seed, choose_fault, &[Quorum, One, Quorum, Any])
+}
+
+fn run_at(
+    seed: u64,
+    choose_fault: fn(&Bank) -> Fault,
+    batch_levels: &'static [Consistency],
+) -> Result<usize, String> {
     helenus_backup::REMOTE_DIRECTORY.set(seed.is_multiple_of(2).then_some(URL));
     let shared: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
-    let mut bank = Bank::open(seed, &shared);
+    let mut bank = Bank::open(seed, &shared, batch_levels);
     let backups: Vec<Taken> = (0..BACKUPS).map(|_| bank.back_up(choose_fault(&bank))).collect();
     drop(bank);
     let target = start(seed, 1, &shared);
@@ -288,7 +300,12 @@ seeded_tests!(every_backup_restores_a_right_total, 1..5);
 /// With seven nodes, a part may have no replica among the coordinator and the batchlog's nodes.
 #[test]
 fn batch_whose_replay_has_only_left_hints_is_whole() {
-    assert_eq!(run(1, |_| Fault::LostReplays), Ok(BACKUPS));
+    assert_eq!(run_at(1, |_| Fault::LostReplays, &[Consistency::Quorum]), Ok(BACKUPS));
+}
+
+#[test]
+fn batch_that_was_acknowledged_for_its_hints_is_whole() {
+    assert_eq!(run_at(1, |_| Fault::LostReplays, &[Consistency::Any]), Ok(BACKUPS));
 }
 
 #[track_caller]
@@ -301,7 +318,7 @@ fn assert_detected(fault: InjectedFault, recorded_seed: u64, expected: &str) {
 
 #[test]
 fn backup_without_log_tails_is_detected() {
-    assert_detected(InjectedFault::BackupWithoutLogTail, 0, "is split");
+    assert_detected(InjectedFault::BackupWithoutLogTail, 1, "is split");
 }
 
 #[test]
