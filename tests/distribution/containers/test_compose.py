@@ -253,8 +253,6 @@ def test_guide_undoes_a_delete_and_a_drop_with_one_command_each(clean_project):
 
     compose("exec", "-T", "node1", "helenus", "backup")
     cql("INSERT INTO shop.orders (id) VALUES (4)")
-    # The restorable window ends a write timeout before the archive does.
-    time.sleep(3)
     compose("down")
     run("docker", "volume", "rm", *(f"{PROJECT}_{node}" for node in ADDRESSES))
     compose("up", "-d", "--no-build", "--wait")

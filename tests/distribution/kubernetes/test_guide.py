@@ -2,7 +2,6 @@
 
 import re
 import subprocess
-import time
 import urllib.request
 
 from kube import PASSWORD, attempt, run, wait_until
@@ -51,8 +50,6 @@ def test_connect_open_the_console_and_restore(release):
     # All volumes are lost.
     release.admin(0, "backup")
     release.cql("INSERT INTO shop.orders (id) VALUES ('archived')", "--consistency-level", "QUORUM")
-    # The restorable window ends a write timeout before the archive does.
-    time.sleep(3)
     release.helm("uninstall")
     release.kubectl("delete", "pvc", "data-helenus-0", "data-helenus-1", "data-helenus-2")
     release.install(values, "--wait")

@@ -135,6 +135,30 @@ fn another_cluster_gets_the_newest_moment_and_the_own_one_its_latest_backup() {
 }
 
 #[test]
+fn cluster_that_was_shut_down_is_restored_with_its_last_write() {
+    let repository = TempDir::new();
+    let url = repository.path().display().to_string();
+    let Cluster { nodes, dirs } = Cluster::start_with(3, &[&format!("backup.url={url}")]);
+    let lost = nodes.into_iter().zip(dirs).map(|(node, dir)| Fixture { node, dir });
+    let lost: Vec<Fixture> = lost.collect();
+    let replication = REPLICATION.replace('1', "3");
+    lost[0].run(&format!("CREATE KEYSPACE k {replication}; CREATE TABLE k.t (k int PRIMARY KEY)"));
+    insert(&lost[0], 0..10);
+    command(&lost[0], "backup");
+    insert(&lost[0], 10..20);
+    let (nodes, _dirs): (Vec<_>, Vec<_>) = lost.into_iter().map(|f| (f.node, f.dir)).unzip();
+    std::thread::scope(|scope| {
+        for node in nodes {
+            scope.spawn(|| node.stop());
+        }
+    });
+
+    let new = start(None);
+    command(&new, &format!("restore {url}"));
+    assert_eq!(count(&new, "k.t"), 20);
+}
+
+#[test]
 fn rows_that_only_the_archive_has_are_restored() {
     let (lost, url, _repository) = start_archiving();
     insert(&lost, 0..20);

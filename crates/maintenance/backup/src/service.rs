@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::archive::Archiver;
 use crate::backup::{self, BackupSummary, KeyspaceSelection, Purpose, upload};
-use crate::context::BackupContext;
+use crate::context::{BackupContext, micros};
 use crate::error::{BackupError, Result};
 use crate::member_source;
 use crate::member_store;
@@ -30,6 +30,8 @@ use crate::verify;
 
 /// Time that a stop or a rewrite allows for archiving the rest of the commit log.
 const ARCHIVE_NOW_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest write timeout that a stop waits out, well within the default `shutdown_timeout`.
+const STOP_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Time that a restore allows for archiving the latest writes.
 const REQUESTED_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -93,6 +95,21 @@ impl BackupService {
     pub async fn archive_now(&self) {
         let StepRunner { context, archiver, .. } = &*self.runner;
         archiver.catch_up(context, context.clock.wall_micros(), ARCHIVE_NOW_TIMEOUT).await;
+    }
+
+    /// Archives the rest of the commit log of a node that no longer receives writes.
+    ///
+    /// The window of several nodes ends a write timeout before their archives do. A member therefore
+    /// also archives that much idle time, so that a cluster that stops can restore its last write.
+    pub async fn archive_before_stop(&self) {
+        let StepRunner { context, archiver, .. } = &*self.runner;
+        let delay = (context.write_timeout)().min(STOP_DELAY_MAX);
+        let until_micros = context.clock.wall_micros().saturating_add(micros(delay) + 1);
+        // This comes first, in case the process is killed while it waits.
+        self.archive_now().await;
+        if context.metadata.state().members.hosts().count() > 1 {
+            archiver.catch_up(context, until_micros, delay + ARCHIVE_NOW_TIMEOUT).await;
+        }
     }
 
     /// Registers the handlers for the steps and snapshot files that other nodes request.

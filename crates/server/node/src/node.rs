@@ -311,7 +311,7 @@ impl Node {
             managed.supervisor.join().await;
             return Ok(());
         }
-        managed.backups.archive_now().await;
+        managed.backups.archive_before_stop().await;
         self.services().hash_pool.close();
         managed.supervisor.stop();
         managed.maintenance.wake_workers();
