@@ -364,8 +364,11 @@ impl Restore<'_> {
             let names = list_names(&skipped);
             warnings.push(format!("did not restore {names}, which the backup does not contain"));
         }
-        let defects = manifest.defects.iter().filter(|_| self.source.log.is_none());
-        warnings.extend(defects.map(|defect| format!("the backup is incomplete: {defect}")));
+        if self.source.log.is_none() {
+            for defect in &manifest.defects {
+                warnings.push(format!("the backup is incomplete: {defect}"));
+            }
+        }
         Ok(warnings)
     }
 
@@ -403,9 +406,10 @@ impl Restore<'_> {
             }
         }
         let needs_download = self.source.store.local_path(SSTABLES).is_none();
+        let holders = if needs_download { members } else { &[] };
         Some(Resumption {
             key: crc32(identity.as_bytes()),
-            holders: members.iter().filter(|_| needs_download).map(|m| m.host_id).collect(),
+            holders: holders.iter().map(|member| member.host_id).collect(),
             tables: plan.sources.iter().map(|table| table.id.0).collect(),
             begun,
         })

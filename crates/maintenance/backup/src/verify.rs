@@ -78,8 +78,9 @@ pub(crate) async fn verify(
     let mut held = None;
     if let Some(resumption) = resumption {
         // Other nodes may still need the files of a table that this one has loaded.
-        for tables in begun.into_iter().filter(|_| position.1 == 1) {
-            if downloads.loaded_version(resumption.key, tables).await.is_some() {
+        let is_alone = position.1 == 1;
+        for tables in begun {
+            if is_alone && downloads.loaded_version(resumption.key, tables).await.is_some() {
                 share.files.retain(|file| file.table != tables.0);
             }
         }

@@ -30,10 +30,11 @@ pub(super) async fn choose(
     let base = match latest {
         Some(latest) => complete_base(backups, timeline, latest, options).await?,
         // The first backup follows the first table at once, so the archive may have every row.
-        None => {
+        None if has_writes_after(timeline, i64::MIN) => {
             let base = backups.find_last(|manifest| manifest.archive.is_some()).await;
-            base.filter(|_| has_writes_after(timeline, i64::MIN)).ok_or_else(|| no_rows(url, ""))?
+            base.ok_or_else(|| no_rows(url, ""))?
         }
+        None => return Err(no_rows(url, "")),
     };
     let mut notes = Vec::new();
     let mut at_micros = None;
@@ -163,11 +164,11 @@ pub(super) fn describe_archive(
     base: &Manifest,
     only: Option<&str>,
 ) -> Result<Option<String>> {
-    let last = Reach::of(timeline, base, only)?.and_then(|reach| reach.window.format());
-    let Some((_, last)) = last.filter(|_| has_writes_after(timeline, base.created_at_micros))
-    else {
+    if !has_writes_after(timeline, base.created_at_micros) {
         return Ok(None);
-    };
+    }
+    let window = Reach::of(timeline, base, only)?.and_then(|reach| reach.window.format());
+    let Some((_, last)) = window else { return Ok(None) };
     Ok(Some(format!(
         "the archive holds more than the backup: to include its writes, pass --at with a time up to \
          {last}"

@@ -90,7 +90,7 @@ impl LogTail {
         let tables: Vec<Arc<Table>> = writer.tables.values().cloned().collect();
         let is_current = |current: &ClusterState| is_unchanged(&writer.state, current, &tables);
         let is_current = context.metadata.with_apply_paused(is_current);
-        let Some(writes_end) = writes_end.filter(|_| is_current) else { return Ok(None) };
+        let (true, Some(writes_end)) = (is_current, writes_end) else { return Ok(None) };
         #[cfg(feature = "fault-injection")]
         if InjectedFault::BackupWithoutLogTail.is_active() {
             return Ok(Some(Vec::new()));

@@ -187,8 +187,10 @@ impl CloudStore {
     }
 
     async fn reserve(&self, bytes: u64) -> Option<Reservation> {
-        let memory = self.memory.as_ref().filter(|_| bytes >= RESERVED_BYTES_MIN)?;
-        Some(memory.reserve(bytes, self.memory_bytes).await)
+        if bytes < RESERVED_BYTES_MIN {
+            return None;
+        }
+        Some(self.memory.as_ref()?.reserve(bytes, self.memory_bytes).await)
     }
 
     async fn put_whole(&self, key: &str, bytes: u64, mut reader: PartReader<'_>) -> Result<()> {
