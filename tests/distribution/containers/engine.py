@@ -21,7 +21,7 @@ extended = pytest.mark.skipif(not BUILDS, reason="needs tests/run containers BIN
 
 def run(*command, **options):
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=180, **options)
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.returncode == 0, f"exit code {result.returncode}: {result.stdout}{result.stderr}"
     return result.stdout
 
 

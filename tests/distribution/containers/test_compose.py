@@ -255,8 +255,9 @@ def test_guide_undoes_a_delete_and_a_drop_with_one_command_each(clean_project):
     cql("INSERT INTO shop.orders (id) VALUES (4)")
     compose("down")
     run("docker", "volume", "rm", *(f"{PROJECT}_{node}" for node in ADDRESSES))
-    compose("up", "-d", "--no-build", "--wait")
+    compose("up", "-d", "--no-build")
     nodes = [container(node) for node in ADDRESSES]
+    wait_ready(*nodes)
     follow(restore_all)
     assert orders() == ["1", "2", "3", "4"]
 
