@@ -20,11 +20,12 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::archive::timeline::{Detail, Timeline};
+use crate::archive::window::Windows;
 use crate::backup::{self, Purpose};
 use crate::config::BackupConfig;
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::manifest::{Manifest, cluster_tag, has_required_replicas, user_tables};
+use crate::manifest::{Manifest, cluster_tag, has_required_replicas, lookback_micros, user_tables};
 use crate::repository::{self, BackupKind, CLOCK_SKEW_MICROS};
 use crate::steps::{RESTORE_STEP, StepRunner};
 use crate::store::{self, Store};
@@ -34,8 +35,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Checking the window lists the whole archive, so it happens only once in this many of its rounds.
 const ROUNDS_PER_WINDOW_CHECK: u32 = 5;
-/// While the window is open, the next check also waits this many times as long as the last took.
+/// The next check also waits this many times as long as the last took.
 const WINDOW_CHECK_PAUSE_FACTOR: u32 = 20;
+/// Time between checks until the window of the latest backup has opened.
+const OPENING_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 
@@ -205,8 +208,10 @@ impl Schedule {
         let context = &self.runner.context;
         let config = &context.config;
         let started_at = context.clock.monotonic();
-        let mut delay =
-            if config.is_archiving() { config.archive_interval } else { CHECK_INTERVAL };
+        let mut delay = CHECK_INTERVAL;
+        if config.is_archiving() {
+            delay = config.archive_interval.min(OPENING_CHECK_INTERVAL);
+        }
         let cluster = cluster_tag(context.metadata.cluster_id());
         let store = store::open_background(context)?;
         // What was archived while the clocks were ahead says nothing about the present.
@@ -220,6 +225,7 @@ impl Schedule {
         };
         let mut needed = TableSet::default();
         let mut windows = None;
+        let mut precedes_archive = false;
         if let Some(manifest) = &manifest {
             self.report_missing_tables(manifest);
             needed = manifest.absent_ids();
@@ -228,13 +234,16 @@ impl Schedule {
                 let now_micros = context.clock.wall_micros();
                 timeline.discard_rounds_after(now_micros.saturating_add(CLOCK_SKEW_MICROS));
                 windows = timeline.windows(manifest)?;
+                precedes_archive = precedes_archives(context, &timeline, manifest);
             }
         }
         if let Some(windows) = &windows {
             let closed = windows.tables.values().filter(|table| table.window.is_closed);
             needed.insert_all(&closed.map(|closed| closed.table.id).collect());
         }
-        if config.is_archiving() && windows.as_ref().is_none_or(|all| all.shared.is_closed) {
+        let never_opens = |all: &Windows| precedes_archive && all.shared.last < all.shared.first;
+        let has_no_future = |all: &Windows| all.shared.is_closed || never_opens(all);
+        if config.is_archiving() && windows.as_ref().is_none_or(has_no_future) {
             let tables = user_tables(&context.metadata.state());
             needed.insert_all(&tables.iter().map(|table| table.id).collect());
         }
@@ -245,11 +254,10 @@ impl Schedule {
         let needed = needed.difference(&tables_without_quorums(context));
         if needed.is_empty() {
             if windows.is_some_and(|all| all.shared.first <= all.shared.last) {
-                let elapsed = context.clock.monotonic().saturating_sub(started_at);
-                let pause = (elapsed * WINDOW_CHECK_PAUSE_FACTOR).min(config.interval);
-                delay = pause.max(delay * ROUNDS_PER_WINDOW_CHECK);
+                delay = config.archive_interval * ROUNDS_PER_WINDOW_CHECK;
             }
-            return Ok(delay);
+            let elapsed = context.clock.monotonic().saturating_sub(started_at);
+            return Ok(delay.max((elapsed * WINDOW_CHECK_PAUSE_FACTOR).min(config.interval)));
         }
         let url = &config.url;
         let reason =
@@ -309,6 +317,16 @@ impl Job for Schedule {
         self.next_window_check_at = Duration::ZERO;
         Retry::Failed
     }
+}
+
+/// Returns whether a member began to archive too late for `manifest`, but early enough for a new
+/// backup. A rolling restart enables the archives one by one.
+fn precedes_archives(context: &BackupContext, timeline: &Timeline, manifest: &Manifest) -> bool {
+    let state = context.metadata.state();
+    let starts = state.members.hosts().filter_map(|host| timeline.archiving_since(&host));
+    let (Some(base), Some(latest_start)) = (&manifest.archive, starts.max()) else { return false };
+    let warm_at = latest_start.saturating_add(lookback_micros(base.write_timeout_micros));
+    latest_start > base.replay_from_micros() && context.clock.wall_micros() > warm_at
 }
 
 /// Every node takes part in a restore.

@@ -291,6 +291,15 @@ impl Timeline {
         self.has_host_archived(&host.to_string(), moment)
     }
 
+    /// Returns the start of the last unbroken part of a node's archive.
+    pub(crate) fn archiving_since(&self, host: &HostId) -> Option<i64> {
+        let host = host.to_string();
+        let until = self.rounds.get(&host)?.last()?.until;
+        // The last round may have covered no time.
+        let last = self.intervals.get(&host)?.last().filter(|(_, end)| *end >= until);
+        Some(last.map_or(until, |(start, _)| *start))
+    }
+
     /// Like [`Timeline::has_archived`], for the text of a host id.
     pub(crate) fn has_host_archived(&self, host: &str, moment: i64) -> bool {
         let Some(intervals) = self.intervals.get(host) else { return false };

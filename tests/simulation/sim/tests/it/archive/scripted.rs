@@ -267,6 +267,28 @@ fn long_outage_leaves_a_gap_instead_of_filling_the_disk() {
 }
 
 #[test]
+fn window_opens_soon_after_a_rolling_restart_has_enabled_the_archive() {
+    for pause in [2, 15] {
+        let mut cluster = start(1, 3, &FaultyDisk::new(1), |_| {});
+        cluster.create_keyspace("k", 3);
+        cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int)");
+        // The first is the one that schedules backups.
+        let mut nodes = [0, 1, 2];
+        nodes.sort_by_key(|node| cluster.node(*node).metadata().host_id());
+        for node in nodes {
+            cluster.machines[node].config.backup.url = URL.into();
+            cluster.restart(node);
+            cluster.await_all_up();
+            cluster.run_for(Duration::from_secs(pause));
+        }
+        cluster.run_for(Duration::from_secs(25));
+        insert(&cluster, 1);
+        restore_copy(&cluster, moment(&cluster), "copy").unwrap();
+        assert_eq!(keys(&cluster, "copy.t"), [1]);
+    }
+}
+
+#[test]
 fn writes_while_the_archive_was_off_are_a_gap() {
     let (mut cluster, _) = start_archiving(1, |_| {});
     cluster.machines[0].config.backup.archive_interval = Duration::ZERO;
