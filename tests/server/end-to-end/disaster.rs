@@ -134,28 +134,72 @@ fn another_cluster_gets_the_newest_moment_and_the_own_one_its_latest_backup() {
     assert_eq!(new.run("SELECT k FROM k.t WHERE k = 0"), "");
 }
 
-#[test]
-fn cluster_that_was_shut_down_is_restored_with_its_last_write() {
-    let repository = TempDir::new();
-    let url = repository.path().display().to_string();
+/// Starts three nodes that archive to `url`, with ten rows in `k.t` and in a backup.
+fn start_cluster(url: &str) -> Vec<Fixture> {
     let Cluster { nodes, dirs } = Cluster::start_with(3, &[&format!("backup.url={url}")]);
-    let lost = nodes.into_iter().zip(dirs).map(|(node, dir)| Fixture { node, dir });
-    let lost: Vec<Fixture> = lost.collect();
+    let nodes = nodes.into_iter().zip(dirs).map(|(node, dir)| Fixture { node, dir });
+    let nodes: Vec<Fixture> = nodes.collect();
     let replication = REPLICATION.replace('1', "3");
-    lost[0].run(&format!("CREATE KEYSPACE k {replication}; CREATE TABLE k.t (k int PRIMARY KEY)"));
-    insert(&lost[0], 0..10);
-    command(&lost[0], "backup");
-    insert(&lost[0], 10..20);
-    let (nodes, _dirs): (Vec<_>, Vec<_>) = lost.into_iter().map(|f| (f.node, f.dir)).unzip();
+    nodes[0].run(&format!("CREATE KEYSPACE k {replication}; CREATE TABLE k.t (k int PRIMARY KEY)"));
+    insert(&nodes[0], 0..10);
+    command(&nodes[0], "backup");
+    nodes
+}
+
+fn stop_all(fixtures: Vec<Fixture>) {
+    let (nodes, _dirs): (Vec<_>, Vec<_>) = fixtures.into_iter().map(|f| (f.node, f.dir)).unzip();
     std::thread::scope(|scope| {
         for node in nodes {
             scope.spawn(|| node.stop());
         }
     });
+}
+
+#[test]
+fn cluster_that_was_shut_down_is_restored_with_its_last_write() {
+    let repository = TempDir::new();
+    let url = repository.path().display().to_string();
+    let lost = start_cluster(&url);
+    insert(&lost[0], 10..20);
+    stop_all(lost);
 
     let new = start(None);
     command(&new, &format!("restore {url}"));
     assert_eq!(count(&new, "k.t"), 20);
+}
+
+/// The window of a backup opens late if it could not compare the clock of every node.
+#[test]
+fn older_backup_is_used_until_the_window_of_the_latest_has_opened() {
+    let repository = TempDir::new();
+    let url = repository.path().display().to_string();
+    let mut lost = start_cluster(&url);
+    lost.pop().unwrap().node.stop();
+    command(&lost[0], "backup");
+    insert(&lost[0], 10..20);
+    stop_all(lost);
+
+    let new = start(None);
+    command(&new, &format!("restore {url}"));
+    assert_eq!(count(&new, "k.t"), 20);
+}
+
+#[test]
+fn archive_of_one_node_in_three_stops_the_restore() {
+    let repository = TempDir::new();
+    let url = repository.path().display().to_string();
+    let lost = start_cluster(&url);
+    insert(&lost[0], 10..20);
+    stop_all(lost);
+    let mut archives = chunks(repository.path());
+    archives.iter_mut().for_each(|chunk| assert!(chunk.pop()));
+    archives.dedup();
+    archives[..2].iter().for_each(|dir| std::fs::remove_dir_all(dir).unwrap());
+
+    let new = start(None);
+    let error = refused(&new, &format!("restore {url}"), "the archive has a gap after");
+    command(&new, &format!("restore {url} {}", choice(&error, "(without the archive)")));
+    assert_eq!(count(&new, "k.t"), 10);
 }
 
 #[test]
@@ -210,16 +254,21 @@ fn gap_or_damage_in_the_archive_stops_the_restore() {
         await_archive(&lost);
         newest_chunks.extend(chunks(repository.path()).pop());
     }
-    lost.node.kill();
+    lost.node.stop();
 
     let new = start(None);
     let restore = format!("restore {url}");
     let mut bytes = std::fs::read(&newest_chunks[2]).unwrap();
     bytes[8] ^= 1;
     std::fs::write(&newest_chunks[2], bytes).unwrap();
-    refused(&new, &restore, &format!("{} is corrupt", newest_chunks[2].display()));
+    let error = refused(&new, &restore, &format!("{} is corrupt", newest_chunks[2].display()));
+    assert!(error.contains("(without the archive)"), "{error}");
+    std::fs::remove_file(&newest_chunks[2]).unwrap();
     std::fs::remove_file(&newest_chunks[1]).unwrap();
+    let node = newest_chunks[1].parent().unwrap().file_name().unwrap().display().to_string();
     let error = refused(&new, &restore, "the archive has a gap after");
+    assert!(error.contains(&node) && !error.contains("unfinished"), "{error}");
+    refused(&new, &format!("backup verify {url}"), &node);
     assert_eq!(count(&new, "k.t"), 0);
     command(&new, &format!("{restore} {}", choice(&error, "(up to the gap)")));
     assert_eq!(count(&new, "k.t"), 11);

@@ -85,7 +85,7 @@ async fn cluster_recovers_from_lost_metadata_majority() {
     }
 
     let output = helenus_ok(&survivor, &["recovermetadata", &lost[0], &lost[1]]);
-    assert_eq!(output.matches("Fenced: ").count(), 2, "{output}");
+    assert_eq!(output.matches("Lost: ").count(), 2, "{output}");
     run(&session(&third).await, "CREATE TABLE app.u (k int PRIMARY KEY)").await;
     await_status(&cluster, 2, 1, 2);
     for address in [&lost[1], &lost[0]] {

@@ -6,7 +6,7 @@
 //! | Another cluster | The [newest moment](newest) of that cluster |
 //! | Several clusters, or none | Nothing |
 
-mod newest;
+pub(crate) mod newest;
 
 use helenus_jobs::task::Task;
 use helenus_platform::collections::SortedMap;

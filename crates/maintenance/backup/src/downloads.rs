@@ -5,8 +5,9 @@
 //!
 //! ```text
 //! restore/objects/<key>                      an object, or its beginning
-//! restore/progress/<key>/verified            the restore has passed its checks on this node; the
-//!                                            text is the flags that select its source
+//! restore/progress/<key>/verified            the restore has passed its checks on this node
+//! restore/progress/<key>/loading             it has begun to load; the text is the flags that
+//!                                            select its source
 //! restore/progress/<key>/<source>-<target>   this node has loaded a table
 //! ```
 
@@ -30,6 +31,7 @@ use crate::store::{self, Store};
 const OBJECTS: &str = "objects";
 const PROGRESS: &str = "progress";
 const VERIFIED: &str = "verified";
+const LOADING: &str = "loading";
 const MARK_BYTES_MAX: u64 = 1024;
 /// The time after which a restore that has not been repeated is forgotten.
 const RETENTION: Duration = DAY;
@@ -124,19 +126,25 @@ impl Downloads {
         Ok(self.files.list(OBJECTS).await?.values().sum())
     }
 
-    /// Records that a restore has passed its checks, and the `flags` that select its source.
-    pub(crate) async fn mark_verified(&self, restore: u32, flags: String) -> Result<()> {
+    /// Records that a restore has passed its checks.
+    pub(crate) async fn mark_verified(&self, restore: u32) -> Result<()> {
         self.touch();
-        let key = format!("{PROGRESS}/{restore:08x}/{VERIFIED}");
+        self.files.put_all(&format!("{PROGRESS}/{restore:08x}/{VERIFIED}"), Vec::new()).await
+    }
+
+    /// Records that a restore has begun to load, and the `flags` that select its source.
+    pub(crate) async fn mark_loading(&self, restore: u32, flags: String) -> Result<()> {
+        self.touch();
+        let key = format!("{PROGRESS}/{restore:08x}/{LOADING}");
         self.files.put_all(&key, flags.into_bytes()).await
     }
 
-    /// Returns the `flags` of the restores that have passed their checks here, and not finished.
+    /// Returns the `flags` of the restores that have begun to load here, and not finished.
     pub(crate) async fn unfinished(&self) -> Result<SortedSet<String>> {
         let mut restores = SortedSet::new();
         for key in self.files.list(PROGRESS).await?.keys() {
             // The restore may have finished since the listing.
-            if key.ends_with(VERIFIED)
+            if key.ends_with(LOADING)
                 && let Ok(flags) = self.files.get_all(key, MARK_BYTES_MAX).await
             {
                 restores.insert(String::from_utf8_lossy(&flags).into_owned());

@@ -127,7 +127,12 @@ async fn restore_to_moment(
             }
             Err(error) if warnings.is_empty() => return Err(error),
             Err(error) => {
-                return Err(BackupError::Rejected(format!("{}\n{error}", warnings.join("\n"))));
+                let backup = options.backup.as_deref().unwrap_or("NAME");
+                return Err(BackupError::Rejected(format!(
+                    "{}\n{error}. Put back intact copies, pass an earlier --at, or pass:\n  \
+                     --backup {backup} (without the archive)",
+                    warnings.join("\n")
+                )));
             }
         };
         match restore_source(runner, &source, options, task).await {
@@ -592,7 +597,7 @@ impl Restore<'_> {
         {
             if !self.options.partial {
                 return Err(BackupError::Rejected(format!(
-                    "{causes}{error}; accept that with --partial"
+                    "{causes}{error}; restore another backup, or accept that with --partial"
                 )));
             }
             warnings.push(error.to_string());

@@ -106,6 +106,9 @@ pub(crate) async fn open(
         unrestorable_reason(at_micros, &windows),
         obstacle.unwrap_or_default()
     );
+    if name.is_some() && excluded.is_empty() {
+        message += ". Without --backup, the other backups are considered too";
+    }
     if clusters.len() > 1 {
         message += ". To use the backups of another cluster, name it with --cluster";
     }
@@ -207,9 +210,9 @@ fn unrestorable_reason(at_micros: i64, windows: &[Window]) -> String {
         (Some(before), None) => format!("the latest restorable time is {before}"),
         (None, Some(after)) => format!("the earliest restorable time is {after}"),
         (None, None) => {
-            "no backup has a restorable window yet. One opens once enough replicas have \
-                         archived the time of a backup; check backup.url on every node, and \
-                         their logs for a gap in the archive"
+            "there is no restorable window yet. One opens once enough replicas have archived the \
+             time of a backup. If the cluster still runs, check backup.url on every node, and their \
+             logs for a gap in the archive"
                 .to_owned()
         }
     }

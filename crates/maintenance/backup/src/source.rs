@@ -274,6 +274,12 @@ fn merge_snapshots(context: &BackupContext, urls: &[String]) -> Result<(Manifest
     let mut merged: Option<Manifest> = None;
     for url in urls {
         let dir = snapshot_dir(url)?;
+        if urls.len() > 1 && !is_snapshot(context, url) {
+            return Err(BackupError::Rejected(format!(
+                "{url} is not a snapshot, since it has no {SNAPSHOT_FILE_NAME}: pass one \
+                 repository, or one snapshot directory for each node"
+            )));
+        }
         let mut manifest = Manifest::load_snapshot(&*context.disk, &dir)?;
         earliest_micros = earliest_micros.min(manifest.created_at_micros);
         DirectoryKeys::new(context.disk.clone(), context.random.clone(), &dir).import()?;

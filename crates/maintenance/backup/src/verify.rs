@@ -105,9 +105,7 @@ pub(crate) async fn verify(
     // The verification may have taken hours.
     purge_check::run(context, purge_checks)?;
     if let Some(resumption) = resumption {
-        let name = step.source.name.as_deref().unwrap_or_default();
-        let at_micros = step.source.point.as_ref().map(|point| point.at_micros);
-        downloads.mark_verified(resumption.key, choice::flags(name, at_micros)).await?;
+        downloads.mark_verified(resumption.key).await?;
     }
     let lost_chunks = damage.chunks.iter().map(|(c, e)| (c.key.clone(), e.to_string())).collect();
     Ok(StepOutput::Verified { corrupt, lost_chunks, archived_bytes: Some(damage.archived_bytes) })
@@ -266,14 +264,19 @@ async fn verify_archive(
     let Some(base) = &source.manifest.archive else { return Ok(()) };
     task.set_activity("verifying the commit log archive");
     let cluster = cluster_of(&source.manifest.name);
-    let timeline = Timeline::load(&*source.store, cluster, &[], Detail::Chunks).await?;
+    let listed_at_micros = context.clock.wall_micros();
+    let mut timeline = Timeline::load(&*source.store, cluster, &[], Detail::Chunks).await?;
     let rounds = timeline.rounds.values().flatten();
     let rounds = rounds.filter(|round| round.until >= base.replay_from_micros());
     let mut chunks: Vec<&Chunk> = rounds.flat_map(|round| &round.chunks).collect();
     chunks.retain(|chunk| chunk.oldest.is_some());
     let share = Share { files: Vec::new(), chunks };
     let lost = check_share(context, source, share, None, task).await?.chunks;
-    let Some((_, error)) = lost.first() else { return Ok(()) };
+    let Some((_, error)) = lost.first() else {
+        // The listing may have seen a later round without the one before it.
+        timeline.discard_rounds_after(listed_at_micros);
+        return choice::newest::check_no_loss(&timeline, &source.manifest);
+    };
     Err(BackupError::Rejected(format!(
         "{error}. The backup itself is intact, but its archive has {} unreadable chunks. Delete \
          them, so that `helenus backup list` shows the real window and the cluster can open a new \

@@ -189,6 +189,26 @@ impl Timeline {
         events
     }
 
+    /// Names an object after `base` that was uploaded, and is not in the repository.
+    pub(crate) fn describe_loss(&self, base: &ArchiveBase) -> Option<String> {
+        for (host, rounds) in &self.rounds {
+            let mut last_until = None;
+            for round in rounds {
+                // Only a complete round is continued without a gap.
+                let is_continued = round.from == round.previous;
+                let is_needed = round.previous >= base.replay_from_micros();
+                if is_continued && is_needed && last_until < Some(round.previous) {
+                    let time = format_time(round.previous);
+                    return Some(format!("it lacks a chunk that node {host} uploaded at {time}"));
+                }
+                last_until = Some(round.until);
+            }
+        }
+        let epoch = self.events_after(base).last().map_or(base.epoch, |event| event.epoch);
+        self.history_break(base, epoch)?;
+        Some(format!("its directory {HISTORY} lacks the metadata change after epoch {epoch}"))
+    }
+
     /// If an event after `epoch` is missing, returns a time at which it had not happened yet.
     pub(super) fn history_break(&self, base: &ArchiveBase, epoch: u64) -> Option<i64> {
         let mut is_broken = self.events_above(base, epoch).next().is_some();

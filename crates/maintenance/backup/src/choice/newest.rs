@@ -36,6 +36,7 @@ pub(super) async fn choose(
         }
         None => return Err(no_rows(url, "")),
     };
+    let base = open_base(backups, timeline, base, only).await?;
     let mut notes = Vec::new();
     let mut at_micros = None;
     if let Some(reach) = Reach::of(timeline, &base, only)? {
@@ -46,15 +47,22 @@ pub(super) async fn choose(
             return Err(refuse_removal(&base, &removal, &reach.window));
         }
         if let Some(cause) = reach.gap(timeline) {
-            return Err(refuse_gap(&base, cause, &reach.window));
+            let loss = base.archive.as_ref().and_then(|base| timeline.describe_loss(base));
+            return Err(refuse_gap(&base, loss.as_deref().unwrap_or(cause), &reach.window));
         }
-        at_micros = (first <= last).then_some(last);
-        let restored_until = at_micros.unwrap_or(base.created_at_micros);
-        if has_writes_from(timeline, restored_until) {
-            notes.push(format!(
-                "the archive has later writes than {}, but from too few nodes to restore them",
-                format_time(restored_until)
-            ));
+        if first <= last {
+            at_micros = Some(last);
+            if has_writes_from(timeline, last) {
+                notes.push(format!(
+                    "the archive has later writes than {}, but from too few nodes to restore them",
+                    format_time(last)
+                ));
+            }
+        } else if has_writes_after(timeline, base.created_at_micros) {
+            let cause = "too few nodes have archived enough of the later time";
+            return Err(refuse_gap(&base, cause, &reach.window));
+        } else {
+            notes.push("the archive does not reach beyond the backup".to_owned());
         }
     }
     if at_micros.is_none() {
@@ -86,6 +94,41 @@ async fn complete_base(
     }
     check_not_absent(backups, &latest, options).await?;
     Ok(latest)
+}
+
+/// Returns `base` or, if its window has not opened, an older backup that reaches past it.
+async fn open_base(
+    backups: &Backups<'_>,
+    timeline: &Timeline,
+    base: Manifest,
+    only: Option<&str>,
+) -> Result<Manifest> {
+    let Some(Reach { window, .. }) = Reach::of(timeline, &base, only)? else { return Ok(base) };
+    if window.first <= window.last {
+        return Ok(base);
+    }
+    let reaches_past = |older: &Manifest| {
+        let Ok(Some(Reach { window, .. })) = Reach::of(timeline, older, only) else { return false };
+        older.name < base.name
+            && older.absent_names(only).is_empty()
+            && window.last >= window.first.max(base.created_at_micros)
+    };
+    let older = backups.find_last(reaches_past).await;
+    Ok(older.unwrap_or(base))
+}
+
+/// Fails if the window of `manifest` ends at an object that the repository has lost.
+pub(crate) fn check_no_loss(timeline: &Timeline, manifest: &Manifest) -> Result<()> {
+    let loss = manifest.archive.as_ref().and_then(|base| timeline.describe_loss(base));
+    let Some(loss) = loss else { return Ok(()) };
+    if Reach::of(timeline, manifest, None)?.and_then(|reach| reach.gap(timeline)).is_none() {
+        return Ok(());
+    }
+    Err(BackupError::Rejected(format!(
+        "backup {} is intact, but its archive has a gap: {loss}. Put that object back, or take \
+         another backup",
+        manifest.name
+    )))
 }
 
 /// Returns whether a selected table was created after `base`, so that only the archive has its rows.

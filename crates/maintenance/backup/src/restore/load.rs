@@ -18,6 +18,7 @@ use helenus_storage::model::{TableId, TokenRanges};
 use helenus_storage::sstable::{BlockCache, SsTable};
 
 use super::changed_concurrently;
+use crate::choice;
 use crate::context::{BackupContext, catch_up, check_cancelled};
 use crate::downloads::Downloads;
 use crate::error::{BackupError, Result};
@@ -33,6 +34,12 @@ use crate::verify::reopen_source;
 /// Imports this node's natural and pending ranges, and returns the bytes added.
 pub(crate) async fn run(runner: &StepRunner, step: &LoadStep, task: &Task) -> Result<u64> {
     let StepRunner { context, downloads, .. } = runner;
+    let resumption = step.source.resumption.as_ref();
+    if let Some(resumption) = resumption {
+        let name = step.source.name.as_deref().unwrap_or_default();
+        let at_micros = step.source.point.as_ref().map(|point| point.at_micros);
+        downloads.mark_loading(resumption.key, choice::flags(name, at_micros)).await?;
+    }
     let state = catch_up(context, step.epoch).await?;
     let mut source = reopen_source(context, &step.source, task).await?;
     source.read_from_holders(context);
@@ -40,7 +47,6 @@ pub(crate) async fn run(runner: &StepRunner, step: &LoadStep, task: &Task) -> Re
         source.manifest.remove_copy(&copy.host_id, copy.table);
     }
     let source_schema = source.manifest.schema()?;
-    let resumption = step.source.resumption.as_ref();
     let targets = step.tables.iter().map(|mapping| TableId(mapping.target));
     let bulk_load = runner.loads.begin(context, targets.collect());
     bulk_load.withdraw_views(context).await?;

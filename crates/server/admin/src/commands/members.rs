@@ -614,7 +614,11 @@ impl Command for RecoverMetadata {
     fn print(&self, out: Out<'_>, recovery: Self::Output) -> io::Result<()> {
         writeln!(out, "The metadata log accepts changes again, as of epoch {}.", recovery.epoch)?;
         for address in recovery.fenced {
-            writeln!(out, "Fenced: {address}. Replace it, or run `helenus removenode {address}`.")?;
+            writeln!(
+                out,
+                "Lost: {address}. Replace it, or run `helenus removenode {address}`, with --force \
+                 if most replicas of some rows are lost."
+            )?;
         }
         let mut lagging = recovery.lagging.iter();
         lagging

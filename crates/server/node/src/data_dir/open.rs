@@ -145,7 +145,7 @@ pub enum OpenError {
     Snapshot(crate::data_dir::snapshots::SnapshotError),
     /// The commit log is corrupt or incomplete.
     #[error(
-        "{0}; restore the file from a backup, or start once with --set \
+        "{0}; put back a copy of the file, or start once with --set \
          commit_log.skip_corrupt=true to skip the unreadable records"
     )]
     CommitLogCorrupt(helenus_storage::Error),
