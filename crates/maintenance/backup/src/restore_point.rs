@@ -211,8 +211,8 @@ fn unrestorable_reason(at_micros: i64, windows: &[Window]) -> String {
         (None, Some(after)) => format!("the earliest restorable time is {after}"),
         (None, None) => {
             "there is no restorable window yet. One opens once enough replicas have archived the \
-             time of a backup. If the cluster still runs, check backup.url on every node, and their \
-             logs for a gap in the archive"
+             time of a backup. If the cluster still runs, check backup.url on every node, and \
+             their logs for a gap in the archive"
                 .to_owned()
         }
     }
