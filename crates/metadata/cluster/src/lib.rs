@@ -40,6 +40,7 @@ pub mod table_set;
 pub mod token_steps;
 mod topology_snapshot;
 pub mod transport;
+pub mod voters;
 pub mod write_barrier;
 
 pub use state::{

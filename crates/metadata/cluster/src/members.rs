@@ -33,7 +33,8 @@ pub const FILTER_LEVEL: u32 = 4;
 /// The level from which a backup has log tails and records what it lacks, and the nodes of a restore
 /// share their downloads.
 pub const BACKUP_LEVEL: u32 = 5;
-/// Maximum number of voters in the metadata Raft group. Other members are learners.
+/// Maximum number of voters in the metadata Raft group, except while a vote [moves](crate::voters).
+/// Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 
 /// The lifecycle state of a member.

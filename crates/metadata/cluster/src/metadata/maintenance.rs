@@ -1,5 +1,5 @@
 //! Background maintenance of the membership. Each member keeps its own records current. The leader
-//! keeps enough voters and demotes dead ones.
+//! [places the voters](crate::voters), and demotes dead ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use crate::raft::Role;
 use crate::state::ClusterState;
 use crate::state::authentication;
 use crate::transport::Liveness;
+use crate::voters::{VoterChange, VoterPlacement};
 
 /// Starts low, because a joining node waits for its promotion.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
@@ -146,29 +147,39 @@ async fn next_voter_change(
     state: &ClusterState,
     dead_voter: Option<HostId>,
 ) -> (Option<Member>, bool) {
-    let members = &state.members;
-    let dead_voter = dead_voter.and_then(|host| members.get(&host));
+    let dead_voter = dead_voter.and_then(|host| state.members.get(&host));
     let with_vote = |member: &Member, voter| Some(Member { voter, ..member.clone() });
-    let voter_count = members.active().filter(|member| member.voter).count();
-    let is_ready = |member: &&Arc<Member>| {
-        let is_learner = member.state == MemberState::Normal && !member.voter;
-        is_learner
-            && proposer.context.liveness.is_up(&member.host_id)
-            && !state.is_fenced(&member.host_id)
+    let is_up = |host: &HostId| proposer.context.liveness.is_up(host);
+    let placement =
+        VoterPlacement::new(&state.members, |host| is_up(host) && !state.is_fenced(host));
+    let voter_count = placement.voter_count();
+    let candidates = match dead_voter {
+        Some(dead_voter) => placement.successors(dead_voter),
+        None => match placement.next_change(proposer.inner.host_id, is_up) {
+            Some(VoterChange::Promote(candidates)) => candidates,
+            Some(VoterChange::Demote(voter)) => {
+                let mut others = state.members.raft_config().voters;
+                others.remove(&voter.host_id);
+                // The failure detector lags, and the remaining voters must keep their majority.
+                for host in others {
+                    if !is_caught_up(proposer, state, host).await {
+                        return (None, true);
+                    }
+                }
+                return (with_vote(voter, false), false);
+            }
+            None => Vec::new(),
+        },
     };
     let mut should_retry = false;
-    if voter_count < VOTERS_MAX || dead_voter.is_some() {
-        for candidate in members.active().filter(is_ready) {
-            // A lagging voter would be no more useful than a dead one.
-            let deadline = proposer.inner.clock.monotonic() + CATCH_UP_TIMEOUT;
-            let status = proposer.await_member(candidate.host_id, state.epoch, deadline).await;
-            match (status == AckStatus::Applied, &dead_voter) {
-                (false, _) => should_retry = true,
-                (true, Some(dead_voter)) if voter_count >= VOTERS_MAX => {
-                    return (with_vote(dead_voter, false), false);
-                }
-                (true, _) => return (with_vote(candidate, true), false),
+    for candidate in candidates {
+        // A lagging voter would be no more useful than a dead one.
+        match (is_caught_up(proposer, state, candidate.host_id).await, &dead_voter) {
+            (false, _) => should_retry = true,
+            (true, Some(dead_voter)) if voter_count >= VOTERS_MAX => {
+                return (with_vote(dead_voter, false), false);
             }
+            (true, _) => return (with_vote(candidate, true), false),
         }
     }
     // Demoting one of an even number of voters shrinks the quorum without reducing fault tolerance.
@@ -178,6 +189,12 @@ async fn next_voter_change(
         return (with_vote(dead_voter, false), false);
     }
     (None, should_retry)
+}
+
+async fn is_caught_up(proposer: &Proposer<'_>, state: &ClusterState, host: HostId) -> bool {
+    let deadline = proposer.inner.clock.monotonic() + CATCH_UP_TIMEOUT;
+    host == proposer.inner.host_id
+        || proposer.await_member(host, state.epoch, deadline).await == AckStatus::Applied
 }
 
 /// Returns `recorded` updated with the local configuration. Data center and rack affect replica

@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use helenus_cluster::members::{MemberState, VOTERS_MAX};
+use helenus_cluster::members::MemberState;
+use helenus_cluster::voters::VoterPlacement;
+use helenus_gossip::HostId;
 use helenus_platform::backoff::{Backoff, retry_delay};
 use helenus_platform::signal::wait_for;
 use helenus_topology::RangeMovementDriver;
@@ -150,16 +152,16 @@ impl Membership {
         }
     }
 
-    /// Waits, with a timeout, until a node that is due to become a voter is one. Until then, the
-    /// loss of another node could cost the Raft group its majority.
+    /// Waits, with a timeout, until the votes that this node is due to move have moved. Until then,
+    /// the loss of another node or site could cost the Raft group its majority.
     pub async fn await_promotion(&self) {
         let metadata = &self.metadata;
         let local_id = self.metadata.host_id();
         let wait = metadata.signal().wait_until(|| {
-            let voters = metadata.state().members.raft_config().voters;
-            voters.contains(&local_id)
-                || voters.len() >= VOTERS_MAX
-                || self.local_state() != Some(MemberState::Normal)
+            let state = metadata.state();
+            let is_up = |host: &HostId| self.liveness.is_up(host);
+            let placement = VoterPlacement::new(&state.members, |host| *host == local_id);
+            placement.next_change(local_id, is_up).is_none()
         });
         self.tasks.runtime().timeout(PROMOTION_TIMEOUT, wait).await;
     }

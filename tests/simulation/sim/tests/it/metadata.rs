@@ -2,6 +2,7 @@
 
 mod chaos;
 mod priority;
+mod sites;
 
 use std::net::IpAddr;
 use std::sync::Arc;
