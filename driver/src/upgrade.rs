@@ -23,7 +23,10 @@ impl Session {
             let message = "a cluster's upgrade is finalized with `helenus finalizeupgrade`";
             return Err(Error::new(ErrorKind::Invalid, message));
         };
-        match embedded.persistent_node()?.metadata().finalize_upgrade().await {
+        let node = embedded.persistent_node()?;
+        let metadata = node.metadata();
+        let tables = [(metadata.host_id(), node.managed().tables_with_future_timestamps())];
+        match metadata.finalize_upgrade(&tables.into()).await {
             Ok(finalization) => Ok(finalization.level > finalization.previous_level),
             Err(error) => Err(Error::with_source(ErrorKind::Failed, error.to_string(), error)),
         }

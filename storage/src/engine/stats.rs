@@ -104,6 +104,16 @@ impl Statistics<'_> {
         readable.chain(unreadable).map(name).collect()
     }
 
+    /// Returns the highest write timestamp in a table's memtables and readable SSTables, or
+    /// `i64::MIN` if it has none.
+    pub fn max_timestamp(self, table: TableId) -> i64 {
+        let Ok(table) = self.inner.tables.get(table) else { return i64::MIN };
+        let view = table.view.load();
+        let in_memory = view.handles().map(|handle| handle.memtable.max_timestamp());
+        let on_disk = view.sstables().iter().map(|file| file.stats().max_timestamp);
+        in_memory.chain(on_disk).max().unwrap_or(i64::MIN)
+    }
+
     /// Returns [`TableStats::sstable_bytes`] without visiting every SSTable, or 0 if the table does
     /// not exist.
     pub fn sstable_bytes(self, table: TableId) -> u64 {

@@ -33,7 +33,7 @@ NEW_STATEMENTS = {
         "CREATE MATERIALIZED VIEW k.either AS SELECT * FROM k.other WHERE b IS NOT NULL AND (n = 1 OR n = 2) "
         "PRIMARY KEY (b, a)",
     ],
-    5: [],
+    5: ["ALTER TABLE k.other WITH allow_future_timestamps = true"],
 }
 
 

@@ -102,6 +102,8 @@ CREATE INDEX ON unpurged ((id), v);
 INSERT INTO unpurged (id, c, v) VALUES (1, 1, 1);
 CREATE TABLE purged (id int PRIMARY KEY) WITH tombstone_gc = {'mode': 'immediate'};
 INSERT INTO purged (id) VALUES (1);
+CREATE TABLE nanoseconds (id int PRIMARY KEY) WITH allow_future_timestamps = true;
+INSERT INTO nanoseconds (id) VALUES (1);
 
 CREATE SERVICE LEVEL olap WITH timeout = 30s AND workload_type = 'batch' AND shares = 100;
 ATTACH SERVICE LEVEL olap TO readers;

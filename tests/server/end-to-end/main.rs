@@ -33,6 +33,7 @@ mod ephemeral;
 mod expensive;
 mod explain;
 mod full_disk;
+mod future_timestamps;
 mod guardrails;
 mod indexes;
 mod layouts;

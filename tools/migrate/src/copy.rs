@@ -22,6 +22,7 @@ use super::layout::{
     key_values,
 };
 use super::scan::{Page, RecordScanner, lookup};
+use super::schema::alter_table;
 use super::{Job, MigrateError, Result, Sessions};
 
 /// Time for a write with an unknown outcome to be applied or dropped: the longest default write
@@ -31,6 +32,8 @@ const RECONCILE_ROUNDS_MAX: u32 = 12;
 /// A row with more data, or with more distinct write times, is split over several requests.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_STATEMENTS_MAX: usize = 100;
+/// The remedy in the target's rejection of a timestamp that is far in the future.
+const ALLOW_FUTURE: &str = "allow_future_timestamps = true";
 
 /// Copies the part of `range` that the checkpoint does not cover.
 pub(super) async fn copy_range(job: &Job<'_>, range: u16, checkpoint: &Checkpoint) -> Result<()> {
@@ -43,10 +46,15 @@ pub(super) async fn copy_range(job: &Job<'_>, range: u16, checkpoint: &Checkpoin
         Position::End => return Ok(()),
     }
     while let Some(page) = scanner.next(job, &sessions.source).await? {
-        let calls = idempotent_writes(layout, &page, sessions.target.options(page.now))?;
-        sessions.target.execute(&calls).await?;
-        if layout.needs_reconciliation() {
-            reconcile(job, &page).await?;
+        match copy_page(job, &page).await {
+            // Only the target knows whether its dialect, level and clock allow a timestamp.
+            Err(error @ MigrateError::Target(_)) if error.to_string().contains(ALLOW_FUTURE) => {
+                alter_table(&sessions.target, &layout.table, &format!("WITH {ALLOW_FUTURE}"))
+                    .await?;
+                errln!("Set {ALLOW_FUTURE} on {}, which has such timestamps.", layout.table);
+                copy_page(job, &page).await?;
+            }
+            result => result?,
         }
         let unknown = page.records.iter().filter(|row| row.marker_expiry == Some(UNKNOWN_EXPIRY));
         job.unknown_markers.fetch_add(unknown.count() as u64, Ordering::Relaxed);
@@ -55,6 +63,15 @@ pub(super) async fn copy_range(job: &Job<'_>, range: u16, checkpoint: &Checkpoin
         if !job.advance(page.records.len()).await {
             break;
         }
+    }
+    Ok(())
+}
+
+async fn copy_page(job: &Job<'_>, page: &Page) -> Result<()> {
+    let target = &job.migration.sessions.target;
+    target.execute(&idempotent_writes(job.layout, page, target.options(page.now))?).await?;
+    if job.layout.needs_reconciliation() {
+        reconcile(job, page).await?;
     }
     Ok(())
 }

@@ -104,6 +104,8 @@ pub(super) fn key_values(key: &[Vec<u8>]) -> impl Iterator<Item = BoundValue<'_>
 pub(super) struct Layout {
     /// The name in messages and in the checkpoint.
     pub(super) label: String,
+    /// The table's name in a statement.
+    pub(super) table: String,
     /// The partition key, followed by the clustering columns unless the layout is static.
     key: Vec<Column>,
     pub(super) partition_key_len: usize,
@@ -236,6 +238,7 @@ impl Layout {
         let is_labeled = is_static && table.compact.is_none();
         Layout {
             label: if is_labeled { format!("{name} (static columns)") } else { name.clone() },
+            table: name.clone(),
             partition_key_len: table.partition_key.len(),
             is_counter,
             // The hidden value column of a compact table acts as its row marker.

@@ -89,6 +89,9 @@ pub(crate) enum StepOutput {
     Loaded {
         #[n(0)]
         bytes: u64,
+        /// The ids of the tables that need `allow_future_timestamps`. From feature level 5.
+        #[n(1)]
+        future_tables: Option<Vec<u32>>,
     },
     #[n(5)]
     Archived,

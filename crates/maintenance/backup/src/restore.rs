@@ -10,6 +10,7 @@ use std::time::Duration;
 use cql_lite::types::text::hex;
 use helenus_auth::{Resource, RoleChange};
 use helenus_cluster::change::{Change, TableCopy};
+use helenus_cluster::future_timestamps;
 use helenus_cluster::members::{BACKUP_LEVEL, Member};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
@@ -745,11 +746,20 @@ impl Restore<'_> {
             let outputs = results.require_all()?;
             reset?;
             let mut loaded_bytes = 0_u64;
+            let mut allowed = Vec::new();
             for output in outputs {
-                let StepOutput::Loaded { bytes } = output else {
+                let StepOutput::Loaded { bytes, future_tables } = output else {
                     return Err(steps::unexpected_output());
                 };
                 loaded_bytes = loaded_bytes.saturating_add(bytes);
+                allowed.extend(future_tables.into_iter().flatten().map(TableId));
+            }
+            allowed.retain(|id| plan.targets.iter().any(|table| table.id == *id));
+            if !allowed.is_empty() {
+                let allow = |state: &ClusterState| -> Result<Vec<Change>> {
+                    Ok(future_timestamps::allow(state, &allowed))
+                };
+                metadata.change(allow).await?;
             }
             return Ok(loaded_bytes);
         }

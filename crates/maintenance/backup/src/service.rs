@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_cluster::future_timestamps;
 use helenus_internode::VerbRegistry;
 use helenus_jobs::task::Task;
 use helenus_platform::runtime::BoxFuture;
@@ -302,7 +303,14 @@ async fn execute(runner: &StepRunner, step: BackupStep, task: &Task) -> Result<S
             Ok(StepOutput::Archived)
         }
         BackupStep::Load(step) => {
-            Ok(StepOutput::Loaded { bytes: restore::load::run(runner, &step, task).await? })
+            let bytes = restore::load::run(runner, &step, task).await?;
+            let state = context.metadata.state();
+            let future_tables = (state.feature_level >= future_timestamps::LEVEL).then(|| {
+                let now = context.clock.wall_micros();
+                let tables = future_timestamps::find(&state, &context.engine, now);
+                tables.into_iter().map(|table| table.0).collect()
+            });
+            Ok(StepOutput::Loaded { bytes, future_tables })
         }
     }
 }

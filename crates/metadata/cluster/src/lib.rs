@@ -11,6 +11,7 @@ pub mod feature_level;
 pub mod fence;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
+pub mod future_timestamps;
 pub mod gossip_service;
 pub mod health;
 pub mod identity;

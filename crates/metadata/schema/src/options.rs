@@ -266,6 +266,9 @@ pub struct TableOptions {
     /// The limits on the requests for one partition, if there are any. From feature level 3.
     #[n(25)]
     pub per_partition_rate_limit: Option<PartitionRateLimit>,
+    /// Set if writes may be dated over three days ahead, and never false. From feature level 5.
+    #[n(26)]
+    pub allow_future_timestamps: Option<bool>,
 }
 
 /// A table's `gc_grace_seconds` before it was raised.
@@ -324,11 +327,17 @@ impl Default for TableOptions {
             previous_grace: None,
             transactional_mode: None,
             per_partition_rate_limit: None,
+            allow_future_timestamps: None,
         }
     }
 }
 
 impl TableOptions {
+    /// Returns the option `allow_future_timestamps`.
+    pub fn allows_future_timestamps(&self) -> bool {
+        self.allow_future_timestamps == Some(true)
+    }
+
     /// Returns whether the table uses `TimeWindowCompactionStrategy`.
     pub fn uses_twcs(&self) -> bool {
         compaction::is_time_window(&self.compaction)

@@ -13,7 +13,7 @@ use super::{
 const LOCATOR_PACKAGE: &str = "org.apache.cassandra.locator.";
 
 /// Quotes `text` as a string literal.
-pub(crate) fn string_literal(text: &str) -> String {
+pub fn string_literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
@@ -239,6 +239,9 @@ impl TableOptions {
         }
         options.push(format!("speculative_retry = {}", string_literal(&self.speculative_retry)));
         // Cassandra lacks these options, so their defaults are omitted.
+        if self.allows_future_timestamps() {
+            options.push("allow_future_timestamps = true".to_owned());
+        }
         if let Some(limit) = self.per_partition_rate_limit {
             options.push(format!("per_partition_rate_limit = {}", map_literal(&limit.as_map())));
         }

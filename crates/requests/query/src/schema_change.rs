@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
+use helenus_cluster::future_timestamps;
 use helenus_cluster::members::{FILTER_LEVEL, SEARCH_LEVEL};
 use helenus_cluster::state::ClusterState;
 use helenus_platform::collections::SortedMap;
@@ -50,6 +51,9 @@ fn check_feature_level(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
         let helenus_schema::Change::PutTable(table) = change else { continue };
         if table.indexes.iter().any(|index| index.word_analyzer().is_some()) {
             require_level(state, SEARCH_LEVEL, "A text index")?;
+        }
+        if table.options.allows_future_timestamps() {
+            require_level(state, future_timestamps::LEVEL, "allow_future_timestamps")?;
         }
         if table.view.as_ref().is_some_and(|view| !view.suits_older_peers()) {
             require_level(state, FILTER_LEVEL, "A view with OR, or with this LIKE pattern,")?;

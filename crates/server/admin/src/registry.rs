@@ -78,6 +78,7 @@ pub(crate) const TOPICS: &[(&str, &[Registration])] = &[
             command::<Ring>().nodetool(&["-r", "--resolve-ip"]),
             command::<DescribeCluster>().nodetool(&[]),
             command::<FinalizeUpgrade>(),
+            request::<FindFutureTimestamps>(),
             command::<GetEndpoints>().nodetool(&[]),
             command::<GossipInfo>().nodetool(&["-r", "--resolve-ip"]),
             command::<DescribeRing>().nodetool(&[]),

@@ -87,6 +87,12 @@ impl ManagedServices {
         Ok(())
     }
 
+    /// Returns the tables that need `allow_future_timestamps` for their data on this node.
+    pub fn tables_with_future_timestamps(&self) -> Vec<helenus_storage::model::TableId> {
+        let LocalStore { metadata, engine, clock, .. } = &*self.store;
+        helenus_cluster::future_timestamps::find(&metadata.state(), engine, clock.wall_micros())
+    }
+
     /// Returns the handlers of internode requests, or `None` on a standalone node.
     pub fn verbs(&self) -> Option<&VerbRegistry> {
         Some(&self.membership.messaging.as_ref()?.verbs)

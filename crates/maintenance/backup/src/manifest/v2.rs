@@ -295,6 +295,7 @@ fn read_options(r: &mut Reader<'_>) -> DecodeResult<TableOptions> {
         previous_grace: None,
         transactional_mode: None,
         per_partition_rate_limit: None,
+        allow_future_timestamps: None,
         expired_until_micros: if flags & GRACE_RAISED == 0 { None } else { Some(r.zigzag()?) },
         cdc_ttl: (flags & CDC_TTL != 0).then(|| read_i32(r)).transpose()?,
         cdc_role: (flags & CDC_ROLE != 0).then(|| read_cdc_role(r)).transpose()?,

@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use helenus_platform::collections::IndirectSort;
+use helenus_gossip::HostId;
+use helenus_platform::collections::{IndirectSort, SortedMap};
+use helenus_storage::model::TableId;
 
 use super::Metadata;
 use super::propose::{Agreement, COMMIT_TIMEOUT, Proposer};
@@ -15,6 +17,7 @@ use super::survey::Survey;
 use crate::change::Change;
 use crate::error::MembershipError;
 use crate::feature_level::RequiredLevel;
+use crate::future_timestamps;
 use crate::members::Member;
 use crate::state::ClusterState;
 
@@ -34,11 +37,16 @@ impl Metadata {
     /// Raises the cluster's feature level to that of its members' binaries, and waits until the
     /// live members have applied it. From then on, no binary of a lower level starts.
     ///
+    /// `future_tables` has the result of [`future_timestamps::find`] on each member that has reported it.
+    ///
     /// # Errors
     ///
     /// Fails, without any change, while a member does not respond or is at a lower level than
     /// another. Otherwise as [`Metadata::change`].
-    pub async fn finalize_upgrade(&self) -> Result<Finalization> {
+    pub async fn finalize_upgrade(
+        &self,
+        future_tables: &SortedMap<HostId, Vec<TableId>>,
+    ) -> Result<Finalization> {
         let inner = &*self.inner;
         let proposer = Proposer::new(inner)?;
         let survey = Survey::run(&proposer, &[]).await;
@@ -53,6 +61,12 @@ impl Metadata {
             return Ok(Finalization { previous_level, level });
         }
         check_members(&state, level, reported)?;
+        let mut allowed_tables = Vec::new();
+        if (previous_level + 1..=level).contains(&future_timestamps::LEVEL) {
+            let has_searched = |member: &Member| future_tables.get(&member.host_id).map(|_| level);
+            check_members(&state, level, has_searched)?;
+            allowed_tables.extend(future_tables.values().flatten());
+        }
 
         let confirmed = |member: &Member| Some(reported(member)?.min(member.feature_level));
         let is_recorded = || check_members(&inner.state.load(), level, confirmed).is_ok();
@@ -64,7 +78,9 @@ impl Metadata {
                 return Ok(Vec::new());
             }
             check_members(state, level, confirmed)?;
-            Ok(vec![RequiredLevel::new(level).into()])
+            let mut changes = vec![RequiredLevel::new(level).into()];
+            changes.extend(future_timestamps::allow(state, &allowed_tables));
+            Ok(changes)
         };
         proposer.change(plan, COMMIT_TIMEOUT, Agreement::Responsive).await?;
         tracing::info!(previous_level, level, "finalized the upgrade");

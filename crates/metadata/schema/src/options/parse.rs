@@ -26,9 +26,10 @@ pub(super) const PROPAGATION_DELAY: &str = "propagation_delay_in_seconds";
 
 impl TableOptions {
     /// The option names allowed after `WITH`, besides `CLUSTERING ORDER` and `COMPACT STORAGE`.
-    pub const NAMES: [&str; 23] = [
+    pub const NAMES: [&str; 24] = [
         "additional_write_policy",
         "allow_auto_snapshot",
+        "allow_future_timestamps",
         "bloom_filter_fp_chance",
         "caching",
         "cdc",
@@ -185,6 +186,9 @@ impl TableOptions {
 
     fn set_scalars(&mut self, properties: &Properties) -> Result<()> {
         set_if_some(&mut self.allow_auto_snapshot, properties.boolean("allow_auto_snapshot")?);
+        if let Some(is_allowed) = properties.boolean("allow_future_timestamps")? {
+            self.allow_future_timestamps = is_allowed.then_some(true);
+        }
         set_if_some(&mut self.bloom_filter_fp_chance, properties.double("bloom_filter_fp_chance")?);
         set_if_some(&mut self.comment, properties.text("comment")?.map(str::to_owned));
         set_if_some(&mut self.crc_check_chance, properties.double("crc_check_chance")?);

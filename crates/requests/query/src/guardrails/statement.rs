@@ -1,7 +1,9 @@
 //! Guardrails that are checked before a statement executes.
 
 use cql_lite::wire::{Consistency, ResponseWriter};
-use helenus_request::error::Result;
+use helenus_cluster::future_timestamps::{self, LEAD_MICROS_MAX};
+use helenus_request::dialect::Dialect;
+use helenus_request::error::{Error, Result};
 use helenus_request::guardrails::GuardrailConfig;
 use helenus_schema::{Table, TableSource};
 
@@ -195,11 +197,16 @@ pub(crate) fn check_maximum_timestamp(
             timestamp = Some(value);
         }
         if let Some(timestamp) = timestamp
-            && timestamp > highest
+            && timestamp > now
             && !plan.table.is_transactional()
         {
-            highest = timestamp;
-            name = &plan.table.name;
+            if timestamp.saturating_sub(now) > LEAD_MICROS_MAX {
+                check_far_future(request, statements, plan, timestamp)?;
+            }
+            if timestamp > highest {
+                highest = timestamp;
+                name = &plan.table.name;
+            }
         }
     }
     let threshold = request.services.guardrails.limits.maximum_timestamp;
@@ -211,6 +218,30 @@ pub(crate) fn check_maximum_timestamp(
             violation.severity()
         )
     })
+}
+
+/// Rejects a `timestamp` that is over three days ahead, unless the table or the dialect allows it.
+#[cold]
+fn check_far_future(
+    request: &Request<'_>,
+    statements: &[WriteStatement<'_>],
+    plan: &ModifyPlan,
+    timestamp: i64,
+) -> Result<()> {
+    let is_ignored = plan.table.counter || statements.iter().any(|s| s.plan.is_conditional());
+    if is_ignored
+        || plan.dialect == Dialect::Cassandra5
+        || plan.table.options.allows_future_timestamps()
+        || request.services.metadata.state().feature_level < future_timestamps::LEVEL
+    {
+        return Ok(());
+    }
+    let name = plan.table.qualified_name();
+    Err(Error::invalid(format!(
+        "The timestamp {timestamp} of a write to {name} is over three days in the future, so later \
+         writes and deletes would have no effect. Use microseconds since 1970, and check the \
+         client's clock. If it is intended, run ALTER TABLE {name} WITH allow_future_timestamps = true"
+    )))
 }
 
 fn check_minimum_timestamp(

@@ -17,6 +17,7 @@ use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_repair::RepairAge;
 use helenus_request::PARTITIONER;
 use helenus_schema::Keyspace;
+use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -26,7 +27,7 @@ use crate::cli::layout::{Columns, Out, address_formatter, format_age, size_or_un
 use crate::command::{Command, Reply};
 use crate::commands::problems::print_problems;
 use crate::error::{AdminError, Result};
-use crate::peers::members_by_address;
+use crate::peers::{PEER_TIMEOUT, execute_on_members, members_by_address};
 use crate::selection::resolve_keyspace;
 
 /// The status of one member (`nodetool status`).
@@ -557,7 +558,17 @@ impl Command for FinalizeUpgrade {
     type Output = Finalization;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let result = node.membership.metadata.finalize_upgrade().await;
+        let metadata = &node.membership.metadata;
+        let responses = execute_on_members(node, &FindFutureTimestamps, PEER_TIMEOUT).await;
+        let mut future_tables = SortedMap::new();
+        for host in metadata.state().members.hosts() {
+            let response = responses.iter().find(|response| response.host_id == host.to_string());
+            if let Some(output) = response.and_then(|response| response.result.as_ref()) {
+                let ids = Vec::<u32>::deserialize(output)?;
+                future_tables.insert(host, ids.into_iter().map(TableId).collect());
+            }
+        }
+        let result = metadata.finalize_upgrade(&future_tables).await;
         Ok(Reply::Done(result.map_err(helenus_request::error::Error::from)?))
     }
 
@@ -567,6 +578,20 @@ impl Command for FinalizeUpgrade {
             return writeln!(out, "No upgrade is pending: the cluster is at feature level {level}");
         }
         writeln!(out, "Finalized the upgrade from feature level {previous_level} to {level}")
+    }
+}
+
+/// Returns the ids of the tables that need `allow_future_timestamps` for their data on the node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FindFutureTimestamps;
+
+impl Command for FindFutureTimestamps {
+    const NAME: &str = "findfuturetimestamps";
+    const ACCESS: Access = Access::Superuser;
+    type Output = Vec<u32>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        Ok(Reply::Done(node.tables_with_future_timestamps().iter().map(|id| id.0).collect()))
     }
 }
 

@@ -64,6 +64,7 @@ impl NativeProperties {
         let view = NativeProperties::of_view(properties)?;
         let options = TableOptions::new(&view.properties)?;
         for (name, is_set) in [
+            ("allow_future_timestamps", options.allows_future_timestamps()),
             ("cdc", options.cdc),
             ("default_time_to_live", options.default_time_to_live != 0),
             ("per_partition_rate_limit", options.per_partition_rate_limit.is_some()),

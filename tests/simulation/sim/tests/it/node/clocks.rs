@@ -279,6 +279,9 @@ fn guardrail_covers_the_timestamp_of_a_driver() {
     let timestamp = Some(cluster.clock.wall_micros() + YEAR_MICROS);
     let options = QueryOptions { timestamp, ..QueryOptions::default() };
     let error = cluster.execute_with(0, "INSERT INTO k.t (a) VALUES (1)", options).unwrap_err();
+    assert!(error.message.contains("three days in the future"), "{}", error.message);
+    cluster.ddl("ALTER TABLE k.t WITH allow_future_timestamps = true");
+    let error = cluster.execute_with(0, "INSERT INTO k.t (a) VALUES (1)", options).unwrap_err();
     assert!(error.message.contains("maximum_timestamp"), "{}", error.message);
     cluster.execute_with(0, "INSERT INTO k.t (a) VALUES (1) USING TIMESTAMP 1", options).unwrap();
 }
