@@ -48,6 +48,7 @@ mod recovery;
 mod reload;
 mod remote_admin;
 mod repair;
+mod replication_defaults;
 mod restore_access;
 mod scylla_driver;
 #[cfg(target_os = "linux")]

@@ -114,6 +114,11 @@ pub enum MembershipError {
     TooFewNodes { keyspace: String, factor: usize, remaining: usize },
     #[error("{subject} would have no quorum without this node: wait for {absent}")]
     NeededForQuorum { subject: String, absent: String },
+    #[error(
+        "this node is the only replica of rows of keyspace {keyspaces}, which are lost with its \
+         disk: raise the replication factor or, for a restart, pass --allow-unavailable"
+    )]
+    OnlyReplica { keyspaces: String },
     #[error("member {0} is being removed; this node joins as a new member afterwards")]
     BeingRemoved(HostId),
     #[error(

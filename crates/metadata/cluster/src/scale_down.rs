@@ -164,6 +164,18 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Returns the keyspaces that have rows of which `host` is the only replica.
+    pub fn keyspaces_only_on(&self, host: &HostId) -> Vec<String> {
+        let Some(member) = self.members.get(host) else { return Vec::new() };
+        let mut names = Vec::new();
+        for keyspace in self.user_keyspaces() {
+            if self.replica_sets(keyspace, member).iter().any(|replicas| replicas.all.len() == 1) {
+                names.push(keyspace.name.clone());
+            }
+        }
+        names
+    }
+
     /// Returns the current replicas of each range of `keyspace` that `member` replicates. A keyspace
     /// without tables has none.
     pub(crate) fn replica_sets(&self, keyspace: &Keyspace, member: &Member) -> Vec<ReplicaHosts> {

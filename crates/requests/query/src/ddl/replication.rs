@@ -1,8 +1,11 @@
 //! The `replication` option of a keyspace.
 
+use cql_lite::types::names::maybe_quote;
 use helenus_cluster::ring::{STRATEGY_PACKAGE, StrategyError, parse_replication_factor};
 use helenus_platform::collections::SortedMap;
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
+use helenus_schema::print::string_literal;
 
 use super::DdlContext;
 use crate::guardrails::definition::DefinitionGuard;
@@ -53,6 +56,9 @@ pub(super) fn normalize(
         let previous_factor = previous.and_then(|previous| previous.get(REPLICATION_FACTOR));
         let factor = previous_factor.map_or(DEFAULT_REPLICATION_FACTOR, String::as_str);
         options.insert(REPLICATION_FACTOR.to_owned(), factor.to_owned());
+        if short_name == NETWORK_TOPOLOGY {
+            keep_factors(context, &mut options, previous);
+        }
     }
     match short_name.as_str() {
         SIMPLE => {
@@ -104,13 +110,27 @@ fn expand_topology(
     previous: Option<&SortedMap<String, String>>,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<SortedMap<String, String>> {
-    // `replication_factor` is the default for data centers that are not listed. On ALTER, existing
-    // factors are kept, so that changing the default never removes replicas implicitly.
+    // `replication_factor` is the default for data centers that are not listed.
     if let Some(text) = options.remove(REPLICATION_FACTOR) {
-        parse_replication_factor(&text)?;
+        let factor = parse_replication_factor(&text)?;
+        let is_added = |name: &String| {
+            let is_replicated = options.get(name).is_none_or(|factor| factor != "0");
+            is_replicated && previous.is_some_and(|previous| !previous.contains_key(name))
+        };
+        if context.dialect == Dialect::Cassandra5 || context.datacenters.keys().any(is_added) {
+            keep_factors(context, &mut options, previous);
+        }
+        let mut kept = options.clone();
+        keep_factors(context, &mut kept, previous);
+        let is_lowered = |(name, kept): &(&String, &String)| {
+            !options.contains_key(*name) && parse_replication_factor(kept).is_ok_and(|f| f > factor)
+        };
+        let lowered = kept.iter().find(is_lowered);
         for name in context.datacenters.keys() {
-            let previous_factor = previous.and_then(|previous| previous.get(name));
-            options.entry(name.clone()).or_insert_with(|| previous_factor.unwrap_or(&text).clone());
+            options.entry(name.clone()).or_insert_with(|| text.clone());
+        }
+        if let Some((name, kept)) = lowered {
+            return Err(refuse_lower_factor(keyspace, name, kept, &options));
         }
     }
     options.retain(|_, factor| factor != "0");
@@ -138,6 +158,38 @@ fn expand_topology(
         }
     }
     Ok(options)
+}
+
+/// Gives each data center that `options` does not list its `previous` factor, if it had one.
+fn keep_factors(
+    context: &DdlContext<'_>,
+    options: &mut SortedMap<String, String>,
+    previous: Option<&SortedMap<String, String>>,
+) {
+    for name in context.datacenters.keys() {
+        if let Some(factor) = previous.and_then(|previous| previous.get(name)) {
+            options.entry(name.clone()).or_insert_with(|| factor.clone());
+        }
+    }
+}
+
+/// Replicas are removed only from data centers that the statement names.
+fn refuse_lower_factor(
+    keyspace: &str,
+    datacenter: &str,
+    current_factor: &str,
+    factors: &SortedMap<String, String>,
+) -> Error {
+    let entries =
+        factors.iter().map(|(name, factor)| format!("{}: {factor}", string_literal(name)));
+    let entries: Vec<String> = entries.collect();
+    Error::config(format!(
+        "replication_factor would remove replicas of keyspace {keyspace}, which has \
+         {current_factor} in data center {datacenter}. If you mean that, name each data center: \
+         ALTER KEYSPACE {} WITH replication = {{'class': '{NETWORK_TOPOLOGY}', {}}}",
+        maybe_quote(keyspace),
+        entries.join(", ")
+    ))
 }
 
 fn check_known_options(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use helenus_cluster::error::MembershipError;
 use helenus_gossip::HostId;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::collections::SortedSet;
@@ -68,13 +69,19 @@ impl Invoke for AliveArgs {
     after_help = "Intended for rolling restarts. It reserves nothing, so stop one node at a \
     time.\n\nExamples:\n  helenus canstop && systemctl restart helenus"
 )]
-pub struct CanStop;
+pub struct CanStop {
+    /// Succeed even if rows that have no other replica will be unavailable
+    #[arg(long)]
+    #[serde(default)]
+    pub allow_unavailable: bool,
+}
 
 impl Command for CanStop {
     const NAME: &str = "canstop";
     const ACCESS: Access = Access::Read;
     const IS_POLLED: bool = true;
-    type Output = ();
+    /// The keyspaces that will be partly unavailable, if there are any.
+    type Output = Option<String>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let host_id = node.store.metadata.host_id();
@@ -90,11 +97,22 @@ impl Command for CanStop {
         };
         let state = node.store.metadata.state();
         state.check_can_stop(&host_id, &is_available).map_err(AdminError::CannotStop)?;
-        Ok(Reply::Done(()))
+        let keyspaces = state.keyspaces_only_on(&host_id);
+        if keyspaces.is_empty() {
+            return Ok(Reply::Done(None));
+        }
+        let keyspaces = helenus_backup::list_names(&keyspaces);
+        if !self.allow_unavailable {
+            return Err(AdminError::CannotStop(MembershipError::OnlyReplica { keyspaces }));
+        }
+        Ok(Reply::Done(Some(keyspaces)))
     }
 
-    fn print(&self, out: Out<'_>, (): Self::Output) -> io::Result<()> {
-        writeln!(out, "The cluster can spare this node")
+    fn print(&self, out: Out<'_>, keyspaces: Self::Output) -> io::Result<()> {
+        match keyspaces {
+            Some(names) => writeln!(out, "Rows of keyspace {names} will be unavailable"),
+            None => writeln!(out, "The cluster can spare this node"),
+        }
     }
 }
 
