@@ -94,12 +94,13 @@ impl Cluster {
             return Err(DemoError::AlreadyRunning(index + 1));
         }
         let [cql, http, internode] = self.addresses(index);
-        let [_, _, seed] = self.addresses(0);
+        let seeds: Vec<String> =
+            (0..NODE_COUNT).map(|n| self.addresses(n)[2].to_string()).collect();
         let settings = [
             format!("listen.native_transport_port={}", cql.port()),
             format!("listen.storage_port={}", internode.port()),
             format!("http.port={}", http.port()),
-            format!("cluster.seeds={seed}"),
+            format!("cluster.seeds={}", seeds.join(",")),
             format!("repair.enabled={}", self.is_repair_enabled),
         ];
         let settings = settings.iter().map(String::as_str).chain(SETTINGS);

@@ -340,3 +340,55 @@ def test_backup_survives_and_heals_corruption(new_machine, tmp_path):
     nodes[2].command("restore", tmp_path / "backups")
     for table in "tu":
         assert nodes[2].execute(f"SELECT a FROM k.{table}") == KEYS
+
+
+def start_with_one_seed(new_machine):
+    """The first node has no seeds, and the others list it."""
+    nodes = [new_machine() for _ in range(3)]
+    for node in nodes[1:]:
+        node.settings.append(launcher.seeds(nodes[0]))
+    for node in nodes:
+        node.settings.append("cluster.replace_delay=2s")
+        node.start()
+    wait_until_all_up(nodes)
+    nodes[0].execute(f"CREATE KEYSPACE k WITH {replication(3)}")
+    nodes[0].execute("CREATE TABLE k.t (a int PRIMARY KEY, v int)")
+    insert(nodes[0], "ALL")
+    return nodes
+
+
+def test_erased_seed_joins_its_running_peers(new_machine):
+    seed, peer, _ = start_with_one_seed(new_machine)
+    seed.kill()
+    shutil.rmtree(seed.mount_point / "data")
+    # The peers' reconnection delay reaches its maximum.
+    time.sleep(8)
+    log_start = len(seed.log())
+    seed.start()
+    seed.wait()
+    assert seed.execute("SELECT a FROM k.t", "ONE") == KEYS
+    assert "initialized a new cluster" not in seed.log()[log_start:]
+    assert not (seed.mount_point / "data/abandoned").exists()
+    assert f"Warning: {seed.address} would start a new cluster" in peer.command("status")
+
+
+def test_erased_seed_keeps_the_rows_that_it_took_while_its_peers_were_down(new_machine):
+    seed, *peers = nodes = start_with_one_seed(new_machine)
+    for node in nodes:
+        node.kill()
+    shutil.rmtree(seed.mount_point / "data")
+    seed.restart()
+    seed.execute(f"CREATE KEYSPACE k WITH {replication(3)}")
+    seed.execute("CREATE TABLE k.t (a int PRIMARY KEY, v int)")
+    seed.execute("INSERT INTO k.t (a) VALUES (-1)", "ONE")
+    for peer in peers:
+        peer.start()
+    assert seed.process.wait(launcher.DEADLINE_SECONDS) == 1
+    [command] = set(re.findall(r"`helenus (restore [^`]+)`", seed.log()))
+
+    seed.restart(launcher.seeds(*peers))
+    wait_until_all_up(nodes)
+    assert command in seed.command("status")
+    seed.command(*command.split())
+    assert peers[0].execute("SELECT a FROM k_rescued.t") == [-1]
+    assert peers[0].execute("SELECT a FROM k.t") == KEYS

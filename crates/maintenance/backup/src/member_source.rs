@@ -1,14 +1,17 @@
 //! A restore source that consists of snapshots in the members' data directories.
 
+use std::path::Path;
+
 use helenus_platform::collections::SortedSet;
 use helenus_storage::model::{TableId, TokenRanges};
 
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::manifest::{self, Manifest, SNAPSHOT_FILE_NAME};
+use crate::keys::DirectoryKeys;
+use crate::manifest::{self, Manifest, SECOND_CLUSTER_TAG_PREFIX, SNAPSHOT_FILE_NAME};
 use crate::member_store::MemberStore;
 use crate::message::{SnapshotPart, SourceId};
-use crate::source::RestoreSource;
+use crate::source::{RestoreSource, is_snapshot};
 use crate::store::Store;
 
 /// Reads the manifests of `parts` and combines them. The first that has a keyspace defines it.
@@ -22,6 +25,25 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
     let taken_at_micros = times.min().unwrap_or(i64::MIN);
     let id = SourceId { members: Some(parts.to_vec()), ..SourceId::default() };
     RestoreSource::new(context, id, store, merge(manifests)?, taken_at_micros)
+}
+
+/// Returns the snapshot that `urls` names if it is the one in which this node has saved the rows of
+/// a second cluster. No other node can reach its directory.
+pub(crate) fn second_cluster_snapshot(
+    context: &BackupContext,
+    urls: &[String],
+) -> Result<Option<SnapshotPart>> {
+    let [url] = urls else { return Ok(None) };
+    let tag = Path::new(url).file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let dir = context.data_dir.join("snapshots").join(tag);
+    if !tag.starts_with(SECOND_CLUSTER_TAG_PREFIX)
+        || !is_snapshot(context, url)
+        || !context.disk.exists(&dir).unwrap_or(false)
+    {
+        return Ok(None);
+    }
+    DirectoryKeys::new(context.disk.clone(), context.random.clone(), &dir).import()?;
+    Ok(Some(SnapshotPart { host: context.metadata.host_id(), tag: tag.to_owned(), tables: None }))
 }
 
 /// Returns the manifest of `part`, with the keys of `store` as its paths.

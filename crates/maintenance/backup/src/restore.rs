@@ -28,6 +28,7 @@ use crate::context::{check_cancelled, micros, participants};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
 use crate::manifest::absent::{AbsentTable, is_selected, list_names};
+use crate::member_source;
 use crate::message::{
     BackupStep, CorruptCopy, LoadStep, Resumption, SourceId, StepOutput, VerifyStep,
 };
@@ -74,6 +75,10 @@ pub(crate) async fn coordinate(
     task: &Task,
 ) -> Result<RestoreSummary> {
     let context = &runner.context;
+    if let Some(part) = member_source::second_cluster_snapshot(context, &options.urls)? {
+        let source = member_source::open(context, &[part]).await?;
+        return restore_source(runner, &source, options, task).await;
+    }
     let mut options = options.clone();
     let mut notes = Vec::new();
     if let [url] = options.urls.as_slice()

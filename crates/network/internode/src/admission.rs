@@ -100,25 +100,22 @@ impl Admission {
     /// Records what an inbound `hello` reveals, whether or not it is accepted.
     pub(super) fn observe_hello(&self, local: &NodeIdentity, hello: &Hello) {
         let peer = &hello.identity;
-        match (local.cluster_id, peer.cluster_id) {
-            (Some(local_id), Some(cluster_id)) if local_id != cluster_id => {
-                // A node that merely lists this address as a seed expects no particular host.
-                let expects_member = hello.expected_host_id.is_some_and(|id| id != local.host_id);
-                let claim = AddressClaim { cluster_id, peer: peer.address };
-                if expects_member
-                    && hello.cluster_name_crc == self.cluster_name_crc()
-                    && self.address_claim.set(claim).is_ok()
-                {
-                    self.changed.notify_all();
-                }
+        let foreign_id = peer.cluster_id.filter(|id| Some(*id) != local.cluster_id);
+        // A node that merely lists this address as a seed expects no particular host.
+        let expects_member = hello.expected_host_id.is_some_and(|id| id != local.host_id);
+        if let Some(cluster_id) = foreign_id
+            && expects_member
+            && hello.cluster_name_crc == self.cluster_name_crc()
+            && self.address_claim.set(AddressClaim { cluster_id, peer: peer.address }).is_ok()
+        {
+            self.changed.notify_all();
+        }
+        if foreign_id.is_none() || local.cluster_id.is_none() {
+            let mut addresses = self.last_addresses.lock();
+            if addresses.len() >= ADDRESSES_MAX {
+                addresses.pop_first();
             }
-            _ => {
-                let mut addresses = self.last_addresses.lock();
-                if addresses.len() >= ADDRESSES_MAX {
-                    addresses.pop_first();
-                }
-                addresses.insert(peer.host_id, peer.address);
-            }
+            addresses.insert(peer.host_id, peer.address);
         }
     }
 

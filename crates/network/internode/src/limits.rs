@@ -51,7 +51,7 @@ pub struct Limits {
     pub one_way_timeout: Duration,
     /// Reconnect backoff after the first failure, before jitter. Doubles with each further failure.
     pub backoff_min: Duration,
-    /// Maximum reconnect backoff.
+    /// Maximum reconnect backoff. An erased node must be reached while it listens for its former peers.
     pub backoff_max: Duration,
     /// Interval between deadline checks while any are outstanding.
     pub sweep_interval: Duration,
@@ -103,7 +103,7 @@ impl Default for Limits {
             connect_timeout: Duration::from_secs(2),
             one_way_timeout: Duration::from_secs(10),
             backoff_min: Duration::from_millis(100),
-            backoff_max: Duration::from_secs(10),
+            backoff_max: Duration::from_millis(1500),
             sweep_interval: Duration::from_millis(16),
             probe_interval: Duration::from_secs(1),
             liveness_timeout: Duration::from_secs(10),

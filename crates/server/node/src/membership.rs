@@ -5,8 +5,8 @@
 //!   directory has an identity    listen, check that the node is not fenced (fencing.rs), wait
 //!                                for an all-at-once upgrade (legacy.rs), open the engine, check
 //!                                for conflicts in a shadow round
-//!   empty, no seeds              initialize a single-node cluster, listen
-//!   empty, seeds (discovery.rs)  listen, run shadow rounds, then initialize or join a cluster,
+//!   empty, local, no seeds       initialize a single-node cluster, listen
+//!   empty (discovery.rs)         listen, run shadow rounds, then initialize or join a cluster,
 //!                                possibly as the replacement of a dead member
 //! then, as a member
 //!   service.rs                   announces the node, and notices its departure
@@ -34,6 +34,7 @@ mod location;
 mod messaging;
 #[cfg(feature = "server")]
 mod scale_down;
+pub(crate) mod second_cluster;
 mod service;
 #[cfg(feature = "server")]
 mod start;

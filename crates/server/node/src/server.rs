@@ -25,7 +25,9 @@ use crate::data_dir::encryption::with_keyring;
 use crate::data_dir::open::{OpenError, add_remedy};
 use crate::data_dir::reserve::Reserve;
 use crate::managed::ManagedServices;
-use crate::membership::{ShutdownReason, fencing, follow_seed_names, open_member, watch_cluster};
+use crate::membership::{
+    ShutdownReason, fencing, follow_seed_names, open_member, second_cluster, watch_cluster,
+};
 use crate::superuser;
 use crate::{Node, Platform, metrics, tls};
 
@@ -205,8 +207,10 @@ impl Node {
                 ShutdownReason::Fenced(self.record_fence(&reason))
             }
             ShutdownReason::Rejoin(peer) => {
-                self.engine().drain();
                 tracing::warn!(%peer, "another cluster has a member at this node's address");
+                if let Err(error) = second_cluster::save_rows(&self.managed).await {
+                    tracing::error!(%error, "cannot take a snapshot of this node's rows");
+                }
                 match fencing::request_rejoin(disk, dir, self.metadata().cluster_id(), peer) {
                     Ok(()) => reason,
                     Err(error) => ShutdownReason::Failed(format!(

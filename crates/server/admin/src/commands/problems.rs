@@ -9,6 +9,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use helenus_client::terminal::printable;
 use helenus_cluster::health::Condition;
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::voters::VoterPlacement;
 use helenus_jobs::task::{TaskState, TaskStatus};
 use helenus_node::config::Dialect;
 use helenus_node::managed::ManagedServices;
@@ -186,6 +188,7 @@ impl Checks {
         let members = self.local(Status { keyspace: None }).await?;
         let is_up = |member: &NodeStatus| member.status.starts_with('U');
         let mut problems = Vec::new();
+        let mut initializers = Vec::new();
         let mut dialects = SortedMap::<String, Vec<String>>::new();
         for member in &members {
             let name = node_name(&self.node, &member.address, member.port);
@@ -205,6 +208,9 @@ impl Checks {
                 let mut info = NodeInfo::deserialize(info)?;
                 let dialect = info.dialect.take();
                 let dialect = dialect.unwrap_or_else(|| Dialect::Helenus.name().to_owned());
+                if info.would_initialize && members.len() > 1 {
+                    initializers.push(name.clone());
+                }
                 problems.extend(storage_problems(&name, info));
                 dialects.entry(dialect).or_default().push(name);
             }
@@ -218,6 +224,15 @@ impl Checks {
                        same value, and restart it.";
             problems.push(Problem::warning("Nodes disagree on cql.dialect".to_owned(), detail));
         }
+        if !initializers.is_empty() {
+            problems.push(Problem::warning(
+                format!("{} would start a new cluster if erased", initializers.join(", ")),
+                "It would serve an empty database if its peers were down then. Set \
+                 `cluster.allow_initialization = false` there, or list other nodes in \
+                 `cluster.seeds` without `cluster.seed_timeout`.",
+            ));
+        }
+        problems.extend(voter_placement_problem(&self.node.store.metadata.state()));
         let voters = members.iter().filter(|member| member.votes).count();
         let voters_up = members.iter().filter(|member| member.votes && is_up(member)).count();
         if voters > 0 && 2 * voters_up <= voters {
@@ -389,6 +404,15 @@ fn is_successful_retry(task: &TaskStatus, failed: &TaskStatus, is_same_node: boo
         && task.started_at_micros > failed.started_at_micros
 }
 
+fn voter_placement_problem(state: &ClusterState) -> Option<Problem> {
+    let placement = VoterPlacement::new(&state.members, |_| true);
+    let (site, count) = placement.avoidable_majority()?;
+    let title = format!("The {site} has {count} of the {} voters", placement.voter_count());
+    let detail = "Losing it would block schema and topology changes. The votes are spread out once \
+                  the nodes of the other sites are up, and all nodes run this release.";
+    Some(Problem::warning(title, detail))
+}
+
 fn down_problem(name: &str, member: &NodeStatus) -> Problem {
     let identity = match &member.name {
         Some(member_name) => format!("named {member_name}"),
@@ -441,6 +465,10 @@ fn storage_problems(name: &str, storage: NodeInfo) -> Vec<Problem> {
     if let Some(failure) = storage.failure {
         let detail = format!("{failure}. Check the disk and restart it.");
         problems.push(Problem::critical(format!("Node {name} rejects writes"), detail));
+    }
+    for description in storage.second_cluster_rows {
+        let title = format!("Node {name} has rows that clients wrote to a second cluster");
+        problems.push(Problem::critical(title, format!("{description}.")));
     }
     if storage.state == "drained" {
         let detail = "It serves no requests until it is restarted.";

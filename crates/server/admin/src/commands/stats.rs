@@ -84,6 +84,12 @@ pub struct NodeInfo {
     pub traffic: Vec<RackTraffic>,
     /// The value of `cql.dialect`. Older releases have only the default.
     pub dialect: Option<String>,
+    /// Whether the node would initialize a cluster if it were erased while its peers are down.
+    #[serde(default)]
+    pub would_initialize: bool,
+    /// How to load the rows that the node has acknowledged in a cluster that it initialized by mistake.
+    #[serde(default)]
+    pub second_cluster_rows: Vec<String>,
 }
 
 /// An SSTable known to be corrupt.
@@ -262,6 +268,8 @@ impl Command for Info {
             data_dir: config.data_dir.display().to_string(),
             commit_log_mode: config.commit_log.sync.to_string(),
             dialect: Some(config.cql.dialect.name().to_owned()),
+            would_initialize: node.membership.would_initialize(),
+            second_cluster_rows: store.snapshots.second_cluster_rows.lock().clone(),
             pending_compactions: pending_compactions(engine),
             failure: engine.failure().map(|error| error.to_string()),
             disk_full: engine.disk_full().map(|error| error.to_string()),

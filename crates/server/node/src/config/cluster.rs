@@ -16,6 +16,7 @@ use helenus_coordinator::config::HintConfig;
 use helenus_internode::CompressionScope;
 use ipnet::IpNet;
 
+use super::NoKey;
 use super::memory::SEND_QUEUE_BYTES_MIN;
 
 /// Maximum number of seeds. Matches the limit in the gossip crate.
@@ -42,6 +43,9 @@ config_section! {
         /// initializes one. Set it once the cluster has formed, so that the loss of every seed's
         /// data cannot lead to an empty database.
         allow_initialization: bool = true => key("cluster.allow_initialization", Switch),
+        /// Time for which an empty node listens for the peers of its former self before it
+        /// initializes a cluster. Simulations shorten it. It is not a configuration key.
+        initialization_delay: Duration = 3 * SECOND => NoKey,
         /// Address advertised to other nodes and drivers. Required behind NAT. A node that listens
         /// on 0.0.0.0 defaults to the address of its default route.
         broadcast_address: Option<String> = None => key("cluster.broadcast_address", HOST),

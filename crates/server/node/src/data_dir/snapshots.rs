@@ -34,6 +34,7 @@ use helenus_storage::model::TableId;
 use helenus_storage::{Engine, JobKind, SnapshotFile};
 use parking_lot::Mutex;
 
+use crate::membership::second_cluster::describe_saved_rows;
 use automatic::RecentSnapshot;
 use deferred::DeferredSnapshots;
 pub use error::SnapshotError;
@@ -68,7 +69,7 @@ pub fn inspect_snapshot(
     Ok(())
 }
 
-const DIR_NAME: &str = "snapshots";
+pub(crate) const DIR_NAME: &str = "snapshots";
 pub(crate) const DEFERRED_DIR_NAME: &str = "deferred-snapshots";
 const SCHEMA_FILE_NAME: &str = "schema.cql";
 /// Maximum tag length, which is the file name length limit. Automatic tags contain a table name of
@@ -91,6 +92,8 @@ pub struct Snapshots {
     pub(crate) deferred: Mutex<DeferredSnapshots>,
     /// Whether a worker retries them. Changed only under their lock.
     pub(crate) is_retrying: AtomicBool,
+    /// See [`describe_saved_rows`]. It is kept in memory, because `helenus status` must not block.
+    pub second_cluster_rows: Mutex<Vec<String>>,
 }
 
 type BeginSnapshot =
@@ -423,6 +426,8 @@ impl Snapshots {
             self.remove(&dir)?;
             cleared_tags.push(name);
         }
+        let remaining = describe_saved_rows(&*self.disk, &self.dir);
+        *self.second_cluster_rows.lock() = remaining;
         match tag {
             Some(tag) if cleared_tags.is_empty() => Err(SnapshotError::NotFound(tag.to_owned())),
             _ => Ok(cleared_tags),

@@ -41,6 +41,7 @@ use crate::data_dir::repair_times::RepairTimesApplier;
 use crate::data_dir::run_history::RunHistory;
 use crate::data_dir::snapshots::deferred::DeferredSnapshots;
 use crate::data_dir::snapshots::{SnapshotError, Snapshots};
+use crate::membership::second_cluster::describe_saved_rows;
 
 /// Maximum number of tasks queued per worker pool before new ones are rejected.
 pub const POOL_QUEUE_CAPACITY: usize = 4096;
@@ -173,6 +174,7 @@ impl LocalStore {
             engine: engine.clone(),
             cluster_id: metadata.cluster_id(),
             host_id: metadata.host_id(),
+            second_cluster_rows: Mutex::new(describe_saved_rows(&*platform.disk, &dir)),
             dir,
             recent: Mutex::default(),
             deferred: Mutex::new(deferred),

@@ -23,10 +23,11 @@ use crate::config::Config;
 use crate::data_dir::open::{
     DirectoryState, OpenError, commit_identity, io_error, prepare_empty_directory,
 };
-use crate::membership::Messaging;
 use crate::membership::addresses::Seeds;
+use crate::membership::authentication::is_isolated;
 use crate::membership::init::init_cluster;
 use crate::membership::messaging::Answer;
+use crate::membership::{Addresses, Messaging};
 
 const SHADOW_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
@@ -50,6 +51,16 @@ pub(crate) fn load_or_create_host_id(
     let host_id = HostId(platform.random.uuid_v4());
     pending_join::store(disk, dir, host_id).map_err(io_error("cannot write", &path))?;
     Ok(host_id)
+}
+
+/// Returns the time for which an empty node listens for former peers before it initializes a cluster.
+/// A node that no other machine can join starts at once.
+pub(crate) fn initialization_delay(config: &Config, addresses: &Addresses) -> Duration {
+    let is_local = addresses.internode.ip().is_loopback() || config.listen.storage_port == 0;
+    if is_local || is_isolated(config) {
+        return Duration::ZERO;
+    }
+    config.cluster.initialization_delay
 }
 
 /// Logs the reason for waiting whenever it changes, and periodically otherwise.
@@ -90,7 +101,7 @@ pub(crate) struct Discovery<'a> {
 impl Discovery<'_> {
     /// Initializes or joins a cluster, waiting indefinitely for the seeds.
     pub(crate) async fn run(
-        &self,
+        &mut self,
         on_wait: &mut (dyn FnMut(&str) + Send),
     ) -> Result<DirectoryState, OpenError> {
         let Discovery { platform, config, messaging, host_id, .. } = *self;
@@ -99,6 +110,8 @@ impl Discovery<'_> {
         let mut suspect: Option<(HostId, Duration)> = None;
         let mut timer = SeedTimer { timeout: config.cluster.seed_timeout, candidate_since: None };
         let mut join_backoff = JOIN_BACKOFF;
+        let listen_until =
+            platform.clock.monotonic() + initialization_delay(config, &messaging.addresses);
         loop {
             let seeds = self.resolve_seeds().await;
             let action = self.next_action(&seeds, &mut timer).await?;
@@ -109,6 +122,9 @@ impl Discovery<'_> {
                     (reason.to_owned(), ROUND_INTERVAL)
                 }
                 InitDecision::Initialize => {
+                    if !self.has_no_former_peer(&seeds, listen_until, &mut wait_logger).await {
+                        continue;
+                    }
                     prepare_empty_directory(platform, config)?;
                     let directory =
                         init_cluster(platform, config, &messaging.addresses, Some(host_id))?;
@@ -164,6 +180,33 @@ impl Discovery<'_> {
         }
     }
 
+    /// Returns whether this node has listened until `listen_until`, and no cluster has tried to reach
+    /// a member at its address. Otherwise it waits for either, and the caller must decide anew.
+    async fn has_no_former_peer(
+        &mut self,
+        seeds: &Seeds,
+        listen_until: Duration,
+        wait_logger: &mut WaitLogger<'_>,
+    ) -> bool {
+        let Discovery { platform, messaging, .. } = *self;
+        let admission = messaging.internode.admission();
+        if let Some(claim) = admission.address_claim() {
+            tracing::warn!(peer = %claim.peer, "a running cluster has a member at this address");
+            self.former_peer = Some(claim.peer);
+            return false;
+        }
+        let remaining = listen_until.saturating_sub(platform.clock.monotonic());
+        if remaining.is_zero() {
+            return true;
+        }
+        messaging.gossip.set_reported_seeds(Some(reported_seeds(seeds)));
+        let reason = "listening for a cluster that had a member at this address";
+        wait_logger.log(platform, reason.to_owned());
+        let claimed = admission.changed().wait_until(|| admission.address_claim().is_some());
+        platform.runtime.timeout(remaining, claimed).await;
+        false
+    }
+
     fn is_replacement(&self) -> bool {
         self.former_peer.is_some() || self.config.cluster.replace_address.is_some()
     }
@@ -176,6 +219,10 @@ impl Discovery<'_> {
     ) -> Result<InitDecision, OpenError> {
         let gossip = &self.messaging.gossip;
         let local = self.messaging.addresses.internode;
+        if self.config.cluster.seeds.is_empty() && self.former_peer.is_none() {
+            gossip.set_reported_seeds(None);
+            return Ok(InitDecision::Initialize);
+        }
         if !self.config.cluster.allow_initialization {
             // This node knows that a cluster has existed, so it is no evidence to the contrary.
             gossip.set_reported_seeds(None);

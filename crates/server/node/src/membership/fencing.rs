@@ -14,6 +14,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use helenus_backup::manifest::Manifest;
 use helenus_cluster::fence::Fence;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::members::MemberState;
@@ -24,7 +25,6 @@ use helenus_internode::{Internode, RejectReason, Rejection};
 use helenus_platform::Platform;
 use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, LOST_AND_FOUND};
-use helenus_schema::KeyspaceKind;
 
 use crate::config::Config;
 use crate::data_dir::commit_log_dir;
@@ -32,6 +32,8 @@ use crate::data_dir::open::{
     ABANDONED_DIR, AUDIT_DIR, OpenError, REJOIN_FILE, io_error, read_file, read_metadata,
 };
 use crate::membership::Addresses;
+use crate::membership::addresses::Seeds;
+use crate::membership::second_cluster::{describe_saved_rows, snapshot_path};
 use crate::membership::service::peer_addresses;
 
 const FENCED_FILE: &str = "FENCED";
@@ -223,11 +225,13 @@ pub fn request_rejoin(
 ///
 /// # Errors
 ///
-/// Fails, and changes nothing, if the local cluster has been used.
-pub(crate) fn prepare_rejoin(
+/// Fails, and changes nothing, if the local cluster has been used, unless its rows are in a snapshot
+/// and the peer is one of the `seeds`. Without that, the clusters may be unrelated.
+pub(crate) async fn prepare_rejoin(
     platform: &Platform,
     config: &Config,
     identity: Option<&Identity>,
+    seeds: impl Future<Output = Seeds>,
 ) -> Result<Option<SocketAddr>, OpenError> {
     let disk = platform.disk.as_ref();
     let dir = config.data_dir.as_path();
@@ -253,22 +257,21 @@ pub(crate) fn prepare_rejoin(
         }
         Some(identity) => {
             let state = read_metadata(platform, config, identity.clone())?.metadata.state();
-            let mut keyspaces = state.schema.keyspaces().values();
-            if keyspaces.any(|keyspace| keyspace.kind == KeyspaceKind::User)
-                || state.members.all().count() > 1
-            {
-                return Err(OpenError::Cluster(format!(
-                    "this node initialized cluster {id}, but the cluster of {peer} has the \
-                     same name and a member at this address: the node probably lost its data and \
-                     was its own only seed, or reached no other within cluster.seed_timeout. It \
-                     has been used since, so it keeps its files and does not serve. To rejoin, \
-                     move {} away, add {peer} to cluster.seeds and start the node while that \
-                     runs. If the clusters are unrelated, change cluster_name and \
-                     delete the file {REJOIN_FILE}",
-                    dir.display()
-                )));
+            let is_used = state.user_keyspaces().next().is_some();
+            let has_had_peers = state.members.all().count() > 1;
+            let is_saved = Manifest::load_snapshot(disk, &dir.join(snapshot_path(id))).is_ok();
+            if has_had_peers || is_used && !is_saved {
+                let steps = format!("move {} away, and add {peer} to cluster.seeds", dir.display());
+                return Err(refuse_rejoin(id, peer, &steps));
             }
-            tracing::warn!(%peer, moved_to = %target.display(), "abandoning the unused cluster");
+            if is_used && !seeds.await.addresses.contains(&peer) {
+                let mut steps = format!("add {peer} to cluster.seeds, and start it again");
+                for description in describe_saved_rows(disk, dir) {
+                    steps += &format!(". {description}");
+                }
+                return Err(refuse_rejoin(id, peer, &steps));
+            }
+            tracing::warn!(%peer, moved_to = %target.display(), "abandoning the second cluster");
         }
         None => {}
     }
@@ -280,8 +283,36 @@ pub(crate) fn prepare_rejoin(
     Ok(Some(peer))
 }
 
-/// Ends a rejoin, once the directory has its new identity.
+fn refuse_rejoin(cluster_id: &str, peer: SocketAddr, steps: &str) -> OpenError {
+    OpenError::Cluster(format!(
+        "this node initialized cluster {cluster_id}, but the cluster of {peer} has the same name \
+         and a member at this address: the node probably lost its data while its peers were down. \
+         It has been used since, so it keeps its files and does not serve. To rejoin, {steps}. If \
+         the clusters are unrelated, change cluster_name and delete the file {REJOIN_FILE}"
+    ))
+}
+
+/// Ends a rejoin, once the directory has its new identity. Takes back the snapshot of the abandoned
+/// cluster, if there is one.
 pub(crate) fn finish_rejoin(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
+    let Some(marker) = read_marker(disk, dir, REJOIN_FILE)? else { return Ok(()) };
+    let id = marker.split(' ').next().unwrap_or_default();
+    let source = dir.join(ABANDONED_DIR).join(id).join(snapshot_path(id));
+    let target = dir.join(snapshot_path(id));
+    let take_back = || {
+        if disk.exists(&source)? {
+            disk.create_dir_all(&target)?;
+            for parent in target.ancestors().skip(1).take(2) {
+                disk.sync_dir(parent)?;
+            }
+            move_entries(disk, &source, &target, &|_| true)?;
+        }
+        Ok(())
+    };
+    take_back().map_err(io_error("cannot move files to", &target))?;
+    for description in describe_saved_rows(disk, dir) {
+        tracing::warn!("this node has served clients in a second cluster. {description}");
+    }
     let path = dir.join(REJOIN_FILE);
     disk.remove(&path).map_err(io_error("cannot remove", &path))
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -51,6 +52,8 @@ pub struct Messaging {
     pub internode: Arc<Internode>,
     pub gossip: GossipService,
     pub verbs: Arc<VerbRegistry>,
+    /// See [`super::Membership::would_initialize`]. It is updated whenever the seeds are resolved.
+    pub(super) would_initialize: AtomicBool,
 }
 
 impl Drop for Messaging {
@@ -133,12 +136,26 @@ impl Messaging {
         let gossip = gossip.map_err(|error| OpenError::Service(error.into()))?;
         gossip.register_verbs(&verbs);
         let runtime = platform.runtime.clone();
-        Ok(Messaging { network, runtime, addresses: *addresses, internode, gossip, verbs })
+        Ok(Messaging {
+            network,
+            runtime,
+            addresses: *addresses,
+            internode,
+            gossip,
+            verbs,
+            would_initialize: AtomicBool::new(false),
+        })
     }
 
     /// See [`Seeds::resolve`].
     pub(crate) async fn resolve_seeds(&self, config: &Config) -> Seeds {
-        Seeds::resolve(config, &self.addresses, &*self.network, &self.runtime).await
+        let seeds = Seeds::resolve(config, &self.addresses, &*self.network, &self.runtime).await;
+        let local = self.addresses.internode;
+        let is_alone = seeds.unresolved.is_empty() && seeds.addresses.iter().all(|s| *s == local);
+        let gives_up = !config.cluster.seed_timeout.is_zero() && seeds.addresses.contains(&local);
+        let would_initialize = config.cluster.allow_initialization && (is_alone || gives_up);
+        self.would_initialize.store(would_initialize, Ordering::Relaxed);
+        seeds
     }
 
     /// Like [`Self::resolve_seeds`], but omits the further addresses of this node's name at which

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_cluster::fence::Fence;
@@ -204,6 +205,12 @@ impl Membership {
         if let Some(gossip) = self.gossip() {
             gossip.set_state(StateKey::CLIENT_ADDRESS, Value::from(&b""[..]));
         }
+    }
+
+    /// Returns whether this node would initialize a cluster if it were erased while its peers are down.
+    pub fn would_initialize(&self) -> bool {
+        let messaging = self.messaging.as_ref();
+        messaging.is_some_and(|messaging| messaging.would_initialize.load(Ordering::Relaxed))
     }
 
     /// Restores the Raft group after the loss of its majority; see [`Metadata::recover`].

@@ -22,7 +22,7 @@ use crate::data_dir::open::{
 use crate::data_dir::store::LocalStore;
 use crate::membership::addresses::Seeds;
 use crate::membership::clock_skew::probe_addresses;
-use crate::membership::discovery::Discovery;
+use crate::membership::discovery::{Discovery, initialization_delay};
 use crate::membership::init::init_cluster;
 use crate::membership::location::{check_location, check_name};
 use crate::membership::service::peer_addresses;
@@ -53,7 +53,8 @@ pub async fn open_member(
     let (lock, identity) = lock_directory(platform, config)?;
     let disk = platform.disk.as_ref();
     let dir = &config.data_dir;
-    let former_peer = fencing::prepare_rejoin(platform, config, identity.as_ref())?;
+    let seeds = Seeds::resolve(config, &addresses, network.as_ref(), &platform.runtime);
+    let former_peer = fencing::prepare_rejoin(platform, config, identity.as_ref(), seeds).await?;
     let provisional_fence = fencing::check_recorded_fence(disk, dir)?;
     // Only now may the caller create the admin socket: the directory is locked and stays in place.
     on_wait("the node is starting");
@@ -73,13 +74,14 @@ pub async fn open_member(
             registry,
         )
     };
+    let has_no_seeds = config.cluster.seeds.is_empty() && former_peer.is_none();
     let mut directory = match identity.filter(|_| former_peer.is_none()) {
         Some(identity) => read_metadata(platform, config, identity)?,
-        None if config.cluster.seeds.is_empty() && former_peer.is_none() => {
-            if config.cluster.replace_address.is_some() {
-                let message = "cluster.replace_address is set: list a live member in cluster.seeds";
-                return Err(OpenError::Cluster(message.to_owned()));
-            }
+        None if has_no_seeds && config.cluster.replace_address.is_some() => {
+            let message = "cluster.replace_address is set: list a live member in cluster.seeds";
+            return Err(OpenError::Cluster(message.to_owned()));
+        }
+        None if has_no_seeds && initialization_delay(config, &addresses).is_zero() => {
             prepare_empty_directory(platform, config)?;
             init_cluster(platform, config, &addresses, None)?
         }
@@ -87,15 +89,13 @@ pub async fn open_member(
             authentication::check_isolation(config, needs_peers)?;
             let host_id = discovery::load_or_create_host_id(platform, config)?;
             let messaging = listen(host_id, None).await?;
-            let discovery =
+            let mut discovery =
                 Discovery { platform, config, messaging: &messaging, host_id, former_peer };
             let mut on_delay = |reason: &str| {
                 on_wait(&format!("the node is waiting to join its cluster: {reason}"));
             };
             let directory = discovery.run(&mut on_delay).await?;
-            if former_peer.is_some() {
-                fencing::finish_rejoin(disk, dir)?;
-            }
+            fencing::finish_rejoin(disk, dir)?;
             let seeds = discovery.resolve_seeds().await.addresses;
             let contacts = gossip_contacts(seeds, &directory.metadata, &addresses);
             compare_clock_with_seeds(clock, &messaging, &contacts).await;

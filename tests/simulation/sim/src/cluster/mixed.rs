@@ -285,6 +285,9 @@ impl Mix {
         // Few ranges keep repairs, sweeps and range movements cheap.
         config.cluster.tokens.num_tokens = 2;
         config.cluster.replace_delay = Duration::from_secs(2);
+        if options.seed % 5 == 4 {
+            config.cluster.initialization_delay = Config::default().cluster.initialization_delay;
+        }
         config.views.sweep_delay = Duration::from_secs(1);
         config.repair.interval = Duration::from_secs(5);
         // From recording most ranges in several parts, to repairing all tables in one job.

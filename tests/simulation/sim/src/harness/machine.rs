@@ -144,6 +144,7 @@ impl Machine {
         config.listen.native_transport_port = CQL_PORT;
         config.listen.storage_port = INTERNODE_PORT;
         config.cluster.seeds = seeds;
+        config.cluster.initialization_delay = Duration::ZERO;
         config.commit_log.segment_size = 1 << 16;
         config.cluster.metadata.chunk_size = 1 << 10;
         // Waiting a minute for each purge would take much longer to simulate than most tests.

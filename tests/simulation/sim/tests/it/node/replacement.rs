@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, Event, StatusChangeKind, TopologyChangeKind};
-use helenus_admin::{Decommission, RemoveNode};
+use helenus_admin::{Decommission, Problems, RemoveNode, RestoreOptions};
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::operation_plan::abort_member_operation;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
+use helenus_node::config::Config;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
@@ -421,9 +422,12 @@ fn unused_second_cluster_is_abandoned_despite_power_loss() {
 }
 
 #[test]
-fn used_second_cluster_stops_and_keeps_its_files() {
-    let cluster = cluster_with_wiped_only_seed(118);
+fn used_second_cluster_stops_and_keeps_its_rows() {
+    let mut cluster = cluster_with_wiped_only_seed(118);
     populate(&cluster, 1);
+    cluster.execute(0, "INSERT INTO k.t (a) VALUES (-1)", Consistency::One).unwrap();
+    let second_cluster = cluster.node(0).identity().cluster_id;
+    let snapshot = format!("/data/snapshots/second-cluster-{second_cluster}");
     cluster.heal();
     assert!(cluster.await_failure(0).contains("Rejoin"));
     let before = files(cluster.disk(0), "/data/engine".as_ref());
@@ -432,9 +436,54 @@ fn used_second_cluster_stops_and_keeps_its_files() {
         cluster.start(0);
         let message = cluster.await_failure(0);
         assert!(message.contains("keeps its files") && message.contains("To rejoin"), "{message}");
+        assert!(message.contains(&format!("restore {snapshot} --only k --as")), "{message}");
     }
     assert_eq!(files(cluster.disk(0), "/data/engine".as_ref()), before);
+
+    cluster.heal();
+    cluster.start_with_seeds(0, &[1, 2]);
+    await_members(&cluster, &[0, 1, 2]);
+    assert_has_all_rows(&cluster, 0);
+    let problems = cluster.admin(1, Problems { timeout_millis: None }).unwrap();
+    assert!(problems.to_string().contains(&snapshot), "{problems}");
+    let options = RestoreOptions {
+        urls: vec![snapshot],
+        only: Some("k".into()),
+        rename: Some("rescued".into()),
+        ..RestoreOptions::default()
+    };
+    cluster.admin(0, options).unwrap();
+    assert_eq!(cluster.count_rows(1, "SELECT a FROM rescued.t", Consistency::All), ROWS + 1);
 }
+
+/// Each kind of seed list lets the node initialize a cluster, unless its peers reach it in time.
+fn wiped_seed_is_reached_by_its_running_peers(seeds: Range<u64>) {
+    for seed in seeds {
+        let mut cluster = SimCluster::new(seed, 3 + (seed % 2) as usize);
+        cluster = cluster.configure(|node, config| {
+            let delay = Config::default().cluster.initialization_delay;
+            config.cluster.initialization_delay = delay;
+            match seed % 3 {
+                0 => config.cluster.seeds.truncate(usize::from(node > 0)),
+                1 => config.cluster.seeds.truncate(1),
+                _ => {
+                    config.cluster.seeds.truncate(1);
+                    config.cluster.seed_timeout = Duration::from_secs(5);
+                }
+            }
+        });
+        let cluster = cluster.start_all();
+        populate(&cluster, 3);
+        let cluster_id = cluster.node(0).identity().cluster_id;
+        cluster.crash(0);
+        cluster.run_for(Duration::from_millis([0, 700, 5_000, 61_300][(seed % 4) as usize]));
+        cluster.start_empty(0);
+        cluster.await_serving([0]);
+        assert_eq!(cluster.node(0).identity().cluster_id, cluster_id, "seed {seed}");
+        assert_eq!(cluster.count_rows(0, "SELECT a FROM k.t", Consistency::All), ROWS);
+    }
+}
+crate::seeded_tests!(wiped_seed_is_reached_by_its_running_peers, 1..13);
 
 /// The nodes of another cluster keep contacting the address of their dead member.
 #[test]
