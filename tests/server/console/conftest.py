@@ -11,6 +11,7 @@ from launcher import DEADLINE_SECONDS, free_port
 from playwright.sync_api import expect, sync_playwright
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
+PASSWORD = "s3cret"
 
 expect.set_options(timeout=DEADLINE_SECONDS * 1000)
 
@@ -74,6 +75,18 @@ def repeat_until(action, locator):
         assert time.monotonic() < deadline, locator.page.inner_text("body")
         action()
         time.sleep(0.05)
+
+
+def log_in(page, role, password=PASSWORD):
+    page.get_by_label("Role").fill(role)
+    page.get_by_label("Password").fill(password)
+    page.keyboard.press("Enter")
+
+
+def log_out(page):
+    page.once("dialog", lambda dialog: dialog.accept())
+    page.get_by_role("button", name="Log out").click()
+    expect(page.get_by_label("Password")).to_be_visible()
 
 
 def navigate(page, name):

@@ -4,10 +4,19 @@ import subprocess
 
 import pytest
 from cluster import BINARY
-from conftest import navigate, repeat_until, run_cql, running, screenshot, section
+from conftest import (
+    PASSWORD,
+    log_in,
+    log_out,
+    navigate,
+    repeat_until,
+    run_cql,
+    running,
+    screenshot,
+    section,
+)
 from playwright.sync_api import expect
 
-PASSWORD = "s3cret"
 SETUP = f"""
 CREATE KEYSPACE crm WITH replication = {{'class': 'SimpleStrategy', 'replication_factor': 1}};
 CREATE TABLE crm.users (email text MASKED WITH mask_default() PRIMARY KEY, name text);
@@ -28,12 +37,6 @@ def secure(tmp_path):
         "tls.http=optional", f"tls.certificate_file={tmp_path}/node.pem", f"tls.key_file={tmp_path}/node.key",
     ) as nodes:
         yield nodes
-
-
-def log_in(page, role, password=PASSWORD):
-    page.get_by_label("Role").fill(role)
-    page.get_by_label("Password").fill(password)
-    page.keyboard.press("Enter")
 
 
 def test_login_needs_tls_and_ends_with_logout_or_restart(page, secure):
@@ -61,8 +64,7 @@ def test_login_needs_tls_and_ends_with_logout_or_restart(page, secure):
     secure.members[0].start()
     expect(page.get_by_text("Your session has ended")).to_be_visible()
     log_in(page, "cassandra")
-    page.get_by_role("button", name="Log out").click()
-    expect(page.get_by_label("Password")).to_be_visible()
+    log_out(page)
 
 
 def test_pages_respect_permissions_and_masks(page, browser, secure):

@@ -1,6 +1,6 @@
-// Requests to the node that served the page. The endpoints are described in src/api.rs.
+// Requests to the node that served the page. The endpoints are described in src/console/api.rs.
 
-/** A failed request. `kind` is one of src/error.rs, or `unreachable`. */
+/** A failed request. `kind` is one of src/console/error.rs, or `unreachable`. */
 export class ApiError extends Error {
   constructor(kind, message) {
     super(message);
@@ -8,22 +8,26 @@ export class ApiError extends Error {
   }
 }
 
-/** Emits `reachable`, `unreachable` and `expired`. */
+/** Emits `reachable`, `unreachable` and `expired`, whose `detail` is the browser's new session, if any. */
 export const events = new EventTarget();
 
-/** The response of the latest `session` or `login` request. */
+/** The session that this tab shows. All tabs share one cookie, so the browser may have another by now. */
 export let session = null;
 
 const TIMEOUT_MILLIS = 10_000;
 // Longer than the default timeout of TRUNCATE.
 const CQL_TIMEOUT_MILLIS = 130_000;
 
-async function send(path, body) {
+async function send(path, body, identity) {
   let response, text;
   try {
     response = await fetch(`api/${path}`, {
       method: 'POST',
-      headers: { 'Content-Type': 'application/json', 'X-Helenus-Console': '1' },
+      headers: {
+        'Content-Type': 'application/json',
+        'X-Helenus-Console': '1',
+        ...(identity && { 'X-Helenus-Identity': identity }),
+      },
       body: JSON.stringify(body ?? {}),
       signal: AbortSignal.timeout(path === 'cql' ? CQL_TIMEOUT_MILLIS : TIMEOUT_MILLIS),
     });
@@ -47,29 +51,49 @@ async function send(path, body) {
 let pendingSession = null;
 
 /** Resumes the session or, without authentication, starts one. Concurrent calls share a request. */
-export async function openSession() {
+function fetchSession() {
   pendingSession ??= send('session').finally(() => (pendingSession = null));
-  session = await pendingSession;
+  return pendingSession;
+}
+
+/** Makes the browser's session that of this tab. */
+export async function openSession() {
+  session = await fetchSession();
 }
 
 export async function logIn(role, password) {
   session = await send('login', { role, password });
 }
 
-/** Sends a request. If the session has ended, the request did not run and is safe to repeat. */
+/** Ends the browser's session, even if another tab has started it. */
+export const logOut = () => send('logout');
+
+/**
+ * Sends a request as the role, and to the node, that this tab shows. If it fails with `no_session`,
+ * the request did not run and is safe to repeat.
+ */
 export async function call(path, body) {
+  const { identity } = session;
   try {
-    return await send(path, body);
+    return await send(path, body, identity);
   } catch (error) {
     if (error.kind !== 'no_session') throw error;
   }
+  let current = null;
   try {
-    await openSession();
+    current = await fetchSession();
   } catch (error) {
-    if (error.kind === 'no_session') events.dispatchEvent(new Event('expired'));
-    throw error;
+    if (error.kind !== 'no_session') throw error;
   }
-  return send(path, body);
+  // The user may have logged in again while the request was under way.
+  if (session.identity === identity) {
+    if (current?.identity === identity) {
+      session = current;
+      return send(path, body, identity);
+    }
+    events.dispatchEvent(new CustomEvent('expired', { detail: current }));
+  }
+  throw new ApiError('no_session', 'The session has ended.');
 }
 
 export const admin = (command, options) => call('admin', { command, ...options });

@@ -2,7 +2,7 @@
 
 import * as api from './api.js';
 import { time } from './format.js';
-import { editorPage } from './pages/editor.js';
+import { clearEditor, confirmLogOut, editorPage } from './pages/editor.js';
 import { overviewPage } from './pages/overview.js';
 import { partitionsPage } from './pages/partitions.js';
 import { statementsPage } from './pages/statements.js';
@@ -60,8 +60,15 @@ function toggleTheme() {
 }
 
 async function logOut() {
-  // The banner reports a failure, and the session then remains visible.
-  if (await api.call('logout').then(() => true, () => false)) location.reload();
+  if (!confirmLogOut()) return;
+  try {
+    await api.logOut();
+  } catch (error) {
+    // The banner reports a failure, and the session then remains visible.
+    if (error.kind !== 'no_session') return;
+  }
+  clearEditor();
+  location.reload();
 }
 
 function showConsole() {
@@ -86,7 +93,7 @@ function showGate(...content) {
   document.body.replaceChildren(h('main.gate', h('div.card.stack', brand(), content)));
 }
 
-function showLogin(message) {
+function showLogin(message, alternative) {
   const role = h('input', { name: 'role', autocomplete: 'username', autocapitalize: 'none', required: true });
   const password = h('input', { type: 'password', autocomplete: 'current-password', required: true });
   const button = h('button.primary', 'Log in');
@@ -106,8 +113,18 @@ function showLogin(message) {
   }
   showGate(h('form.stack', { onsubmit },
     h('p.muted', `Log in to ${location.host} with a database role.`),
-    h('label', 'Role', role), h('label', 'Password', password), status, button));
+    h('label', 'Role', role), h('label', 'Password', password), status, button), alternative);
   role.focus();
+}
+
+/** Lets the user decide whether the tab takes over `current`, which has another role or node. */
+function showOtherSession(current) {
+  const { role, host_id: hostId, cluster_name: cluster } = current;
+  const button = h('button', { onclick: start }, role ? `Continue as ${role}` : 'Continue');
+  let message = role ? `This browser is now logged in as ${role}.` : 'The node no longer requires a login.';
+  if (hostId !== api.session.host_id) message = `This address now leads to another node, in the cluster ${cluster}.`;
+  if (role) showLogin(message, button);
+  else showGate(notice('warning', message), button);
 }
 
 async function start() {
@@ -132,8 +149,10 @@ api.events.addEventListener('unreachable', () => {
     h('strong', `The node at ${location.host} is not responding. `),
     `This page shows its data from ${time(lastContact)}. Every other node serves the same console.`));
 });
-api.events.addEventListener('expired', () => {
-  if (main.isConnected) showLogin('Your session has ended. Log in again.');
+api.events.addEventListener('expired', ({ detail: current }) => {
+  if (!main.isConnected) return;
+  if (current) showOtherSession(current);
+  else showLogin('Your session has ended. Log in again.');
 });
 addEventListener('hashchange', route);
 if (localStorage.theme) document.documentElement.dataset.theme = localStorage.theme;

@@ -1,237 +1,198 @@
-// The CQL editor.
+// The CQL editor. Its elements outlive the page, so a script keeps running while another page is open.
 
 import * as api from '../api.js';
-import { COLOR_COUNT, color, timeChart } from '../charts.js';
+import { draft, hasPassword, isDraftStored, updateDraft } from '../draft.js';
 import * as format from '../format.js';
-import { waterfall } from '../trace.js';
-import { empty, failure, h, heading, loading, muted, notice, render } from '../ui.js';
+import { Result } from '../result.js';
+import { empty, failure, h, heading, href, loading, muted, notice, render } from '../ui.js';
 
 const CONSISTENCY_LEVELS = [
   'ONE', 'LOCAL_ONE', 'TWO', 'THREE', 'QUORUM', 'LOCAL_QUORUM', 'EACH_QUORUM', 'ALL', 'ANY', 'SERIAL', 'LOCAL_SERIAL',
 ];
-const NUMERIC_TYPE = /^(tinyint|smallint|int|bigint|varint|counter|float|double|decimal)$/;
-const TIME_TYPE = /^(timestamp|date)$/;
-const TEXT_TYPE = /^(text|varchar|ascii)$/;
-const DAY_SECONDS = 86_400;
+const DEFAULT_CONSISTENCY = 'LOCAL_QUORUM';
 
-// Kept while the user visits other pages, but never stored: a statement may contain a password.
-const draft = { script: '', consistency: 'ONE', trace: false };
-api.events.addEventListener('expired', () => (draft.script = ''));
+const input = h('textarea', {
+  'aria-label': 'CQL', placeholder: 'SELECT * FROM system.local;', spellcheck: 'false', rows: 7,
+  oninput: () => updateDraft({ text: input.value }),
+  onkeydown(event) {
+    if (event.key !== 'Enter' || !(event.ctrlKey || event.metaKey)) return;
+    event.preventDefault();
+    runButton.click();
+  },
+}, draft.text);
+const keyspaceName = h('output', draft.keyspace ?? muted('none'));
+const consistency = h('select',
+  CONSISTENCY_LEVELS.map((level) => h('option', { selected: level === DEFAULT_CONSISTENCY }, level)));
+const trace = h('input', { type: 'checkbox' });
+const runButton = h('button.primary', { onclick: () => whileRunning(runText) }, 'Run');
+const stopButton = h('button', { hidden: true, onclick: () => (stopButton.disabled = true) }, 'Stop');
+const resumeButton = h('button', { hidden: true, onclick: () => whileRunning(runScript) }, 'Resume');
+const progress = h('div.muted');
+const outcome = h('div', { role: 'status' });
+const noResults = () => empty('No results yet', 'Separate statements with semicolons. If text is selected, only that runs.');
+const results = h('div.stack', noResults());
+const tables = h('div.tree', loading());
 
-function rowTable({ columns, rows }) {
-  const align = columns.map(({ type }) => (NUMERIC_TYPE.test(type) ? 'numeric' : ''));
-  const value = (cell) => {
-    if (cell === null) return h('span.null', 'null');
-    return typeof cell === 'string' ? h('div', cell) : h('span.null', `${format.bytes(cell.omitted_bytes)}, too large to show`);
-  };
-  return h('div.table.rows', { tabindex: 0 }, h('table',
-    h('thead', h('tr', columns.map(({ name, type }, index) =>
-      h(`th.${align[index]}`, { scope: 'col' }, h('div', name), h('div.type', type))))),
-    h('tbody', rows.map((row) => h('tr', row.map((cell, index) => h(`td.${align[index]}`, value(cell))))))));
+// The `api.session.identity` under which the editor was last shown.
+let shownIdentity = null;
+// The unfinished script: its `statements`, how many are `done`, and the `identity` that started it.
+let script = null;
+// Aborted when the results are removed.
+let shownResults = new AbortController();
+
+const isRunning = () => runButton.disabled;
+
+function setText(text) {
+  input.value = text;
+  updateDraft({ text });
 }
 
-/**
- * Pivots a time-bucketed result: a time, then numbers and at most one text column that splits them
- * into groups. Returns null for any other result, or if a group has two rows for one time.
- */
-function timeSeries(columns, rows) {
-  const indexesOf = (pattern) => [...columns.keys()].filter((index) => pattern.test(columns[index].type));
-  const [numeric, [split]] = [indexesOf(NUMERIC_TYPE), indexesOf(TEXT_TYPE)];
-  const hasShape = numeric.length && columns.length === 1 + numeric.length + (split ? 1 : 0);
-  if (!hasShape || !TIME_TYPE.test(columns[0].type)) return null;
-  const secondsOf = ([time]) => Date.parse(time) / 1000;
-  const timed = rows.filter((row) => Number.isFinite(secondsOf(row)));
-  const times = [...new Set(timed.map(secondsOf))].sort((a, b) => a - b);
-  const groups = [...Map.groupBy(timed, (row) => (split ? String(row[split]) : ''))]
-    .map(([name, members]) => ({ name, rows: new Map(members.map((row) => [secondsOf(row), row])) }))
-    .sort((a, b) => a.name.localeCompare(b.name));
-  if (times.length < 2 || format.sum(groups, (group) => group.rows.size) < timed.length) return null;
-  const line = (label, group, column) => ({
-    label,
-    values: times.map((time) => parseFloat(group.rows.get(time)?.[column]))
-      .map((value) => (Number.isFinite(value) ? value : null)),
-  });
-  const charts = split
-    ? numeric.map((column) => ({
-      title: `${columns[column].name} by ${columns[split].name}`,
-      lines: groups.map((group) => line(group.name || '(empty)', group, column)),
-    }))
-    : [{ title: `By ${columns[0].name}`, lines: numeric.map((column) => line(columns[column].name, groups[0], column)) }];
-  return { times, charts };
+/** Adds `statement` below the text and selects it, so that only it runs. */
+function appendStatement(statement) {
+  const text = input.value.trimEnd();
+  // A semicolon on the last line could become part of a comment.
+  const terminator = /(--|\/\/).*$/.test(text) ? '\n;' : text.endsWith(';') ? '' : ';';
+  setText(text ? `${text}${terminator}\n${statement}` : statement);
+  input.focus();
+  input.setSelectionRange(input.value.length - statement.length, input.value.length);
+  input.scrollTop = input.scrollHeight;
 }
 
-function resultCharts(signal, { times, charts }, note) {
-  // Omits the parts of the time that say nothing about these buckets.
-  const isDaily = times.every((time) => time % DAY_SECONDS === 0);
-  const [start, end] = isDaily ? [0, 10] : times.at(-1) - times[0] < DAY_SECONDS ? [11, 19] : [5, 16];
-  const utcLabel = (millis) => new Date(millis).toISOString().slice(start, end).replace('T', ' ');
-  return charts.map(({ title, lines }) => {
-    const shown = lines.slice(0, COLOR_COUNT);
-    const series = shown.map(({ label }, index) => ({ label, stroke: color(index) }));
-    const isZero = shown.every(({ values }) => values.every((value) => !value));
-    const chart = timeChart(signal, series, format.compact, isZero ? 1 : 0, utcLabel);
-    chart.update([times, ...shown.map(({ values }) => values)]);
-    const notes = [shown.length < lines.length && `first ${shown.length} of ${lines.length} series`, note];
-    return h('figure', h('figcaption', title, ' ', muted(notes.filter(Boolean).join(', '))), chart.element);
-  });
-}
-
-/** One statement's result, which is fetched a page at a time. */
-class Result {
-  element = h('section.card.result');
-  // The paging state, first row number and rows of each page up to the current one.
-  #pages = [];
-  // Aborted to destroy the charts that are shown.
-  #charts = new AbortController();
-
-  /** `signal` is aborted when the result is no longer shown. */
-  constructor(request, signal) {
-    this.request = request;
-    this.signal = signal;
-  }
-
-  #show(...content) {
-    const title = h('header', h('code', { title: this.request.statement }, this.request.statement));
-    this.element.replaceChildren(...h('div', title, content).children);
-  }
-
-  /** Shows the last of `pages`, and returns its result, or null if it failed. */
-  async load(pages = [{ state: null, offset: 0 }]) {
-    this.#charts.abort();
-    this.#show(loading('Running…'));
-    const startedAt = performance.now();
-    let response;
-    try {
-      response = await api.call('cql', { ...this.request, paging_state: pages.at(-1).state });
-      // A page is empty if the server ran out of time before it found a row.
-      while (response.result.paging_state && !response.result.rows.length && !this.signal.aborted) {
-        response = await api.call('cql', { ...this.request, paging_state: response.result.paging_state });
-      }
-    } catch (error) {
-      const isUnknown = error.kind === 'unreachable';
-      this.#show(h('div', { role: 'alert' },
-        notice('critical', h('pre', error.message), isUnknown && 'The statement may still take effect.')),
-        pages.length > 1 && h('footer', h('button', { onclick: () => this.load(pages) }, 'Retry')));
-      return null;
-    }
-    this.#pages = pages;
-    const { result, warnings, trace_id: traceId } = response;
-    const elapsed = format.micros((performance.now() - startedAt) * 1000);
-    const trace = h('div.trace');
-    pages.at(-1).rows = result.rows;
-    this.#show(warnings.map((warning) => notice('warning', warning)),
-      result.rows && [this.#chart(result), rowTable(result)], this.#footer(result, elapsed), trace);
-    if (traceId) trace.append(await api.admin('trace', { id: traceId }).then(waterfall, failure));
-    return result;
-  }
-
-  /** Charts the rows of all pages up to the current one, if they are a time series. */
-  #chart({ columns, paging_state: state }) {
-    const rows = this.#pages.flatMap((page) => page.rows);
-    const series = !this.signal.aborted && timeSeries(columns, rows);
-    this.#charts = new AbortController();
-    const signal = AbortSignal.any([this.signal, this.#charts.signal]);
-    return series && resultCharts(signal, series, state && `first ${rows.length} rows; Next adds more`);
-  }
-
-  #footer({ rows, paging_state: state, keyspace, schema_changed: isSchemaChange }, elapsed) {
-    const { offset } = this.#pages.at(-1);
-    let text = keyspace ? `Now using keyspace ${keyspace}` : isSchemaChange ? 'Schema changed' : 'Done';
-    const isPaged = state || this.#pages.length > 1;
-    if (rows) text = isPaged && rows.length ? `Rows ${offset + 1}–${offset + rows.length}` : format.plural(rows.length, 'row');
-    const button = (label, pages) => {
-      const onclick = async () => {
-        await this.load(pages);
-        [...this.element.querySelectorAll('button:enabled')].findLast((other, index) =>
-          other.textContent === label || index === 0)?.focus({ preventScroll: true });
-      };
-      return h('button', { onclick, disabled: !pages }, label);
-    };
-    return h('footer', h('span', { role: 'status' }, text, ' ', muted(`in ${elapsed}`)), isPaged && h('div.actions',
-      button('Previous', this.#pages.length > 1 && this.#pages.slice(0, -1)),
-      button('Next', state && [...this.#pages, { state, offset: offset + rows.length }])));
-  }
-}
-
-async function listTables(element, onSelect) {
+async function listTables() {
   try {
     const { rows } = await api.call('describe');
     // DESCRIBE quotes the names that need it.
     const keyspaces = [...Map.groupBy(rows, ([keyspace]) => keyspace)];
     const isSystem = ([keyspace]) => /^system(_|$)/.test(keyspace);
-    render(element, keyspaces.sort((a, b) => isSystem(a) - isSystem(b)).map((entry) =>
+    render(tables, keyspaces.sort((a, b) => isSystem(a) - isSystem(b)).map((entry) =>
       h('details', { open: !isSystem(entry) }, h('summary', entry[0]), entry[1].map(([keyspace, , table]) =>
-        h('button', { onclick: () => onSelect(`SELECT * FROM ${keyspace}.${table};`) }, table)))));
+        h('button', { onclick: () => appendStatement(`SELECT * FROM ${keyspace}.${table};`) }, table)))));
   } catch (error) {
-    render(element, notice('critical', error.message));
+    render(tables, notice('critical', error.message));
   }
 }
 
-export function editorPage({ query, signal }) {
-  const title = heading('CQL editor', api.session.role ? `Statements run as ${api.session.role}.` : 'Statements run on the live cluster.');
-  if (!api.session.may_read_data) return [title, failure({ kind: 'loopback_only' })];
+function clearResults(...placeholder) {
+  shownResults.abort();
+  shownResults = new AbortController();
+  results.replaceChildren(...placeholder);
+}
+
+async function whileRunning(work) {
+  runButton.disabled = true;
+  stopButton.disabled = stopButton.hidden = false;
+  resumeButton.hidden = true;
+  render(outcome);
+  try {
+    await work();
+  } finally {
+    runButton.disabled = false;
+    stopButton.hidden = true;
+    resumeButton.hidden = script?.identity !== api.session.identity;
+    render(progress);
+  }
+}
+
+/** Runs the selection, or else the whole text. */
+async function runText() {
+  const text = input.value.slice(input.selectionStart, input.selectionEnd).trim() || input.value;
+  const { identity } = api.session;
+  script = null;
+  clearResults();
+  try {
+    script = { statements: await api.call('split', { script: text }), done: 0, identity };
+  } catch (error) {
+    render(outcome, notice('critical', error.message, ' No statement ran.'));
+    return;
+  }
+  if (!script.statements.length) results.append(empty('Enter a statement'));
+  await runScript();
+}
+
+/** Runs the rest of `script`, which remains set if it is interrupted rather than finished or failed. */
+async function runScript() {
+  const { statements, identity } = script;
+  const options = { consistency: consistency.value, trace: trace.checked };
+  const interrupt = (reason) => render(outcome,
+    notice('warning', `${reason} after ${script.done} of ${format.plural(statements.length, 'statement')}.`));
+  while (script.done < statements.length) {
+    if (stopButton.disabled) return interrupt('Stopped');
+    if (api.session.identity !== identity) return interrupt('The session ended');
+    if (statements.length > 1) render(progress, `Statement ${script.done + 1} of ${statements.length}`);
+    const request = { statement: statements[script.done], keyspace: draft.keyspace, ...options };
+    const result = new Result(request, shownResults.signal);
+    results.append(result.element);
+    const response = await result.load();
+    if (result.error?.kind === 'no_session') {
+      // The node did not run this statement.
+      result.element.remove();
+      return interrupt('The session ended');
+    }
+    script.done += 1;
+    if (!response) {
+      const skipped = statements.length - script.done;
+      if (skipped) render(outcome, notice('warning', `Skipped ${format.plural(skipped, 'statement')} after the error.`));
+      break;
+    }
+    if (response.schema_changed) listTables();
+    if (response.keyspace) {
+      updateDraft({ keyspace: response.keyspace });
+      render(keyspaceName, response.keyspace);
+    }
+  }
+  script = null;
+}
+
+/** Removes what only the previous role may see. */
+function forgetPreviousRole() {
+  clearResults(noResults());
+  render(tables, loading());
+  resumeButton.hidden = true;
+  if (!isRunning()) script = null;
+  if (hasPassword()) setText('');
+}
+
+/** Returns whether the editor is empty and idle, or the user agrees to discard its work. */
+export function confirmLogOut() {
+  if (script || isRunning()) return confirm('Log out, and discard the editor’s text and the rest of its script?');
+  return !draft.text.trim() || confirm('Log out, and discard the editor’s text?');
+}
+
+/** Discards the text, the keyspace and the script, so that the next user of the tab finds none of them. */
+export function clearEditor() {
+  updateDraft({ text: '', keyspace: null });
+  removeEventListener('beforeunload', askBeforeUnload);
+}
+
+function askBeforeUnload(event) {
+  if (script || isRunning() || !isDraftStored()) event.preventDefault();
+}
+
+addEventListener('beforeunload', askBeforeUnload);
+
+export function editorPage({ query }) {
+  const { role, identity, may_read_data: mayReadData } = api.session;
+  const title = heading('CQL editor', role ? `Statements run as ${role}.` : 'Statements run on the live cluster.');
+  if (!mayReadData) return [title, failure({ kind: 'loopback_only' })];
+  if (shownIdentity && shownIdentity !== identity) forgetPreviousRole();
+  shownIdentity = identity;
 
   // A link names only a table: a whole script could hide a harmful statement below the visible lines.
   const [keyspace, table] = [query.get('keyspace'), query.get('table')];
-  if (keyspace && table) draft.script = `SELECT * FROM ${format.quotedName({ keyspace, table })};`;
-  const input = h('textarea', {
-    'aria-label': 'CQL', placeholder: 'SELECT * FROM system.local;', spellcheck: 'false', rows: 7,
-    oninput: () => (draft.script = input.value),
-    onkeydown(event) {
-      if (event.key !== 'Enter' || !(event.ctrlKey || event.metaKey)) return;
-      event.preventDefault();
-      button.click();
-    },
-  }, draft.script);
-  const consistency = h('select', { onchange: () => (draft.consistency = consistency.value) },
-    CONSISTENCY_LEVELS.map((level) => h('option', { selected: level === draft.consistency }, level)));
-  const trace = h('input', { type: 'checkbox', checked: draft.trace, onchange: () => (draft.trace = trace.checked) });
-  const button = h('button.primary', { onclick: run }, 'Run');
-  const results = h('div.stack', empty('No results yet', 'Separate statements with semicolons. If text is selected, only that runs.'));
-  const tables = h('div.tree', loading());
-  const refreshTables = () => listTables(tables, (statement) => {
-    const script = input.value.trimEnd();
-    const separator = !script ? '' : script.endsWith(';') ? '\n' : ';\n';
-    input.value = draft.script = script + separator + statement;
-    input.focus();
-    input.setSelectionRange(input.value.length - statement.length, input.value.length);
-  });
-
-  let shownResults = new AbortController();
-  signal.addEventListener('abort', () => shownResults.abort());
-
-  async function run() {
-    const script = input.value.slice(input.selectionStart, input.selectionEnd).trim() || input.value;
-    const options = { consistency: draft.consistency, trace: draft.trace };
-    button.disabled = true;
-    shownResults.abort();
-    shownResults = new AbortController();
-    try {
-      const statements = await api.call('split', { script });
-      results.replaceChildren(statements.length ? '' : empty('Enter a statement'));
-      for (const [index, statement] of statements.entries()) {
-        if (signal.aborted) break;
-        const result = new Result({ statement, ...options }, shownResults.signal);
-        results.append(result.element);
-        const outcome = await result.load();
-        if (outcome?.schema_changed) refreshTables();
-        if (outcome) continue;
-        const skipped = statements.length - index - 1;
-        if (skipped) results.append(notice('warning', `Skipped ${format.plural(skipped, 'statement')} after the error.`));
-        break;
-      }
-    } catch (error) {
-      results.replaceChildren(notice('critical', error.message));
-    }
-    button.disabled = false;
+  if (keyspace && table) {
+    // Otherwise Back or a reload would add the statement again.
+    history.replaceState(null, '', href(['cql']));
+    // The text box can scroll to the statement only once it is in the document.
+    queueMicrotask(() => appendStatement(`SELECT * FROM ${format.quotedName({ keyspace, table })};`));
   }
-
-  refreshTables();
+  listTables();
   return [title, h('div.columns.editor',
     h('div.stack',
       h('section.card', input, h('footer',
-        h('div.actions', button, muted(h('kbd', 'Ctrl'), ' + ', h('kbd', 'Enter'))),
-        h('div.actions', h('label', trace, 'Trace'), h('label', 'Consistency', consistency)))),
+        h('div.actions', runButton, stopButton, resumeButton, muted(h('kbd', 'Ctrl'), ' + ', h('kbd', 'Enter'))),
+        h('div.actions', h('label', 'Keyspace', keyspaceName), h('label', trace, 'Trace'), h('label', 'Consistency', consistency)))),
+      progress,
+      outcome,
       results),
     h('section.card', { 'aria-label': 'Tables' }, h('header', h('h2', 'Tables')), tables))];
 }

@@ -9,6 +9,9 @@
 //! | `/api/describe` | `keyspace` and `table`, or neither | The table's DDL, or all tables, as rows |
 //! | `/api/split` | `script` | Its statements |
 //! | `/api/cql` | [`CqlRequest`] | One page of the result |
+//!
+//! The tabs of a browser share one session. Each request therefore carries the state of its tab:
+//! the keyspace in [`CqlRequest`], and the role and node in [`IDENTITY_HEADER`].
 
 use std::sync::Arc;
 
@@ -18,11 +21,14 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response as HttpResponse};
 use axum::routing::post;
 use axum::{Extension, Json, Router};
-use cql_lite::parser::split_statements;
+use cql_lite::ast::{Identifier, Statement};
+use cql_lite::lexer::{Keyword, Lexer, TokenKind};
+use cql_lite::parser::{parse, split_statements};
 use cql_lite::types::CqlType;
 use cql_lite::types::text::{cast_text, hex, parse_hex, print_uuid, to_literal};
 use cql_lite::wire::{
-    BoundValue, Consistency, Query, QueryOptions, Response, ResultBody, Rows, ValuesBuilder,
+    BoundValue, Consistency, Query, QueryOptions, Response, ResponseBody, ResultBody, Rows,
+    ValuesBuilder,
 };
 use helenus_auth::config::Authenticator;
 use serde::Deserialize;
@@ -50,6 +56,8 @@ const STATUS_COMMANDS: [&str; 12] = [
     "status",
     "tablestats",
 ];
+/// The `identity` of the session that the tab shows. A request fails if its session has another.
+const IDENTITY_HEADER: &str = "x-helenus-identity";
 const PAGE_ROWS: i32 = 100;
 /// Larger values are reported by their size only, as are those after [`PAGE_TEXT_BYTES_MAX`].
 const STRING_BYTES_MAX: usize = 256 << 10;
@@ -86,9 +94,16 @@ impl Caller {
         if self.may_read_data { Ok(()) } else { Err(ApiError::LoopbackOnly) }
     }
 
+    /// Returns a header value that differs between any two roles or nodes.
+    fn identity(&self, state: &ServerState) -> String {
+        let role = self.session.role.as_deref().unwrap_or_default();
+        format!("{}/{}", state.node.metadata().host_id(), hex(role.as_bytes()))
+    }
+
     fn to_json(&self, state: &ServerState) -> Json<Value> {
         Json(json!({
             "role": self.session.role,
+            "identity": self.identity(state),
             "may_read_data": self.may_read_data,
             "cluster_name": state.node.config().cluster_name,
             "host_id": state.node.metadata().host_id().to_string(),
@@ -110,7 +125,12 @@ impl FromRequestParts<Arc<ServerState>> for Caller {
     async fn from_request_parts(request: &mut Parts, state: &Arc<ServerState>) -> Result<Caller> {
         let peer = request.extensions.get::<Peer>().ok_or(ApiError::NoSession)?;
         let session = state.sessions.find(peer, &request.headers).ok_or(ApiError::NoSession)?;
-        Ok(Caller::new(state, session, peer, &request.headers))
+        let caller = Caller::new(state, session, peer, &request.headers);
+        let shown = request.headers.get(IDENTITY_HEADER);
+        if shown.is_some_and(|shown| shown != caller.identity(state).as_str()) {
+            return Err(ApiError::NoSession);
+        }
+        Ok(caller)
     }
 }
 
@@ -248,6 +268,8 @@ async fn split(caller: Caller, Json(request): Json<SplitRequest>) -> Result<Json
 #[derive(Deserialize)]
 struct CqlRequest {
     statement: String,
+    /// The keyspace of unqualified names: the result of the tab's latest `USE`.
+    keyspace: Option<String>,
     /// A name such as `QUORUM`.
     consistency: String,
     /// The previous page's `paging_state`, in hexadecimal.
@@ -256,8 +278,15 @@ struct CqlRequest {
     trace: bool,
 }
 
-async fn cql(caller: Caller, Json(request): Json<CqlRequest>) -> Result<Json<Value>> {
+async fn cql(
+    State(state): State<Arc<ServerState>>,
+    caller: Caller,
+    Json(request): Json<CqlRequest>,
+) -> Result<Json<Value>> {
     caller.require_data_access()?;
+    if let Some(keyspace) = parse_use(&request.statement) {
+        return use_keyspace(&state, keyspace.as_str());
+    }
     let consistency = Consistency::from_name(&request.consistency)
         .ok_or_else(|| failed(format!("unknown consistency level {}", request.consistency)))?;
     let parse_state =
@@ -267,18 +296,62 @@ async fn cql(caller: Caller, Json(request): Json<CqlRequest>) -> Result<Json<Val
         consistency,
         page_size: Some(PAGE_ROWS),
         paging_state: paging_state.as_deref(),
+        keyspace: request.keyspace.as_deref(),
         ..QueryOptions::default()
     };
     let query = Query { text: &request.statement, options };
-    let body = caller.session.client.query(query, request.trace).await?;
+    let body = execute(&state, &caller.session.client, query, request.trace).await?;
     let result = match &body.response {
         Response::Result(ResultBody::Rows(rows)) => format_rows(rows),
-        Response::Result(ResultBody::SetKeyspace(keyspace)) => json!({"keyspace": keyspace}),
         Response::Result(ResultBody::SchemaChange(_)) => json!({"schema_changed": true}),
         _ => json!({}),
     };
     let trace_id = body.tracing_id.as_ref().map(print_uuid);
     Ok(Json(json!({"result": result, "warnings": body.warnings, "trace_id": trace_id})))
+}
+
+/// Executes `query`. If a cluster's only node cannot reach `LOCAL_QUORUM`, the editor's default,
+/// repeats it at `ONE` with a warning.
+///
+/// That node has every write, so `ONE` gives the same answers. A node that is down is still a
+/// member, so an outage never lowers the level.
+async fn execute(
+    state: &ServerState,
+    client: &Client,
+    query: Query<'_>,
+    trace: bool,
+) -> Result<ResponseBody> {
+    let Query { text, mut options } = query;
+    let result = client.query(Query { text, options }, trace).await;
+    let lacks_quorum = options.consistency == Consistency::LocalQuorum
+        && matches!(result, Err(ApiError::TooFewReplicas(_)));
+    if !lacks_quorum || state.node.metadata().state().members.active().count() > 1 {
+        return result;
+    }
+    options.consistency = Consistency::One;
+    let mut body = client.query(Query { text, options }, trace).await?;
+    body.warnings.push("The statement ran at ONE, because the cluster has only one node.".into());
+    Ok(body)
+}
+
+/// Returns the keyspace if `text` is a valid `USE` statement.
+fn parse_use(text: &str) -> Option<Identifier> {
+    // Other statements can be slow to parse, which only the request handler meters.
+    if Lexer::new(text).next_token().ok()?.kind != TokenKind::Keyword(Keyword::Use) {
+        return None;
+    }
+    match parse(text) {
+        Ok(Statement::Use(keyspace)) => Some(keyspace),
+        _ => None,
+    }
+}
+
+/// Answers `USE` without sending it, since the connection's keyspace would apply to every tab.
+fn use_keyspace(state: &ServerState, name: &str) -> Result<Json<Value>> {
+    if state.node.metadata().schema().keyspace(name).is_none() {
+        return Err(failed(format!("Keyspace '{name}' does not exist")));
+    }
+    Ok(Json(json!({"result": {"keyspace": name}, "warnings": []})))
 }
 
 fn format_rows(rows: &Rows) -> Value {

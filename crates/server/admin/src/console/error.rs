@@ -22,6 +22,8 @@ pub(crate) enum ApiError {
     Forbidden(&'static str),
     /// The node cannot serve the request at the moment.
     Unavailable(String),
+    /// Too few replicas are up for the consistency level, so the statement did not run.
+    TooFewReplicas(String),
     /// The statement or command failed.
     Failed(String),
 }
@@ -32,6 +34,7 @@ impl From<ClientError> for ApiError {
             ClientError::Server(error) => match error.kind {
                 ErrorKind::BadCredentials => ApiError::BadCredentials(error.message),
                 ErrorKind::Unauthorized => ApiError::Denied(error.message),
+                ErrorKind::Unavailable { .. } => ApiError::TooFewReplicas(error.message),
                 ErrorKind::Overloaded | ErrorKind::Bootstrapping => {
                     ApiError::Unavailable(error.message)
                 }
@@ -68,7 +71,9 @@ impl IntoResponse for ApiError {
             ApiError::Unavailable(message) => {
                 (StatusCode::SERVICE_UNAVAILABLE, "unavailable", message.as_str())
             }
-            ApiError::Failed(message) => (StatusCode::BAD_REQUEST, "failed", message.as_str()),
+            ApiError::TooFewReplicas(message) | ApiError::Failed(message) => {
+                (StatusCode::BAD_REQUEST, "failed", message.as_str())
+            }
         };
         (status, Json(json!({"kind": kind, "message": message}))).into_response()
     }
