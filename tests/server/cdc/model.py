@@ -35,6 +35,8 @@ class Writer(threading.Thread):
         self.is_stopped, self.error = False, None
         # The timestamps of the acknowledged writes, divided by 10.
         self.acknowledged = set()
+        # Those of the writes that a truncation may have discarded, which have no event.
+        self.overtaken = range(0)
         self.count = self.timestamp = 0
 
     def modification(self, k):
@@ -104,6 +106,11 @@ class Writer(threading.Thread):
                 time.sleep(0.002)
         except Exception as error:
             self.error = error
+
+    def truncate(self):
+        first = self.timestamp // 10
+        self.session.execute("TRUNCATE t")
+        self.overtaken = range(first, self.timestamp // 10 + 1)
 
     def wait_for_writes(self, count):
         target = self.count + count

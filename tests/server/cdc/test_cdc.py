@@ -23,7 +23,8 @@ def keys(events):
 def assert_rebuilt(session, bridge, topic, writer, comparable=lambda rows: rows):
     def missing():
         timestamps = (event["source"].get("ts_us") or 0 for event in topic.poll())
-        return writer.acknowledged - {timestamp // 10 for timestamp in timestamps}
+        expected = {write for write in writer.acknowledged if write not in writer.overtaken}
+        return expected - {timestamp // 10 for timestamp in timestamps}
 
     def tables():
         return comparable(topic.rows()), comparable(read_table(session))
@@ -42,7 +43,7 @@ def test_topic_rebuilds_the_table_although_the_bridge_is_killed(cdc, node, broke
     bridge, writer = cdc.bridge("--metrics", METRICS), Writer(node)
     writer.start()
     writer.wait_for_writes(100)
-    node.execute("TRUNCATE t")
+    writer.truncate()
     writer.wait_for_writes(300)
     bridge.kill()
     writer.wait_for_writes(100)
@@ -71,7 +72,7 @@ def test_topic_rebuilds_the_table_through_failures_and_a_join(cdc, broker):
     bridge, writer = cdc.bridge("--metrics", METRICS), Writer(session)
     writer.start()
     writer.wait_for_writes(200)
-    session.execute("TRUNCATE t")
+    writer.truncate()
     writer.wait_for_writes(200)
 
     # The join comes first: it may discard a failed write that only a previous replica had, which
