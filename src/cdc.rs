@@ -7,7 +7,6 @@
 mod envelope;
 mod error;
 mod kafka;
-mod kafka_admin;
 mod pipeline;
 mod rows;
 mod skip;

@@ -92,6 +92,6 @@ pub(crate) enum EventError {
         "its record of {bytes} bytes exceeds Kafka's limit; raise the topic's max.message.bytes"
     )]
     TooLarge { bytes: usize },
-    #[error("Kafka rejects its record: {0}")]
-    InvalidRecord(Box<rskafka::client::error::Error>),
+    #[error("Kafka rejects its record as invalid")]
+    InvalidRecord,
 }

@@ -1,6 +1,13 @@
 //! The Kafka producer: partitions messages as the Java client does, and retries without limit.
 
-use std::collections::{BTreeMap, VecDeque};
+mod admin;
+mod cluster;
+mod connection;
+mod error;
+mod leader;
+mod queue;
+mod requests;
+
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,33 +15,29 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use helenus_client::terminal::read_password;
 use helenus_driver::cdc::Location;
 use helenus_platform::backoff::{Backoff, retry_delay};
-use helenus_platform::clock::{Clock, RealClock};
-use helenus_platform::runtime::Runtime;
 use helenus_telemetry::{Counter, Registry};
 use helenus_tls::ClientTls;
-use rskafka::BackoffConfig;
-use rskafka::chrono::DateTime;
-use rskafka::client::error::{Error, ProtocolError};
-use rskafka::client::partition::{Compression, OffsetAt, PartitionClient, UnknownTopicHandling};
-use rskafka::client::{ClientBuilder, Credentials, SaslConfig};
-use rskafka::record::{Record, RecordAndOffset};
+use parking_lot::Mutex;
+use rskafka::client::{Credentials, SaslConfig};
+use rskafka::protocol::record::Record;
 
 use super::envelope::Message;
-use super::error::EventError;
-use super::kafka_admin::KafkaAdmin;
-use super::skip::{SkipArgs, Undeliverable};
+use super::skip::SkipArgs;
 use super::{BridgeArgs, BridgeError, Client, Mode, Result};
+use cluster::Cluster;
+use connection::Connector;
+pub(crate) use error::KafkaError;
+use leader::Leader;
+pub(super) use queue::PendingRecord;
+use queue::Queue;
 
-pub(super) const CLIENT_ID: &str = "helenus-cdc";
 const HEADING: &str = "Kafka options";
-/// Half of the broker's default `message.max.bytes`, which limits a record batch.
-const REQUEST_BYTES_MAX: usize = 512 << 10;
-/// Longer than the 30 seconds for which a broker waits for its replicas.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
-const FETCH_BYTES_MAX: i32 = 1 << 20;
+/// Limits the handshakes that compete for the CPU within their timeouts.
+const CONCURRENT_CONNECTS: usize = 16;
 const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(5));
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -94,151 +97,18 @@ fn parse_broker(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// A failed attempt to publish.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum KafkaError {
-    #[error("{}", describe(.0))]
-    Client(Box<Error>),
-    #[error("cannot connect to {0}: {1}")]
-    Connect(String, std::io::Error),
-    #[error("the cluster has no controller")]
-    NoController,
-    #[error(
-        "with cleanup.policy={policy}, Kafka would delete the rows that have not changed for a \
-         while. Run `kafka-configs.sh --bootstrap-server {brokers} --alter --topic {topic} \
-         --add-config cleanup.policy=compact`, or accept that with --allow-retention"
-    )]
-    DeletesRows { policy: String, brokers: String, topic: String },
-    #[error(
-        "cannot check that it is compacted; grant DescribeConfigs on the topic, or skip the check \
-         with --allow-retention"
-    )]
-    SettingsDenied,
-    #[error(
-        "Kafka compresses its records, and the bridge cannot read those back. Name another topic \
-         with --topic, or delete this one. The bridge creates it with compression.type=producer, \
-         and publishes every row again"
-    )]
-    Compressed,
-    #[error("the topic has no partitions yet")]
-    NoPartitions,
-    #[error("no response within {REQUEST_TIMEOUT:?}")]
-    Timeout,
-    #[error(
-        "cannot deliver a signal: {0}. Signals have no key, so the topic must not be compacted"
-    )]
-    SignalRejected(EventError),
-    /// Kafka rejects the first record of a queue, and it may not be skipped.
-    #[error(transparent)]
-    Rejected(Box<Undeliverable>),
-}
-
-/// A record that Kafka has not acknowledged.
-#[derive(Clone)]
-pub(super) struct PendingRecord {
-    record: Record,
-    location: Option<Location>,
-}
-
-impl PendingRecord {
-    /// A record without a key goes to every partition. One without a value is a tombstone.
-    pub(super) fn new(
-        key: Option<String>,
-        value: Option<String>,
-        location: Option<Location>,
-    ) -> Self {
-        let record = Record {
-            key: key.map(String::into_bytes),
-            value: value.map(String::into_bytes),
-            headers: BTreeMap::new(),
-            timestamp: DateTime::default(),
-        };
-        Self { record, location }
-    }
-
-    pub(super) fn with_header(mut self, name: String, value: Vec<u8>) -> Self {
-        self.record.headers.insert(name, value);
-        self
-    }
-}
-
-impl From<Error> for KafkaError {
-    fn from(error: Error) -> Self {
-        // rskafka reports a codec that it was built without only as text.
-        if error.to_string().contains("Unimplemented compression") {
-            return KafkaError::Compressed;
-        }
-        KafkaError::Client(Box::new(error))
-    }
-}
-
-impl KafkaError {
-    fn is_transient(&self) -> bool {
-        match self {
-            KafkaError::Client(error) => !is_refused(error) && !is_handshake_failure(error),
-            KafkaError::Connect(..)
-            | KafkaError::NoController
-            | KafkaError::NoPartitions
-            | KafkaError::Timeout => true,
-            KafkaError::Compressed
-            | KafkaError::DeletesRows { .. }
-            | KafkaError::SettingsDenied
-            | KafkaError::SignalRejected(_)
-            | KafkaError::Rejected(_) => false,
-        }
-    }
-}
-
-fn is_refused(error: &Error) -> bool {
-    matches!(
-        protocol_error(error),
-        Some(
-            ProtocolError::TopicAuthorizationFailed
-                | ProtocolError::ClusterAuthorizationFailed
-                | ProtocolError::InvalidTopicException
-                | ProtocolError::InvalidConfig
-                | ProtocolError::InvalidPartitions
-                | ProtocolError::InvalidRecord
-                | ProtocolError::PolicyViolation
-        )
-    )
-}
-
-/// rskafka collects the causes of a failed connection in a private type, which exposes only text.
-fn is_handshake_failure(error: &Error) -> bool {
-    let causes =
-        ["Sasl handshake failed: API error", "invalid peer certificate", "received fatal alert"];
-    let message = error.to_string();
-    causes.iter().any(|cause| message.contains(cause))
-}
-
-/// Omits the mention of rskafka's own retries, which are disabled.
-fn describe(error: &Error) -> String {
-    let message = error.to_string();
-    message.rsplit("Retry exceeded deadline. Source: ").next().unwrap_or_default().to_owned()
-}
-
-fn protocol_error(error: &Error) -> Option<ProtocolError> {
-    if let Error::ServerError { protocol_error, .. } = error { Some(*protocol_error) } else { None }
-}
-
-/// Publishes to one topic with `acks=all`.
+/// Publishes to one topic with `acks=all` and idempotence.
 pub(super) struct Producer {
-    admin: KafkaAdmin,
+    cluster: Cluster,
     /// The number of partitions of a new topic, or -1 for the broker's default.
     new_partitions: i32,
     mode: Mode,
     skips: SkipArgs,
     allows_retention: bool,
-    tls: Option<Arc<rustls::ClientConfig>>,
-    runtime: Arc<dyn Runtime>,
-    /// The unacknowledged records of each partition. Empty until the first connection, which fixes
-    /// the number of partitions.
-    queues: Vec<VecDeque<PendingRecord>>,
-    /// The offsets that the last `send` was assigned in each partition.
-    appended: Vec<Vec<Range<i64>>>,
-    /// A client for each partition, or none while disconnected.
-    clients: Vec<PartitionClient>,
+    /// A queue for each partition. Empty until the first connection, which fixes their number.
+    queues: Vec<Queue>,
+    /// The leader of each partition, or none while disconnected.
+    leaders: Vec<Leader>,
     records: Arc<Counter>,
     failures: Arc<Counter>,
 }
@@ -272,19 +142,30 @@ impl Producer {
         if matches!(args.sasl_mechanism, Some(Mechanism::Plain)) && tls.is_none() {
             tracing::warn!("SASL PLAIN without --kafka-tls sends the password in clear text");
         }
+        // Report an unusable file now, instead of with every attempt to connect.
+        if let Some(tls) = &tls {
+            tls.config()?;
+        }
         let topic = args.topic.clone().unwrap_or_else(|| client.log.to_string());
         let counter = |name, help| registry.counter(name, help, labels.clone());
+        let connector = Connector {
+            tls,
+            sasl,
+            runtime: client.runtime.clone(),
+            throttled_responses: counter(
+                "helenus_cdc_kafka_throttled_responses_total",
+                "Responses after which a Kafka quota delayed the bridge",
+            ),
+            tls_networks: Mutex::default(),
+        };
         Ok(Producer {
             new_partitions: args.partitions.unwrap_or(-1),
             mode: bridge.mode,
             skips: bridge.skips.clone(),
             allows_retention: args.allow_retention,
-            tls: tls.as_ref().map(ClientTls::config).transpose()?,
-            admin: KafkaAdmin { brokers: args.brokers.clone(), tls, sasl, topic },
-            runtime: client.runtime.clone(),
+            cluster: Cluster::new(connector, args.brokers.clone(), topic),
             queues: Vec::new(),
-            appended: Vec::new(),
-            clients: Vec::new(),
+            leaders: Vec::new(),
             records: counter("helenus_cdc_kafka_records_total", "Records that Kafka acknowledged"),
             failures: counter("helenus_cdc_kafka_failures_total", "Failed attempts to reach Kafka"),
         })
@@ -299,17 +180,19 @@ impl Producer {
 
     /// Like [`Self::send`], for records that are not events.
     pub(super) async fn send_records(&mut self, mut records: Vec<PendingRecord>) -> Result<()> {
-        self.appended.fill(Vec::new());
+        for queue in &mut self.queues {
+            queue.appended.clear();
+        }
         self.retry(async |producer| producer.produce(&mut records).await).await
     }
 
     pub(super) fn topic(&self) -> &str {
-        &self.admin.topic
+        &self.cluster.topic
     }
 
     /// Returns the offsets that Kafka acknowledged during the last send, for each partition.
-    pub(super) fn appended(&self) -> &[Vec<Range<i64>>] {
-        &self.appended
+    pub(super) fn appended(&self) -> impl Iterator<Item = &[Range<i64>]> {
+        self.queues.iter().map(|queue| queue.appended.as_slice())
     }
 
     /// Returns the partition of `key`. The producer must have been connected.
@@ -320,24 +203,31 @@ impl Producer {
     /// Returns the offset after the last record of each partition.
     pub(super) async fn end_offsets(&mut self) -> Result<Vec<i64>> {
         self.retry(async |producer| {
-            let requests =
-                producer.clients.iter().map(|client| client.get_offset(OffsetAt::Latest));
-            Ok(with_timeout(&*producer.runtime, try_join_all(requests)).await??)
+            try_join_all(producer.leaders.iter_mut().map(Leader::end_offset)).await
         })
         .await
     }
 
-    /// Returns some of the retained records from `offset` on, and the offset to continue at.
+    /// Returns some retained records from `offset` on, by offset, and the offset to continue at.
     pub(super) async fn fetch(
         &mut self,
         partition: usize,
         offset: i64,
-    ) -> Result<(Vec<RecordAndOffset>, i64)> {
-        self.retry(async |producer| {
-            let request = fetch(&producer.clients[partition], offset);
-            with_timeout(&*producer.runtime, request).await?
-        })
-        .await
+    ) -> Result<(Vec<(i64, Record)>, i64)> {
+        self.retry(async |producer| producer.leaders[partition].fetch(offset).await).await
+    }
+
+    /// Makes a compacted topic keep its tombstones for long enough that a consumer can pause.
+    pub(super) async fn retain_tombstones(&mut self) -> Result<()> {
+        let result = self.retry(async |producer| producer.cluster.retain_tombstones().await).await;
+        match result {
+            Err(BridgeError::Kafka { cause: KafkaError::SettingsDenied, .. })
+                if self.allows_retention =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Connects if necessary and runs `request`, for as long as their errors are transient.
@@ -356,179 +246,79 @@ impl Producer {
                 Err(error) if error.is_transient() => error,
                 Err(KafkaError::Rejected(event)) => return Err(event.into()),
                 Err(cause) => {
-                    return Err(BridgeError::Kafka { topic: self.admin.topic.clone(), cause });
+                    return Err(BridgeError::Kafka { topic: self.topic().to_owned(), cause });
                 }
             };
-            self.clients.clear();
+            self.leaders.clear();
             self.failures.increment();
             let topic = self.topic();
             let error = error.to_string();
             let delay =
                 retry_delay!(backoff, warn!(topic, error, "Kafka request failed, retrying"));
-            self.runtime.sleep(delay).await;
+            self.cluster.connector.runtime.sleep(delay).await;
         }
     }
 
     /// Returns the locations of the records that a failed [`Self::send`] has left unacknowledged.
     /// Returns `None` if they include one without a location, or if the producer is disconnected.
     pub(super) fn unacknowledged(&self) -> Option<Vec<Location>> {
-        if self.clients.is_empty() {
+        if self.leaders.is_empty() {
             return None;
         }
-        self.queues.iter().flatten().map(|pending| pending.location).collect()
+        self.queues.iter().flat_map(|queue| &queue.records).map(|record| record.location).collect()
     }
 
     async fn ensure_connected(&mut self) -> Result<(), KafkaError> {
-        if self.clients.is_empty() {
-            self.clients = with_timeout(&*self.runtime, Box::pin(self.connect())).await??;
-            self.queues.resize_with(self.clients.len(), VecDeque::new);
-            self.appended.resize_with(self.clients.len(), Vec::new);
-            let partitions = self.clients.len();
+        if self.leaders.is_empty() {
+            self.leaders = Box::pin(self.connect()).await?;
+            let partitions = self.leaders.len();
+            self.queues.resize_with(partitions, Queue::default);
             tracing::info!(topic = self.topic(), partitions, "connected to Kafka");
         }
         Ok(())
     }
 
     async fn produce(&mut self, records: &mut Vec<PendingRecord>) -> Result<(), KafkaError> {
-        let timestamp = DateTime::from_timestamp_micros(RealClock::new().wall_micros());
-        for mut pending in records.drain(..) {
-            pending.record.timestamp = timestamp.unwrap_or_default();
-            match pending.record.key.as_ref().map(|key| self.partition_of(key)) {
-                Some(partition) => self.queues[partition].push_back(pending),
-                None => self.queues.iter_mut().for_each(|queue| queue.push_back(pending.clone())),
+        for record in records.drain(..) {
+            if let Some(key) = &record.key {
+                let partition = self.partition_of(key.as_bytes());
+                self.queues[partition].records.push_back(record);
+                continue;
+            }
+            for queue in &mut self.queues {
+                queue.records.push_back(record.clone());
             }
         }
-        let partitions = self.clients.iter().zip(&mut self.queues).zip(&mut self.appended);
-        let runtime = &*self.runtime;
-        let records = &*self.records;
-        let skips = &self.skips;
+        let partitions = self.queues.iter_mut().zip(&mut self.leaders);
         // A request that is abandoned in flight could be appended after later records.
-        let drains = partitions.map(|((client, queue), appended)| {
-            drain(client, queue, appended, runtime, records, skips)
-        });
+        let drains =
+            partitions.map(|(queue, leader)| queue.drain(leader, &self.records, &self.skips));
         join_all(drains).await.into_iter().collect()
     }
 
-    async fn connect(&self) -> Result<Vec<PartitionClient>, KafkaError> {
-        // `retry` does the retrying, so that it can log every failure.
-        let backoff = BackoffConfig { deadline: Some(Duration::ZERO), ..BackoffConfig::default() };
-        let mut builder = ClientBuilder::new(self.admin.brokers.clone())
-            .client_id(CLIENT_ID)
-            .backoff_config(backoff);
-        if let Some(tls) = &self.tls {
-            builder = builder.tls_config(tls.clone());
-        }
-        if let Some(sasl) = &self.admin.sasl {
-            builder = builder.sasl_config(sasl.clone());
-        }
-        let client = builder.build().await?;
+    async fn connect(&mut self) -> Result<Vec<Leader>, KafkaError> {
         let is_first_connection = self.queues.is_empty();
         let is_rows_mode = matches!(self.mode, Mode::Rows);
-        let find = || async {
-            let topic =
-                client.list_topics().await?.into_iter().find(|t| t.name == self.admin.topic);
-            Ok::<_, Error>(topic.map_or(0, |topic| topic.partitions.len()))
-        };
+        let mut metadata = self.cluster.metadata().await?;
         // Rows can be published again, so their topic is also restored if it is deleted meanwhile.
-        if (is_first_connection || is_rows_mode) && find().await? == 0 {
-            let settings: &[_] = match self.mode {
-                Mode::Changes => &[("cleanup.policy", "delete")],
-                Mode::Rows => &[("cleanup.policy", "compact"), ("compression.type", "producer")],
-            };
+        if (is_first_connection || is_rows_mode) && metadata.partition_count() == 0 {
             let partitions =
                 if is_first_connection { self.new_partitions } else { self.queues.len() as i32 };
-            self.admin.create_topic(partitions, settings).await?;
-            tracing::info!(topic = self.admin.topic, ?settings, "created the Kafka topic");
+            self.cluster.create_topic(&metadata, partitions, self.mode).await?;
+            metadata = self.cluster.metadata().await?;
         }
-        let count = if is_first_connection { find().await? } else { self.queues.len() };
-        if count == 0 {
+        if metadata.partition_count() == 0 {
             return Err(KafkaError::NoPartitions);
         }
         if is_rows_mode && !self.allows_retention {
-            self.admin.check_settings().await?;
+            self.cluster.check_settings(&mut metadata.connection).await?;
         }
-        let open = |partition| {
-            client.partition_client(&self.admin.topic, partition, UnknownTopicHandling::Error)
-        };
-        Ok(try_join_all((0..).take(count).map(open)).await?)
+        let count =
+            if is_first_connection { metadata.partition_count() } else { self.queues.len() };
+        let connect = |partition| Leader::connect(&self.cluster, &metadata, partition);
+        let connects = stream::iter((0..).take(count).map(connect));
+        connects.buffered(CONCURRENT_CONNECTS).try_collect().await
     }
-}
-
-async fn with_timeout<F: Future>(
-    runtime: &(dyn Runtime + 'static),
-    request: F,
-) -> Result<F::Output, KafkaError> {
-    let output = runtime.timeout(REQUEST_TIMEOUT, request).await;
-    output.ok_or(KafkaError::Timeout)
-}
-
-async fn fetch(
-    client: &PartitionClient,
-    offset: i64,
-) -> Result<(Vec<RecordAndOffset>, i64), KafkaError> {
-    let start = offset.max(client.get_offset(OffsetAt::Earliest).await?);
-    if start >= client.get_offset(OffsetAt::Latest).await? {
-        return Ok((Vec::new(), start));
-    }
-    let (records, end) = client.fetch_records(start, 1..FETCH_BYTES_MAX, 0).await?;
-    // Compaction can leave a batch without records.
-    let next = records.last().map_or(start, |record| record.offset).saturating_add(1);
-    Ok((records, next.min(end)))
-}
-
-/// Produces the records of `queue` in order, and removes those that are acknowledged or skipped.
-async fn drain(
-    client: &PartitionClient,
-    queue: &mut VecDeque<PendingRecord>,
-    appended: &mut Vec<Range<i64>>,
-    runtime: &(dyn Runtime + 'static),
-    acknowledged: &Counter,
-    skips: &SkipArgs,
-) -> Result<(), KafkaError> {
-    let mut limit = REQUEST_BYTES_MAX;
-    while let Some(first) = queue.front() {
-        let mut count = 0;
-        let mut bytes = 0;
-        for PendingRecord { record, .. } in queue.iter() {
-            if count > 0 && bytes + record.approximate_size() > limit {
-                break;
-            }
-            count += 1;
-            bytes += record.approximate_size();
-        }
-        let records = queue.range(..count).map(|pending| pending.record.clone()).collect();
-        let request = client.produce(records, Compression::NoCompression);
-        let error = match with_timeout(runtime, request).await? {
-            Ok(offsets) => {
-                appended.extend(offsets.first().map(|&first| first..first + count as i64));
-                queue.drain(..count);
-                acknowledged.add(count as u64);
-                continue;
-            }
-            Err(error) => error,
-        };
-        let reason = match protocol_error(&error) {
-            Some(ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge) => {
-                EventError::TooLarge { bytes }
-            }
-            Some(ProtocolError::InvalidRecord) => EventError::InvalidRecord(Box::new(error)),
-            _ => return Err(error.into()),
-        };
-        if count > 1 {
-            limit = bytes / 2;
-            continue;
-        }
-        // Without a signal, a downstream copy would keep rows that are gone.
-        let Some(key) = &first.record.key else {
-            return Err(KafkaError::SignalRejected(reason));
-        };
-        let key = String::from_utf8_lossy(key).into_owned();
-        let event = Undeliverable { location: first.location, key: Some(key), reason };
-        skips.skip_or_fail(event).map_err(KafkaError::Rejected)?;
-        queue.pop_front();
-        limit = REQUEST_BYTES_MAX;
-    }
-    Ok(())
 }
 
 /// The hash of Kafka's default partitioner: 32-bit MurmurHash2 with Kafka's seed.

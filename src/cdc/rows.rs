@@ -76,6 +76,7 @@ pub(super) async fn run(
         stream,
         changes: Vec::new(),
         needs_rewind: false,
+        retains_tombstones: false,
         layout: None,
         reader: RowReader::new(nodes, log),
         producer,
@@ -109,6 +110,8 @@ struct RowBridge<'a> {
     /// The changes that the stream has returned, until their rows are published.
     changes: Vec<Change>,
     needs_rewind: bool,
+    /// Whether this process has checked how long the topic keeps tombstones.
+    retains_tombstones: bool,
     /// `None` while the table does not exist.
     layout: Option<Arc<Layout>>,
     reader: RowReader<'a>,
@@ -174,6 +177,11 @@ impl RowBridge<'_> {
         }
         self.needs_rewind = false;
         self.catch_up().await?;
+        // Only now is it known that the topic does not belong to another application.
+        if !self.retains_tombstones {
+            self.producer.retain_tombstones().await?;
+            self.retains_tombstones = true;
+        }
         let clock = RealClock::new();
         let end = clock.monotonic() + POLL_INTERVAL;
         // Retry one batch even without all replicas: its writes may have reached a quorum.

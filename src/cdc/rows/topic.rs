@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
-use rskafka::record::{Record, RecordAndOffset};
+use rskafka::protocol::record::Record;
 
 use super::RowBridge;
 use super::key::{RowKey, hash};
@@ -92,7 +92,7 @@ impl RowBridge<'_> {
         self.producer.send_records(records).await?;
         let state = &mut self.state;
         state.update(&updates).await?;
-        for (partition, ranges) in self.producer.appended().iter().enumerate() {
+        for (partition, ranges) in self.producer.appended().enumerate() {
             for range in ranges {
                 match range.start.cmp(&state.progress.topic_offsets[partition]) {
                     Ordering::Equal => state.progress.topic_offsets[partition] = range.end,
@@ -145,10 +145,10 @@ impl RowBridge<'_> {
         Ok(())
     }
 
-    async fn adopt(&mut self, partition: usize, records: Vec<RecordAndOffset>) -> Result<()> {
+    async fn adopt(&mut self, partition: usize, records: Vec<(i64, Record)>) -> Result<()> {
         let topic = self.producer.topic();
         let mut last_records = BTreeMap::new();
-        for RecordAndOffset { record, offset } in records {
+        for (offset, record) in records {
             let Some(key) = self.key_of(&record) else {
                 if !self.options.skips.skips_all() {
                     let topic = topic.to_owned();
@@ -181,6 +181,7 @@ impl RowBridge<'_> {
 
     fn key_of(&self, record: &Record) -> Option<RowKey> {
         let json = String::from_utf8(record.key.clone()?).ok()?;
-        RowKey::decode(json, record.headers.get(&self.header)?)
+        let header = record.headers.iter().find(|header| header.key == self.header)?;
+        RowKey::decode(json, &header.value)
     }
 }

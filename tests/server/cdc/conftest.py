@@ -14,7 +14,7 @@ from cassandra import ConsistencyLevel
 from cassandra.auth import PlainTextAuthProvider
 from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile
 from cassandra.policies import RoundRobinPolicy
-from kafka import KafkaConsumer, TopicPartition
+from kafka import KafkaAdminClient, KafkaConsumer, TopicPartition
 from kafka.partitioner.default import murmur2
 from launcher import DEADLINE_SECONDS, Node, Subnet, wait_for
 from model import rebuild_topic
@@ -155,8 +155,8 @@ class Broker:
 class Topic:
     """Accumulates the events of each partition, and checks their partitioning."""
 
-    def __init__(self, name):
-        self.consumer = KafkaConsumer(bootstrap_servers=f"{BROKER}:9092", auto_offset_reset="earliest")
+    def __init__(self, name, broker=BROKER):
+        self.consumer = KafkaConsumer(bootstrap_servers=f"{broker}:9092", auto_offset_reset="earliest")
         self.consumer.assign([TopicPartition(name, index) for index in range(PARTITIONS)])
         self.partitions = [[] for _ in range(PARTITIONS)]
 
@@ -189,6 +189,12 @@ def broker(tmp_path_factory):
     finally:
         if (broker.directory / "pid").exists():
             broker.kill()
+
+
+@pytest.fixture
+def admin(broker):
+    with contextlib.closing(KafkaAdminClient(bootstrap_servers=f"{BROKER}:9092")) as client:
+        yield client
 
 
 @pytest.fixture(scope="session")

@@ -18,7 +18,7 @@ from conftest import (
     BROKER, METRICS, PARTITIONS, PASSWORD, SUBNET, Topic, connect, create_keyspace, execute,
     extended, helenus, metric,
 )
-from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
+from kafka import KafkaProducer, TopicPartition
 from kafka.admin import (
     ACL, ACLOperation, ACLPermissionType, ConfigResource, ResourcePattern, ResourceType,
 )
@@ -31,13 +31,10 @@ WIDE = "CREATE TABLE t (k int, c int, s int STATIC, v int, PRIMARY KEY (k, c)) W
 # Verification would conceal a change that was missed, so most tests turn it off.
 NEVER = ["--verify-percent=0"]
 OFTEN = ["--verify-interval=1s", "--verify-percent=50"]
-CREATED_SETTINGS = {"cleanup.policy": "compact", "compression.type": "producer"}
-
-
-@pytest.fixture
-def admin(broker):
-    with contextlib.closing(KafkaAdminClient(bootstrap_servers=f"{BROKER}:9092")) as client:
-        yield client
+THIRTY_DAYS = str(30 * 24 * 60 * 60 * 1000)
+CREATED_SETTINGS = {
+    "cleanup.policy": "compact", "compression.type": "producer", "delete.retention.ms": THIRTY_DAYS,
+}
 
 
 def configure(admin, topic, settings):
@@ -520,6 +517,38 @@ def test_topic_that_deletes_rows_is_refused(cdc, node, admin):
     Copy(cdc, "--allow-retention").follow(node, "INSERT INTO t (k) VALUES (2)")
 
 
+def create_compacted_topic(admin, name):
+    admin.create_topics({name: {"configs": {"cleanup.policy": "compact"}}}, wait_for_metadata=True)
+
+
+def test_existing_topic_keeps_tombstones_longer_unless_it_has_its_own_setting(cdc, node, admin):
+    execute(node, f"{SIMPLE}; INSERT INTO t (k) VALUES (1)")
+    create_compacted_topic(admin, cdc.table)
+    copy = Copy(cdc)
+    copy.follow(node, "")
+    raised = {"cleanup.policy": "compact", "delete.retention.ms": THIRTY_DAYS}
+    assert "raised delete.retention.ms" in copy.bridge.err.read_text()
+    wait_for(lambda: topic_settings(admin, cdc.table) == raised)
+    copy.bridge.stop()
+
+    configure(admin, cdc.table, {"delete.retention.ms": "1000"})
+    copy.bridge.start()
+    copy.bridge.wait_for_log("the topic sets delete.retention.ms=1000")
+    copy.follow(node, "INSERT INTO t (k) VALUES (2)")
+    assert topic_settings(admin, cdc.table)["delete.retention.ms"] == "1000"
+
+
+def test_topic_of_another_application_is_not_altered(cdc, node, admin):
+    execute(node, SIMPLE)
+    create_compacted_topic(admin, cdc.table)
+    with contextlib.closing(KafkaProducer(bootstrap_servers=f"{BROKER}:9092")) as producer:
+        producer.send(cdc.table, b"{}", b"{}").get()
+    rows = ["--mode", "rows", "--state-dir", cdc.directory / "state"]
+    command = cdc.command("kafka", "--brokers", f"{BROKER}:9092", *rows)
+    assert "not written by --mode rows" in helenus(*command, code=1)
+    assert topic_settings(admin, cdc.table) == {"cleanup.policy": "compact"}
+
+
 def test_topic_that_compresses_is_refused_until_it_is_deleted(cdc, node, admin):
     execute(node, SIMPLE)
     copy = Copy(cdc)
@@ -623,6 +652,16 @@ def test_rows_need_only_the_documented_permissions(cdc, broker, admin):
     copy.follow(session, "", "DELETE FROM t WHERE k = 1; INSERT INTO t (k) VALUES (2)")
     copy.bridge.wait_for_log("verification completed")
     assert topic_settings(admin, cdc.table) == CREATED_SETTINGS
+    assert "cannot get a producer id" not in copy.bridge.err.read_text()
+
+    # Only a topic that has the broker's default needs a further permission.
+    copy.bridge.stop()
+    admin.reset_configs([ConfigResource("TOPIC", cdc.table, ["delete.retention.ms"])])
+    wait_for(lambda: "delete.retention.ms" not in topic_settings(admin, cdc.table))
+    assert f"--add-config delete.retention.ms={THIRTY_DAYS}" in helenus(*command, code=1)
+    allow(ACLOperation.ALTER_CONFIGS)
+    copy.bridge.start()
+    copy.bridge.wait_for(lambda: topic_settings(admin, cdc.table) == CREATED_SETTINGS)
 
 
 LONG = "x" * 20_000
