@@ -5,6 +5,9 @@
 //!
 //! - An *unknown* row has the ranked value, but lacks a filtered column. It is ranked.
 //! - An *orphan* matches a lookup, but lacks the ranked value. It is read whatever its rank.
+//!
+//! If a filtered column is mostly null, a file has many unknown rows. One of them can pass the filter
+//! only if it matches in another source. So if those matches are few, they become orphans instead.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,10 +23,8 @@ use crate::engine::TableView;
 use crate::model::Token;
 use crate::read::{IndexLookup, Partitions, RowKey};
 
-/// The matches that decide whether many unknown rows are ranked.
-const SAMPLE_ROWS: u64 = 64;
-/// They are if more of those seem to have other versions. Bloom filters err for a few.
-const SAMPLE_SHARED_MAX: usize = 8;
+/// If the memtables have more matches than this, all unknown rows are ranked.
+const MEMTABLE_MATCHES_MAX: usize = 1024;
 
 /// Determines the rows to rank, and then holds them.
 #[derive(Default)]
@@ -35,9 +36,8 @@ pub(crate) struct Scope {
     pub(super) segments: Vec<SegmentScope>,
     pub(super) memtables: Vec<MemtableScope>,
     has_several_sources: bool,
-    /// The segments that are filtered, those that are sampled, and those whose orphans are resolved.
+    /// The segments that are filtered, and those whose orphans are resolved.
     filtered_segments: usize,
-    sampled_segments: usize,
     resolved_segments: usize,
     /// The shards of all memtables that have been searched, for each lookup in turn.
     searched_shards: usize,
@@ -46,6 +46,9 @@ pub(crate) struct Scope {
     /// Whether the search considers only the rows that pass the lookups.
     is_filtering: Option<bool>,
     orphans: Vec<RowKey>,
+    /// The rows of the memtables that match a lookup of a cell and are no orphans, up to one more than
+    /// [`MEMTABLE_MATCHES_MAX`].
+    memtable_matches: Vec<RowKey>,
 }
 
 #[derive(Default)]
@@ -68,16 +71,38 @@ struct Sets {
     matching: RowSet,
     /// The matching and the unknown rows.
     admitted: RowSet,
+    /// The rows that match any lookup of a cell.
+    cell_matches: RowSet,
     orphans: RowSet,
-    /// The sample of matching rows, and then the orphans.
     scan: KeyScan,
+}
+
+impl Sets {
+    fn unknown_count(&self) -> u64 {
+        self.admitted.len() - self.matching.len()
+    }
+}
+
+/// The sums of the [`Sets`] of a file.
+#[derive(Clone, Copy, Default)]
+struct FileCounts {
+    unknown: u64,
+    cell_matches: u64,
+    /// The inclusive token range of the segments that have sets.
+    tokens: Option<(Token, Token)>,
+}
+
+impl FileCounts {
+    fn overlaps(&self, other: &FileCounts) -> bool {
+        let ranges = self.tokens.zip(other.tokens);
+        ranges.is_some_and(|(own, other)| own.0 <= other.1 && other.0 <= own.1)
+    }
 }
 
 /// The progress in finding the rows of a set that may have versions in other sources.
 #[derive(Default)]
 struct KeyScan {
     from: u32,
-    visited: usize,
     shared: Vec<RowKey>,
     /// The length of all keys that were added to `shared`. The search holds them until it ends.
     key_bytes: usize,
@@ -96,6 +121,8 @@ pub(crate) struct Estimate {
     pub(crate) rows: u64,
     /// Those that are ranked.
     pub(crate) ranked: u64,
+    /// The unknown rows of SSTables among those.
+    pub(crate) unknown: u64,
     /// The matches of the most selective lookup, if there is a lookup.
     pub(crate) matches: Option<u64>,
     /// Whether a row that passes the lookups may be neither ranked nor an orphan.
@@ -148,9 +175,11 @@ impl Scope {
     /// Returns the memory that grows with the rows of the sources.
     pub(crate) fn heap_bytes(&self) -> usize {
         let mut bytes = size_of_val(self.orphans.as_slice());
+        bytes += size_of_val(self.memtable_matches.as_slice());
         for sets in self.segments.iter().filter_map(|segment| segment.sets.as_ref()) {
             let next = sets.next.iter().map(|(_, matches)| matches);
-            let all = [&sets.matching, &sets.admitted, &sets.orphans].into_iter().chain(next);
+            let all = [&sets.matching, &sets.admitted, &sets.cell_matches, &sets.orphans];
+            let all = all.into_iter().chain(next);
             bytes += all.map(RowSet::heap_bytes).sum::<usize>() + sets.scan.key_bytes;
         }
         for matches in self.memtables.iter().flat_map(|memtable| &memtable.matches) {
@@ -183,7 +212,7 @@ impl Scope {
             access.advance()?;
         }
         if self.is_filtering.is_none() {
-            self.sample_matches(access)?;
+            self.replace_unknown_rows(count);
             // Without the lookups, a search reads this many rows to find enough that match.
             let Estimate { rows, matches, .. } = self.estimate();
             let unfiltered_reads = count as u64 * (1 + rows / (1 + matches.unwrap_or(0)));
@@ -198,7 +227,7 @@ impl Scope {
         while let Some(segment) = self.segments.get_mut(self.resolved_segments) {
             if let Some(sets) = &mut segment.sets {
                 let keys = (&mut self.files[segment.file], segment.number);
-                sets.scan.run(keys, &sets.orphans, usize::MAX, access)?;
+                sets.scan.run(keys, &sets.orphans, access)?;
                 self.orphans.append(&mut sets.scan.shared);
                 sets.orphans = RowSet::default();
             }
@@ -228,8 +257,10 @@ impl Scope {
         let in_range = || RowSet::of_ranges(*capacity, ranges);
         let sets = sets.get_or_insert_with(|| {
             let matching = in_range();
+            let admitted = matching.clone();
             let orphans = RowSet::empty(*capacity);
-            Box::new(Sets { admitted: matching.clone(), matching, orphans, ..Sets::default() })
+            let cell_matches = orphans.clone();
+            Box::new(Sets { matching, admitted, cell_matches, orphans, ..Sets::default() })
         });
         let summary = |summary, access: &mut ReadAccess<'_>| {
             access.budget.spend(u64::from(*capacity) / 4096);
@@ -241,6 +272,7 @@ impl Scope {
                 return Ok(true);
             }
             let ranked = summary(Summary::Present(file.expect_ordinal(index.id)?), access)?;
+            sets.orphans.clone_from(&sets.cell_matches);
             sets.orphans.combine(&ranked, |orphans, ranked| orphans & !ranked);
             sets.admitted.combine(&ranked, |admitted, ranked| admitted & ranked);
             sets.matching.combine(&ranked, |matching, ranked| matching & ranked);
@@ -270,7 +302,7 @@ impl Scope {
             _ => {}
         }
         if has_summaries && is_cell && self.has_several_sources {
-            sets.orphans.combine(matches, |orphans, matches| orphans | matches);
+            sets.cell_matches.combine(matches, |earlier, matches| earlier | matches);
         }
         self.match_counts[sets.evaluated] += rows.len();
         sets.matching.combine(&rows, |matching, rows| matching & rows);
@@ -284,37 +316,55 @@ impl Scope {
         Ok(false)
     }
 
-    /// Stops admitting the unknown rows if they outnumber the matches, of which few have another
-    /// version. Their filtered columns are then null rather than elsewhere. A match that does have a
-    /// newer value is ranked by its older one.
-    fn sample_matches(&mut self, access: &mut ReadAccess<'_>) -> Result<(), Suspend> {
-        if !self.has_several_sources {
-            return Ok(());
+    /// Stops ranking the unknown rows of each file for which it is cheaper to make orphans of the
+    /// matches in all other sources.
+    fn replace_unknown_rows(&mut self, count: usize) {
+        let memtable_matches = std::mem::take(&mut self.memtable_matches);
+        let mut files = vec![FileCounts::default(); self.files.len()];
+        for segment in &self.segments {
+            let Some(sets) = &segment.sets else { continue };
+            let file::Segment { first_key, last_token, .. } =
+                &self.files[segment.file].file.segments[segment.number];
+            let counts = &mut files[segment.file];
+            counts.unknown += sets.unknown_count();
+            counts.cell_matches += sets.cell_matches.len();
+            let first = counts.tokens.map_or(first_key.partition.token, |(first, _)| first);
+            counts.tokens = Some((first, *last_token));
         }
-        let sets = || self.segments.iter().filter_map(|segment| segment.sets.as_ref());
-        let matching: u64 = sets().map(|sets| sets.matching.len()).sum();
-        if sets().map(|sets| sets.admitted.len()).sum::<u64>() <= 2 * matching + SAMPLE_ROWS {
-            return Ok(());
-        }
-        while let Some(segment) = self.segments.get_mut(self.sampled_segments) {
-            if let Some(sets) = &mut segment.sets {
-                let count = (SAMPLE_ROWS * sets.matching.len()).div_ceil(matching.max(1));
-                let keys = (&mut self.files[segment.file], segment.number);
-                sets.scan.run(keys, &sets.matching, count as usize, access)?;
+        // Only a file with summaries tells its cell matches.
+        let has_all_matches = memtable_matches.len() <= MEMTABLE_MATCHES_MAX
+            && self.files.iter().all(|keys| keys.file.version == IndexVersion::Ranked);
+        let matches = self.match_counts.iter().min().map_or(1, |matches| (*matches).max(1));
+        let mut is_replaced = vec![false; files.len()];
+        let mut is_orphaned = vec![false; files.len()];
+        for (number, file) in files.iter().enumerate() {
+            let unknown_reads = count as u64 * file.unknown / matches;
+            if !has_all_matches || unknown_reads == 0 {
+                continue;
             }
-            self.sampled_segments += 1;
+            let others = (0..files.len()).filter(|other| *other != number);
+            let others: Vec<_> = others.filter(|other| files[*other].overlaps(file)).collect();
+            let other_matches: u64 = others.iter().map(|other| files[*other].cell_matches).sum();
+            if other_matches + memtable_matches.len() as u64 <= unknown_reads {
+                is_replaced[number] = true;
+                for other in others {
+                    is_orphaned[other] = true;
+                }
+            }
         }
-        let mut sets: Vec<_> =
-            self.segments.iter_mut().filter_map(|part| part.sets.as_mut()).collect();
-        let sampled: usize = sets.iter().map(|sets| sets.scan.visited).sum();
-        let shared: usize = sets.iter().map(|sets| sets.scan.shared.len()).sum();
-        for sets in &mut sets {
-            if shared * SAMPLE_ROWS as usize <= SAMPLE_SHARED_MAX * sampled {
+        for segment in &mut self.segments {
+            let Some(sets) = &mut segment.sets else { continue };
+            let cell_matches = std::mem::take(&mut sets.cell_matches);
+            if is_orphaned[segment.file] {
+                sets.orphans = cell_matches;
+            }
+            if is_replaced[segment.file] {
                 sets.admitted.clone_from(&sets.matching);
             }
-            sets.scan = KeyScan::default();
         }
-        Ok(())
+        if is_replaced.contains(&true) {
+            self.orphans.extend(memtable_matches);
+        }
     }
 
     /// Evaluates one lookup in one shard of a memtable.
@@ -342,10 +392,14 @@ impl Scope {
         let ranked = index.ranked_rows()?;
         for key in found {
             let hash = hash_key(key.partition.token, &key.position);
-            let is_orphan =
-                is_cell && (key.position.is_empty() || ranked.valueless.contains(&hash));
-            if matches[lookup].insert(hash) && is_orphan {
+            let is_new = matches[lookup].insert(hash);
+            if !is_new || !is_cell {
+                continue;
+            }
+            if key.position.is_empty() || ranked.valueless.contains(&hash) {
                 self.orphans.push(key);
+            } else if self.memtable_matches.len() <= MEMTABLE_MATCHES_MAX {
+                self.memtable_matches.push(key);
             }
         }
         Ok(())
@@ -366,7 +420,9 @@ impl Scope {
             ranked += self.admitted(segment).map_or(in_range / shares as u64, RowSet::len);
         }
         let may_miss_rows = self.is_filtering() && self.has_several_sources;
-        Estimate { rows, ranked, matches, may_miss_rows }
+        let sets = self.segments.iter().filter_map(|segment| segment.sets.as_deref());
+        let unknown = if self.is_filtering() { sets.map(Sets::unknown_count).sum() } else { 0 };
+        Estimate { rows, ranked, unknown, matches, may_miss_rows }
     }
 
     fn is_filtering(&self) -> bool {
@@ -427,15 +483,13 @@ impl SegmentScope {
 }
 
 impl KeyScan {
-    /// Visits the first `count` of `rows`.
     fn run(
         &mut self,
         (keys, segment): (&mut KeyReader, usize),
         rows: &RowSet,
-        count: usize,
         access: &mut ReadAccess<'_>,
     ) -> Result<(), Suspend> {
-        for row_id in rows.range(self.from..u32::MAX).take(count - self.visited) {
+        for row_id in rows.range(self.from..u32::MAX) {
             let key = keys.key(segment, row_id, access)?;
             let near = access.view.sstables.near(key.partition.token);
             if access.view.memtables().any(|memtable| memtable.partition(&key.partition).is_some())
@@ -445,7 +499,6 @@ impl KeyScan {
                 self.shared.push(key.detach());
             }
             self.from = row_id + 1;
-            self.visited += 1;
             access.advance()?;
         }
         Ok(())

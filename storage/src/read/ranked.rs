@@ -176,7 +176,7 @@ impl RankedSearch {
 
     /// Chooses between proposals and reading all rows that the filter leaves.
     fn plan(&mut self, estimate: Estimate, view: &TableView, metrics: &Metrics) -> Stage {
-        let Estimate { rows, ranked, matches, may_miss_rows } = estimate;
+        let Estimate { rows, ranked, unknown, matches, may_miss_rows } = estimate;
         self.may_miss_rows = may_miss_rows;
         // Only the rows that have a term of a text are ever read, and those are all proposed.
         if matches!(self.best.query.order, RankBy::Vector(_)) {
@@ -189,6 +189,9 @@ impl RankedSearch {
             if reads + self.orphans.len() as u64 >= matches {
                 return self.score_all(view, metrics);
             }
+            // Few unknown rows pass the filter, and another round would search the indexes again.
+            let unknown_reads = (self.count as u64 * unknown / matches) as usize;
+            self.count += unknown_reads.min(self.count_max.saturating_sub(self.count));
         }
         Stage::Proposing(Proposals::new(self.count))
     }
@@ -293,6 +296,35 @@ impl RankedSearch {
     }
 }
 
+impl Ranking {
+    /// Returns the exact score of a row, or `None` if it has none.
+    ///
+    /// `filter` is the one that has this ranking, and `index` the one that it searches. `vector` is
+    /// scratch space.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a value is malformed.
+    pub fn score(
+        &self,
+        filter: &dyn RowFilter,
+        index: Option<&IndexOptions>,
+        row: IndexedRow<'_>,
+        vector: &mut Vec<f32>,
+    ) -> Result<Option<f32>> {
+        let (
+            Some(index @ IndexOptions { kind: IndexKind::Vectors { dimension, similarity }, .. }),
+            RankBy::Vector(query),
+        ) = (index, &self.order)
+        else {
+            return filter.text_score(row);
+        };
+        let mut has_vector = false;
+        index.for_each_term(row, |term| has_vector = decode_vector(term, *dimension, vector));
+        Ok(has_vector.then(|| similarity.score(query, vector)))
+    }
+}
+
 impl BestRows {
     /// Returns whether no row with a score of at most `bound` could displace one of the best.
     fn is_settled(&self, bound: f32) -> bool {
@@ -307,17 +339,7 @@ impl BestRows {
         if !self.filter.matches_row(row)? {
             return Ok(None);
         }
-        let (
-            Some(index @ IndexOptions { kind: IndexKind::Vectors { dimension, similarity }, .. }),
-            RankBy::Vector(query),
-        ) = (&self.index, &self.query.order)
-        else {
-            return self.filter.text_score(row);
-        };
-        let mut has_vector = false;
-        let vector = &mut self.vector;
-        index.for_each_term(row, |term| has_vector = decode_vector(term, *dimension, vector));
-        Ok(has_vector.then(|| similarity.score(query, vector)))
+        self.query.score(&*self.filter, self.index.as_ref(), row, &mut self.vector)
     }
 
     fn stop(&mut self, error: Error) -> Flow {
