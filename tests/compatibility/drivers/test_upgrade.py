@@ -33,7 +33,10 @@ NEW_STATEMENTS = {
         "CREATE MATERIALIZED VIEW k.either AS SELECT * FROM k.other WHERE b IS NOT NULL AND (n = 1 OR n = 2) "
         "PRIMARY KEY (b, a)",
     ],
-    5: ["ALTER TABLE k.other WITH allow_future_timestamps = true"],
+    5: [
+        "ALTER TABLE k.other WITH allow_future_timestamps = true",
+        "CREATE CUSTOM INDEX ON k.other (note) USING 'fulltext_index' WITH OPTIONS = {'ascii': 'true'}",
+    ],
 }
 
 
@@ -141,7 +144,7 @@ def create_tables(session):
         "CREATE TABLE k.copy (a int PRIMARY KEY)",
         "CREATE TABLE k.series (a int, b int, n int, PRIMARY KEY (a, b))",
         "CREATE TABLE k.old_series (a int, b int, n int, PRIMARY KEY (a, b))",
-        "CREATE TABLE k.other (a int, b int, n int, name text, m map<int, int>, PRIMARY KEY (a, b))",
+        "CREATE TABLE k.other (a int, b int, n int, name text, note text, m map<int, int>, PRIMARY KEY (a, b))",
         "CREATE TABLE k.points (a int PRIMARY KEY, e vector<float, 2>)",
         "CREATE INDEX ON k.points (e) USING 'sai' WITH OPTIONS = {'similarity_function': 'euclidean'}",
     ):

@@ -30,6 +30,8 @@ pub const SSTABLE_FORMATS_LEVEL: u32 = 4;
 pub const SEARCH_LEVEL: u32 = 4;
 /// The level from which a view can have `OR`, and a `LIKE` pattern wildcards anywhere.
 pub const FILTER_LEVEL: u32 = 4;
+/// The level from which the analyzers of text indexes fold accents.
+pub const FOLDING_LEVEL: u32 = 5;
 /// The level from which a backup has log tails and records what it lacks, and the nodes of a restore
 /// share their downloads.
 pub const BACKUP_LEVEL: u32 = 5;

@@ -7,6 +7,7 @@ mod disjunction;
 mod filter;
 #[cfg(test)]
 mod filter_tests;
+mod folding;
 mod metadata;
 mod terms;
 mod text;
@@ -44,6 +45,9 @@ pub struct Index {
     /// The validated options as written, including `class_name` but not `target`.
     #[n(4)]
     pub options: SortedMap<String, String>,
+    /// The version of a text index's analyzer, unless it is the first. Since feature level 5.
+    #[n(5)]
+    pub analyzer_version: Option<u8>,
 }
 
 /// The indexed part of a column.

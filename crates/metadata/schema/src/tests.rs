@@ -86,6 +86,7 @@ fn indexed_table(column: u32) -> Change {
         target: IndexTarget::Entries,
         class: IndexClass::Sai,
         options: SortedMap::from([("class_name".to_owned(), "sai".to_owned())]),
+        analyzer_version: None,
     });
     Change::PutTable(Arc::new(table))
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
 use helenus_cluster::future_timestamps;
-use helenus_cluster::members::{FILTER_LEVEL, SEARCH_LEVEL};
+use helenus_cluster::members::{FILTER_LEVEL, FOLDING_LEVEL, SEARCH_LEVEL};
 use helenus_cluster::state::ClusterState;
 use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::BoxFuture;
 use helenus_request::error::{Error, Result};
 use helenus_request::identity::Identity;
-use helenus_schema::Table;
+use helenus_schema::{Index, Table};
 
 use crate::authorize::Authorizer;
 use crate::ddl::{self, DdlContext, DdlPlan};
@@ -49,8 +49,11 @@ fn check_encryption(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
 fn check_feature_level(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
     for change in &plan.changes {
         let helenus_schema::Change::PutTable(table) = change else { continue };
-        if table.indexes.iter().any(|index| index.word_analyzer().is_some()) {
+        for index in table.indexes.iter().filter(|index| index.word_analyzer().is_some()) {
             require_level(state, SEARCH_LEVEL, "A text index")?;
+            if index.options.contains_key(Index::ASCII_OPTION) {
+                require_level(state, FOLDING_LEVEL, "The option 'ascii' of a text index")?;
+            }
         }
         if table.options.allows_future_timestamps() {
             require_level(state, future_timestamps::LEVEL, "allow_future_timestamps")?;
@@ -60,6 +63,22 @@ fn check_feature_level(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Gives the text indexes that `plan` creates the latest analyzers, if all members have those.
+fn upgrade_new_analyzers(state: &ClusterState, plan: &mut DdlPlan) {
+    if state.feature_level < FOLDING_LEVEL {
+        return;
+    }
+    for change in &mut plan.changes {
+        let helenus_schema::Change::PutTable(table) = change else { continue };
+        let existing = state.schema.table_by_id(table.id).map_or(&[][..], |old| &old.indexes[..]);
+        for index in &mut Arc::make_mut(table).indexes {
+            if existing.iter().all(|other| other.name != index.name) {
+                index.upgrade_analyzer();
+            }
+        }
+    }
 }
 
 /// Rejects `feature` while a node that lacks it may be a member.
@@ -107,9 +126,10 @@ impl SchemaChange {
                             dialect: self.prepared.dialect,
                             meter: &Meter::new(WorkClass::Exempt, self.account.clone()),
                         };
-                        let plan = ddl::plan(&context, statement)?;
+                        let mut plan = ddl::plan(&context, statement)?;
                         check_encryption(state, &plan)?;
                         check_feature_level(state, &plan)?;
+                        upgrade_new_analyzers(state, &mut plan);
                         let changes =
                             state.schema.with_derived_changes(plan.changes, &*services.random)?;
                         DdlPlan { changes, ..plan }

@@ -236,7 +236,7 @@ fn read_index(reader: &mut Reader<'_>, table: &Table) -> DecodeResult<Index> {
     let target = read_choice(reader, "index target", &[Simple, Full, Values, Keys, Entries])?;
     let classes = [IndexClass::Legacy, IndexClass::Sai, IndexClass::Sasi];
     let class = read_choice(reader, "index class", &classes)?;
-    Ok(Index { name, column, target, class, options: read_map(reader)? })
+    Ok(Index { name, column, target, class, options: read_map(reader)?, analyzer_version: None })
 }
 
 fn read_column(reader: &mut Reader<'_>) -> DecodeResult<Column> {

@@ -5,8 +5,12 @@ use std::borrow::Cow;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use unicode_normalization::{UnicodeNormalization, is_nfc};
 
+use super::folding::{Folding, to_ascii};
 use super::words::WordAnalyzer;
 use super::{Index, IndexClass};
+
+/// The [`Index::analyzer_version`] that has [`Folding::Accents`].
+const ANALYZER_VERSION: u8 = 2;
 
 /// The transformations that an index applies to stored text and to query operands.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -19,7 +23,7 @@ pub(super) struct Analyzer {
     fold_to_ascii: bool,
     /// Splits the text into tokens. Excludes the other transformations.
     delimiter: Option<char>,
-    /// That of a text index. Excludes the other transformations.
+    /// That of a text index. Takes the place of the other transformations.
     pub(super) words: Option<WordAnalyzer>,
 }
 
@@ -32,13 +36,27 @@ impl Index {
 
     /// Returns the analyzer if this is a text index with a valid one.
     pub fn word_analyzer(&self) -> Option<WordAnalyzer> {
-        if self.is_fulltext() {
-            let name = self.options.get(Index::ANALYZER_OPTION);
-            return name.map_or(Some(WordAnalyzer::Standard), |name| WordAnalyzer::named(name));
-        }
-        let name = self.options.get(Index::INDEX_ANALYZER_OPTION);
-        let analyzer = WordAnalyzer::named(name.filter(|_| self.class == IndexClass::Sai)?)?;
-        Some(if analyzer == WordAnalyzer::Standard { WordAnalyzer::Words } else { analyzer })
+        let analyzer = if self.is_fulltext() {
+            WordAnalyzer::named(
+                self.options.get(Index::ANALYZER_OPTION).map_or("standard", |name| name),
+            )?
+        } else {
+            let name = self.options.get(Index::INDEX_ANALYZER_OPTION);
+            WordAnalyzer::named(name.filter(|_| self.class == IndexClass::Sai)?)?.for_astra()
+        };
+        let folding = match (self.flag(Index::ASCII_OPTION), self.analyzer_version) {
+            (Some(true), _) => Folding::Ascii,
+            (_, Some(_)) => Folding::Accents,
+            (_, None) => Folding::Version1,
+        };
+        Some(WordAnalyzer { folding, ..analyzer })
+    }
+
+    /// Gives a text index the latest version of its analyzer, which changes its id and so rebuilds it.
+    /// Returns whether it had another. The cluster must be at feature level 5.
+    pub fn upgrade_analyzer(&mut self) -> bool {
+        let latest = self.word_analyzer().map(|_| ANALYZER_VERSION);
+        std::mem::replace(&mut self.analyzer_version, latest) != latest
     }
 }
 
@@ -53,7 +71,7 @@ impl Analyzer {
             (IndexClass::Sai, _) => Analyzer {
                 lowercase: ignores_case,
                 normalize: flag("normalize"),
-                fold_to_ascii: flag("ascii"),
+                fold_to_ascii: flag(Index::ASCII_OPTION),
                 words: index.word_analyzer(),
                 ..Analyzer::default()
             },
@@ -113,14 +131,7 @@ impl Analyzer {
             text = text.nfc().collect();
         }
         if self.fold_to_ascii && !is_ascii {
-            let mut folded = String::with_capacity(text.len());
-            for character in text.chars() {
-                match ascii_equivalent(character) {
-                    Some(equivalent) => folded.push_str(equivalent),
-                    None => folded.push(character),
-                }
-            }
-            text = folded.into();
+            text = to_ascii(&text).into();
         }
         text
     }
@@ -148,28 +159,5 @@ impl Analyzer {
             words = Some(WordAnalyzer::from_tag(reader.u8()?).ok_or(reader.error("an analyzer"))?);
         }
         Ok(Analyzer { lowercase, uppercase, normalize, fold_to_ascii, delimiter, words })
-    }
-}
-
-/// Folds Latin letters, digits, quotes and dashes. Other scripts are not transliterated.
-fn ascii_equivalent(character: char) -> Option<&'static str> {
-    match u32::from(character) {
-        0xd7 | 0xf7 => None,
-        0xab | 0xbb => Some("\""),
-        0x2010..=0x2014 => Some("-"),
-        0xb2
-        | 0xb3
-        | 0xb9
-        | 0xc0..=0x2af
-        | 0x1d00..=0x1d9a
-        | 0x1e00..=0x1eff
-        | 0x2018..=0x201e
-        | 0x2070..=0x208e
-        | 0x2460..=0x24ff
-        | 0x2c60..=0x2c7f
-        | 0xa728..=0xa7ff
-        | 0xfb00..=0xfb06
-        | 0xff01..=0xff5e => deunicode::deunicode_char(character),
-        _ => None,
     }
 }

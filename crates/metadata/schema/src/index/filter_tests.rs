@@ -41,6 +41,7 @@ fn index(name: &str, options: &[(&str, &str)]) -> Index {
         target: if name == "set" { IndexTarget::Values } else { IndexTarget::Simple },
         class: IndexClass::Sai,
         options: options.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect(),
+        analyzer_version: None,
     }
 }
 
@@ -148,7 +149,7 @@ fn filter_round_trips_and_corruption_does_not_panic() {
     assert_round_trip(&filter);
 
     let mut reader = (*equal("text", true, 0).reader).clone();
-    reader.analyzer.words = Some(WordAnalyzer::Standard);
+    reader.analyzer.words = WordAnalyzer::named("standard");
     let reader = Arc::new(reader);
     let query = |text: &str| Arc::new(TextQuery::parse(&reader, text.as_bytes(), false).unwrap());
     let condition = Condition::Text(query("x \"y of z\""));

@@ -41,6 +41,8 @@ impl Index {
     pub const ANALYZER_OPTION: &str = "analyzer";
     /// Astra's option that makes a storage-attached index a text index.
     pub const INDEX_ANALYZER_OPTION: &str = "index_analyzer";
+    /// The option that folds the terms of a storage-attached or text index to ASCII.
+    pub const ASCII_OPTION: &str = "ascii";
 
     /// Returns the `CREATE INDEX` statement. `table` is the indexed table.
     pub fn create_statement(&self, table: &Table) -> String {

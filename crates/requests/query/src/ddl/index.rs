@@ -88,7 +88,8 @@ pub(super) fn create(context: &DdlContext<'_>, statement: &CreateIndex) -> Resul
         return already_exists(format!("Index {name} is a duplicate of existing index {other}"));
     }
     check_index_name(&name)?;
-    let index = Index { name, column: column.id, target, class: class?, options };
+    let index =
+        Index { name, column: column.id, target, class: class?, options, analyzer_version: None };
     match index.class {
         IndexClass::Legacy => {}
         IndexClass::Sai
@@ -129,7 +130,14 @@ fn add_filter_index(
     check_index_name(&name)?;
     warnings.push(format!("Creating the index {name} for the filtering column {}", column.name));
     let options = SortedMap::from([(Index::CLASS_OPTION.to_owned(), "sai".to_owned())]);
-    let index = Index { name, column: column.id, target, class: IndexClass::Sai, options };
+    let index = Index {
+        name,
+        column: column.id,
+        target,
+        class: IndexClass::Sai,
+        options,
+        analyzer_version: None,
+    };
     check_sai(table, column, &index, warnings)?;
     table.insert_index(index);
     Ok(())
@@ -179,6 +187,7 @@ pub(crate) fn suggest_index(
             target: *target,
             class: IndexClass::Sai,
             options: SortedMap::from([(Index::CLASS_OPTION.to_owned(), SAI_CLASS.to_owned())]),
+            analyzer_version: None,
         };
         index.supports(column, operator)
             && check_target(table, column, *target).is_ok()

@@ -106,9 +106,9 @@ pub(super) fn check_text_index(table: &Table, column: &Column, index: &Index) ->
     let name = &column.name;
     check_text_column(column)?;
     let known: &[&str] = if index.is_fulltext() {
-        &[Index::ANALYZER_OPTION, "positions"]
+        &[Index::ANALYZER_OPTION, Index::ASCII_OPTION, "positions"]
     } else {
-        &[Index::INDEX_ANALYZER_OPTION]
+        &[Index::INDEX_ANALYZER_OPTION, Index::ASCII_OPTION]
     };
     let is_unknown = |key: &&String| *key != Index::CLASS_OPTION && !known.contains(&key.as_str());
     if let Some(unknown) = index.options.keys().find(is_unknown) {
@@ -123,6 +123,9 @@ pub(super) fn check_text_index(table: &Table, column: &Column, index: &Index) ->
             option(index, known[0]).unwrap_or_default(),
             WordAnalyzer::names().collect::<Vec<_>>().join(", ")
         )));
+    }
+    if let Some(value) = option(index, Index::ASCII_OPTION) {
+        check_boolean(Index::ASCII_OPTION, value)?;
     }
     // Phrases are checked in the rows, so they work with either value.
     if let Some(value) = option(index, "positions") {

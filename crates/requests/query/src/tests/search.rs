@@ -258,7 +258,11 @@ fn bad_searches_are_rejected_by_name() {
             &*format!("{create} 'fulltext_index' WITH OPTIONS = {{'analyzer': 'elvish'}}"),
             "'elvish'",
         ),
-        (&format!("{create} 'fulltext_index' WITH OPTIONS = {{'ascii': 'true'}}"), "'ascii'"),
+        (&format!("{create} 'fulltext_index' WITH OPTIONS = {{'ascii': 'yes'}}"), "'ascii'"),
+        (
+            &format!("{create} 'fulltext_index' WITH OPTIONS = {{'normalize': 'true'}}"),
+            "'normalize'",
+        ),
         (&format!("{create} 'sai' WITH OPTIONS = {{'index_analyzer': '{{}}'}}"), "use one of"),
         ("CREATE CUSTOM INDEX ON t (u) USING 'fulltext_index'", "but u is not one"),
         (

@@ -3,9 +3,14 @@
 use std::sync::Arc;
 
 use clap::Args;
+use helenus_cluster::change::Change;
+use helenus_cluster::members::FOLDING_LEVEL;
+use helenus_cluster::state::ClusterState;
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::pending_build;
+use helenus_request::error::Error as ClientError;
 use helenus_schema::Table;
+use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -24,12 +29,27 @@ fn check_names(table: &Table, names: &[String]) -> Result<()> {
     }
 }
 
+/// Returns the change that gives the text indexes in `names`, or all if there are none, the latest
+/// version of their analyzers.
+fn upgrade_analyzers(state: &ClusterState, table: TableId, names: &[String]) -> Option<Change> {
+    let table = state.schema.table_by_id(table).filter(|_| state.feature_level >= FOLDING_LEVEL)?;
+    let mut table = Table::clone(table);
+    let mut is_changed = false;
+    for index in &mut table.indexes {
+        if names.is_empty() || names.contains(&index.name) {
+            is_changed |= index.upgrade_analyzer();
+        }
+    }
+    is_changed.then(|| helenus_schema::Change::PutTable(Arc::new(table)).into())
+}
+
 /// Rebuild the secondary indexes of a table on this node
 #[derive(Debug, Args, Serialize, Deserialize)]
 #[command(
     after_help = "Rarely needed: missing and corrupt index files are rebuilt automatically. The \
     indexes of a table share their files, so all of them are rebuilt. Queries remain complete \
-    meanwhile, but are slower.\n\nExamples:\n  helenus rebuild_index shop orders\n  helenus \
+    meanwhile, but are slower. A text index that has an older version of its analyzer gets the \
+    latest, and every node then rebuilds it.\n\nExamples:\n  helenus rebuild_index shop orders\n  helenus \
     rebuild_index shop orders orders_status_idx"
 )]
 pub struct RebuildIndex {
@@ -50,6 +70,13 @@ impl Command for RebuildIndex {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let table = resolve_table(&node.store.metadata.schema(), &self.keyspace, &self.table)?;
         check_names(&table, &self.indexes)?;
+        let metadata = &node.store.metadata;
+        let upgrade = |state: &ClusterState| upgrade_analyzers(state, table.id, &self.indexes);
+        // Any other rebuild needs no quorum.
+        let needs_upgrade = upgrade(&metadata.state()).is_some();
+        if needs_upgrade {
+            metadata.change(|state| Ok::<_, ClientError>(Vec::from_iter(upgrade(state)))).await?;
+        }
         let description = format!("{}.{}", self.keyspace, table.name);
         // Discards the table's index files and waits for their replacements. Blocks on disk I/O.
         spawn_task(node, "rebuild_index", description, |node, task| async move {

@@ -5,10 +5,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_admin::{DescribeCluster, FinalizeUpgrade, RemoveNode, RestoreOptions, Snapshot};
+use helenus_admin::{
+    DescribeCluster, FinalizeUpgrade, RebuildIndex, RemoveNode, RestoreOptions, Snapshot,
+};
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::feature_level::RequiredLevel;
-use helenus_cluster::members::FEATURE_LEVEL;
+use helenus_cluster::members::{FEATURE_LEVEL, FOLDING_LEVEL};
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_platform::disk::Disk;
@@ -269,4 +271,43 @@ fn node_stops_instead_of_applying_a_higher_level() {
     cluster.start(0);
     let reason = cluster.await_failure(0);
     assert!(reason.contains("failed to start") && reason.contains("7.1.0"), "{reason}");
+}
+
+#[test]
+fn text_index_keeps_its_analyzer_until_it_is_rebuilt_after_the_finalization() {
+    let cluster = upgraded_cluster(1, 3, FOLDING_LEVEL - 1);
+    let execute = |cql: &str| cluster.execute(0, cql, Consistency::All);
+    let create_index = |column: &str, options: &str| {
+        execute(&format!(
+            "CREATE CUSTOM INDEX ON k.t ({column}) USING 'fulltext_index' WITH OPTIONS = {options}"
+        ))
+    };
+    let finds = |column: &str, word: &str| {
+        let page = execute(&format!("SELECT k FROM k.t WHERE {column} : '{word}'")).unwrap();
+        page.iter().count() == 1
+    };
+    let rebuild = || {
+        let command = RebuildIndex { keyspace: "k".into(), table: "t".into(), indexes: Vec::new() };
+        cluster.admin(1, command).unwrap();
+    };
+    cluster.ddl("CREATE TABLE k.t (k int PRIMARY KEY, old text, later text)");
+    create_index("old", "{'analyzer': 'french'}").unwrap();
+    execute("INSERT INTO k.t (k, old, later) VALUES (1, 'Générale', 'Générale')").unwrap();
+    for node in 0..3 {
+        super::flush(&cluster, node);
+    }
+    let error = create_index("later", "{'ascii': 'true'}").unwrap_err();
+    assert!(error.message.contains("needs feature level 5"), "{error:?}");
+    rebuild();
+    assert!(finds("old", "générale") && !finds("old", "generale"));
+
+    cluster.admin(0, FinalizeUpgrade).unwrap();
+    create_index("later", "{'analyzer': 'french'}").unwrap();
+    cluster.restart(2);
+    cluster.await_all_up();
+    assert!(finds("later", "generale"));
+    assert!(finds("old", "générale") && !finds("old", "generale"));
+
+    rebuild();
+    assert!(finds("old", "générale") && finds("old", "generale"));
 }
