@@ -97,7 +97,7 @@ pub trait RowFilter: Debug + Send + Sync {
     /// If the reconciled row matches this filter, the relaxed filter must match on at least one
     /// replica, although each cell may come from a different one (CASSANDRA-19018). It therefore
     /// tests at most one cell in each alternative. If that cell is static, the alternative has no
-    /// row predicates.
+    /// row predicates. With a ranking, that cell is the ranked one.
     fn relax(&self) -> Option<Arc<dyn RowFilter>>;
 
     /// Appends the encoding that a [`FilterDecoder`] reads.

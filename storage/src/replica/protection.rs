@@ -105,7 +105,7 @@ impl RowList {
         from: Option<&PagingPosition>,
         pages: impl IntoIterator<Item = Slice>,
     ) -> Result<RowList> {
-        let lists_rows = filter.has_row_predicates();
+        let lists_rows = filter.has_row_predicates() || filter.ranking().is_some();
         let mut rows: Vec<(PartitionOrder, Slice)> = Vec::new();
         let mut ends: Vec<(PartitionOrder, PartitionProgress)> = Vec::new();
         for page in pages {

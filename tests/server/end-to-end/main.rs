@@ -52,6 +52,7 @@ mod replication_defaults;
 mod restore_access;
 mod scylla_driver;
 #[cfg(target_os = "linux")]
+mod search;
 mod seed_addresses;
 mod shared_directory;
 mod shell;

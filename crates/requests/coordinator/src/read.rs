@@ -55,6 +55,7 @@ mod replicated;
 mod response_queue;
 mod round;
 mod scan_digest;
+mod score_bound;
 mod source;
 mod task;
 

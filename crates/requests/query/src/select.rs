@@ -7,7 +7,8 @@
 //!
 //! `aggregate` plans aggregates and `GROUP BY`, and the `aggregator` collects the rows of a read in
 //! `groups`. Over a token range, a `scan` runs many such reads as `step`s on the replicas.
-//! `having` filters the complete groups. `statistics` weighs the terms of a text search.
+//! `having` filters the complete groups. `statistics` weighs the terms of a text search,
+//! and `search_rounds` repeats a ranked search whose replicas leave its best rows uncertain.
 
 mod aggregate;
 mod aggregator;
@@ -29,6 +30,7 @@ mod paging;
 mod prepare;
 mod read_stats;
 mod scan;
+mod search_rounds;
 mod selector;
 mod sink;
 mod sort;

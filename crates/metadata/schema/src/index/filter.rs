@@ -680,6 +680,17 @@ impl BoundFilter {
         self.scorer = Some(scorer);
     }
 
+    /// Changes how many of the best rows are kept. `None` removes the ranking, and with it the
+    /// requirement that rows have a score.
+    pub fn set_ranking_limit(&mut self, limit: Option<usize>) {
+        if let (Some(ranking), Some(limit)) = (&mut self.ranking, limit) {
+            ranking.limit = limit;
+        } else {
+            self.ranking = None;
+            self.scorer = None;
+        }
+    }
+
     /// Requires that rows also satisfy `expression`, for which no index is searched.
     pub fn add_disjunction(&mut self, expression: BooleanExpression<Predicate>) {
         self.disjunctions.push(Disjunction::new(expression));
@@ -888,10 +899,13 @@ impl RowFilter for BoundFilter {
     }
 
     fn relax(&self) -> Option<Arc<dyn RowFilter>> {
+        let ranked_index = self.ranking.as_ref().map(|ranking| ranking.index);
         let candidates = self
             .predicates
             .iter()
-            .filter(|predicate| predicate.is_on_cell() && !predicate.needs_reconciled_row());
+            .filter(|predicate| predicate.is_on_cell() && !predicate.needs_reconciled_row())
+            // The replica that has the ranked value may lack any other cell.
+            .filter(|predicate| ranked_index.is_none() || predicate.index == ranked_index);
         let best = candidates.rev().max_by_key(|predicate| predicate.rank());
         let is_kept = |predicate: &&Predicate| match (&predicate.reader.location, best) {
             (ColumnLocation::PartitionKey { .. }, _) => true,
@@ -915,6 +929,7 @@ impl RowFilter for BoundFilter {
         // A disjunction takes the place of the one cell that replicas may test.
         let mut expressions = self.disjunctions.iter().map(|part| &part.expression);
         if best.is_none()
+            && ranked_index.is_none()
             && let Some(expression) = expressions.find_map(disjunction::relax)
         {
             relaxed.add_disjunction(expression);

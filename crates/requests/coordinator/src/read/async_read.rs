@@ -29,6 +29,7 @@ pub(crate) struct ReadProgress {
     pub(crate) paused_at: Option<(PartitionKey, Option<Slice>)>,
     pub(crate) is_local: bool,
     pub(crate) has_continued: bool,
+    pub(crate) score_bound: Option<f32>,
     /// Set by [`Read::pause`].
     pub(crate) should_pause: bool,
     /// Set by [`Read::begin_page`].
@@ -41,6 +42,10 @@ impl ReadProgress {
     /// Makes the client's response wait for the commit log up to `position`.
     pub(crate) fn observe(&mut self, position: LogPosition) {
         self.newest_position = self.newest_position.max(position);
+    }
+
+    pub(crate) fn raise_score_bound(&mut self, bound: f32) {
+        self.score_bound = Some(self.score_bound.map_or(bound, |other| other.max(bound)));
     }
 }
 

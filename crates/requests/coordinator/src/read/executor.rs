@@ -24,6 +24,7 @@ use super::point::LocalStats;
 use super::read_repair::{ReadRepairs, RepairBatch};
 use super::response_queue::RemoteResult;
 use super::round::{Indexes, ReplicaPageRequest, RequestState, Round, RoundStatus};
+use super::score_bound::ScoreBound;
 use super::{ReadError, ReadReplica, ReplicaCandidates, Subread};
 
 /// Approximate maximum size of a read repair mutation.
@@ -50,6 +51,8 @@ pub(super) struct ReadExecutor {
     has_diverged: bool,
     /// Present if replicas filter rows and their responses are reconciled.
     protection: Option<FilteringProtection>,
+    /// Present if those replicas also rank the rows.
+    score_bound: Option<Box<ScoreBound>>,
     round: Option<Round>,
     /// The local read, unless it is on a worker pool.
     local_read: Option<LocalRead>,
@@ -107,6 +110,7 @@ impl ReadExecutor {
             // The replicas scan rows and partitions that the query does not concern.
             command.tombstones_max = u64::MAX;
         }
+        let score_bound = protection.as_ref().and_then(|_| ScoreBound::new(&command, context));
         let base = ReplicaCommand {
             work_max: page_work_max(context.timeout),
             rows_max: context.rows_hint,
@@ -124,6 +128,7 @@ impl ReadExecutor {
             pages_requested_at: Duration::ZERO,
             has_diverged: false,
             protection,
+            score_bound,
             round: None,
             local_read: None,
             failures: Vec::new(),
@@ -299,6 +304,9 @@ impl ReadExecutor {
         context: &mut ReadContext,
     ) -> Option<PagingPosition> {
         self.count_round_tombstones(status, context);
+        if let (Some(bound), ReconcileStatus::Done) = (&self.score_bound, status) {
+            context.caller.progress.raise_score_bound(bound.finish(self.contacts.block_for));
+        }
         let ReconcileStatus::NeedsPages(needed_pages) = status else { return None };
         if !self.is_ownership_confirmed {
             return None;
@@ -377,6 +385,10 @@ impl ReadExecutor {
         };
         let from = page.from.clone();
         if let Some(from) = &from {
+            if self.score_bound.is_some() {
+                // The rows up to here come from a part of the proposals.
+                context.caller.progress.raise_score_bound(f32::INFINITY);
+            }
             self.reconciliation.stop_at(from);
             self.send_read_repairs(context, read_repairs)?;
         }
@@ -758,7 +770,8 @@ impl ReadExecutor {
                 self.assign_inputs(&contacts);
                 self.is_ownership_confirmed = true;
                 self.charge_merge_cost(&page, block_for);
-                self.end_round(context);
+                let requested_pages = self.end_round(context);
+                self.score_proposals(&contacts, &requested_pages, &page)?;
                 self.reconciliation.add_page_for_all(&page)?;
             }
             RoundStatus::Pages(pages) => {
@@ -779,6 +792,9 @@ impl ReadExecutor {
                         responses,
                     )?
                 {
+                    for (contact, page) in &pages {
+                        self.score_proposals(&[*contact], &requested_pages, page)?;
+                    }
                     context.request.trace_event(|| {
                         "Requesting the rows that match on any replica from all of them".to_owned()
                     });
@@ -805,6 +821,19 @@ impl ReadExecutor {
             }
         }
         Ok(true)
+    }
+
+    /// Adds a filtered page of `contacts` to the bound of a ranked search. All `requests` of its round
+    /// start at the same position.
+    fn score_proposals(
+        &mut self,
+        contacts: &[usize],
+        requests: &[PageRequest],
+        page: &Slice,
+    ) -> Result<(), ReadError> {
+        let Some(bound) = &mut self.score_bound else { return Ok(()) };
+        let from = requests.first().and_then(|request| request.from.as_ref());
+        Ok(bound.add_page(contacts, &self.base_command.read, from, page.clone())?)
     }
 
     fn failure_error(&mut self, received: usize) -> ReadError {

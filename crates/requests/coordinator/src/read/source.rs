@@ -416,6 +416,18 @@ impl Read {
         }
     }
 
+    /// Returns the highest score of any row that a complete ranked search may have left out. It is
+    /// `None` unless the search has reconciled replicas: a single one returns its best matching rows.
+    ///
+    /// Several replicas ignore the filter on all cells but the ranked one, and may propose outdated
+    /// rows. So too few of the rows may match and reach this score.
+    pub fn score_bound(&self) -> Option<f32> {
+        match &self.path {
+            ReadPath::Async(read) => read.progress().score_bound,
+            ReadPath::Local(_) | ReadPath::Point(_) | ReadPath::Deferred(_) => None,
+        }
+    }
+
     /// Resets the tombstone count, as if a new page had started.
     pub fn begin_page(&mut self) {
         match &mut self.path {

@@ -10,7 +10,7 @@ use cql_lite::wire::{Consistency, ErrorKind};
 use helenus_coordinator::read::{Read, ReadError};
 use helenus_platform::clock::Clock;
 use helenus_request::context::RequestContext;
-use helenus_request::error::Error;
+use helenus_request::error::{Error, Result};
 
 use crate::services::Services;
 
@@ -56,6 +56,20 @@ impl Deadline {
         read.is_local() && clock.monotonic() >= at
     }
 
+    /// Fails if no time remains for another round of a ranked search.
+    pub(super) fn check_search(self, clock: &dyn Clock, consistency: Consistency) -> Result<()> {
+        if !matches!(self, Deadline::Timeout(at) if clock.monotonic() >= at) {
+            return Ok(());
+        }
+        let error = local_timeout_error(consistency);
+        let message = format!(
+            "{} The search must compare too many rows among its replicas; restrict its partition \
+             key, lower its LIMIT, or run it at LOCAL_ONE.",
+            error.message
+        );
+        Err(Error::new(*error.kind, message))
+    }
+
     /// Adds the remedy to the timeout of a read whose replicas did respond, but had too much to read.
     pub(super) fn explain(self, read: &Read, error: Error) -> Error {
         let is_timeout = matches!(*error.kind, ErrorKind::ReadTimeout { .. });
@@ -69,8 +83,11 @@ impl Deadline {
 /// Returns the error for a local read that has passed its deadline.
 #[cold]
 pub(super) fn local_timeout(consistency: Consistency) -> Error {
-    let timeout = ReadError::Timeout { received: 0, block_for: 1, data_present: false };
-    with_remedy(timeout.into_error(consistency))
+    with_remedy(local_timeout_error(consistency))
+}
+
+fn local_timeout_error(consistency: Consistency) -> Error {
+    ReadError::Timeout { received: 0, block_for: 1, data_present: false }.into_error(consistency)
 }
 
 fn with_remedy(error: Error) -> Error {

@@ -35,6 +35,7 @@ use super::groups::{TopLimit, groups_too_large};
 use super::paging::PagingState;
 use super::read_stats::{AGGREGATE_PAGE_ROWS, InternalPages, ReadStats};
 use super::scan::{RangeScan, ScanLimit};
+use super::search_rounds::SearchRound;
 use super::sink::{BoundRanking, RowSink, SelectLimits, SelectProgress};
 use super::sort::Sorter;
 use super::statistics;
@@ -212,6 +213,7 @@ pub(crate) struct SelectExecution {
     /// The page size, in rows.
     page_size: u64,
     pages: InternalPages,
+    search_round: SearchRound,
     /// Set once the read is deferred. An aggregate has none: only its internal pages time out.
     deadline: Option<Deadline>,
     /// The rows of the result, once it is complete.
@@ -302,6 +304,7 @@ impl SelectExecution {
             consistency,
             page_size,
             pages,
+            search_round: SearchRound::First,
             deadline: None,
             rows_returned: 0,
         };
@@ -498,6 +501,9 @@ impl SelectExecution {
                 return Err(coordinator.too_many_tombstones(self.consistency));
             }
         }
+        if self.progress.ranking.is_some() && self.begin_search_round(services, context, &status)? {
+            return Ok(Poll::Ready(ReadStatus::Yield));
+        }
         if is_paused && is_finished(&status) {
             return self.hand_over(services, context);
         }
@@ -517,6 +523,42 @@ impl SelectExecution {
             }
         }
         Ok(status)
+    }
+
+    /// Replaces the read of a ranked search if it needs another round. Returns whether it does.
+    #[cold]
+    fn begin_search_round(
+        &mut self,
+        services: &Services,
+        context: &RequestContext,
+        status: &Poll<ReadStatus>,
+    ) -> Result<bool> {
+        let (RowSource::Stored(read), Some(filter)) = (&self.source, &self.progress.filter) else {
+            return Ok(false);
+        };
+        let Some(round) = self.search_round.next(read, status, &self.progress) else {
+            return Ok(false);
+        };
+        if let Some(deadline) = self.deadline {
+            deadline.check_search(&*services.clock, self.consistency)?;
+        }
+        context.trace_event(|| "Too few rows are certain to be the best: reading more".to_owned());
+        let (keyspace, command) = read.request();
+        let selection = round.selection(filter);
+        // A search skips any number of tombstones, in whichever round.
+        let command = ReadCommand { selection, tombstones_max: u64::MAX, ..command.clone() };
+        let params = ReadParams {
+            rows_hint: round.rows_hint(),
+            deferred: false,
+            ..read_params(&self.plan, &self.progress, self.consistency, self.page_size)
+        };
+        let read = self.plan.open_read(services, context, keyspace, command, params)?;
+        self.source = RowSource::Stored(read);
+        self.search_round = round;
+        self.progress.sorter.clear();
+        self.progress.rows_emitted = 0;
+        self.progress.key = None;
+        Ok(true)
     }
 
     /// Continues the paused aggregate of one partition as a scan of just that partition.
@@ -1106,11 +1148,16 @@ fn check_top_k(
     if plan.aggregates.is_some() {
         return Err(Error::invalid("Top-K queries can not be run with aggregation"));
     }
+    let is_cassandra = plan.restrictions.dialect == Dialect::Cassandra5;
     if requested.is_serial() {
-        return Err(Error::invalid(format!(
-            "Top-K queries can only be run with consistency level ONE/LOCAL_ONE. Consistency level \
-             {requested} was used."
-        )));
+        return Err(Error::invalid(if is_cassandra {
+            format!(
+                "Top-K queries can only be run with consistency level ONE/LOCAL_ONE. Consistency \
+                 level {requested} was used."
+            )
+        } else {
+            format!("Top-K queries cannot be run with consistency level {requested}; use QUORUM")
+        }));
     }
     if limit == u64::MAX {
         return Err(Error::invalid(
@@ -1128,6 +1175,23 @@ fn check_top_k(
              {TOP_K_MAX}. LIMIT was {limit}"
         )));
     }
+    let consistency = if is_cassandra {
+        downgrade_top_k(requested, writer)
+    } else {
+        let level = plan.transactional_consistency(request);
+        if level.is_serial() { Consistency::Quorum } else { level }
+    };
+    if let Some(size) = request.options.page_size.filter(|size| (1..limit as i32).contains(size)) {
+        writer.warn(format!(
+            "Top-K queries do not support paging and the page size is set to {size}, which is less \
+             than LIMIT {limit}. The page size has been set to {limit} to match the LIMIT."
+        ));
+    }
+    Ok(consistency)
+}
+
+/// Returns the level at which Cassandra runs an `ANN OF` query, which reads only one replica.
+fn downgrade_top_k(requested: Consistency, writer: &mut ResponseWriter<'_>) -> Consistency {
     let consistency = match requested {
         // The coordinator rejects `ANY`.
         Consistency::Any => Consistency::Any,
@@ -1141,13 +1205,7 @@ fn check_top_k(
              {consistency}."
         ));
     }
-    if let Some(size) = request.options.page_size.filter(|size| (1..limit as i32).contains(size)) {
-        writer.warn(format!(
-            "Top-K queries do not support paging and the page size is set to {size}, which is less \
-             than LIMIT {limit}. The page size has been set to {limit} to match the LIMIT."
-        ));
-    }
-    Ok(consistency)
+    consistency
 }
 
 #[inline(always)]

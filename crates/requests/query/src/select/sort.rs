@@ -67,6 +67,26 @@ impl Sorter {
         self.bytes
     }
 
+    /// Returns the number of rows to return.
+    pub(super) fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// Counts the buffered rows of a ranked search that score at least `bound`.
+    pub(super) fn count_scores_from(&self, bound: f32) -> usize {
+        let score = |row: &SortedRow| {
+            let bytes = row.keys.first()?.as_deref()?;
+            Some(f32::from_be_bytes(*bytes.first_chunk()?))
+        };
+        self.rows.iter().filter_map(score).filter(|score| *score >= bound).count()
+    }
+
+    /// Discards the buffered rows.
+    pub(super) fn clear(&mut self) {
+        self.rows.clear();
+        self.bytes = 0;
+    }
+
     /// Adds a row, and periodically discards the rows beyond the limit.
     pub(super) fn push(
         &mut self,

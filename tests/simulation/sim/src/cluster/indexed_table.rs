@@ -327,11 +327,6 @@ impl IndexedTable {
         self.has_indexes.then_some(Query { cql, page_size: 5_000, now_in_seconds, expected })
     }
 
-    /// Returns a query whose read repair at `ALL` makes the replicas equal.
-    pub fn repairing_query(&self) -> String {
-        format!("SELECT * FROM {}.{}", self.keyspace, self.name)
-    }
-
     /// Generates a query, usually with one to three predicates.
     pub fn query(&self, random: &dyn Random, now_in_seconds: i32) -> Query {
         let now_in_seconds = now_in_seconds + QUERY_TIME_OFFSET;

@@ -12,6 +12,7 @@ mod reconciliation;
 mod replica;
 mod resumption;
 mod scan;
+mod search;
 mod short_pages;
 mod views;
 mod workload;

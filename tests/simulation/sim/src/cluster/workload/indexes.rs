@@ -32,7 +32,7 @@ impl ClientTask {
             }
             30..36 => {
                 if let Some(query) = self.indexed_table.ranked_query(random, now) {
-                    drop(self.check_ranked_query(&query, false).await);
+                    drop(self.check_query(&query).await);
                 }
             }
             _ => {
@@ -50,13 +50,8 @@ impl ClientTask {
             let now = self.now_in_seconds();
             let ranked = self.indexed_table.ranked_query(&self.random, now);
             let ranked = ranked.filter(|_| number % 2 == 1);
-            let is_ranked = ranked.is_some();
             let query = ranked.unwrap_or_else(|| self.indexed_table.query(&self.random, now));
-            while let Err(error) = if is_ranked {
-                self.check_ranked_query(&query, true).await
-            } else {
-                self.check_query(&query).await
-            } {
+            while let Err(error) = self.check_query(&query).await {
                 if self.context.clock.monotonic() > deadline {
                     let message = format!("{} fails after recovery: {error}", query.cql);
                     return locked(&self.context.oracle).record_violation(message);
@@ -85,29 +80,6 @@ impl ClientTask {
             self.context.runtime.sleep(RETRY_INTERVAL).await;
             self.pause_in_mixed_run().await;
         }
-    }
-
-    /// A ranked search reads one replica. Unless the replicas are made equal first, which faults could
-    /// undo, only its order is certain.
-    async fn check_ranked_query(
-        &mut self,
-        query: &Query,
-        is_exact: bool,
-    ) -> Result<(), QueryError> {
-        let &Query { ref cql, now_in_seconds, ref expected, .. } = query;
-        if is_exact {
-            let repair = self.indexed_table.repairing_query();
-            self.execute(&repair, QueryParams::new(Consistency::All)).await?;
-        }
-        let now_in_seconds = Some(now_in_seconds);
-        let params = QueryParams { now_in_seconds, ..QueryParams::new(Consistency::One) };
-        let rows: Vec<_> = result_rows(&self.execute(cql, params).await?).collect();
-        let is_right = if is_exact { rows == *expected } else { rows.is_sorted_by(|a, b| a >= b) };
-        if !is_right {
-            let message = format!("wrong result of {cql}: {rows:?}, not {expected:?}");
-            locked(&self.context.oracle).record_violation(message);
-        }
-        Ok(())
     }
 
     async fn check_query(&mut self, query: &Query) -> Result<(), QueryError> {

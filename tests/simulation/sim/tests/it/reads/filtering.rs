@@ -94,7 +94,9 @@ fn filtered_queries_reconcile_divergent_replicas(seeds: Range<u64>) {
                 5..8 => cluster.rebuild_indexes_slowly(node),
                 _ => {}
             }
-            let query = table.query(random, cluster.now_seconds());
+            let ranked = table.ranked_query(random, cluster.now_seconds());
+            let ranked = ranked.filter(|_| random.next_bool(0.3));
+            let query = ranked.unwrap_or_else(|| table.query(random, cluster.now_seconds()));
             if random.next_bool(0.3) {
                 cluster.assert_result(cluster.random_index(4), &query, All);
             } else {
