@@ -258,11 +258,14 @@ impl Paxos {
     }
 
     /// Returns whether this node is the only replica of `partition`, which is not moving.
+    ///
+    /// A cluster's only member is the only replica at any replication factor. A node that joins
+    /// later streams from it, so every later quorum has what it has decided alone.
     pub(crate) fn is_only_voter(&self, partition: &Partition) -> bool {
         let state = self.metadata.borrow_state();
         let token = partition.key.token;
         self.locator.placement(&state, partition.keyspace).is_ok_and(|placement| {
-            placement.replication_factor() == 1
+            (placement.replication_factor() == 1 || state.members.active().nth(1).is_none())
                 && placement.is_sole_replica(token)
                 && placement.replicas(token.0).previous.is_none()
         })

@@ -216,11 +216,11 @@ impl WriteAttempt<'_> {
         async move {
             let coordinator = &coordinator;
             let context = &context;
-            let batchlog = coordinator.batchlog()?;
             let state = coordinator.metadata.state();
             let records: &Vec<&[u8]> = &records.iter().map(|record| &**record).collect();
             // Check availability first: a batch rejected as unavailable must never be replayed.
             let counts = coordinator.check_replicas(&state, records, options.consistency)?;
+            let batchlog = coordinator.batchlog()?;
             let logged_batch = batchlog.store(context, &state, records, write_epoch).await?;
             let attempt = WriteAttempt { coordinator, context, records, write_epoch, options };
             let start = attempt.retry(None, |attempt| attempt.replicate()).await;
