@@ -114,7 +114,7 @@ networkPolicy:
   enabled: true
   # Who may reach the internode port besides this release, such as another data center.
   peers: []
-  # Who may reach the CQL and HTTP ports. If empty, everyone may.
+  # Who may reach the CQL and HTTP ports. If empty, every pod of this namespace may.
   clients: []
 
 podDisruptionBudget:

@@ -46,9 +46,16 @@ def test_network_policy_protects_the_internode_port():
     assert nodes == {"podSelector": policy["podSelector"]}
     assert selects(jobs["podSelector"]["matchLabels"], objects["Job/helenus-check"])
     assert other == peer
-    assert clients == {"ports": [{"port": 9042}, {"port": 9180}]}
+    assert clients == {"ports": [{"port": 9042}, {"port": 9180}], "from": [{"podSelector": {}}]}
     restricted = render(f"--set-json=networkPolicy.clients={json.dumps([peer])}")["NetworkPolicy/helenus"]
     assert restricted["spec"]["ingress"][1]["from"] == [nodes, jobs, peer]
+
+
+@pytest.mark.parametrize("mode, has_ca", [("optional", True), ("disabled", False)])
+def test_nodes_get_a_ca_only_for_internode_tls(mode, has_ca):
+    objects = render(tls={"existingSecret": "tls"}, settings={"tls.internode": mode})
+    container = pod_templates(objects)["StatefulSet/helenus"]["spec"]["containers"][0]
+    assert ("HELENUS_TLS_CA_FILE" in [variable["name"] for variable in container["env"]]) == has_ca
 
 
 def test_jobs_are_not_taken_for_nodes():

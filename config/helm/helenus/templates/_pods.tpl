@@ -75,9 +75,11 @@ Comments are left out, so that editing one restarts no pod.
 - { name: HELENUS_TLS_HTTP, value: optional }
 - { name: HELENUS_TLS_CERTIFICATE_FILE, value: /etc/helenus/tls/tls.crt }
 - { name: HELENUS_TLS_KEY_FILE, value: /etc/helenus/tls/tls.key }
+{{- if ne (toString (get (.Values.settings | default dict) "tls.internode")) "disabled" }}
 - { name: HELENUS_TLS_CA_FILE, value: /etc/helenus/tls/ca.crt }
 {{- with .Values.tls.nodeIdentities }}
 - { name: HELENUS_TLS_NODE_IDENTITIES, value: {{ join "," . | quote }} }
+{{- end }}
 {{- end }}
 {{- end }}
 {{- if (.Values.encryption).existingSecret }}

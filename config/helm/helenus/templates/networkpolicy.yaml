@@ -24,8 +24,8 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     - ports: [{ port: 9042 }, { port: 9180 }]
-      {{- with $policy.clients }}
       from:
+        {{- with $policy.clients }}
         - podSelector:
             matchLabels:
               {{- include "helenus.selector" $ | nindent 14 }}
@@ -33,5 +33,7 @@ spec:
             matchLabels:
               {{- include "helenus.jobSelector" $ | nindent 14 }}
         {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- else }}
+        - podSelector: {}
+        {{- end }}
 {{- end }}
