@@ -9,6 +9,7 @@
 mod aliases;
 mod allocator;
 mod bench;
+mod cassandra_settings;
 mod cdc;
 mod cert;
 mod cluster_formation;

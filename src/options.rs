@@ -8,9 +8,10 @@ use helenus_platform::memory_limit::memory_limit;
 use helenus_storage::BlockLayout;
 
 use helenus_config::format::{PATH, REDACTED};
-use helenus_config::{ConfigError, Section};
+use helenus_config::{ConfigError, Keys, Section};
 use helenus_node::config::Config;
 
+use crate::cassandra_settings::{self, CassandraSettingsError};
 use crate::ephemeral;
 
 /// Lets upgrade tests run this binary as an older release.
@@ -19,6 +20,15 @@ const SUPPORTED_LEVEL_VARIABLE: &str = "TEST_HELENUS_FEATURE_LEVEL";
 const COLUMN_BLOCKS_VARIABLE: &str = "TEST_HELENUS_COLUMN_BLOCKS";
 /// The memory of a machine that does not report it.
 const ASSUMED_MEMORY_BYTES: u64 = 2 << 30;
+
+/// The beginnings of the variables whose misspelling would leave the node unprotected.
+const PROTECTION_PREFIXES: [&str; 5] = [
+    "HELENUS_AUDIT",
+    "HELENUS_AUTH",
+    "HELENUS_CLUSTER_SECRET",
+    "HELENUS_ENCRYPTION",
+    "HELENUS_TLS",
+];
 
 /// A configuration that cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +41,13 @@ pub(super) enum OptionsError {
     Flag { option: &'static str, reason: String },
     #[error("{reason}")]
     Inconsistent { reason: String },
+    #[error(
+        "the environment variable {0} is not a setting, so it would protect nothing: correct or \
+         remove it. `helenus config` lists the settings"
+    )]
+    UnknownProtection(String),
+    #[error(transparent)]
+    Cassandra(#[from] CassandraSettingsError),
 }
 
 /// Node configuration options. Flags override the environment, which overrides the file.
@@ -58,6 +75,9 @@ pub(super) struct ServeOptions {
     /// exit with the parent process. Ignores configuration variables other than HELENUS_CQL_DIALECT
     #[arg(long)]
     pub(super) ephemeral: bool,
+    /// Set by the image: refuse to start without the protection that Cassandra's settings ask for
+    #[arg(long, hide = true)]
+    as_cassandra: bool,
 }
 
 impl ServeOptions {
@@ -86,7 +106,9 @@ impl ServeOptions {
         // without its dialect, a test could pass wrongly.
         let applies =
             |(name, _): &(String, String)| !self.ephemeral || name == "HELENUS_CQL_DIALECT";
-        warnings.extend(keys.set_environment(variables.filter(applies))?);
+        let variables: Vec<(String, String)> = variables.filter(applies).collect();
+        check_protection_variables(&variables, &keys)?;
+        warnings.extend(keys.set_environment(variables.iter().cloned())?);
         for option in &self.set {
             keys.set_option(option)?;
         }
@@ -121,8 +143,35 @@ impl ServeOptions {
         let sized = config.clone().sized_for(memory_bytes());
         sized.validate().map_err(inconsistent)?;
         sized.check_memory().map_err(inconsistent)?;
+        if config.audit.directory.is_some() && !sources.contains("audit.enabled") {
+            let reason = "audit.directory requires audit.enabled: set it to true, or to false if \
+                          `helenus enableauditlog` will start the log";
+            return Err(inconsistent(reason.to_owned()));
+        }
+        if self.as_cassandra {
+            warnings.extend(cassandra_settings::check(&config, &variables)?);
+        }
         Ok((config, warnings))
     }
+}
+
+/// Rejects an unknown variable in a section that protects the node. Other unknown variables only
+/// cause a warning.
+fn check_protection_variables(
+    variables: &[(String, String)],
+    keys: &Keys<'_>,
+) -> Result<(), OptionsError> {
+    let variable_name = |key: &str| format!("HELENUS_{}", key.replace('.', "_").to_uppercase());
+    let known: Vec<String> = keys.values().iter().map(|(key, _)| variable_name(key)).collect();
+    for (name, _) in variables {
+        let is_protection = PROTECTION_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        // Kubernetes defines these for a service with a name such as `helenus-tls`.
+        let is_service_link = name.contains("_SERVICE_") || name.contains("_PORT");
+        if is_protection && !is_service_link && !known.contains(name) {
+            return Err(OptionsError::UnknownProtection(name.clone()));
+        }
+    }
+    Ok(())
 }
 
 /// Rejects what a configuration key would not accept as a [`PATH`], such as a URL, because later

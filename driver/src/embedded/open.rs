@@ -94,6 +94,7 @@ fn open_blocking(
     node_runtime: Arc<dyn Runtime>,
     runtime: Arc<TokioRuntime>,
 ) -> Result<Embedded> {
+    config.check_protection().map_err(|reason| Error::new(ErrorKind::Invalid, reason))?;
     let config = Config { starts_small: true, create_single_copy: true, ..config };
     let dir = config.data_dir.clone();
     let supervisor = Supervisor::new(node_runtime);

@@ -265,6 +265,15 @@ async fn master_key_encrypts_an_existing_database() {
 }
 
 #[tokio::test]
+async fn password_without_an_authenticator_is_rejected() {
+    let mut config = Config::default();
+    config.set("auth.superuser_password", "not-for-everyone").unwrap();
+    let error = Session::builder().config(config).memory().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid);
+    assert!(error.message().contains("auth.authenticator = password"), "{error}");
+}
+
+#[tokio::test]
 async fn in_memory_database_uses_its_configuration() {
     let mut config = Config::default();
     config.set("auth.authenticator", "password").unwrap();

@@ -75,12 +75,32 @@ def test_single_node(containers, tmp_path):
 @pytest.mark.parametrize("path, directory, error", [
     ("/var/lib/helenus", "empty", "mount the volume there"),
     ("/var/lib/cassandra", "data/system_schema", "contains Cassandra's files"),
+    ("/bitnami", "empty", "not /bitnami"),
 ])
 def test_unusable_volume_stops_the_start(containers, tmp_path, path, directory, error):
     (tmp_path / directory).mkdir(parents=True)
     node = containers.start("db", f"--volume={tmp_path}:{path}")
     assert exit_code(node) == 1
     assert error in logs(node)
+
+
+def test_bitnami_variables_require_a_login(containers):
+    node = containers.start(
+        "db", CASSANDRA_USER="root", CASSANDRA_PASSWORD="made up", CASSANDRA_PASSWORD_SEEDER="yes",
+        CASSANDRA_ENDPOINT_SNITCH="GossipingPropertyFileSnitch", CASSANDRA_DATACENTER="east",
+    )
+    wait_ready(node)
+    assert select(node, LOCATION, "-u", "root", "-p", "made up") == ["east,rack1"]
+    assert "requires authentication" in output("docker", "exec", node, "sh", "-c", "cqlsh -e 'SHOW HOST' 2>&1")
+
+
+def test_mounted_file_that_asks_for_protection_stops_the_start(containers, tmp_path):
+    file = tmp_path / "cassandra.yaml"
+    file.write_text("client_encryption_options:\n  enabled: true\n")
+    file.chmod(0o644)
+    node = containers.start("db", f"--volume={file}:/etc/cassandra/cassandra.yaml")
+    assert exit_code(node) == 2
+    assert "client_encryption_options.enabled in /etc/cassandra/cassandra.yaml" in logs(node)
 
 
 def test_failed_init_script_stops_the_start_and_resumes(containers, tmp_path):

@@ -29,6 +29,8 @@ mod dialects;
 mod disaster;
 mod downloads;
 mod encryption;
+#[cfg(target_os = "linux")]
+mod entrypoint;
 mod ephemeral;
 mod expensive;
 mod explain;
@@ -44,6 +46,7 @@ mod nodetool;
 mod object_stores;
 mod panics;
 mod peer_authentication;
+mod protection;
 mod recovery;
 mod reload;
 mod remote_admin;

@@ -100,12 +100,15 @@ impl Cluster {
 
     fn spawn(&self, node: usize, settings: &[&str]) -> Node {
         let dir = self.dir(node).display();
-        let common = [
-            seeds_setting(&self.inner.addresses[..NODES]),
-            format!("tls.certificate_file={dir}/node.pem"),
-            format!("tls.key_file={dir}/node.key"),
-            format!("tls.ca_file={dir}/ca.pem"),
-        ];
+        let has = |prefix| settings.iter().any(|setting| setting.starts_with(prefix));
+        let mut common = vec![seeds_setting(&self.inner.addresses[..NODES])];
+        if has("tls.") {
+            common.push(format!("tls.certificate_file={dir}/node.pem"));
+            common.push(format!("tls.key_file={dir}/node.key"));
+        }
+        if has("tls.internode") {
+            common.push(format!("tls.ca_file={dir}/ca.pem"));
+        }
         let settings: Vec<_> = common.iter().map(String::as_str).chain(settings.to_vec()).collect();
         Node::spawn_member(self.dir(node), self.inner.addresses[node], &settings)
     }

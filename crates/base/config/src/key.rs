@@ -269,6 +269,11 @@ impl<'a> Keys<'a> {
 pub struct Sources(Vec<(&'static str, String)>);
 
 impl Sources {
+    /// Returns whether a file, option or variable has set `key`, even to its default.
+    pub fn contains(&self, key: &str) -> bool {
+        self.0.iter().any(|(name, _)| *name == key)
+    }
+
     /// Appends to `message` the source of each key that it mentions by its full name.
     #[must_use]
     pub fn annotate(&self, message: &str) -> String {

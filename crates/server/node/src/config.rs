@@ -10,6 +10,7 @@ mod encryption;
 mod listen;
 mod log_levels;
 mod memory;
+mod protection;
 mod storage;
 mod telemetry;
 #[cfg(test)]
@@ -39,6 +40,7 @@ use helenus_views::config::ViewConfig;
 pub use clock::ClockConfig;
 pub use cluster::{ClusterConfig, ClusterSecretConfig, Seed};
 pub use encryption::EncryptionConfig;
+pub use helenus_auth::config::Authenticator;
 pub use helenus_request::dialect::{CqlConfig, Dialect};
 pub use listen::{HttpConfig, ListenConfig};
 pub use log_levels::LogLevels;
@@ -199,11 +201,7 @@ impl Config {
         if !self.cluster.seeds.is_empty() {
             self.listen.check_fixed_ports()?;
         }
-        self.cluster.secret.validate()?;
-        self.auth.validate()?;
-        self.tls.validate()?;
-        self.encryption.validate()?;
-        self.audit.validate()?;
+        self.check_protection()?;
         self.clone().keys().check_conflicts()
     }
 
