@@ -34,7 +34,8 @@ pub enum Consistency {
 pub enum SerialConsistency {
     /// A majority of all replicas.
     Serial,
-    /// A majority of the replicas in the local data center.
+    /// A majority of the replicas in the local data center. Conditional statements in different
+    /// data centers can then both apply.
     LocalSerial,
 }
 
@@ -80,7 +81,7 @@ impl Options {
         let serial_consistency = self.serial_consistency.or(session.serial_consistency);
         ResolvedOptions {
             consistency: consistency.unwrap_or(Consistency::LocalQuorum),
-            serial_consistency: serial_consistency.unwrap_or(SerialConsistency::LocalSerial),
+            serial_consistency: serial_consistency.unwrap_or(SerialConsistency::Serial),
             timeout,
             page_size: i32::try_from(page_size).unwrap_or(i32::MAX).max(1),
             timestamp: self.timestamp.or(session.timestamp),
@@ -102,7 +103,7 @@ macro_rules! option_methods {
         }
 
         /// Sets the serial consistency level for conditional statements. The default is
-        /// [`SerialConsistency::LocalSerial`](crate::SerialConsistency::LocalSerial).
+        /// [`SerialConsistency::Serial`](crate::SerialConsistency::Serial).
         #[must_use]
         pub fn serial_consistency(mut self, level: $crate::SerialConsistency) -> Self {
             self.options.serial_consistency = Some(level);
