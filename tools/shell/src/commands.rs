@@ -21,10 +21,14 @@ const HISTORY_LINES: usize = 50;
 pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result<(), ShellError> {
     let message = match command {
         Command::Consistency(requested) => {
-            set_level(&mut session.settings.consistency, requested, "Consistency")
+            let settings = &mut session.settings;
+            settings.consistency = requested.or(settings.consistency);
+            describe_level(settings.statement_consistency(), requested.is_some(), "Consistency")
         }
         Command::SerialConsistency(requested) => {
-            set_level(&mut session.settings.serial_consistency, requested, "Serial consistency")
+            let settings = &mut session.settings;
+            settings.serial_consistency = requested.unwrap_or(settings.serial_consistency);
+            describe_level(settings.serial_consistency, requested.is_some(), "Serial consistency")
         }
         Command::Tracing(requested) => {
             toggle(&mut session.settings.tracing, requested, "TRACING", "Tracing")
@@ -53,12 +57,12 @@ pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result
     Sink::print(&message)
 }
 
-fn set_level(setting: &mut Consistency, requested: Option<Consistency>, label: &str) -> String {
-    let Some(level) = requested else {
-        return format!("Current {} level is {setting}.\n", label.to_lowercase());
-    };
-    *setting = level;
-    format!("{label} level set to {level}.\n")
+fn describe_level(level: Consistency, is_new: bool, label: &str) -> String {
+    if is_new {
+        format!("{label} level set to {level}.\n")
+    } else {
+        format!("Current {} level is {level}.\n", label.to_lowercase())
+    }
 }
 
 fn toggle(setting: &mut bool, requested: Option<bool>, command: &str, label: &str) -> String {

@@ -89,6 +89,8 @@ pub enum UsageError {
     Credentials(ConnectionArgsError),
     #[error(transparent)]
     AuthenticationRequired(PoolError),
+    #[error("{0}: {1}")]
+    Cqlshrc(PathBuf, String),
     #[error("LOGIN requires a password in non-interactive mode")]
     LoginWithoutPassword,
     #[error("LOGIN failed: the role or password is incorrect")]

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use cql_lite::types::text::json;
 use cql_lite::types::{CqlType, ValueError};
-use cql_lite::wire::{ColumnSpec, Query, Request, Response, ResultBody, Rows};
+use cql_lite::wire::{ColumnSpec, Response, ResultBody, Rows};
 use helenus_client::terminal::{errln, printable};
 use helenus_schema::ColumnKind;
 
 use super::command::Expand;
+use super::consistency;
 use super::copy::csv;
 use super::error::ShellError;
 use super::print::color::{Highlight, colored};
@@ -29,8 +30,7 @@ pub(super) fn execute(session: &mut Session, text: &str) -> Result<(), ShellErro
     let mut traces = Vec::new();
     loop {
         let options = session.options(paging_state.as_deref());
-        let tracing = session.settings.tracing;
-        let body = session.call(&Request::Query(Query { text, options }), tracing)?;
+        let body = consistency::query(session, text, options)?;
         let mut is_empty_page = false;
         match body.response {
             // The server ran out of time before it found a row.

@@ -11,7 +11,9 @@ mod batch;
 mod command;
 mod commands;
 mod complete;
+mod consistency;
 mod copy;
+mod cqlshrc;
 mod default_options;
 mod describe;
 mod editor;
@@ -53,7 +55,7 @@ use session::{OutputFormat, PAGE_SIZE_PIPE, PAGE_SIZE_TERMINAL, Session, Setting
 const THREADS: usize = 2;
 
 /// Options for `helenus shell`.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct ShellOptions {
     /// Node to connect to [default: 127.0.0.1:9042]
     #[arg(value_name = "HOST[:PORT]")]
@@ -65,8 +67,8 @@ pub struct ShellOptions {
     #[arg(value_name = "PORT")]
     port: Option<u16>,
     /// The value of CQLSH_HOST when run as cqlsh
-    #[arg(long, hide = true, default_value = "127.0.0.1")]
-    default_host: Host,
+    #[arg(long, hide = true)]
+    default_host: Option<Host>,
     /// The value of CQLSH_PORT when run as cqlsh
     #[arg(long, hide = true)]
     default_port: Option<u16>,
@@ -82,9 +84,16 @@ pub struct ShellOptions {
     /// Run the remaining statements after one has failed
     #[arg(long)]
     continue_on_error: bool,
-    /// Set when run as cqlsh: scripts continue after errors, and DESCRIBE shows every option
+    /// Set when run as cqlsh: reads cqlshrc, statements default to ONE, scripts continue after
+    /// errors, and DESCRIBE shows every option
     #[arg(long, hide = true)]
     as_cqlsh: bool,
+    /// The configuration file when run as cqlsh [default: ~/.cassandra/cqlshrc]
+    #[arg(long, hide = true, value_name = "FILE", requires = "as_cqlsh")]
+    cqlshrc: Option<String>,
+    /// The file with the login when run as cqlsh [default: credentials, beside cqlshrc]
+    #[arg(long, hide = true, value_name = "FILE", requires = "as_cqlsh")]
+    credentials: Option<String>,
     /// Initial keyspace
     #[arg(short, long, value_name = "KEYSPACE")]
     keyspace: Option<String>,
@@ -97,9 +106,9 @@ pub struct ShellOptions {
     /// Request timeout in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
     request_timeout: f64,
-    /// Initial consistency level
-    #[arg(long, value_name = "LEVEL", default_value = "ONE", value_parser = parse_consistency)]
-    consistency_level: Consistency,
+    /// Initial consistency level [default: LOCAL_QUORUM]
+    #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
+    consistency_level: Option<Consistency>,
     /// Initial serial consistency level
     #[arg(long, value_name = "LEVEL", default_value = "SERIAL", value_parser = parse_consistency)]
     serial_consistency_level: Consistency,
@@ -151,6 +160,16 @@ impl ShellOptions {
         self.execute.is_empty() && self.file.is_none() && std::io::stdin().is_terminal()
     }
 
+    /// Returns the node that the arguments or the defaults name.
+    fn node(&self) -> Host {
+        let host = self.host.as_ref().or(self.host_option.as_ref()).or(self.default_host.as_ref());
+        let mut host =
+            host.cloned().unwrap_or(Host { name: "127.0.0.1".to_owned(), port: DEFAULT_PORT });
+        let default_port = self.default_port.filter(|_| host.port == DEFAULT_PORT);
+        host.port = self.port.or(default_port).unwrap_or(host.port);
+        host
+    }
+
     fn is_interactive(&self) -> bool {
         self.reads_terminal() && std::io::stdout().is_terminal()
     }
@@ -165,6 +184,11 @@ impl ShellOptions {
         let is_typed_script = self.reads_terminal() && !self.is_interactive();
         Settings {
             consistency: self.consistency_level,
+            default_consistency: if self.as_cqlsh {
+                Consistency::One
+            } else {
+                consistency::DEFAULT
+            },
             serial_consistency: self.serial_consistency_level,
             tracing: false,
             page_size: if is_terminal { PAGE_SIZE_TERMINAL } else { PAGE_SIZE_PIPE },
@@ -221,7 +245,13 @@ pub fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), ShellError>
     let arguments = "shell --no-color --request-timeout 120 --connect-timeout 120 -u init -p init";
     let Unattended { options } = clap::Parser::parse_from(arguments.split(' '));
     let runtime = TokioRuntime::new(1).map_err(ShellError::Threads)?;
-    let settings = Settings { stop_on_error: true, interactive: false, ..options.settings() };
+    let settings = Settings {
+        // The node that creates a cluster runs its scripts before its peers can answer.
+        consistency: Some(Consistency::One),
+        stop_on_error: true,
+        interactive: false,
+        ..options.settings()
+    };
     let mut session =
         Session::new(Arc::new(runtime), endpoint, options.connect_options()?, settings)?;
     let outcome = batch::run_file(&mut session, path);
@@ -234,6 +264,10 @@ pub fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), ShellError>
 }
 
 fn start(options: &ShellOptions, open_embedded: OpenEmbedded) -> Result<Outcome, ShellError> {
+    let mut options = options.clone();
+    if options.as_cqlsh && options.embedded.is_none() {
+        cqlshrc::apply(&mut options)?;
+    }
     let runtime = Arc::new(TokioRuntime::new(THREADS).map_err(ShellError::Threads)?);
     let connect_options = options.connect_options()?;
     let embedded = match &options.embedded {
@@ -242,16 +276,10 @@ fn start(options: &ShellOptions, open_embedded: OpenEmbedded) -> Result<Outcome,
     };
     let endpoint = match &embedded {
         Some(node) => node.endpoint.clone(),
-        None => {
-            let host = options.host.as_ref().or(options.host_option.as_ref());
-            let host = host.unwrap_or(&options.default_host);
-            let default_port = options.default_port.filter(|_| host.port == DEFAULT_PORT);
-            let port = options.port.or(default_port).unwrap_or(host.port);
-            options.connection.endpoint(&Host { port, ..host.clone() })?
-        }
+        None => options.connection.endpoint(&options.node())?,
     };
     let mut session = Session::new(runtime.clone(), endpoint, connect_options, options.settings())?;
-    let outcome = run_session(&mut session, options);
+    let outcome = run_session(&mut session, &options);
     session.disconnect();
     let capture_result = session.sink.stop_capture();
     if let Some(node) = embedded {

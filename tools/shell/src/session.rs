@@ -36,8 +36,10 @@ pub(super) enum OutputFormat {
 /// User-adjustable settings.
 #[derive(Debug)]
 pub(super) struct Settings {
-    /// The consistency level for statements.
-    pub(super) consistency: Consistency,
+    /// The consistency level that the user has chosen for statements and COPY.
+    pub(super) consistency: Option<Consistency>,
+    /// The consistency level for statements if the user has chosen none.
+    pub(super) default_consistency: Consistency,
     /// The serial consistency level for conditional statements.
     pub(super) serial_consistency: Consistency,
     /// Whether every request is traced.
@@ -66,6 +68,13 @@ pub(super) struct Settings {
     pub(super) stop_on_error: bool,
     /// Whether DESCRIBE always prints the table options that have their default values.
     pub(super) describes_defaults: bool,
+}
+
+impl Settings {
+    /// Returns the consistency level for statements.
+    pub(super) fn statement_consistency(&self) -> Consistency {
+        self.consistency.unwrap_or(self.default_consistency)
+    }
 }
 
 /// The state of a shell session.
@@ -219,7 +228,7 @@ impl Session {
     /// Returns the query options for the current settings.
     pub(super) fn options<'a>(&self, paging_state: Option<&'a [u8]>) -> QueryOptions<'a> {
         QueryOptions {
-            consistency: self.settings.consistency,
+            consistency: self.settings.statement_consistency(),
             serial_consistency: Some(self.settings.serial_consistency),
             page_size: self.settings.paging.then_some(self.settings.page_size),
             paging_state,
@@ -231,6 +240,11 @@ impl Session {
     pub(super) fn query_all(&mut self, text: &str) -> Result<Vec<Vec<Option<Value>>>, ShellError> {
         let options = QueryOptions { page_size: Some(PAGE_SIZE_PIPE), ..QueryOptions::default() };
         Ok(self.query_pages(text, options)?.iter().flat_map(schema::decode_rows).collect())
+    }
+
+    /// Returns whether the cluster has no other member, whether up or down.
+    pub(super) fn is_only_node(&mut self) -> Result<bool, ShellError> {
+        Ok(self.query_all("SELECT peer FROM system.peers LIMIT 1")?.is_empty())
     }
 
     /// Runs a query and returns all of its pages.

@@ -77,6 +77,11 @@ impl ConnectionArgs {
         *self == ConnectionArgs::default()
     }
 
+    /// Returns whether an option asks for TLS.
+    pub fn uses_tls(&self) -> bool {
+        self.tls || self.ca_file.is_some() || self.cert_file.is_some()
+    }
+
     /// Resolves `host` and loads the TLS files. The node's certificate must be valid for `host`.
     pub fn endpoint(&self, host: &Host) -> Result<Endpoint, ConnectionArgsError> {
         let name = host.name.as_str();
@@ -87,7 +92,7 @@ impl ConnectionArgs {
         // Prefer IPv4, on which nodes listen by default.
         let address = addresses.min_by_key(|address| !address.is_ipv4());
         let address = address.ok_or_else(|| ConnectionArgsError::NoAddress(name.to_owned()))?;
-        let uses_tls = self.tls || self.ca_file.is_some() || self.cert_file.is_some();
+        let uses_tls = self.uses_tls();
         let mut network: Arc<dyn Network> = Arc::new(TokioNetwork);
         if uses_tls {
             let tls = ClientTls {

@@ -21,6 +21,7 @@ use super::options::{CopyCommand, CopyOptions};
 use super::output::{Output, TextOutput};
 use super::{CopyTable, quoted_list, record};
 use crate::batch::expand_home;
+use crate::consistency;
 use crate::error::{ShellError, is_client_error};
 use crate::execute::json_line;
 use crate::session::Session;
@@ -58,7 +59,8 @@ pub(super) fn run(
 ) -> Result<(), ShellError> {
     table.selected.retain(|name| !command.options.skip_columns.contains(name));
     let columns = super::prepare(session, &select_all(&table))?.columns.unwrap_or_default();
-    let (mut events, ranges) = spawn_workers(session, &table, &command.options);
+    let session_options = consistency::copy_options(session)?;
+    let (mut events, ranges) = spawn_workers(session, &table, &command.options, session_options);
     let mut next = |session: &mut Session| next_event(session, &mut events);
     write(session, command, &columns, Some(ranges as u64), &mut next)
 }
@@ -171,6 +173,7 @@ fn spawn_workers(
     session: &Session,
     table: &CopyTable,
     options: &CopyOptions,
+    session_options: QueryOptions<'static>,
 ) -> (Receiver<ExportEvent>, usize) {
     let base_query = select_all(table);
     let key = table.partition_key();
@@ -189,7 +192,7 @@ fn spawn_workers(
         ranges,
         next_range: AtomicUsize::new(0),
         options: options.clone(),
-        page_options: QueryOptions { page_size: Some(options.page_size), ..session.options(None) },
+        page_options: QueryOptions { page_size: Some(options.page_size), ..session_options },
         pool: session.pool(options.page_timeout),
     });
     let (sender, events) = bounded(PAGE_QUEUE_CAPACITY);

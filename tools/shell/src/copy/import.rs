@@ -34,6 +34,7 @@ use super::pattern::matching_files;
 use super::record::RECORD_BYTES_MAX;
 use super::{CopyTable, quoted_list};
 use crate::batch::expand_home;
+use crate::consistency;
 use crate::error::ShellError;
 use crate::schema::Column;
 use crate::session::Session;
@@ -262,8 +263,7 @@ fn build_plan(
     }
     // In a multi-node cluster, rows have different replicas and a mixed batch would wait for all of
     // them.
-    let single_node =
-        !is_counter_table && session.query_all("SELECT peer FROM system.peers LIMIT 1")?.is_empty();
+    let single_node = !is_counter_table && session.is_only_node()?;
     let not_null = not_null_columns(session, table)?;
     Ok(ImportPlan {
         statement: statement_for(&names),
@@ -276,7 +276,7 @@ fn build_plan(
         is_counter_table,
         single_node,
         options: options.clone(),
-        session_options: session.options(None),
+        session_options: consistency::copy_options(session)?,
     })
 }
 

@@ -13,6 +13,7 @@ use helenus_platform::runtime::Runtime;
 use super::error::{CopyError, CopyUsageError};
 use super::export::{self, ExportEvent};
 use super::options::{CopyCommand, CopyOptions};
+use crate::consistency;
 use crate::error::ShellError;
 use crate::session::Session;
 
@@ -20,6 +21,7 @@ struct Pages<'a> {
     select: &'a str,
     columns: &'a [ColumnSpec],
     options: &'a CopyOptions,
+    session_options: QueryOptions<'static>,
     /// Whether the node has already encoded each row in the file's format.
     is_encoded: bool,
     paging_state: Option<Vec<u8>>,
@@ -48,6 +50,7 @@ pub(super) fn run(
         select,
         columns: &columns,
         options,
+        session_options: consistency::copy_options(session)?,
         is_encoded: is_select_json && options.is_json(),
         paging_state: None,
         is_exhausted: false,
@@ -97,7 +100,8 @@ impl Pages<'_> {
 
     fn fetch(&self, session: &mut Session) -> Result<ResponseBody, ShellError> {
         let page_size = Some(self.options.page_size);
-        let options = QueryOptions { page_size, ..session.options(self.paging_state.as_deref()) };
+        let paging_state = self.paging_state.as_deref();
+        let options = QueryOptions { page_size, paging_state, ..self.session_options };
         let request = Request::Query(Query { text: self.select, options });
         let mut backoff = Backoff::default();
         loop {
