@@ -62,8 +62,8 @@ impl Paxos {
             return Err(Error::invalid(format!(
                 "The write to {}.{} was not applied: it would be shadowed by a value or tombstone \
                  with timestamp {conflict}, which is {:.3} s ahead of the coordinator's clock. \
-                 Retry after that time. To change the row sooner, set transactional_mode = 'off' \
-                 and write with a higher USING TIMESTAMP. Check the clocks of the nodes",
+                 Check the clocks of the nodes, and retry after that time. If it is far ahead, see \
+                 \"Recover from timestamps in the future\" in docs/operate/maintenance.md",
                 table.keyspace,
                 table.name,
                 delay.as_secs_f64()
@@ -72,8 +72,8 @@ impl Paxos {
         Err(Error::invalid(format!(
             "Conditional update of {}.{} was not applied: it would be shadowed by a value or \
              tombstone with timestamp {conflict}, which is {:.3} s ahead of the coordinator's \
-             clock. Retry after that time, or write without a condition and with a higher USING \
-             TIMESTAMP. Check the clocks of the clients and nodes",
+             clock. Check the clocks of the clients and nodes, and retry after that time. If it is \
+             far ahead, see \"Recover from timestamps in the future\" in docs/operate/maintenance.md",
             table.keyspace,
             table.name,
             delay.as_secs_f64()
