@@ -587,7 +587,7 @@ pub struct FindFutureTimestamps;
 
 impl Command for FindFutureTimestamps {
     const NAME: &str = "findfuturetimestamps";
-    const ACCESS: Access = Access::Superuser;
+    const ACCESS: Access = Access::Read;
     type Output = Vec<u32>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
