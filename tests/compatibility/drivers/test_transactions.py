@@ -101,6 +101,7 @@ def test_transfer_loses_no_money(bank):
 
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_timeouts_leave_the_connection_open(nodes, bank, driver):
+    bank.execute("UPDATE accounts SET balance = 0 WHERE id IN (8, 9)")
     text = "BEGIN TRANSACTION UPDATE accounts SET balance += 1 WHERE id IN (8, 9); COMMIT TRANSACTION"
     arguments = command(nodes, driver, 5, "concurrent", text)
     client = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)

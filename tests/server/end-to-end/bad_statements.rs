@@ -142,7 +142,11 @@ fn mistyped_constants_are_rejected() {
         }
         assert_rejected("{1}", format!("Invalid set literal for v of type {ty}"));
         assert_rejected("{'a': 1}", format!("Invalid map literal for v of type {ty}"));
-        assert_rejected("(1, 2)", format!("Invalid tuple type literal for v of type {ty}"));
+        let tuple_error = match *ty {
+            "frozen<u>" => "Invalid tuple literal for v: component 1 is not of type text".into(),
+            _ => format!("Invalid tuple type literal for v of type {ty}"),
+        };
+        assert_rejected("(1, 2)", tuple_error);
         match *ty {
             "list<int>" => assert_rejected(
                 "['a']",

@@ -2,6 +2,7 @@
 //!
 //! Native functions live in cql-lite, except `token`, which depends on the table's partition key.
 
+mod checked;
 mod term;
 
 use std::fmt::{self, Display, Write};
@@ -16,6 +17,8 @@ use helenus_platform::murmur3;
 use helenus_platform::random::Random;
 
 use helenus_request::error::{Error, ErrorKind, Result};
+
+pub(crate) use checked::{ArithmeticMode, CheckedFunction};
 
 /// Maximum length of an argument quoted in an error message.
 const ARGUMENT_TEXT_BYTES_MAX: usize = 1000;
@@ -88,6 +91,8 @@ impl functions::Environment for FunctionContext<'_> {
 pub(crate) enum Function {
     /// A native function implemented in cql-lite.
     Scalar(Arc<ScalarFunction>),
+    /// A native function that fails on an overflow.
+    Checked(Arc<CheckedFunction>),
     /// `token()` over a partition key with these column types.
     Token(Vec<CqlType>),
 }
@@ -97,6 +102,7 @@ impl Function {
     pub(crate) fn name(&self) -> String {
         match self {
             Function::Scalar(function) => format!("system.{}", function.name),
+            Function::Checked(checked) => format!("system.{}", checked.function.name),
             Function::Token(_) => "system.token".to_owned(),
         }
     }
@@ -105,6 +111,7 @@ impl Function {
     pub(crate) fn parameter_types(&self) -> &[CqlType] {
         match self {
             Function::Scalar(function) => &function.arguments,
+            Function::Checked(checked) => &checked.function.arguments,
             Function::Token(types) => types,
         }
     }
@@ -113,6 +120,7 @@ impl Function {
     pub(crate) fn return_type(&self) -> &CqlType {
         match self {
             Function::Scalar(function) => &function.returns,
+            Function::Checked(checked) => &checked.function.returns,
             Function::Token(_) => &CqlType::Bigint,
         }
     }
@@ -125,17 +133,25 @@ impl Function {
         random: &dyn Random,
         meter: &Meter,
     ) -> Result<Option<Vec<u8>>> {
-        let Function::Scalar(function) = self else {
-            let bytes: usize = arguments.iter().flatten().map(|value| value.len()).sum();
-            meter.charge(TOKEN_COST + 2 * bytes)?;
-            return token(arguments);
+        let function = match self {
+            Function::Scalar(function) => function,
+            Function::Checked(checked) => &checked.function,
+            Function::Token(_) => {
+                let bytes: usize = arguments.iter().flatten().map(|value| value.len()).sum();
+                meter.charge(TOKEN_COST + 2 * bytes)?;
+                return token(arguments);
+            }
         };
         let result = function.call(arguments, &FunctionContext { now, random, meter });
         meter.check()?;
-        result.map_err(|error| match error.kind {
+        let result = result.map_err(|error| match error.kind {
             ValueErrorKind::Execution => function_failure(function, error.message),
             _ => Error::from(error),
-        })
+        })?;
+        if let Function::Checked(checked) = self {
+            checked.check(arguments, result.as_deref())?;
+        }
+        Ok(result)
     }
 }
 
@@ -171,6 +187,16 @@ pub(crate) fn cast_function(target: ast::NativeType) -> String {
     format!("cast_as_{}", target.name())
 }
 
+/// Returns the current name of a cast that is called by its older one, such as `"castAsInt"`.
+pub(crate) fn renamed_cast(name: &str) -> Option<String> {
+    let (initial, rest) = name.strip_prefix("castAs")?.split_at_checked(1)?;
+    let is_capitalized =
+        initial.chars().all(char::is_uppercase) && rest.chars().all(char::is_lowercase);
+    let ty = CqlType::from_native_name(&format!("{initial}{rest}")).filter(|_| is_capitalized)?;
+    // The name of a type is in lower case, and is never the alias `varchar`.
+    ty.to_string().ends_with(rest).then(|| format!("cast_as_{ty}"))
+}
+
 /// Returns the unqualified name of a native function. All of them are in the `system` keyspace.
 pub(crate) fn native_name(name: &ast::QualifiedName) -> Result<&str> {
     match &name.keyspace {
@@ -187,6 +213,8 @@ fn resolve_scalar(
     arguments: &[Argument],
     receiver: Option<&CqlType>,
 ) -> Result<Function> {
+    let renamed = renamed_cast(name);
+    let name = renamed.as_deref().unwrap_or(name);
     match functions::resolve(name, arguments, receiver)? {
         Some(function) => Ok(Function::Scalar(Arc::new(function))),
         None => Err(Error::invalid(match (name.strip_prefix("cast_as_"), arguments) {

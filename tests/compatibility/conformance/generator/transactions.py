@@ -6,6 +6,7 @@ never finishes a transaction that throws while it is applied, so those are not g
 """
 
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from dml import COLLECTIONS, FIELDS, INEQUALITIES, INT, NUMBERS, Type, Values, Workload, marker, names, step
@@ -241,11 +242,6 @@ class Transaction(Values):
 
     def assignment(self, column, may_read):
         name, ty = column.name, column.type
-        if may_read and ty.kind in (*NUMBERS, "text", "ascii") and self.chance(0.4):
-            sign = self.pick("+-") if ty.kind in NUMBERS else "+"
-            if self.chance(0.2):
-                return f"{name} = {name} {sign} {self.constant(self.literal(ty), 0)}"
-            return f"{name} {sign}= {self.value(ty)}"
         if not ty.multi_cell or self.chance(0.3):
             return f"{name} = {self.whole_value(column)}"
         if ty.kind == "udt":
@@ -313,6 +309,30 @@ class Transaction(Values):
         targets = ", ".join(table.deletion(c, False) for c in columns)
         return f"DELETE {targets} FROM {table.name} WHERE {where};"
 
+    def calculation_steps(self, number: int) -> Iterator[str]:
+        """Adds to a number or text, if it exists and cannot overflow [transaction-arithmetic]."""
+        table = self.pick(self.tables)
+        columns = [c for c in table.regulars if c.type.kind in (*NUMBERS, "text", "ascii")]
+        if not columns:
+            return
+        column = self.pick(columns)
+        name = column.name
+        where = " AND ".join(table.key_relations(table.pick_key(), table.partition + table.clustering))
+        if column.type.kind in NUMBERS:
+            condition, sign, value = f"r0.{name} > -50 AND r0.{name} < 50", self.pick("+-"), "2"
+        else:
+            condition, sign, value = f"r0.{name} IS NOT NULL", "+", self.literal(column.type)
+        constant = self.constant(value, 0)
+        assignment = self.pick([f"= {name} {sign} {constant}", f"{sign}= {constant}", f"{sign}= r0.{name}"])
+        yield step(
+            f"BEGIN TRANSACTION LET r0 = (SELECT * FROM {table.name} WHERE {where}); SELECT r0.{name}; "
+            f"IF {condition} THEN UPDATE {table.name} SET {name} {assignment} WHERE {where}; "
+            f"INSERT INTO witness (k) VALUES ({number}); END IF COMMIT TRANSACTION",
+            f"consistency {self.pick(LEVELS)}",
+        )
+        yield step(f"SELECT k FROM witness WHERE k = {number}")
+        yield step(table.contents())
+
     def steps(self, number):
         is_read_only = self.chance(0.12)
         parts = [self.let() for _ in range(self.pick([0, 1, 1, 1, 2, 2, 3]))]
@@ -379,6 +399,8 @@ def generate(rng):
     for number in range(STEP_COUNT):
         if values.chance(0.15):
             yield from ordinary_steps(values.pick(tables))
+        elif values.chance(0.1):
+            yield from Transaction(rng, tables).calculation_steps(number)
         else:
             yield from Transaction(rng, tables).steps(number)
     for table in tables:

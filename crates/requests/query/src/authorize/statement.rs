@@ -141,11 +141,12 @@ impl Authorizer<'_> {
         }
         for write in plan.writes() {
             self.require_on_table(Permission::Modify, &write.table)?;
-            if let Some(constraints) = &write.constraints
-                && !constraints.probed_columns().is_empty()
-            {
+            let probed_columns = write.calculated_columns();
+            if !probed_columns.is_empty() {
                 self.require_on_table(Permission::Select, &write.table)?;
-                self.result_masks(&write.table, constraints.probed_columns())?;
+                if !write.table.masks.is_empty() {
+                    self.result_masks(&write.table, &probed_columns)?;
+                }
             }
         }
         Ok(masks)

@@ -12,7 +12,8 @@ use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 
 use super::{
-    Call, Function, check_result, format_argument, native_name, resolve_scalar, resolve_token,
+    ArithmeticMode, Call, Function, check_result, format_argument, native_name, resolve_scalar,
+    resolve_token,
 };
 use crate::dialect::cassandra;
 use crate::term::{Receiver, Term, TermCompiler};
@@ -161,7 +162,13 @@ impl TermCompiler<'_> {
             let receiver = receiver.map(|receiver| &receiver.ty);
             return cassandra::values::check_call(function, arguments, receiver);
         }
-        Ok(function)
+        if self.arithmetic == ArithmeticMode::Wrapping {
+            return Ok(function);
+        }
+        let texts: Vec<&str> = arguments.iter().map(|argument| argument.text.as_str()).collect();
+        // A checked function keeps their text.
+        self.meter.allocate(texts.iter().map(|text| text.len()).sum())?;
+        Ok(function.with_mode(self.arithmetic, &texts))
     }
 
     /// Compiles a call of the native function `name`.

@@ -35,10 +35,13 @@ pub(super) fn apply(
         Action::Set(term) => writer.set(&term.evaluate_assigned(&column.ty, context.environment)?),
         Action::Delete => writer.delete(),
         Action::Arithmetic(operator, term) => {
-            match reads.cells(scope, column.id, writer.row)?.pop() {
-                Some((_, current)) => writer.calculate(operator, &current, &evaluate(term)?),
-                None => evaluate(term).map(drop),
+            let current = reads.cells(scope, column.id, writer.row)?.pop();
+            let current = current.as_ref().map(|(_, value)| value.as_slice());
+            let operand = evaluate(term)?;
+            if operand == TermValue::Unset || (reads.is_skipped && current.is_none()) {
+                return Ok(());
             }
+            writer.calculate(operator, current, operand.bytes())
         }
         Action::Add(term) => writer.add_elements(&evaluate(term)?, false),
         Action::Prepend(term) => writer.add_elements(&evaluate(term)?, true),
@@ -136,16 +139,16 @@ impl ColumnWriter<'_> {
         Ok(())
     }
 
-    /// Writes `current operator operand`. As in Cassandra 6, a null result changes nothing.
+    /// Writes `current operator operand`. As in Cassandra 6, a null result changes nothing. In a
+    /// transaction, `operator` fails instead.
     fn calculate(
         &mut self,
         operator: &Function,
-        current: &[u8],
-        operand: &TermValue<'_>,
+        current: Option<&[u8]>,
+        operand: Option<&[u8]>,
     ) -> Result<()> {
-        let Some(operand) = operand.bytes() else { return Ok(()) };
         let Environment { now, random, meter, .. } = *self.context.environment;
-        let result = operator.call(&[Some(current), Some(operand)], now, random, meter)?;
+        let result = operator.call(&[current, operand], now, random, meter)?;
         let Some(result) = result else { return Ok(()) };
         self.context.guard.check_value(self.column, &result)?;
         self.push(self.live_cell(&result))

@@ -227,7 +227,19 @@ fn evaluate_operand(term: &Term, environment: &Environment<'_>) -> Result<Option
 
 /// Evaluates the values of `IF ... IN`, skipping unset ones.
 fn in_values(terms: &InTerms, environment: &Environment<'_>) -> Result<Vec<Option<Vec<u8>>>> {
-    let InTerms::List(terms) = terms else { return terms.evaluate(environment, "in") };
+    let terms = match terms {
+        InTerms::List(terms) => terms,
+        InTerms::Marker { element, .. } => {
+            let mut values = terms.evaluate(environment, "in")?;
+            // As in Cassandra, an empty number is null. The Python driver sends `None` that way.
+            if !element.is_empty_meaningful() && element.children().is_empty() {
+                for value in &mut values {
+                    value.take_if(|value| value.is_empty());
+                }
+            }
+            return Ok(values);
+        }
+    };
     let mut values = Vec::with_capacity(terms.len());
     for term in terms {
         match term.evaluate(environment)? {

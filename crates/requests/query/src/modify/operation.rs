@@ -6,7 +6,7 @@ use cql_lite::types::{CqlType, UdtType};
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, Table};
 
-use crate::function::Function;
+use crate::function::{ArithmeticMode, Function, format_argument};
 use crate::restriction::element_receiver;
 use crate::term::{Receiver, Term, TermCompiler};
 
@@ -100,7 +100,13 @@ pub(super) fn compile_assignment(
             match arithmetic::operation(operator, &column.ty, &column.ty) {
                 Some(function) if is_serial && !(is_subtraction && table.counter) => {
                     let operand = compiler.compile(term, &column_receiver)?;
-                    Ok(Action::Arithmetic(Function::Scalar(function.into()), operand))
+                    let mut function = Function::Scalar(function.into());
+                    if compiler.arithmetic != ArithmeticMode::Wrapping {
+                        let name = format!("{}.{}", table.qualified_name(), column.name);
+                        let texts = [name.as_str(), &format_argument(term)];
+                        function = function.with_mode(compiler.arithmetic, &texts);
+                    }
+                    Ok(Action::Arithmetic(function, operand))
                 }
                 _ => compile_change(compiler, column, term, is_subtraction),
             }

@@ -17,7 +17,7 @@ use helenus_storage::model::{
 };
 
 use super::limits::RepeatedBytes;
-use super::operation::Action;
+use super::operation::{Action, Operation};
 use super::overlay::Overlay;
 use super::plan::ModifyPlan;
 use super::read::ReadSet;
@@ -25,6 +25,7 @@ use super::write::{MutationSet, WriteContext};
 use crate::bindings::Bindings;
 use crate::guardrails::value::ValueGuard;
 use crate::request::Request;
+use crate::restriction::ColumnRef;
 use crate::services::Services;
 use crate::term::Environment;
 use crate::transaction::WritePlan;
@@ -33,6 +34,20 @@ use crate::transaction::WritePlan;
 const ASSIGNED_COLUMN_BYTES: usize = 64;
 
 impl ModifyPlan {
+    /// Returns the columns of `+=` and `-=` on numbers and text. In a transaction, their failures
+    /// reveal whether the stored value is missing, and how close it is to the limit of its type.
+    pub(crate) fn calculated_columns(&self) -> Vec<ColumnRef> {
+        let mut columns = Vec::new();
+        for Operation { column, action } in self.regulars.iter().chain(&self.statics) {
+            if matches!(action, Action::Arithmetic(..))
+                && let Some((index, _)) = self.table.find_column(&column.name)
+            {
+                columns.push(ColumnRef { kind: column.kind, index });
+            }
+        }
+        columns
+    }
+
     /// Checks that the statement may be part of a transaction.
     pub(crate) fn check_in_transaction(&self) -> Result<()> {
         let name = self.table.qualified_name();

@@ -27,6 +27,15 @@ impl SelectorCompiler<'_, '_> {
                 Ok(Selector::Composite { ty: ty.clone(), components })
             }
             ([single], _) => self.compile(single, expected),
+            (elements, Some(ty))
+                if let CqlType::Udt(udt) = ty.unfrozen()
+                    && elements.len() <= udt.fields.len() =>
+            {
+                let fields = elements.iter().zip(&udt.fields);
+                let components = fields.map(|(element, (_, ty))| self.compile_as(element, ty));
+                let components = components.collect::<Result<_>>()?;
+                Ok(Selector::Composite { ty: ty.clone(), components })
+            }
             (_, Some(other)) => Err(type_mismatch(syntax, other)),
             (elements, None) => {
                 let components = elements.iter().map(|element| self.compile(element, None));

@@ -10,7 +10,7 @@ use cql_lite::types::functions::arithmetic::NEGATE;
 use helenus_platform::collections::SortedSet;
 
 use super::selector::{SelectorCompiler, counts_rows};
-use crate::function::cast_function;
+use crate::function::{cast_function, renamed_cast};
 
 /// Displays a syntax node as part of a column name.
 pub(super) struct ColumnName<'a, T> {
@@ -88,6 +88,8 @@ impl Display for ColumnName<'_, Selector> {
             }
             Selector::Function(call) => {
                 let name = call.name.name.as_str();
+                let renamed = renamed_cast(name);
+                let name = renamed.as_deref().unwrap_or(name);
                 let arguments = self.list(&call.arguments);
                 match name.strip_prefix("cast_as_") {
                     Some(ty) => write!(f, "cast({arguments} as {ty})"),

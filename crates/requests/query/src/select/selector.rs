@@ -14,7 +14,9 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 use crate::dialect::cassandra;
-use crate::function::{Call, cast_function, format_argument, native_name};
+use crate::function::{
+    ArithmeticMode, Call, cast_function, format_argument, native_name,
+};
 use crate::restriction::{ColumnRef, SearchIndex, find_column};
 use crate::term::{Receiver, Term, TermCompiler};
 
@@ -454,7 +456,10 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         // A bind marker or null passed to `count` has no type of its own, so treat it as a blob.
         let is_blob =
             aggregation == Aggregation::Count && matches!(argument, ast::Selector::Term(_));
-        let argument = self.compile_without_aliases(argument, is_blob.then_some(&CqlType::Blob))?;
+        let outer_mode = std::mem::replace(&mut self.terms.arithmetic, ArithmeticMode::Checked);
+        let argument = self.compile_without_aliases(argument, is_blob.then_some(&CqlType::Blob));
+        self.terms.arithmetic = outer_mode;
+        let argument = argument?;
         if self.aggregate_count != previous_count {
             return Err(Error::invalid(
                 "aggregate functions cannot be used as arguments of aggregate functions",
@@ -480,13 +485,16 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         for step in &chain.rest {
             let (right, second) = self.describe_argument(&step.operand, None)?;
             let name = step.operator.function_name();
-            let function = self.terms.resolve(name, &[left.clone(), right], None)?;
+            let symbol = step.operator.symbol();
+            let text = format_argument(&format_args!("{} {symbol} {}", left.text, right.text));
+            self.terms.meter.charge(text.len())?;
+            let function = self.terms.resolve(name, &[left, right], None)?;
             let [left_type, right_type] = function.parameter_types() else {
                 return Err(Error::server("binary operator does not have two parameters"));
             };
             let first = self.finish_argument(&chain.first, compiled.take(), left_type)?;
             let second = self.finish_argument(&step.operand, second, right_type)?;
-            left.kind = ArgumentKind::Typed(function.return_type().clone());
+            left = Argument { kind: ArgumentKind::Typed(function.return_type().clone()), text };
             let arguments = vec![first, second];
             compiled = Some(Selector::Call(Box::new(Call { function, arguments })));
         }

@@ -26,8 +26,9 @@ impl TermCompiler<'_> {
                 .entries
                 .iter()
                 .all(|(k, v)| self.is_assignable(k, key) && self.is_assignable(v, value)),
-            (Tuple(tuple), CqlType::Tuple(types)) => {
-                let mut pairs = tuple.elements.iter().zip(types);
+            (Tuple(tuple), ty @ (CqlType::Tuple(_) | CqlType::Udt(_))) => {
+                let types = ty.children();
+                let mut pairs = tuple.elements.iter().zip(&types);
                 tuple.elements.len() <= types.len()
                     && pairs.all(|(element, ty)| self.is_assignable(element, ty))
             }

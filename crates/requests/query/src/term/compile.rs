@@ -16,6 +16,7 @@ use helenus_schema::{Column, ColumnKind, Schema, Table};
 use super::Term;
 use super::evaluate::serialize_components;
 use crate::dialect::cassandra;
+use crate::function::ArithmeticMode;
 use crate::transaction::Variables;
 use crate::{function, type_name};
 
@@ -132,6 +133,8 @@ pub(crate) struct TermCompiler<'a> {
     pub(crate) timeout: Option<Term>,
     /// The variables, if the statement is part of a transaction.
     pub(crate) variables: Option<Box<Variables>>,
+    /// Applies to the functions that are resolved. The dialect `cassandra-5` always wraps around.
+    pub(crate) arithmetic: ArithmeticMode,
 }
 
 impl<'a> TermCompiler<'a> {
@@ -153,6 +156,7 @@ impl<'a> TermCompiler<'a> {
             size: TermSize::default(),
             timeout: None,
             variables: None,
+            arithmetic: ArithmeticMode::Wrapping,
         }
     }
 
@@ -365,12 +369,14 @@ impl<'a> TermCompiler<'a> {
     }
 
     fn compile_tuple(&mut self, tuple: &ast::Sequence, receiver: &Receiver) -> Result<Term> {
-        let CqlType::Tuple(types) = receiver.ty.unfrozen() else {
+        let ty = receiver.ty.unfrozen();
+        if !matches!(ty, CqlType::Tuple(_) | CqlType::Udt(_)) {
             if let [single] = tuple.elements.as_slice() {
                 return self.compile(single, receiver);
             }
             return Err(invalid_literal_error("tuple type", receiver));
-        };
+        }
+        let types = ty.children();
         if tuple.elements.len() > types.len() {
             return Err(Error::invalid(format!(
                 "Invalid tuple literal for {}: too many elements. Type {} expects {} but got {}",
@@ -381,7 +387,7 @@ impl<'a> TermCompiler<'a> {
             )));
         }
         let mut components = Vec::with_capacity(types.len());
-        for (index, (element, ty)) in tuple.elements.iter().zip(types).enumerate() {
+        for (index, (element, ty)) in tuple.elements.iter().zip(types.iter().copied()).enumerate() {
             if !self.is_assignable(element, ty) {
                 return Err(Error::invalid(format!(
                     "Invalid tuple literal for {}: component {index} is not of type {ty}",
@@ -391,6 +397,9 @@ impl<'a> TermCompiler<'a> {
             let component_receiver =
                 Receiver::new(format!("{}[{index}]", receiver.name), ty.clone());
             components.push(self.compile(element, &component_receiver)?);
+        }
+        if matches!(ty, CqlType::Udt(_)) {
+            components.resize(types.len(), Term::Constant(None));
         }
         self.build_composite(&receiver.ty, components)
     }

@@ -1,7 +1,9 @@
 //! Sums and averages, where Cassandra's results are wrong.
 
 use helenus_request::error::ErrorKind;
+use helenus_storage::{BlockLayout, Options};
 
+use super::column_scans::flush;
 use super::harness::TestNode;
 
 #[test]
@@ -26,6 +28,54 @@ fn overflow_fails_every_clause_and_the_suggested_cast_helps() {
         let query = query.replace("sum(v)", &format!("sum(CAST(v AS {wider}))"));
         assert_eq!(node.run(&query).unwrap().literals(), [[expected]], "{query}");
     }
+}
+
+#[test]
+fn overflow_in_an_argument_fails_on_rows_and_on_batches() {
+    let options = Options { block_layout: BlockLayout::Columns, ..Options::new("/engine") };
+    let node = TestNode::with_engine(options);
+    let engine = node.services.replica.engine();
+    engine.enable_level_4_formats();
+    node.create_keyspace();
+    node.run("CREATE TABLE t (k int, c int, p int, q int, f float, d decimal, PRIMARY KEY (k, c))")
+        .unwrap();
+    // The first row of a group is never part of a batch.
+    for c in 0..100 {
+        let (p, f, d) = if c == 70 { (50_000, 3e38, 3e9) } else { (0, 0.0, 0.0) };
+        node.run(&format!(
+            "UPDATE t SET p = {p}, q = 50000, f = {f:e}, d = {d:e} WHERE k = 1 AND c = {c}"
+        ))
+        .unwrap();
+    }
+    node.run("INSERT INTO t (k, c) VALUES (1, 100)").unwrap();
+    for is_flushed in [false, true] {
+        if is_flushed {
+            flush(engine);
+        }
+        for (query, message) in [
+            ("sum(p * q) FROM t", "p * q overflows the type int"),
+            ("max(p * q / q) FROM t WHERE k = 1", "p * q overflows"),
+            ("avg(p * 2 * q) FROM t GROUP BY k", "p * 2 * q overflows"),
+            ("q FROM t GROUP BY q HAVING min(p * q) < 0", "p * q overflows"),
+            ("sum(CAST(p AS smallint)) FROM t", "overflows the type smallint"),
+            ("min(CAST(d AS int)) FROM t", "overflows the type int"),
+            ("max(f * f) FROM t", "overflows the type float"),
+        ] {
+            let error = node.run(&format!("SELECT {query} ALLOW FILTERING")).expect_err(query);
+            assert!(
+                *error.kind == ErrorKind::Invalid && error.message.contains(message),
+                "{error}"
+            );
+        }
+        for (query, expected) in [
+            ("sum(CAST(p AS bigint) * q) FROM t", "2500000000"),
+            ("sum(p * q) FROM t WHERE p < 10 ALLOW FILTERING", "0"),
+            ("p * q FROM t WHERE k = 1 AND c = 70", "-1794967296"),
+        ] {
+            assert_eq!(node.run(&format!("SELECT {query}")).unwrap().literals(), [[expected]]);
+        }
+    }
+    assert!(engine.metrics().column_blocks_scanned.get() > 0);
 }
 
 #[test]

@@ -44,7 +44,8 @@ fn conditions_combine_references() {
         ("a.m['x'][1] = 8 AND a.m['x'][2] IS NULL", true),
         ("a.v = 5 OR a.v = 6 AND a.v = 7", true),
         ("(a.v = 5 OR a.v = 6) AND a.v = 7", false),
-        ("n.v != 1 OR n.v + 1 != 1 OR n.v = n.v OR n IS NOT NULL", false),
+        ("n.v != 1 OR n.v = n.v OR n.v < n.b OR n IS NOT NULL", false),
+        ("n.v IS NOT NULL AND n.v + 1 != 1", false),
         ("a.v = 0 AND 1 / (a.v - 5) = 0", false),
     ] {
         let body = format!("{LET_A} {LET_MISSING} SELECT [applied]; IF {condition} THEN END IF");
@@ -115,9 +116,16 @@ fn statements_have_the_effect_of_consecutive_transactions() {
         let mut body = LET_A.to_owned();
         for _ in 0..5 {
             let write = random_write(&random);
-            transact(&node, &format!("{LET_A} {};", write.replace('$', "u"))).unwrap();
-            body += &format!(" {};", write.replace('$', "t"));
+            let appended = format!("{body} {};", write.replace('$', "t"));
+            match transact(&node, &format!("{LET_A} {};", write.replace('$', "u"))) {
+                Ok(_) => body = appended,
+                Err(error) => {
+                    assert!(error.message.contains("missing value"), "{write}: {error}");
+                    transact(&node, &appended).unwrap_err();
+                }
+            }
         }
+        body += " INSERT INTO t (k, c) VALUES (3, 3);";
         transact(&node, &body).unwrap_or_else(|error| panic!("{body}: {error}"));
         let expected = rows(&node, "SELECT * FROM u WHERE k = 2");
         assert_eq!(rows(&node, "SELECT * FROM t WHERE k = 2"), expected, "{body}");
@@ -139,6 +147,74 @@ fn a_failed_transaction_writes_nothing() {
         assert!(error.message.contains(message), "{body}: {error}");
         assert_eq!(rows(&node, "SELECT k FROM t WHERE k = 3"), "", "{body}");
     }
+}
+
+#[test]
+fn overflow_and_arithmetic_on_a_missing_value_write_nothing() {
+    let node = node();
+    node.run("ALTER TABLE t ADD (f float, y tinyint, note text, at timestamp)").unwrap();
+    let row = "WHERE k = 1 AND c = 1";
+    node.run(&format!("UPDATE t SET v = 2000000000, b = {}, f = 3e38, y = -128 {row}", i64::MIN))
+        .unwrap();
+    let before = rows(&node, "SELECT * FROM t");
+    let set = |assignment: &str| format!("UPDATE t SET {assignment} {row};");
+    let debit = "UPDATE u SET v = 1 WHERE k = 1 AND c = 1;";
+    for (statement, message) in [
+        (set("v += 200000000"), "v + 200000000 overflows the type int"),
+        (set("v = v - -200000000"), "overflows the type int"),
+        (set("b -= 1"), "overflows the type bigint"),
+        (set("y -= 1"), "overflows the type tinyint"),
+        (set("f += 3e38"), "overflows the type float"),
+        (set("v = a.v * 2 / 2"), "a.v * 2 overflows the type int"),
+        (set("b = a.b / -1"), "overflows the type bigint"),
+        (set("b = -a.b"), "overflows the type bigint"),
+        (set("y = abs(a.y)"), "overflows the type tinyint"),
+        (set("v = exp(a.v)"), "overflows the type int"),
+        (set("y = CAST(a.v AS tinyint)"), "overflows the type tinyint"),
+        (set("b = CAST(a.f AS bigint)"), "overflows the type bigint"),
+        (set("l += [a.v + a.v]"), "overflows the type int"),
+        ("UPDATE t SET v += 1 WHERE k = 9 AND c = 9;".to_owned(), "v + 1 has a missing value"),
+        (set("b = 1, s -= 1"), "missing value"),
+        (set("note += 'a'"), "missing value"),
+        (set("v += n.v"), "missing value"),
+        (set("v -= null"), "missing value"),
+        (set("v += blob_as_int(0x)"), "missing value"),
+        (set("v = n.v + 1"), "n.v + 1 has a missing value"),
+        (set("v = -n.v"), "missing value"),
+        (set("at = a.at + 1d"), "missing value"),
+    ] {
+        let error = transact(&node, &format!("{LET_A} {LET_MISSING} {debit} {statement}"));
+        let error = error.expect_err(&statement);
+        assert!(*error.kind == ErrorKind::Invalid && error.message.contains(message), "{error}");
+    }
+    for (body, message) in [
+        (format!("IF a.v + a.v < 0 THEN {debit} END IF"), "overflows"),
+        (format!("IF n.v + 1 > 0 THEN ELSE {debit} END IF"), "missing value"),
+        (format!("SELECT v + v FROM t {row}; {debit}"), "overflows"),
+    ] {
+        let error = transact(&node, &format!("{LET_A} {LET_MISSING} {body}")).expect_err(&body);
+        assert!(error.message.contains(message), "{error}");
+    }
+    assert_eq!(rows(&node, "SELECT * FROM t"), before);
+    assert_eq!(rows(&node, "SELECT * FROM u"), "");
+
+    // These reach the limits, skip the arithmetic, or only return or copy a null.
+    for body in [
+        set("v += 147483647, y += 127"),
+        format!("IF n.v IS NOT NULL THEN {} END IF", set("s += 1, v += null")),
+        format!("SELECT s + v FROM t {row}; {}", set("b = CAST(n.v AS bigint)")),
+    ] {
+        transact(&node, &format!("{LET_MISSING} {body}")).expect(&body);
+    }
+    assert_eq!(rows(&node, "SELECT v, y, b FROM t"), "2147483647 -1 null");
+}
+
+#[test]
+fn arithmetic_outside_a_transaction_wraps() {
+    let node = node();
+    let row = "WHERE k = 1 AND c = 1";
+    node.run(&format!("UPDATE t SET v += 2147483647, s += 1 {row} IF EXISTS")).unwrap();
+    assert_eq!(rows(&node, "SELECT v, s, v - 5 FROM t"), "-2147483644 null 2147483647");
 }
 
 #[test]

@@ -14,6 +14,7 @@ use helenus_schema::{Table, TableSource};
 use super::condition::{Condition, compile_comparison, compile_null_test};
 use super::reference::{Access, Reference, Variables, first_reference};
 use super::{Branch, Output, OutputValue, ReadPlan, TransactionPlan, WritePlan};
+use crate::function::ArithmeticMode;
 use crate::names::table_name as qualified_name;
 use crate::names::{column_spec, system_column_spec};
 use crate::prepared::{Planner, has_udt, plan_modification, table_name};
@@ -156,6 +157,7 @@ impl TransactionPlanner<'_, '_> {
         compiler.markers = std::mem::take(&mut self.markers);
         compiler.markers.partition_key.clear();
         compiler.variables = Some(std::mem::take(&mut self.variables));
+        compiler.arithmetic = ArithmeticMode::Strict;
         let result = compile(&mut compiler)?;
         if compiler.timeout.is_some() {
             return Err(Error::invalid("A statement in a transaction cannot have USING TIMEOUT"));
@@ -174,8 +176,10 @@ impl TransactionPlanner<'_, '_> {
         let table = self.statement.find_selected_table(statement)?;
         check_table(&table)?;
         let text = self.statement.text;
-        let select =
-            self.compile(&table, |compiler| select::prepare(compiler, &table, statement, text))?;
+        let select = self.compile(&table, |compiler| {
+            compiler.arithmetic = ArithmeticMode::Checked;
+            select::prepare(compiler, &table, statement, text)
+        })?;
         select.check_in_transaction(name)?;
         match name {
             Some(name) => self.variables.define(name, &select)?,

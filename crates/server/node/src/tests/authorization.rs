@@ -402,9 +402,13 @@ fn transaction_needs_the_permissions_of_all_its_statements() {
     secured.assert_denied(&unused_branch, "no MODIFY permission on <table k.b>");
     secured.admin(&["GRANT MODIFY ON k.b TO r"]);
     secured.run(&unused_branch).unwrap();
-    secured.run(&transaction("UPDATE k.b SET n += 1 WHERE k = 1;")).unwrap();
-    let constrained = transaction("UPDATE k.b SET c += 1 WHERE k = 1;");
-    secured.assert_denied(&constrained, "no SELECT permission on <table k.b>");
+    for column in ["n", "c"] {
+        let increment = transaction(&format!("UPDATE k.b SET {column} += 1 WHERE k = 1;"));
+        secured.assert_denied(&increment, "no SELECT permission on <table k.b>");
+    }
+    secured.admin(&["GRANT MODIFY ON k.a TO r"]);
+    let increment = transaction("UPDATE k.a SET n += 1 WHERE k = 1;");
+    secured.assert_denied(&increment, "cannot query masked columns [n]");
 
     let test = transaction("SELECT [applied], a.n; IF a.n = 7 THEN END IF");
     let copy = transaction("INSERT INTO k.b (k, n) VALUES (1, a.n + 0);");

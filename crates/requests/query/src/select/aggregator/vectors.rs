@@ -178,9 +178,10 @@ impl<'a> BatchEvaluator<'a, '_> {
         }
         let rows = self.batch.selected();
         meter.charge(VALUE_COST * rows.len())?;
-        let shortcut = match &call.function {
-            Function::Scalar(function) => function.shortcut(),
-            Function::Token(_) => None,
+        let (shortcut, checked) = match &call.function {
+            Function::Scalar(function) => (function.shortcut(), None),
+            Function::Checked(checked) => (checked.function.shortcut(), Some(checked)),
+            Function::Token(_) => (None, None),
         };
         let mut results = ColumnVector::with_capacity(self.batch.last_row() + 1, 16 * rows.len());
         for row in rows {
@@ -189,7 +190,12 @@ impl<'a> BatchEvaluator<'a, '_> {
                 for (value, argument) in values.iter_mut().zip(&arguments) {
                     *value = argument.get(*row)?;
                 }
-                shortcut(&values[..arguments.len()])
+                let short = shortcut(&values[..arguments.len()])?;
+                let result = &short.bytes[..short.len];
+                // The full call reports an overflow.
+                let overflows = checked
+                    .is_some_and(|checked| checked.overflows([values[0], values[1]], result));
+                (!overflows).then_some(short)
             });
             if let Some(short) = short {
                 results.push_prefix_at(*row as usize, &short.bytes, short.len);

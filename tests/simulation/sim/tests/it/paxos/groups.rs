@@ -173,7 +173,8 @@ fn grouped_transactions_match_sequential_ones() {
             (0..40).map(|_| random_transaction(&cluster.random, key)).collect();
         let grouped: Vec<_> = statements.iter().map(|cql| cql.replace("sim.t", "sim.a")).collect();
         for (cql, response) in statements.iter().zip(script.run_all(&grouped)) {
-            let expected = describe(&run_on("sim.b", cql));
+            // An error names its table.
+            let expected = describe(&run_on("sim.b", cql)).replace("sim.b", "sim.a");
             assert_eq!(describe(&response), expected, "{cql} in {statements:#?}");
         }
         let select = format!("SELECT * FROM sim.t WHERE p IN ({key}, {}, {})", key + 1, key + 2);
