@@ -217,6 +217,37 @@ def test_paging_over_a_hundred_thousand_rows(session):
     assert again.current_rows[0].c == 1010
 
 
+@pytest.mark.parametrize("order", ["", "ORDER BY c DESC"])
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_paging_outlasts_an_index(session, order, is_prepared):
+    table(session, "p int, c int, v int, PRIMARY KEY (p, c)")
+    session.execute("UPDATE t SET v = 7 WHERE p = 1 AND c IN (0, 1, 2, 3, 4, 5, 6)")
+    query = f"SELECT c FROM t WHERE p = 1 AND v = 7 {order} ALLOW FILTERING"
+    statement = session.prepare(query) if is_prepared else SimpleStatement(query)
+    statement.fetch_size = 2
+    result = session.execute(statement)
+    rows = list(result.current_rows)
+    for change in ["CREATE INDEX by_v ON t (v)", "DROP INDEX by_v", "CREATE INDEX by_v ON t (v) USING 'sai'"]:
+        session.execute(change)
+        result.fetch_next_page()
+        rows += result.current_rows
+    assert [row.c for row in rows] == sorted(range(7), reverse=bool(order))
+    assert not result.has_more_pages
+
+
+def test_unfit_paging_state_leaves_the_connection_open(session):
+    table(session, "k int PRIMARY KEY")
+    session.execute("INSERT INTO t (k) VALUES (1)")
+    statement = SimpleStatement("SELECT k FROM t", fetch_size=1)
+    old_state = session.execute(statement).paging_state
+    table(session, "k int PRIMARY KEY")
+    (connection,) = [connection for pool in session.get_pools() for connection in pool.get_connections()]
+    for state in [old_state, old_state[:-1], b"the state of another server"]:
+        with pytest.raises(InvalidRequest, match="paging state"):
+            session.execute(statement, paging_state=state)
+    assert not connection.is_closed
+
+
 def test_concurrent_requests(session):
     table(session, "k int PRIMARY KEY, v text")
     insert = session.prepare("INSERT INTO t (k, v) VALUES (?, ?)")

@@ -18,8 +18,10 @@ mod text;
 mod view;
 
 use std::borrow::Cow;
+use std::convert::Infallible;
 
 use cql_lite::ast::BooleanExpression;
+use cql_lite::types::key::encode_component;
 use cql_lite::types::normalize::try_normalize;
 use cql_lite::types::validate::validate;
 use cql_lite::types::{CqlType, cost};
@@ -27,13 +29,14 @@ use cql_lite::wire::BoundValue;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
+use helenus_storage::model::position;
 
 use super::term::{Environment, Term, TermValue};
 use crate::names::column_names;
 
 pub(crate) use build::RestrictionsBuilder;
 pub(crate) use filter::{Filter, FilterPredicate, LEGACY_VALUE_BYTES_MAX, evaluate_operand};
-pub(crate) use index::{SearchIndex, without_excluded_indexes};
+pub(crate) use index::{SearchIndex, has_index_limits, without_excluded_indexes};
 pub use keys::decorate_key;
 pub(crate) use keys::{
     check_single_component_key, partition_keys, read_partition_keys, retain_within, token_range,
@@ -289,6 +292,9 @@ pub(crate) struct Restrictions {
     pub(crate) restricts_clustering: bool,
     /// Whether any relation names a regular column.
     pub(crate) restricts_regular: bool,
+    /// The position at which the filters test a partition that has only a static row. `None` unless
+    /// they test clustering or regular columns, and can hold although all of those are null.
+    pub(crate) static_row_position: Option<Vec<u8>>,
     /// Decides the meaning of patterns, nulls and empty keys.
     pub(crate) dialect: Dialect,
 }
@@ -331,5 +337,28 @@ impl Restrictions {
     /// static data yields a row.
     pub(crate) fn selects_whole_partitions(&self) -> bool {
         !self.restricts_clustering && !self.restricts_regular
+    }
+
+    /// Computes [`Self::static_row_position`].
+    fn find_static_row_position(&self, table: &Table) -> Result<Option<Vec<u8>>> {
+        let may_match = |filter: &Filter| filter.is_partition_level() || filter.is_null_test();
+        let may_hold = |disjunction: &BooleanExpression<Filter>| {
+            disjunction.evaluate(&mut |filter| Ok::<_, Infallible>(may_match(filter))) == Ok(true)
+        };
+        let tests_static_rows = !table.statics.is_empty()
+            && !self.selects_whole_partitions()
+            && self.clustering.is_empty()
+            && self.ranking.is_none()
+            && self.filters.iter().all(may_match)
+            && self.disjunctions.iter().all(may_hold);
+        if !tests_static_rows {
+            return Ok(None);
+        }
+        let mut nulls = Vec::new();
+        for column in &table.clustering {
+            encode_component(&column.ty, None, column.descending, &mut nulls)?;
+        }
+        nulls.push(position::ROW);
+        Ok(Some(nulls))
     }
 }

@@ -3,7 +3,8 @@
 //! `prepare` validates and plans the statement, and `selector` compiles its selection. `evaluate`
 //! computes selectors for a row, and `cell_info` computes write times and TTLs. `execute` runs a
 //! plan one page at a time, with `sink` writing the rows and `paging` encoding the resume position.
-//! `elements` narrows the read to the selected elements of collections.
+//! `elements` narrows the read to the selected elements of collections. `static_rows` filters the
+//! partitions that have only a static row.
 //!
 //! `aggregate` plans aggregates and `GROUP BY`, and the `aggregator` collects the rows of a read in
 //! `groups`. Over a token range, a `scan` runs many such reads as `step`s on the replicas.
@@ -34,6 +35,7 @@ mod search_rounds;
 mod selector;
 mod sink;
 mod sort;
+mod static_rows;
 mod statistics;
 mod step;
 mod step_message;
@@ -67,6 +69,10 @@ pub(crate) use prepare::prepare;
 pub use statistics::TextStatisticsRequest;
 pub use step::{AggregateMetrics, register_verbs, validate_partial_aggregate};
 pub use step_message::{AggregateRequest, AggregateResponse};
+
+/// The feature level from which partial aggregates check for overflow and resolve aliases, and a
+/// paging state records that a partition has rows.
+const QUERY_LEVEL: u32 = 5;
 
 /// A planned SELECT.
 #[derive(Debug)]
@@ -121,6 +127,13 @@ impl SelectPlan {
 
     fn grouping(&self) -> Option<Grouping> {
         self.aggregates.as_ref().map(|aggregates| aggregates.grouping)
+    }
+
+    /// Returns whether one node may compute partial groups for another at `feature_level`.
+    fn can_delegate(&self, feature_level: u32) -> bool {
+        // A step sends only the filter of its read, which must then be the query's whole filter.
+        !self.filters_static_rows()
+            && self.aggregates.as_ref().is_some_and(|plan| plan.suits_peers(feature_level))
     }
 
     fn having(&self) -> Option<&Having> {

@@ -6,6 +6,7 @@ mod compact;
 mod constraints;
 mod ddl;
 mod deferred;
+mod equivalence;
 mod explain;
 mod filters;
 mod guardrails;

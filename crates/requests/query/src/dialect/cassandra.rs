@@ -243,6 +243,12 @@ impl<'a> Checker<'a> {
             unparsed_if(!matches!(selector, Selector::Column(_)), "expressions in ORDER BY")?;
             self.terms(ann_of)?;
         }
+        for selector in group_by.iter().chain(order_by.iter().map(|ordering| &ordering.selector)) {
+            if let Selector::Column(name) = selector {
+                let is_alias = self.table.is_some() && self.column(name)?.is_none();
+                self.invalid_if(is_alias, "aliases in GROUP BY and ORDER BY");
+            }
+        }
         let has_null_test = relations.iter().any(|relation| {
             matches!(relation, Relation::Predicate { predicate: Predicate::IsNotNull, .. })
         });

@@ -11,7 +11,7 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, IndexOperator, IndexTarget, Table};
 
 use super::filter::{Filter, FilterPredicate};
-use super::index::{RestrictedColumn, are_served};
+use super::index::{RestrictedColumn, are_served, has_index_limits};
 use super::merge::{ColumnRestriction, add_clustering_restriction, single_column_restriction};
 use super::relation::{Relation, TupleTerm, compile, compile_filters};
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
@@ -40,6 +40,8 @@ pub(crate) struct RestrictionsBuilder<'t> {
     disjunctions: Vec<BooleanExpression<Filter>>,
     /// The `ANN OF` or `BM25` ordering, if there is one.
     pub(crate) ranking: Option<RankedOrdering>,
+    /// The dialect of a `SELECT`.
+    pub(crate) dialect: Dialect,
 }
 
 impl<'t> RestrictionsBuilder<'t> {
@@ -57,6 +59,7 @@ impl<'t> RestrictionsBuilder<'t> {
             null_tests: Vec::new(),
             disjunctions: Vec::new(),
             ranking: None,
+            dialect: Dialect::Helenus,
         }
     }
 
@@ -124,8 +127,18 @@ impl<'t> RestrictionsBuilder<'t> {
     ) -> Result<()> {
         // Drivers must not route the query by the key of one alternative.
         let routing_key = std::mem::take(&mut compiler.markers.partition_key);
-        let filters = expression
-            .try_flat_map(&mut |relation| compile_filters(compiler, self.table, relation))?;
+        let filters = expression.try_flat_map(&mut |relation| -> Result<Vec<Filter>> {
+            let mut filters = compile_filters(compiler, self.table, relation)?;
+            // `NOT CONTAINS` takes a clustering column to be present, which a static row lacks.
+            if let [filter] = filters.as_slice()
+                && filter.column.kind == ColumnKind::Clustering
+                && filter.is_not_contains()
+                && !self.table.statics.is_empty()
+            {
+                filters.extend(Filter::new(self.table, filter.column, FilterPredicate::IsNotNull));
+            }
+            Ok(filters)
+        })?;
         compiler.markers.partition_key = routing_key;
         self.disjunctions.push(filters);
         Ok(())
@@ -248,7 +261,10 @@ impl<'t> RestrictionsBuilder<'t> {
         );
         let mut non_key =
             self.restricted_columns(self.non_key_columns.iter().map(|(c, part)| (*c, part)));
-        if non_key.iter().any(|part| part.column.ty.is_vector() && part.is_indexed(table)) {
+        let has_cassandra_limits = has_index_limits(self.allow_filtering, self.dialect);
+        if has_cassandra_limits
+            && non_key.iter().any(|part| part.column.ty.is_vector() && part.is_indexed(table))
+        {
             return Err(Error::invalid("Vector indexes only support ANN queries"));
         }
         let is_searched =
@@ -287,7 +303,7 @@ impl<'t> RestrictionsBuilder<'t> {
             .partition
             .iter()
             .any(|part| matches!(part.values, Some(KeyComponentRestriction::In(_))));
-        if has_in && !has_token_bounds && !is_search {
+        if has_cassandra_limits && has_in && !has_token_bounds && !is_search {
             return Err(Error::invalid(
                 "Select on indexed columns and with IN clause for the PRIMARY KEY are not \
                  supported",
@@ -355,7 +371,7 @@ impl<'t> RestrictionsBuilder<'t> {
                 filter.index_in_list(self.table);
             }
         }
-        Ok(Restrictions {
+        let mut restrictions = Restrictions {
             partition,
             key_token_bounds,
             clustering,
@@ -365,8 +381,11 @@ impl<'t> RestrictionsBuilder<'t> {
             index_usage,
             restricts_clustering,
             restricts_regular,
-            dialect: Dialect::Helenus,
-        })
+            static_row_position: None,
+            dialect: self.dialect,
+        };
+        restrictions.static_row_position = restrictions.find_static_row_position(self.table)?;
+        Ok(restrictions)
     }
 
     fn finish_token(&mut self) -> Result<Option<TokenBounds>> {

@@ -10,13 +10,15 @@ use helenus_platform::collections::IndirectSort;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
-    BoundFilter, Column, ColumnReader, Condition, IndexClass, IndexOperator, IndexTarget, LikeKind,
-    PATTERN_TOKENS_MAX, Predicate, Table,
+    BoundFilter, Column, ColumnKind, ColumnReader, Condition, IndexClass, IndexOperator,
+    IndexTarget, LikeKind, PATTERN_TOKENS_MAX, Predicate, Table,
 };
 use helenus_storage::read::RowFilter;
 
 use super::slices::{ClusteringRestriction, matching_tuples};
-use super::{ColumnRef, InTerms, SearchIndex, null_value_error, parse_text_query};
+use super::{
+    ColumnRef, InTerms, SearchIndex, has_index_limits, null_value_error, parse_text_query,
+};
 use crate::dialect::{cassandra, scylla};
 use crate::term::{Environment, Term, TermValue};
 
@@ -214,6 +216,20 @@ impl Filter {
         matches!(self.predicate, FilterPredicate::Like(_))
     }
 
+    pub(super) fn is_not_contains(&self) -> bool {
+        matches!(self.predicate, FilterPredicate::NotContains(..))
+    }
+
+    /// Returns whether this is `IS NULL`, the only predicate that null satisfies.
+    pub(super) fn is_null_test(&self) -> bool {
+        matches!(self.predicate, FilterPredicate::IsNull)
+    }
+
+    /// Returns whether the column has one value for all rows of a partition.
+    pub(crate) fn is_partition_level(&self) -> bool {
+        matches!(self.column.kind, ColumnKind::PartitionKey | ColumnKind::Static)
+    }
+
     pub(super) fn is_equality(&self) -> bool {
         self.predicate.operator() == Some(IndexOperator::Equal(IndexTarget::Simple))
     }
@@ -275,9 +291,12 @@ impl Filter {
                 if operand.len() > LEGACY_VALUE_BYTES_MAX
                     && index.is_some_and(|index| index.definition.class == IndexClass::Legacy)
                 {
-                    return Err(Error::invalid(
-                        "Index expression values may not be larger than 64K",
-                    ));
+                    if has_index_limits(allow_filtering, dialect) {
+                        return Err(Error::invalid(
+                            "Index expression values may not be larger than 64K",
+                        ));
+                    }
+                    index = None;
                 }
                 Condition::In(vec![operand])
             }

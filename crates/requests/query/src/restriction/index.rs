@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cql_lite::ast::{QualifiedName, Select};
 
+use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnReader, Index, IndexClass, IndexOperator, Table};
 use helenus_storage::index::IndexId;
@@ -49,6 +50,12 @@ impl RestrictedColumn<'_> {
     pub(super) fn is_indexed(&self, table: &Table) -> bool {
         table.indexes.iter().any(|index| index.column == self.column.id)
     }
+}
+
+/// Returns whether a query is rejected if Cassandra's indexes cannot serve it. Otherwise an index
+/// never rejects what `ALLOW FILTERING` accepts without it.
+pub(crate) fn has_index_limits(allow_filtering: bool, dialect: Dialect) -> bool {
+    !allow_filtering || dialect == Dialect::Cassandra5
 }
 
 /// Returns whether indexes serve all of `columns` without filtering. SAI indexes can be

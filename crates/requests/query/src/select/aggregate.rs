@@ -4,16 +4,18 @@ use cql_lite::ast;
 use cql_lite::types::functions::aggregates::{Accumulator, AggregateFunction};
 use cql_lite::types::key::encode_component;
 use cql_lite::types::{CqlType, cost};
+use helenus_cluster::members::EXACT_AGGREGATES_LEVEL;
 use helenus_platform::collections::{IndirectSort, SortedSet};
 use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 use helenus_storage::model::ColumnId;
 
+use super::QUERY_LEVEL;
 use super::aggregator::is_vectorized;
 use super::columns::NeededColumns;
 use super::having::Having;
-use super::selector::{Selector, SelectorCompiler, has_alias};
+use super::selector::{Selector, SelectorCompiler, resolve_alias};
 use crate::restriction::{ColumnRef, Restrictions};
 
 /// Functions that are monotonic in their first argument and therefore keep the rows of a group
@@ -109,6 +111,8 @@ pub(super) struct Aggregates {
     pub(super) filters_partitions: bool,
     /// The columns of a group's first row that the result shows or `HAVING` tests.
     pub(super) first_row_columns: SortedSet<ColumnId>,
+    /// Whether `GROUP BY` names an alias.
+    groups_by_alias: bool,
 }
 
 impl Aggregates {
@@ -145,7 +149,11 @@ impl Aggregates {
             )));
         }
         let key = key.into_iter().map(|selector| KeyPart::new(selector, false)).collect();
-        Ok(Some(Aggregates::new(table, outputs, restrictions, grouping, key, calls, having)))
+        let mut aggregates =
+            Aggregates::new(table, outputs, restrictions, grouping, key, calls, having);
+        let is_alias = |syntax| !std::ptr::eq(resolve_alias(table, statement, syntax), syntax);
+        aggregates.groups_by_alias = statement.group_by.iter().any(is_alias);
+        Ok(Some(aggregates))
     }
 
     /// Plans an `ORDER BY` clause of arbitrary expressions and aliases.
@@ -201,6 +209,7 @@ impl Aggregates {
             key,
             calls,
             having,
+            groups_by_alias: false,
             first_row_columns: shown.map(|column| column.id).collect(),
             reads_partition: reads(ColumnKind::PartitionKey) || reads(ColumnKind::Static),
             reads_clustering: reads(ColumnKind::Clustering),
@@ -221,12 +230,18 @@ impl Aggregates {
         self.having.iter().flat_map(Having::selectors)
     }
 
-    /// Returns whether a node of release 0.10 is sure to compute the same partial groups. It keeps a
-    /// running mean of decimals, rounds their long sums, has bugs in some functions, and cannot sort.
-    pub(super) fn suits_older_peers(&self) -> bool {
-        self.grouping != Grouping::Top
+    /// Returns whether all nodes are sure to compute the same partial groups at `feature_level`.
+    pub(super) fn suits_peers(&self, feature_level: u32) -> bool {
+        // Release 0.11 wraps around, and puts the groups of an alias in a hash table.
+        let suits_0_11 = !self.inputs().any(Selector::has_checked_call)
+            && !(self.groups_by_alias && self.grouping == Grouping::PrimaryKey);
+        // Release 0.10 keeps a running mean of decimals, rounds their long sums, has bugs in some
+        // functions, and cannot sort.
+        let suits_0_10 = self.grouping != Grouping::Top
             && self.inputs().all(|input| matches!(input, Selector::Column { .. }))
-            && self.calls.iter().all(|call| call.function.returns != CqlType::Decimal)
+            && self.calls.iter().all(|call| call.function.returns != CqlType::Decimal);
+        (suits_0_11 || feature_level >= QUERY_LEVEL)
+            && (suits_0_10 || feature_level >= EXACT_AGGREGATES_LEVEL)
     }
 
     /// Returns an empty accumulator for each aggregate.
@@ -262,19 +277,13 @@ fn hash_groups(
 }
 
 /// Compiles an expression or alias to `verb` the rows by.
-fn compile_key_part<'s>(
+fn compile_key_part(
     compiler: &mut SelectorCompiler<'_, '_>,
-    statement: &'s ast::Select,
-    mut syntax: &'s ast::Selector,
+    statement: &ast::Select,
+    syntax: &ast::Selector,
     verb: &str,
 ) -> Result<Selector> {
-    if let (ast::Selector::Column(name), ast::Selection::List(list)) =
-        (syntax, &statement.selection)
-        && compiler.table.column(name.as_str()).is_none()
-        && let Some(aliased) = list.iter().find(|selected| has_alias(selected, name))
-    {
-        syntax = &aliased.selector;
-    }
+    let syntax = resolve_alias(compiler.table, statement, syntax);
     let previous_count = compiler.aggregate_count;
     let selector = compiler.compile(syntax, None)?;
     if compiler.aggregate_count != previous_count {
@@ -310,6 +319,7 @@ fn primary_key_groups(
                 "Functions are only supported on the last element of the GROUP BY clause",
             ));
         }
+        let syntax = resolve_alias(table, statement, syntax);
         let selector = compiler.compile(syntax, None)?;
         let grouped_column_ref = grouped_column(&selector, syntax)?;
         loop {

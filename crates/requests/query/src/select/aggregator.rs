@@ -161,7 +161,7 @@ pub(super) struct Aggregator {
     static_row: Vec<u8>,
     static_matches: StaticMatches,
     current: PooledRow,
-    /// Whether the current partition has yet to yield a row that stands for its static row.
+    /// Whether the current partition matches and has had no row, so that its static row may yield one.
     needs_static_row: bool,
     partition_groups: u64,
     resumed_partition: Option<PartitionKey>,
@@ -294,7 +294,7 @@ impl Aggregator {
             self.rows_read += u64::from(static_row.is_none());
             return self.add_static_row();
         }
-        self.needs_static_row = !is_resumed && plan.restrictions.selects_whole_partitions();
+        self.needs_static_row = !is_resumed;
         Ok(Flow::Continue)
     }
 
@@ -324,6 +324,16 @@ impl Aggregator {
     fn add_static_row(&mut self) -> Result<Flow> {
         self.current.clear_row(&self.query.plan.projection);
         self.add(&[], &[])
+    }
+
+    /// Ends a partition that has only a static row.
+    fn leave_static_partition(&mut self) -> Result<Flow> {
+        let AggregateQuery { plan, filter, .. } = &*self.query;
+        let key = self.key.as_ref();
+        if !plan.accepts_static_row(filter.as_deref(), key, &self.static_matches, &self.meter)? {
+            return Ok(Flow::Continue);
+        }
+        self.add_static_row()
     }
 
     #[inline]
@@ -479,7 +489,9 @@ impl Sink for Aggregator {
     fn batch_options(&self) -> Option<&BatchOptions> {
         // The tombstones of a batch count even if they lie beyond the limit.
         let is_limited = self.query.plan.distinct || self.query.plan.reads_past_limit();
-        if is_limited { None } else { Some(&self.batch_options) }
+        // A partition whose blocks the filter skips would seem to have only a static row.
+        let needs_all_rows = self.query.plan.filters_static_rows();
+        if is_limited || needs_all_rows { None } else { Some(&self.batch_options) }
     }
 
     fn batch(&mut self, batch: &RowBatch<'_>) -> Flow {
@@ -489,7 +501,7 @@ impl Sink for Aggregator {
 
     fn end_partition(&mut self) -> Flow {
         if std::mem::take(&mut self.needs_static_row) {
-            let result = self.add_static_row();
+            let result = self.leave_static_partition();
             if self.stop_on_error(result) == Flow::Stop {
                 return Flow::Stop;
             }

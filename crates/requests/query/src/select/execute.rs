@@ -24,7 +24,6 @@ use helenus_storage::model::{
 use helenus_storage::read::RowFilter;
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
-use super::SelectPlan;
 use super::aggregate::Grouping;
 use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
 use super::deadline::{Deadline, local_timeout};
@@ -40,6 +39,7 @@ use super::sink::{BoundRanking, RowSink, SelectLimits, SelectProgress};
 use super::sort::Sorter;
 use super::statistics;
 use super::step::AggregateStep;
+use super::{QUERY_LEVEL, SelectPlan};
 use crate::authorize::RowVisibility;
 use crate::bindings::Bindings;
 use crate::deferred::{Execution, RemainingWork};
@@ -152,7 +152,11 @@ impl BoundSelect {
         }
         let mut progress = new_progress(plan, limits, sort_limit, masks, now_seconds, environment)?;
         if plan.table.source == TableSource::Stored {
-            push_down_filter(&mut command, &mut progress);
+            if plan.filters_static_rows() {
+                command.selection = plan.partition_selection(environment)?;
+            } else {
+                push_down_filter(&mut command, &mut progress);
+            }
             // A mask is a function of the whole collection.
             if !plan.element_selectors.is_empty() && progress.masks.is_none() {
                 let selectors = &plan.element_selectors;
@@ -668,7 +672,7 @@ impl SelectExecution {
             writer.warn(result_size_warning(&self.plan.table, warn_threshold, self.token()));
         }
         self.end_short_page();
-        let state = self.paging_state();
+        let state = self.paging_state(services);
         if let (Some(_), Some(masks)) = (&state, &self.progress.masks) {
             masks.check_paging(&self.plan.table)?;
         }
@@ -684,12 +688,15 @@ impl SelectExecution {
         let progress = &mut self.progress;
         if progress.last_emitted.as_ref().is_none_or(|(last, _)| *last != key) {
             progress.last_partition_rows = 0;
+            progress.last_partition_has_rows = false;
         }
+        progress.last_partition_has_rows |=
+            progress.partition_has_rows && progress.key.as_ref() == Some(&key);
         progress.last_emitted = Some((key, position));
         progress.is_page_full = true;
     }
 
-    fn paging_state(&self) -> Option<Vec<u8>> {
+    fn paging_state(&self, services: &Services) -> Option<Vec<u8>> {
         let progress = &self.progress;
         let row_limit = progress.limits.rows;
         // As in Cassandra, a full page has a paging state even if no row follows.
@@ -706,6 +713,9 @@ impl SelectExecution {
             token: Some(key.token).filter(|token| *token != decorate_key(&key.key).token),
             position: position.as_ref().map(|position| position.to_vec()),
             remaining_limit,
+            has_discarded_rows: progress.last_partition_has_rows
+                && self.plan.filters_static_rows()
+                && services.metadata.borrow_state().feature_level >= QUERY_LEVEL,
             rows_returned: u32::try_from(progress.last_partition_rows).unwrap_or(u32::MAX),
         };
         Some(state.encode())
@@ -990,6 +1000,7 @@ fn resume(progress: &mut SelectProgress, partitions: &mut Partitions, state: Pag
     }
     progress.partition_rows = u64::from(state.rows_returned);
     progress.last_partition_rows = u64::from(state.rows_returned);
+    progress.last_partition_has_rows = state.has_discarded_rows;
     // The rest of a partition that has reached its limit is not read.
     let position =
         state.position.filter(|_| progress.partition_rows < progress.limits.per_partition);
@@ -1117,7 +1128,7 @@ fn evaluate_limits(
              this query",
             )
         };
-        if page_size < rows {
+        if page_size < rows && !plan.allow_filtering {
             return Err(error());
         }
         if plan.restrictions.dialect == Dialect::Cassandra5 {

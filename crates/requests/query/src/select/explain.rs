@@ -74,7 +74,8 @@ pub(crate) fn explain(
     let mut unindexed = Vec::new();
     for filter in &plan.restrictions.filters {
         match filter.searched_index(&environment, plan.restrictions.dialect)? {
-            Some(index) if is_pushed_down => indexed.push((filter, index)),
+            // A reversed read searches no index.
+            Some(index) if is_pushed_down && !plan.reversed => indexed.push((filter, index)),
             _ => unindexed.push(filter),
         }
     }
@@ -377,7 +378,10 @@ impl SelectExplainer<'_> {
         };
         let place = if is_pushed_down { "on the replicas" } else { post_filter_place };
         for filter in self.unindexed.iter().take(LISTED_MAX) {
-            let place = if self.is_on_pointers(filter) { ON_POINTERS } else { place };
+            let mut place = if self.is_on_pointers(filter) { ON_POINTERS } else { place };
+            if self.plan.filters_static_rows() && !filter.is_partition_level() {
+                place = post_filter_place;
+            }
             out.push("filter", format!("{}, {place}", filter.describe()));
         }
         out.end_list("filter", self.unindexed.len());
@@ -387,7 +391,8 @@ impl SelectExplainer<'_> {
             // Replicas test the static row apart from the other rows.
             let reads_both = reads(ColumnKind::Static)
                 && (reads(ColumnKind::Clustering) || reads(ColumnKind::Regular));
-            let mut place = if reads_both { post_filter_place } else { place };
+            let is_post_filter = reads_both || self.plan.filters_static_rows();
+            let mut place = if is_post_filter { post_filter_place } else { place };
             if disjunction.leaves().all(|filter| self.is_on_pointers(filter)) {
                 place = ON_POINTERS;
             }

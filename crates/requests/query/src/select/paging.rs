@@ -5,7 +5,8 @@
 //! ```text
 //! u8      version: 2
 //! varint  table id
-//! u8      flags: 01 a position follows, 02 a remaining limit follows, 04 a token follows
+//! u8      flags: 01 a position follows, 02 a remaining limit follows, 04 a token follows,
+//!         08 a filter has discarded rows of that partition (since feature level 5)
 //! varint  length, bytes: the partition key of the last row
 //! if 04:  i64 BE: the token, if it is not that of the key
 //! if 01:  varint length, bytes: the position of the last row; else its partition is finished
@@ -31,6 +32,7 @@ const SALT: u32 = 0x7061_6765;
 const HAS_POSITION: u8 = 1;
 const HAS_LIMIT: u8 = 2;
 const HAS_TOKEN: u8 = 4;
+const HAS_DISCARDED_ROWS: u8 = 8;
 /// Each clustering component is below 64 KiB before escaping, as in Cassandra, so no valid position
 /// approaches this limit.
 const POSITION_BYTES_MAX: usize = 16 << 20;
@@ -48,6 +50,9 @@ pub(crate) struct PagingState {
     pub(crate) position: Option<Vec<u8>>,
     /// The remaining `LIMIT`, in rows.
     pub(crate) remaining_limit: Option<u64>,
+    /// Whether the partition is known to have more than a static row, although it may have returned
+    /// no row yet.
+    pub(crate) has_discarded_rows: bool,
     /// The partition's rows returned by earlier pages.
     pub(crate) rows_returned: u32,
 }
@@ -61,7 +66,8 @@ impl PagingState {
         let position_flag = if self.position.is_some() { HAS_POSITION } else { 0 };
         let limit_flag = if self.remaining_limit.is_some() { HAS_LIMIT } else { 0 };
         let token_flag = if self.token.is_some() { HAS_TOKEN } else { 0 };
-        out.put_u8(position_flag | limit_flag | token_flag);
+        let discarded_flag = if self.has_discarded_rows { HAS_DISCARDED_ROWS } else { 0 };
+        out.put_u8(position_flag | limit_flag | token_flag | discarded_flag);
         out.put_bytes_varint(&self.key);
         if let Some(token) = self.token {
             out.put_i64_be(token.0);
@@ -79,16 +85,26 @@ impl PagingState {
     }
 
     /// Decodes a client's paging state and checks that it belongs to `table`.
+    ///
+    /// # Errors
+    ///
+    /// Fails as an invalid request. After Cassandra's protocol error, drivers close the connection.
     pub(crate) fn decode(bytes: &[u8], table: TableId) -> Result<PagingState> {
-        let invalid = || Error::protocol("Invalid value for the paging state");
+        let invalid = || {
+            Error::invalid(
+                "Invalid value for the paging state: it is damaged, or from another kind of \
+                 server; run the query again from its first page",
+            )
+        };
         let Some((body, checksum)) = bytes.split_last_chunk::<4>() else { return Err(invalid()) };
         if Reader::new(checksum).u32_le() != Ok(crc32_salted(SALT, body)) {
             return Err(invalid());
         }
         let state = Self::read(body).map_err(|_| invalid())?;
         if state.table != table {
-            return Err(Error::protocol(
-                "Invalid value for the paging state: it belongs to another table",
+            return Err(Error::invalid(
+                "Invalid value for the paging state: it belongs to another table, or to one that \
+                 was dropped; run the query again from its first page",
             ));
         }
         Ok(state)
@@ -113,11 +129,22 @@ impl PagingState {
         }
         let remaining_limit = if flags & HAS_LIMIT == 0 { None } else { Some(reader.varint()?) };
         let rows_returned = u32::try_from(reader.varint()?).map_err(|_| reader.error("a count"))?;
-        if !reader.is_empty() || flags & !(HAS_POSITION | HAS_LIMIT | HAS_TOKEN) != 0 {
+        if !reader.is_empty()
+            || flags & !(HAS_POSITION | HAS_LIMIT | HAS_TOKEN | HAS_DISCARDED_ROWS) != 0
+        {
             return Err(reader.error("the end of a paging state"));
         }
         let table = TableId(table);
-        Ok(PagingState { table, key, token, position, remaining_limit, rows_returned })
+        let has_discarded_rows = flags & HAS_DISCARDED_ROWS != 0;
+        Ok(PagingState {
+            table,
+            key,
+            token,
+            position,
+            remaining_limit,
+            has_discarded_rows,
+            rows_returned,
+        })
     }
 }
 
@@ -132,6 +159,7 @@ mod tests {
             token: Some(Token(-5)),
             position: Some(vec![0x30, 1, 2, 0x80]),
             remaining_limit: Some(300),
+            has_discarded_rows: true,
             rows_returned: 7,
         }
     }

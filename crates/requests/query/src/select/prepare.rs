@@ -13,12 +13,12 @@ use super::aggregate::{Aggregates, Grouping};
 use super::columns::NeededColumns;
 use super::elements::element_selectors;
 use super::scan::ScanLimit;
-use super::selector::{Selector, SelectorCompiler, has_alias};
+use super::selector::{Selector, SelectorCompiler, has_alias, resolve_alias};
 use super::sort::{SortColumn, SortKey};
 use crate::names::column_spec;
 use crate::restriction::{
     ColumnRef, IndexUsage, RankedOrdering, Restrictions, RestrictionsBuilder, find_column,
-    without_excluded_indexes,
+    has_index_limits, without_excluded_indexes,
 };
 use crate::row::RowProjection;
 use crate::term::{Receiver, Term, TermCompiler};
@@ -191,8 +191,8 @@ fn compile_restrictions(
     let keyspace = compiler.schema.keyspace(&table.keyspace);
     let implicit_filtering =
         keyspace.is_some_and(|keyspace| keyspace.kind == KeyspaceKind::Virtual);
+    builder.dialect = compiler.dialect;
     let mut restrictions = builder.finish(only_static, implicit_filtering)?;
-    restrictions.dialect = compiler.dialect;
     restrictions.include_indexes(statement.included_indexes.as_deref().unwrap_or_default())?;
     Ok(restrictions)
 }
@@ -364,7 +364,9 @@ fn compile_ordering(
         let key = SortKey::Column(ordering.column);
         return Ok((false, Some(vec![SortColumn { key, ty: CqlType::Float, descending: true }])));
     }
-    if restrictions.index_usage != IndexUsage::None {
+    if restrictions.index_usage != IndexUsage::None
+        && has_index_limits(statement.allow_filtering, restrictions.dialect)
+    {
         return Err(Error::invalid(
             "ORDER BY with 2ndary indexes is not supported, except for ANN queries.",
         ));
@@ -377,8 +379,11 @@ fn compile_ordering(
     let mut reversed = None;
     let mut sort = Vec::new();
     let mut next_column = 0;
-    for ordering in &statement.order_by {
-        let ast::Selector::Column(name) = &ordering.selector else {
+    let selectors: Vec<&ast::Selector> = (statement.order_by.iter())
+        .map(|ordering| resolve_alias(table, statement, &ordering.selector))
+        .collect();
+    for (ordering, selector) in statement.order_by.iter().zip(&selectors) {
+        let ast::Selector::Column(name) = selector else {
             return Err(Error::invalid(format!(
                 "ORDER BY {} requires ALLOW FILTERING, and cannot be combined with DISTINCT or \
                  PER PARTITION LIMIT",
@@ -411,8 +416,8 @@ fn compile_ordering(
         }
         next_column += 1;
         // As in Cassandra, a repeated column keeps its first place and takes its last direction.
-        let last = statement.order_by.iter().rfind(|other| other.selector == ordering.selector);
-        let descending = last.unwrap_or(ordering).direction == Direction::Descending;
+        let last = statement.order_by.iter().zip(&selectors).rfind(|(_, other)| *other == selector);
+        let descending = last.map_or(ordering, |(last, _)| last).direction == Direction::Descending;
         let is_reversed = descending != definition.descending;
         if reversed.is_some_and(|reversed| reversed != is_reversed) {
             return Err(Error::invalid("Unsupported order by relation"));

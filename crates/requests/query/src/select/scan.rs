@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use helenus_cluster::members::{EXACT_AGGREGATES_LEVEL, SCAN_DIGEST_LEVEL};
+use helenus_cluster::members::SCAN_DIGEST_LEVEL;
 use helenus_cluster::speculative_retry::SpeculativeRetry;
 use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
@@ -319,8 +319,7 @@ impl RangeScan {
         let has_memory = self.lookahead_bytes() < LOOKAHEAD_BYTES && !services.memory.is_low();
         let plan = &self.template.query.plan;
         let schema = services.metadata.schema();
-        let peers_agree = self.template.query.aggregates.suits_older_peers()
-            || services.metadata.borrow_state().feature_level >= EXACT_AGGREGATES_LEVEL;
+        let peers_agree = plan.can_delegate(services.metadata.borrow_state().feature_level);
         // Peers would plan the statement differently once the table has been altered.
         // They also cannot tell when the client of an expensive statement leaves.
         let can_delegate = !context.is_expensive()

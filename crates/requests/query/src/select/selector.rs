@@ -15,7 +15,7 @@ use helenus_schema::Table;
 
 use crate::dialect::cassandra;
 use crate::function::{
-    ArithmeticMode, Call, cast_function, format_argument, native_name,
+    ArithmeticMode, Call, Function, cast_function, format_argument, native_name,
 };
 use crate::restriction::{ColumnRef, SearchIndex, find_column};
 use crate::term::{Receiver, Term, TermCompiler};
@@ -147,6 +147,12 @@ impl Selector {
             | Selector::CellMetadata { sub_selector: None, .. }
             | Selector::Aggregate { argument: None, .. } => &[],
         }
+    }
+
+    /// Returns whether the expression can fail with an overflow.
+    pub(super) fn has_checked_call(&self) -> bool {
+        matches!(self, Selector::Call(call) if matches!(call.function, Function::Checked(_)))
+            || self.operands().iter().any(Selector::has_checked_call)
     }
 
     /// Returns the number of terms, apart from those of the operands.
@@ -603,6 +609,24 @@ pub(super) fn type_inference_error(syntax: &str) -> Error {
         "Cannot infer type for term {syntax} in selection clause (try using a cast to force a \
          type)"
     ))
+}
+
+/// Returns the selected expression for which an element of `GROUP BY` or `ORDER BY` stands, or else
+/// the element itself. Aliases need `ALLOW FILTERING`, and a column hides an alias of the same name.
+pub(super) fn resolve_alias<'s>(
+    table: &Table,
+    statement: &'s ast::Select,
+    element: &'s ast::Selector,
+) -> &'s ast::Selector {
+    if let (ast::Selector::Column(name), ast::Selection::List(list)) =
+        (element, &statement.selection)
+        && statement.allow_filtering
+        && table.column(name.as_str()).is_none()
+        && let Some(aliased) = list.iter().find(|selected| has_alias(selected, name))
+    {
+        return &aliased.selector;
+    }
+    element
 }
 
 pub(super) fn has_alias(selected: &ast::AliasedSelector, name: &ast::Identifier) -> bool {

@@ -96,6 +96,8 @@ pub(super) struct SelectProgress {
     pub(super) last_emitted: Option<(PartitionKey, Option<Slice>)>,
     /// The rows emitted so far from the partition of `last_emitted`, including earlier pages.
     pub(super) last_partition_rows: u64,
+    /// Whether a short page has read rows of that partition, even if it has emitted none.
+    pub(super) last_partition_has_rows: bool,
     /// Whether a row was left for the next page.
     pub(super) is_page_full: bool,
     /// Rows read, including those that were not emitted.
@@ -202,7 +204,8 @@ impl<'a, 'w> RowSink<'a, 'w> {
         progress.key = Some(key.clone());
         progress.rows_read += u64::from(static_row.is_some());
         // A short page can end in a partition that has returned nothing yet.
-        progress.partition_has_rows = progress.partition_rows > 0;
+        progress.partition_has_rows =
+            progress.partition_rows > 0 || (is_resumed && progress.last_partition_has_rows);
         progress.filter_partition(key, static_row, self.meter)?;
         if !progress.partition_matches {
             return Ok(Flow::NextPartition);
@@ -225,9 +228,16 @@ impl<'a, 'w> RowSink<'a, 'w> {
     }
 
     fn leave_partition(&mut self) -> Result<Flow> {
-        let is_static_only =
-            !self.progress.partition_has_rows && self.plan.restrictions.selects_whole_partitions();
-        if is_static_only {
+        let SelectProgress { filter, key, static_matches, .. } = &*self.progress;
+        let is_static_only = !self.progress.partition_has_rows && self.progress.partition_matches;
+        if is_static_only
+            && self.plan.accepts_static_row(
+                filter.as_deref(),
+                key.as_ref(),
+                static_matches,
+                self.meter,
+            )?
+        {
             self.progress.current.clear_row(&self.plan.projection);
             return self.try_emit(None, &[]);
         }

@@ -346,6 +346,10 @@ impl AggregateStep {
             return Err(not_an_aggregate());
         };
         let aggregates = plan.aggregates.clone().ok_or_else(not_an_aggregate)?;
+        // A coordinator of the previous release then computes the step itself.
+        if !plan.can_delegate(services.metadata.borrow_state().feature_level) {
+            return Err(Error::server("the coordinator may have another plan"));
+        }
         let keyspace = schema.keyspace(keyspace).ok_or_else(not_an_aggregate)?.id;
         let consistency = Consistency::decode(request.consistency)?;
         let masks = request.is_masked.then(|| ColumnMasks::new(&plan.table, false).map(Arc::new));

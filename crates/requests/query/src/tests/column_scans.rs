@@ -41,7 +41,7 @@ const QUERIES: [(&str, &str); 24] = [
     ("k, c, d * 2 AS twice", "ORDER BY s DESC, twice, -c, (i + 1) * 2, token(k)"),
 ];
 
-fn pick<T: Copy>(random: &SeededRandom, choices: &[T]) -> T {
+pub(super) fn pick<T: Copy>(random: &SeededRandom, choices: &[T]) -> T {
     choices[random.below(choices.len() as u64) as usize]
 }
 

@@ -174,7 +174,8 @@ fn disjunctions_and_having_are_shown_with_their_place() {
     check(
         &node(),
         "
-SELECT * FROM t WHERE n = 1 OR v IS NULL ALLOW FILTERING => n = ? OR v IS NULL, on the replicas
+SELECT * FROM t WHERE n = 1 OR v IS NULL ALLOW FILTERING => n = ? OR v IS NULL, on the coordinator
+        SELECT * FROM t WHERE n = 1 OR v IS NOT NULL ALLOW FILTERING => IS NOT NULL, on the replicas
 SELECT * FROM t WHERE n = 1 OR n = 2 ALLOW FILTERING => access: scan of the whole table
 SELECT * FROM t WHERE s = 1 OR n = 2 ALLOW FILTERING => s = ? OR n = ?, on the coordinator
 SELECT k FROM t HAVING sum(n) > 1 ALLOW FILTERING => having: sum(n) > ?, on the coordinator

@@ -40,14 +40,14 @@ fn filters_select_the_same_rows_with_and_without_indexes() {
             node.run(&format!("CREATE INDEX ON t ({column}) USING 'sai'")).unwrap();
         }
         for (filter, expected) in [
-            ("v IS NULL", "3 5"),
+            ("v IS NULL", "3 5 null"),
             ("v IS NOT NULL AND v = 10", "1 4"),
-            ("having IS NULL", "2 6"),
+            ("having IS NULL", "2 null 6"),
             ("m IS NOT NULL", "1 4"),
             ("f IS NOT NULL", "2"),
             ("s IS NULL", "4 5"),
             ("s IS NOT NULL", "1 2 3 null 6"),
-            ("k IS NULL OR c IS NULL", ""),
+            ("k IS NULL OR c IS NULL", "null"),
             ("k = 2 AND k IS NOT NULL AND c IS NOT NULL", "4 5"),
             ("v = 20 OR v = 30", "2 6"),
             ("v = 30 OR v = 10 AND c > 1", "4 6"),
@@ -56,9 +56,9 @@ fn filters_select_the_same_rows_with_and_without_indexes() {
             ("(k = 1 AND (c) > (1))", "2 3"),
             ("v IN () OR v BETWEEN 11 AND 20 OR having LIKE 'b%'", "2 5"),
             ("m CONTAINS 2 OR m[1] = 1 OR f NOT CONTAINS 1", "1 2 4"),
-            ("k = 3 OR v IS NULL", "3 5 6"),
+            ("k = 3 OR v IS NULL", "3 5 null 6"),
             ("k = 3 OR s = 1", "1 2 3 null 6"),
-            ("s = 1 OR v = 10", "1 2 3 4"),
+            ("s = 1 OR v = 10", "1 2 3 4 null"),
             ("(c = 2 AND s = 1 OR s IS NULL OR s = 3) AND (v = 20 OR s = 3 OR c = 5)", "2 5 6"),
             ("k IN (1, 2) AND (s = 3 OR v != 10)", "2"),
         ] {
@@ -67,8 +67,30 @@ fn filters_select_the_same_rows_with_and_without_indexes() {
             check(&node, &format!("SELECT count(*) FROM t WHERE {filter}"), &count);
         }
     }
-    check(&node, "SELECT c FROM t WHERE c = 2 OR v IS NULL PER PARTITION LIMIT 1", "2 5");
+    check(&node, "SELECT c FROM t WHERE c = 2 OR v IS NULL PER PARTITION LIMIT 1", "2 5 null");
     check(&node, "SELECT DISTINCT k FROM t WHERE s = 3 OR s IS NULL", "2 3");
+}
+
+#[test]
+fn static_row_has_no_clustering_collection_to_lack_an_element() {
+    let node = node();
+    node.run("CREATE TABLE u (k int, c frozen<set<int>>, s int STATIC, PRIMARY KEY (k, c))")
+        .unwrap();
+    node.run("UPDATE u SET s = 1 WHERE k = 1").unwrap();
+    node.run("UPDATE u SET s = 2 WHERE k = 2").unwrap();
+    check(&node, "SELECT k FROM u WHERE s = 2 OR c NOT CONTAINS 1", "2");
+}
+
+#[test]
+fn index_rejects_no_filter() {
+    let node = node();
+    node.run("ALTER TABLE t ADD x vector<float, 2>").unwrap();
+    node.run("UPDATE t SET x = [1, 2] WHERE k = 1 AND c = 2").unwrap();
+    node.run("CREATE INDEX ON t (x) USING 'sai'").unwrap();
+    node.run("CREATE INDEX ON t (having)").unwrap();
+    check(&node, "SELECT c FROM t WHERE x = [1, 2]", "2");
+    check(&node, "SELECT c FROM t WHERE k IN (1, 2) AND having = 'a'", "1");
+    check(&node, &format!("SELECT c FROM t WHERE having = '{}'", "a".repeat(70_000)), "");
 }
 
 #[test]

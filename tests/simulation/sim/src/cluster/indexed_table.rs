@@ -397,18 +397,14 @@ fn extended_predicate(random: &dyn Random, columns: [&'static str; 3]) -> (Strin
     let [(a, matches_a), (b, matches_b), (c, matches_c)] = columns.map(|column| {
         if random.next_bool(0.3) { null_test(random, column) } else { predicate(random, column) }
     });
-    let used = 1 + random.below(3) as usize;
-    let (relation, matches): (String, Predicate) = match used {
+    match 1 + random.below(3) {
         1 => null_test(random, columns[0]),
         2 => (format!("({a} OR {b})"), Box::new(move |row| matches_a(row) || matches_b(row))),
         _ => (
             format!("({a} OR {b} AND {c})"),
             Box::new(move |row| matches_a(row) || (matches_b(row) && matches_c(row))),
         ),
-    };
-    // A relation on any other column excludes a partition that has only static cells.
-    let is_static = columns[..used].iter().all(|column| matches!(*column, "s" | "t"));
-    (relation, Box::new(move |row| (is_static || row.contains_key(&("c", 0))) && matches(row)))
+    }
 }
 
 fn null_test(random: &dyn Random, column: &'static str) -> (String, Predicate) {

@@ -156,9 +156,7 @@ fn model_cases(rows: &[Row]) -> Vec<(String, Vec<Row>)> {
         ("WHERE token(k) > 0", |row| token(row) > 0),
         ("WHERE k = 7", |row| row[K] == Some(7)),
         ("WHERE k > 30", |row| row[K] > Some(30)),
-        ("WHERE s = 1 OR g IS NULL", |row| {
-            row[C].is_some() && (row[S] == Some(1) || row[G].is_none())
-        }),
+        ("WHERE s = 1 OR g IS NULL", |row| row[S] == Some(1) || row[G].is_none()),
     ];
     let mut cases = Vec::new();
     for (filter, matches) in filters {

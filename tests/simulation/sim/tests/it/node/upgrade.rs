@@ -150,6 +150,39 @@ fn peers_aggregate_decimals_only_after_the_finalization() {
     assert_eq!(run(), [true; 3]);
 }
 
+/// An older binary would wrap around, or compute other groups for an alias.
+#[test]
+fn peers_check_for_overflow_and_resolve_aliases_only_after_the_finalization() {
+    let cluster = upgraded_cluster(49, 3, 4);
+    cluster.await_all_up();
+    cluster.create_keyspace("sole", 1);
+    cluster.ddl("CREATE TABLE sole.t (k int PRIMARY KEY)");
+    for k in 0..20 {
+        let insert = format!("INSERT INTO sole.t (k) VALUES ({k})");
+        cluster.execute(0, &insert, Consistency::One).unwrap();
+    }
+    let peer_steps = || {
+        let steps = |node| cluster.node(node).services().aggregate_metrics.steps.get();
+        steps(1) + steps(2)
+    };
+    let uses_peers = |cql: &str| {
+        let steps = peer_steps();
+        cluster.execute(0, cql, Consistency::One).unwrap();
+        peer_steps() > steps
+    };
+    let queries = [
+        "SELECT k FROM sole.t GROUP BY k",
+        "SELECT sum(k * 2) FROM sole.t",
+        "SELECT k AS a FROM sole.t GROUP BY a ALLOW FILTERING",
+    ];
+    assert_eq!(queries.map(uses_peers), [true, false, false]);
+    cluster.admin(0, FinalizeUpgrade).unwrap();
+    assert_eq!(queries.map(uses_peers), [true; 3]);
+    let overflow = "SELECT max(k * 120000000) FROM sole.t";
+    let error = cluster.execute(0, overflow, Consistency::One).unwrap_err();
+    assert!(error.message.contains("k * 120000000 overflows"), "{error:?}");
+}
+
 #[test]
 fn level_rises_only_with_the_command() {
     let cluster = upgraded_cluster(1, 3, OLD_LEVEL);

@@ -130,9 +130,7 @@ fn filtered_queries_match_a_single_replica(seeds: Range<u64>) {
             let mut filters = vec!["s > 'xx'", "s < 'z' AND t > 'x'"];
             if !query.cql.contains("DISTINCT") {
                 filters.extend(["v > 'y'", "v < 'y' AND w > 'x'", "t > 'x' AND w < 'z'"]);
-                if !query.cql.contains("p IN") && !query.cql.contains("ORDER BY") {
-                    filters.extend(["m CONTAINS KEY 1", "m CONTAINS KEY 2 AND v > 'x'"].repeat(3));
-                }
+                filters.extend(["m CONTAINS KEY 1", "m CONTAINS KEY 2 AND v > 'x'"].repeat(3));
             }
             let filter = filters[cluster.random_index(filters.len())];
             query.cql = if query.cql.contains("WHERE") {

@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_millis(40);
 const LINK_LATENCY: Duration = Duration::from_micros(1500);
 
 /// Each takes several timeouts' worth of replica pages.
-const QUERIES: [&str; 13] = [
+const QUERIES: [&str; 15] = [
     "SELECT * FROM k.t",
     "SELECT k, a, b FROM k.t WHERE k = 1",
     "SELECT k, a, b FROM k.t WHERE k = 1 ORDER BY a DESC",
@@ -29,6 +29,9 @@ const QUERIES: [&str; 13] = [
     "SELECT * FROM k.t WHERE x = 7 PER PARTITION LIMIT 2 ALLOW FILTERING",
     "SELECT * FROM k.t WHERE k = 4 AND x = 7 ORDER BY a DESC ALLOW FILTERING",
     "SELECT * FROM k.t WHERE w = 0 AND v = 5 ALLOW FILTERING",
+    "SELECT * FROM k.t WHERE s = 4 AND v IS NULL ALLOW FILTERING",
+    // The first page discards all live rows, and no later one may return the static row instead.
+    "SELECT * FROM k.t WHERE k = 5 AND v IS NULL ORDER BY a DESC ALLOW FILTERING",
 ];
 
 fn start(replication_factor: usize, timeout: Option<Duration>) -> SimCluster {
@@ -52,13 +55,13 @@ fn start(replication_factor: usize, timeout: Option<Duration>) -> SimCluster {
     let all_a = Vec::from_iter((0..60).map(|a| a.to_string())).join(", ");
     let grid = format!("a IN ({all_a}) AND b IN ({all_a})");
     let writes = [
-        // Partitions 1 to 3 are mostly dead. Partition 2 has only a static row.
-        format!("DELETE FROM k.t WHERE k IN (1, 2, 3) AND {grid}"),
+        // Partitions 1 to 3 and 5 are mostly dead. Partition 2 has only a static row.
+        format!("DELETE FROM k.t WHERE k IN (1, 2, 3, 5) AND {grid}"),
         "UPDATE k.t SET v = 1 WHERE k = 1 AND a IN (0, 59) AND b IN (5, 70)".to_owned(),
-        "UPDATE k.t SET v = 1 WHERE k = 3 AND a = 59 AND b IN (70, 71, 72)".to_owned(),
+        "UPDATE k.t SET v = 1 WHERE k IN (3, 5) AND a = 59 AND b IN (70, 71, 72)".to_owned(),
         format!("UPDATE k.t SET w = 0, v = 1, x = 1 WHERE k = 4 AND {grid}"),
         "UPDATE k.t SET v = 5, x = 7 WHERE k = 4 AND a IN (0, 57, 58, 59) AND b = 9".to_owned(),
-        "UPDATE k.t SET s = 4 WHERE k IN (1, 2, 4)".to_owned(),
+        "UPDATE k.t SET s = 4 WHERE k IN (1, 2, 4, 5)".to_owned(),
     ];
     for write in writes {
         cluster.execute(0, &write, Consistency::All).unwrap();
