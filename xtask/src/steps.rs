@@ -165,6 +165,7 @@ pub(crate) const CI: &[Step] = &[
         after: &[],
         commands: &[
             "tests/run gray target/debug/helenus -k 'failed_disk or cut_link or rolled_back'",
+            "tests/run gray target/debug/helenus -k erased_seed",
         ],
     },
     Step {
