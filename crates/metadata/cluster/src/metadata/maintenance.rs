@@ -185,7 +185,7 @@ async fn next_voter_change(
     // Demoting one of an even number of voters shrinks the quorum without reducing fault tolerance.
     // With an odd number, a dead voter is demoted only if it can be replaced, since it may return
     // while another voter is down.
-    if let Some(dead_voter) = dead_voter.filter(|_| voter_count % 2 == 0) {
+    if let Some(dead_voter) = dead_voter.filter(|_| voter_count.is_multiple_of(2)) {
         return (with_vote(dead_voter, false), false);
     }
     (None, should_retry)

@@ -163,8 +163,7 @@ impl LocalStore {
             .configure(metadata.epoch(), &metadata.roles().service_levels().shares());
         let counter_id =
             CounterId { host: identity.host_id.0, generation: identity.counter_generation };
-        let clock = platform.clock.clone();
-        let start_count = identity.gossip_generation;
+        let (clock, start_count) = (platform.clock.clone(), identity.gossip_generation);
         let outbox = Arc::new(Outbox::new(engine.clone(), metadata.clone(), clock, start_count));
         let identity = Arc::new(IdentityFile::new(platform.disk.clone(), dir.clone(), identity));
         let snapshots = Arc::new(Snapshots {
