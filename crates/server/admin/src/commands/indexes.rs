@@ -32,8 +32,10 @@ fn check_names(table: &Table, names: &[String]) -> Result<()> {
 /// Returns the change that gives the text indexes in `names`, or all if there are none, the latest
 /// version of their analyzers.
 fn upgrade_analyzers(state: &ClusterState, table: TableId, names: &[String]) -> Option<Change> {
-    let table = state.schema.table_by_id(table).filter(|_| state.feature_level >= FOLDING_LEVEL)?;
-    let mut table = Table::clone(table);
+    if state.feature_level < FOLDING_LEVEL {
+        return None;
+    }
+    let mut table = Table::clone(state.schema.table_by_id(table)?);
     let mut is_changed = false;
     for index in &mut table.indexes {
         if names.is_empty() || names.contains(&index.name) {
@@ -79,9 +81,13 @@ impl Command for RebuildIndex {
         }
         let description = format!("{}.{}", self.keyspace, table.name);
         // Discards the table's index files and waits for their replacements. Blocks on disk I/O.
-        spawn_task(node, "rebuild_index", description, |node, task| async move {
+        spawn_task(node, "rebuild_index", description, move |node, task| async move {
             begin_table(&task, &table)?;
-            let rebuild = node.maintenance.rebuild_indexes(table.id, || {
+            // The new analyzer has started a build already, whose file must not be deleted.
+            if !needs_upgrade {
+                node.maintenance.discard_indexes(table.id)?;
+            }
+            let rebuild = node.maintenance.await_indexes(table.id, || {
                 // An index may be dropped during the rebuild.
                 let schema = node.store.metadata.schema();
                 let table = schema.table_by_id(table.id);

@@ -252,12 +252,15 @@ impl StorageMaintenance {
         .await
     }
 
-    /// Discards the index files of `table` and waits until `is_built`, which is polled at least
-    /// once a second. Blocks on disk I/O.
-    pub async fn rebuild_indexes(&self, table: TableId, is_built: impl Fn() -> bool) -> Result<()> {
+    /// Discards the index files of `table`, which starts their rebuild. Blocks on disk I/O.
+    pub fn discard_indexes(&self, table: TableId) -> Result<()> {
+        ignore_dropped_table(self.engine().rebuild_indexes(table)).map(drop)
+    }
+
+    /// Waits until `is_built`, which is polled at least once a second, or until an index build fails.
+    pub async fn await_indexes(&self, table: TableId, is_built: impl Fn() -> bool) -> Result<()> {
         let engine = self.engine();
         let failures_before = engine.metrics().index_build_failures.get();
-        ignore_dropped_table(engine.rebuild_indexes(table))?;
         self.wait_until(JobKind::IndexBuild, || match is_built() {
             false
                 if engine.integrity().corrupt_sstables().iter().any(|file| file.table == table) =>
