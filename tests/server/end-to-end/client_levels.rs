@@ -34,6 +34,8 @@ fn lone_node_serves_a_keyspace_of_three_replicas() {
     assert_prints(&run(&format!("INSERT INTO k.t (k, v) VALUES (1, 'old'); {SELECT}")), "old");
     assert_prints(&run("UPDATE k.t SET v = 'new' WHERE k = 1 IF v = 'old'"), "True");
     assert_prints(&run("UPDATE k.t SET v = 'lost' WHERE k = 1 IF v = 'old'"), "False,new");
+    let plan = text(&run(&format!("EXPLAIN {SELECT}")));
+    assert!(plan.contains("ONE") && !plan.contains("rejected"), "{plan}");
     let copies = "COPY k.t TO 'a.csv'; TRUNCATE k.t; COPY k.t FROM 'a.csv';
         COPY (SELECT * FROM k.t) TO STDOUT";
     assert_prints(&run(copies), "1,new");
