@@ -21,14 +21,9 @@ const COLUMN_BLOCKS_VARIABLE: &str = "TEST_HELENUS_COLUMN_BLOCKS";
 /// The memory of a machine that does not report it.
 const ASSUMED_MEMORY_BYTES: u64 = 2 << 30;
 
-/// The beginnings of the variables whose misspelling would leave the node unprotected.
-const PROTECTION_PREFIXES: [&str; 5] = [
-    "HELENUS_AUDIT",
-    "HELENUS_AUTH",
-    "HELENUS_CLUSTER_SECRET",
-    "HELENUS_ENCRYPTION",
-    "HELENUS_TLS",
-];
+/// The words that mark a variable whose misspelling would leave the node unprotected.
+const PROTECTION_WORDS: [&str; 7] =
+    ["AUDIT", "AUTH", "ENCRYPT", "PASSWORD", "SECRET", "SSL", "TLS"];
 
 /// A configuration that cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -164,7 +159,8 @@ fn check_protection_variables(
     let variable_name = |key: &str| format!("HELENUS_{}", key.replace('.', "_").to_uppercase());
     let known: Vec<String> = keys.values().iter().map(|(key, _)| variable_name(key)).collect();
     for (name, _) in variables {
-        let is_protection = PROTECTION_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        let is_protection =
+            name.starts_with("HELENUS_") && PROTECTION_WORDS.iter().any(|word| name.contains(word));
         // Kubernetes defines these for a service with a name such as `helenus-tls`.
         let is_service_link = name.contains("_SERVICE_") || name.contains("_PORT");
         if is_protection && !is_service_link && !known.contains(name) {

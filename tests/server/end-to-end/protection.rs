@@ -48,7 +48,13 @@ fn setting_without_effect_is_refused() {
 
 #[test]
 fn misspelled_variable_for_protection_is_refused() {
-    for name in ["HELENUS_AUTH_AUTHENTICATER", "HELENUS_TLS", "HELENUS_ENCRYPTION_KEY"] {
+    for name in [
+        "HELENUS_AUTH_AUTHENTICATER",
+        "HELENUS_TLS",
+        "HELENUS_ENCRYPTION_KEY",
+        "HELENUS_SUPERUSER_PASSWORD",
+        "HELENUS_CLIENT_TLS",
+    ] {
         assert_refused(&config(&[], &[(name, "s3cret")]), name);
     }
     let links = [("HELENUS_TLS_SERVICE_HOST", "127.0.0.1"), ("HELENUS_TLS_PORT", "tcp://[::1]:1")];
