@@ -342,13 +342,13 @@ def test_backup_survives_and_heals_corruption(new_machine, tmp_path):
         assert nodes[2].execute(f"SELECT a FROM k.{table}") == KEYS
 
 
-def start_with_one_seed(new_machine):
+def start_with_one_seed(new_machine, *settings):
     """The first node has no seeds, and the others list it."""
     nodes = [new_machine() for _ in range(3)]
     for node in nodes[1:]:
         node.settings.append(launcher.seeds(nodes[0]))
     for node in nodes:
-        node.settings.append("cluster.replace_delay=2s")
+        node.settings += ["cluster.replace_delay=2s", *settings]
         node.start()
     wait_until_all_up(nodes)
     nodes[0].execute(f"CREATE KEYSPACE k WITH {replication(3)}")
@@ -372,8 +372,11 @@ def test_erased_seed_joins_its_running_peers(new_machine):
     assert f"Warning: {seed.address} would start a new cluster" in peer.command("status")
 
 
-def test_erased_seed_keeps_the_rows_that_it_took_while_its_peers_were_down(new_machine):
-    seed, *peers = nodes = start_with_one_seed(new_machine)
+def test_erased_seed_keeps_the_rows_that_it_took_while_its_peers_were_down(new_machine, tmp_path):
+    key = tmp_path / "master.key"
+    key.touch(mode=0o600)
+    key.write_text(os.urandom(32).hex())
+    seed, *peers = nodes = start_with_one_seed(new_machine, f"encryption.key_file={key}")
     for node in nodes:
         node.kill()
     shutil.rmtree(seed.mount_point / "data")
@@ -389,6 +392,6 @@ def test_erased_seed_keeps_the_rows_that_it_took_while_its_peers_were_down(new_m
     seed.restart(launcher.seeds(*peers))
     wait_until_all_up(nodes)
     assert command in seed.command("status")
-    seed.command(*command.split())
+    run(seed.binary, *command.split())
     assert peers[0].execute("SELECT a FROM k_rescued.t") == [-1]
     assert peers[0].execute("SELECT a FROM k.t") == KEYS

@@ -21,6 +21,8 @@ use crate::store::{DirectoryStore, Store};
 /// The directory of the key objects in a repository or snapshot.
 pub const KEYS: &str = "keys";
 const SUFFIX: &str = ".keys";
+/// A copy of all key objects of a snapshot, for nodes that can read its files but cannot list them.
+const BUNDLE: &str = "keys/bundle";
 /// Enough for ten thousand rotations.
 const OBJECT_BYTES_MAX: u64 = 1 << 20;
 /// The size of the largest SSTable header, rounded up.
@@ -73,6 +75,23 @@ pub(crate) struct StoredKeys {
     locked: SortedMap<KeyId, KeyId>,
 }
 
+impl StoredKeys {
+    /// Adds the keys of one object to `keyring`.
+    fn import(&mut self, keyring: &Keyring, bytes: &[u8], location: &str) {
+        for encoded in bytes.chunks(WrappedKey::BYTES) {
+            match WrappedKey::decode(encoded).map(|wrapped| (keyring.import(&wrapped), wrapped)) {
+                Ok((Ok(()), wrapped)) => {
+                    self.imported.insert(wrapped.id());
+                }
+                Ok((Err(KeyError::WrongMasterKey { .. }), wrapped)) => {
+                    self.locked.insert(wrapped.id(), wrapped.master());
+                }
+                _ => tracing::warn!(object = location, "skipping a corrupt data key"),
+            }
+        }
+    }
+}
+
 /// Makes the data keys in `store` readable that a configured master key unwraps.
 ///
 /// The others may belong to another cluster. They are reported when a file needs them.
@@ -85,19 +104,33 @@ pub(crate) async fn import(disk: &dyn Disk, store: &dyn Store) -> Result<StoredK
             Err(BackupError::Missing(_)) => continue,
             result => result?,
         };
-        for encoded in bytes.chunks(WrappedKey::BYTES) {
-            match WrappedKey::decode(encoded).map(|wrapped| (keyring.import(&wrapped), wrapped)) {
-                Ok((Ok(()), wrapped)) => {
-                    stored.imported.insert(wrapped.id());
-                }
-                Ok((Err(KeyError::WrongMasterKey { .. }), wrapped)) => {
-                    stored.locked.insert(wrapped.id(), wrapped.master());
-                }
-                _ => tracing::warn!(object = store.location(key), "skipping a corrupt data key"),
-            }
-        }
+        stored.import(keyring, &bytes, &store.location(key));
     }
     Ok(stored)
+}
+
+/// Writes the bundle of the snapshot in `store`, if it has keys.
+pub(crate) async fn write_bundle(store: &dyn Store) -> Result<()> {
+    let mut bundle = Vec::new();
+    for key in store.list(KEYS).await?.keys().filter(|key| key.ends_with(SUFFIX)) {
+        bundle.extend_from_slice(&store.get_all(key, OBJECT_BYTES_MAX).await?);
+    }
+    if bundle.is_empty() {
+        return Ok(());
+    }
+    store.put_all(BUNDLE, bundle).await
+}
+
+/// Like [`import`], for the bundle of the snapshot in the directory `dir` of `store`.
+pub(crate) async fn import_bundle(disk: &dyn Disk, store: &dyn Store, dir: &str) -> Result<()> {
+    let Some(keyring) = disk.keyring() else { return Ok(()) };
+    let key = format!("{dir}/{BUNDLE}");
+    match store.get_all(&key, OBJECT_BYTES_MAX).await {
+        Ok(bytes) => StoredKeys::default().import(keyring, &bytes, &store.location(&key)),
+        Err(BackupError::Missing(_)) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }
 
 /// Fails if `start` is the beginning of an SSTable that this node cannot decrypt.

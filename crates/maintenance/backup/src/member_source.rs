@@ -7,12 +7,12 @@ use helenus_storage::model::{TableId, TokenRanges};
 
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::keys::DirectoryKeys;
+use crate::keys;
 use crate::manifest::{self, Manifest, SECOND_CLUSTER_TAG_PREFIX, SNAPSHOT_FILE_NAME};
 use crate::member_store::MemberStore;
 use crate::message::{SnapshotPart, SourceId};
 use crate::source::{RestoreSource, is_snapshot};
-use crate::store::Store;
+use crate::store::{self, Store};
 
 /// Reads the manifests of `parts` and combines them. The first that has a keyspace defines it.
 pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Result<RestoreSource> {
@@ -20,6 +20,11 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
     let mut manifests = Vec::new();
     for part in parts {
         manifests.push(load(&*store, part).await?);
+        // That cluster had its own data keys.
+        if part.tag.starts_with(SECOND_CLUSTER_TAG_PREFIX) {
+            let dir = format!("{}/{}", part.host, part.tag);
+            keys::import_bundle(&*context.disk, &*store, &dir).await?;
+        }
     }
     let times = manifests.iter().map(|manifest| manifest.created_at_micros);
     let taken_at_micros = times.min().unwrap_or(i64::MIN);
@@ -29,7 +34,7 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
 
 /// Returns the snapshot that `urls` names if it is the one in which this node has saved the rows of
 /// a second cluster. No other node can reach its directory.
-pub(crate) fn second_cluster_snapshot(
+pub(crate) async fn second_cluster_snapshot(
     context: &BackupContext,
     urls: &[String],
 ) -> Result<Option<SnapshotPart>> {
@@ -42,7 +47,7 @@ pub(crate) fn second_cluster_snapshot(
     {
         return Ok(None);
     }
-    DirectoryKeys::new(context.disk.clone(), context.random.clone(), &dir).import()?;
+    keys::write_bundle(&*store::directory(context, &dir)).await?;
     Ok(Some(SnapshotPart { host: context.metadata.host_id(), tag: tag.to_owned(), tables: None }))
 }
 

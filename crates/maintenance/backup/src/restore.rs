@@ -75,7 +75,7 @@ pub(crate) async fn coordinate(
     task: &Task,
 ) -> Result<RestoreSummary> {
     let context = &runner.context;
-    if let Some(part) = member_source::second_cluster_snapshot(context, &options.urls)? {
+    if let Some(part) = member_source::second_cluster_snapshot(context, &options.urls).await? {
         let source = member_source::open(context, &[part]).await?;
         return restore_source(runner, &source, options, task).await;
     }

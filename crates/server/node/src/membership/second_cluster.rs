@@ -44,8 +44,8 @@ pub(crate) async fn save_rows(node: &ManagedServices) -> Result<(), BoxError> {
 
 /// Says how to load and then delete each such snapshot in `data_dir`. Blocks on disk I/O.
 pub(crate) fn describe_saved_rows(disk: &dyn Disk, data_dir: &Path) -> Vec<String> {
+    let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
     let root = data_dir.join(DIR_NAME);
-    let root = std::path::absolute(&root).unwrap_or(root);
     let mut descriptions = Vec::new();
     for entry in disk.list(&root).unwrap_or_default() {
         let dir = root.join(&entry.name);
@@ -57,7 +57,12 @@ pub(crate) fn describe_saved_rows(disk: &dyn Disk, data_dir: &Path) -> Vec<Strin
         let tables = manifest.nodes.iter().flat_map(|node| &node.tables);
         let keyspaces: SortedSet<&str> = tables.map(|table| table.keyspace.as_str()).collect();
         let command = |keyspace: &str| {
-            format!("`helenus restore {} --only {keyspace} --as {keyspace}_rescued`", dir.display())
+            // A keyspace's name has at most 48 characters.
+            format!(
+                "`helenus restore {} --only {keyspace} --as {keyspace:.40}_rescued --data-dir {}`",
+                dir.display(),
+                data_dir.display()
+            )
         };
         let commands: Vec<String> = keyspaces.into_iter().map(command).collect();
         if !commands.is_empty() {
