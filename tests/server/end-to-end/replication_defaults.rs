@@ -48,10 +48,16 @@ fn replication_factor_rises_and_never_falls_implicitly() {
     nodes[0].run(&format!("CREATE KEYSPACE k WITH {}", replication("'a': 1")));
     let output = alter("'replication_factor': 2, 'b': 1");
     assert!(output.contains("'a': '1', 'b': '1'"), "a data center is added: {output}");
+    assert!(output.contains("keeps replication factor 1 in data center a"), "{output}");
     let output = alter("'replication_factor': 2, 'b': 1");
     assert!(output.contains("'a': '2', 'b': '1'"), "{output}");
     let output = alter("'replication_factor': 1");
     let explicit = format!("ALTER KEYSPACE k WITH {}", replication("'a': 1, 'b': 1"));
+    assert!(output.contains(&explicit), "{output}");
+
+    let simple = "{'class': 'SimpleStrategy', 'replication_factor': 2}";
+    nodes[0].run(&format!("DROP KEYSPACE k; CREATE KEYSPACE k WITH replication = {simple}"));
+    let output = alter("'replication_factor': 1");
     assert!(output.contains(&explicit), "{output}");
 }
 

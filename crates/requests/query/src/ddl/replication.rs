@@ -117,11 +117,25 @@ fn expand_topology(
             let is_replicated = options.get(name).is_none_or(|factor| factor != "0");
             is_replicated && previous.is_some_and(|previous| !previous.contains_key(name))
         };
-        if context.dialect == Dialect::Cassandra5 || context.datacenters.keys().any(is_added) {
-            keep_factors(context, &mut options, previous);
-        }
+        let adds_datacenter = context.datacenters.keys().any(is_added);
         let mut kept = options.clone();
         keep_factors(context, &mut kept, previous);
+        if context.dialect == Dialect::Cassandra5 {
+            options.clone_from(&kept);
+        } else if let Some(simple) = previous.and_then(|all| all.get(REPLICATION_FACTOR)) {
+            for name in context.datacenters.keys() {
+                kept.entry(name.clone()).or_insert_with(|| simple.clone());
+            }
+        } else if adds_datacenter {
+            for (name, kept) in &kept {
+                if options.insert(name.clone(), kept.clone()).is_none() && *kept != text {
+                    guard.warn(format!(
+                        "Keyspace {keyspace} keeps replication factor {kept} in data center {name}, \
+                         because the statement adds a data center. Name it to change its factor"
+                    ));
+                }
+            }
+        }
         let is_lowered = |(name, kept): &(&String, &String)| {
             !options.contains_key(*name) && parse_replication_factor(kept).is_ok_and(|f| f > factor)
         };
