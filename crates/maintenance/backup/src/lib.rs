@@ -68,6 +68,7 @@ mod restore_point;
 mod restore_roles;
 mod rotation;
 mod schedule;
+pub mod second_cluster;
 mod service;
 mod snapshot;
 mod source;

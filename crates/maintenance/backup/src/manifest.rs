@@ -47,8 +47,6 @@ use crate::error::{BackupError, Result, describe_invalid_json};
 pub const VERSION: u32 = 3;
 /// The name of the manifest in a snapshot directory.
 pub const SNAPSHOT_FILE_NAME: &str = "manifest.json";
-/// Starts the tag of the snapshot that a node keeps of a cluster that it initialized by mistake.
-pub const SECOND_CLUSTER_TAG_PREFIX: &str = "second-cluster-";
 /// Maximum encoded size, enough for more than a million SSTables.
 pub(crate) const BYTES_MAX: u64 = 256 << 20;
 

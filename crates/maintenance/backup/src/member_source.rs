@@ -8,9 +8,10 @@ use helenus_storage::model::{TableId, TokenRanges};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::keys;
-use crate::manifest::{self, Manifest, SECOND_CLUSTER_TAG_PREFIX, SNAPSHOT_FILE_NAME};
+use crate::manifest::{self, Manifest, SNAPSHOT_FILE_NAME};
 use crate::member_store::MemberStore;
 use crate::message::{SnapshotPart, SourceId};
+use crate::second_cluster::{SNAPSHOTS_DIR, TAG_PREFIX};
 use crate::source::{RestoreSource, is_snapshot};
 use crate::store::{self, Store};
 
@@ -21,7 +22,7 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
     for part in parts {
         manifests.push(load(&*store, part).await?);
         // That cluster had its own data keys.
-        if part.tag.starts_with(SECOND_CLUSTER_TAG_PREFIX) {
+        if part.tag.starts_with(TAG_PREFIX) {
             let dir = format!("{}/{}", part.host, part.tag);
             keys::import_bundle(&*context.disk, &*store, &dir).await?;
         }
@@ -40,8 +41,8 @@ pub(crate) async fn second_cluster_snapshot(
 ) -> Result<Option<SnapshotPart>> {
     let [url] = urls else { return Ok(None) };
     let tag = Path::new(url).file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let dir = context.data_dir.join("snapshots").join(tag);
-    if !tag.starts_with(SECOND_CLUSTER_TAG_PREFIX)
+    let dir = context.data_dir.join(SNAPSHOTS_DIR).join(tag);
+    if !tag.starts_with(TAG_PREFIX)
         || !is_snapshot(context, url)
         || !context.disk.exists(&dir).unwrap_or(false)
     {

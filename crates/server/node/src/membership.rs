@@ -34,6 +34,7 @@ mod location;
 mod messaging;
 #[cfg(feature = "server")]
 mod scale_down;
+#[cfg(feature = "server")]
 pub(crate) mod second_cluster;
 mod service;
 #[cfg(feature = "server")]

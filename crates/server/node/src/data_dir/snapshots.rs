@@ -22,6 +22,7 @@ use std::sync::atomic::AtomicBool;
 use cql_lite::types::text::hex;
 use helenus_backup::keys::DirectoryKeys;
 use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAME, with_views};
+use helenus_backup::second_cluster::describe_saved_rows;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
@@ -34,7 +35,6 @@ use helenus_storage::model::TableId;
 use helenus_storage::{Engine, JobKind, SnapshotFile};
 use parking_lot::Mutex;
 
-use crate::membership::second_cluster::describe_saved_rows;
 use automatic::RecentSnapshot;
 use deferred::DeferredSnapshots;
 pub use error::SnapshotError;
@@ -69,7 +69,7 @@ pub fn inspect_snapshot(
     Ok(())
 }
 
-pub(crate) const DIR_NAME: &str = "snapshots";
+const DIR_NAME: &str = "snapshots";
 pub(crate) const DEFERRED_DIR_NAME: &str = "deferred-snapshots";
 const SCHEMA_FILE_NAME: &str = "schema.cql";
 /// Maximum tag length, which is the file name length limit. Automatic tags contain a table name of

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use helenus_backup::second_cluster::describe_saved_rows;
 use helenus_cluster::health::Health;
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
 use helenus_cluster::metadata::Metadata;
@@ -41,7 +42,6 @@ use crate::data_dir::repair_times::RepairTimesApplier;
 use crate::data_dir::run_history::RunHistory;
 use crate::data_dir::snapshots::deferred::DeferredSnapshots;
 use crate::data_dir::snapshots::{SnapshotError, Snapshots};
-use crate::membership::second_cluster::describe_saved_rows;
 
 /// Maximum number of tasks queued per worker pool before new ones are rejected.
 pub const POOL_QUEUE_CAPACITY: usize = 4096;

@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use helenus_backup::manifest::Manifest;
+use helenus_backup::second_cluster::{describe_saved_rows, snapshot_path};
 use helenus_cluster::fence::Fence;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::members::MemberState;
@@ -33,7 +34,6 @@ use crate::data_dir::open::{
 };
 use crate::membership::Addresses;
 use crate::membership::addresses::Seeds;
-use crate::membership::second_cluster::{describe_saved_rows, snapshot_path};
 use crate::membership::service::peer_addresses;
 
 const FENCED_FILE: &str = "FENCED";
