@@ -100,8 +100,11 @@ async fn cluster_recovers_from_lost_metadata_majority() {
 
 #[tokio::test]
 async fn wiped_only_seed_restarts_itself_and_rejoins() {
-    let (mut cluster, [first, _second, _third]) = populated_cluster().await;
+    let (mut cluster, [first, second, third]) = populated_cluster().await;
     let address: SocketAddr = first.address;
+    // Otherwise they might reach the node before it initializes a cluster.
+    second.pause();
+    third.pause();
     first.kill();
     cluster.dirs[0] = TempDir::new();
     let lost_and_found = cluster.dirs[0].path().join("data/lost+found");
@@ -109,7 +112,10 @@ async fn wiped_only_seed_restarts_itself_and_rejoins() {
     let seeds = format!("cluster.seeds={}", cluster.internode(0));
     let settings = ["rack=r0", SETTINGS[0], &seeds];
     let first = Node::spawn_member(cluster.dirs[0].path(), address, &settings);
-    first.wait_for_log("abandoning the unused cluster");
+    first.wait_for_log("initialized a new cluster");
+    second.resume();
+    third.resume();
+    first.wait_for_log("abandoning the second cluster");
     first.wait_for_log("registered with the cluster");
     await_status(&cluster, 1, NODES, 0);
     assert!(cluster.dirs[0].path().join("data/abandoned").is_dir());

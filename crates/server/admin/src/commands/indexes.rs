@@ -51,8 +51,8 @@ fn upgrade_analyzers(state: &ClusterState, table: TableId, names: &[String]) -> 
     after_help = "Rarely needed: missing and corrupt index files are rebuilt automatically. The \
     indexes of a table share their files, so all of them are rebuilt. Queries remain complete \
     meanwhile, but are slower. A text index that has an older version of its analyzer gets the \
-    latest, and every node then rebuilds it.\n\nExamples:\n  helenus rebuild_index shop orders\n  helenus \
-    rebuild_index shop orders orders_status_idx"
+    latest, and every node then rebuilds it.\n\nExamples:\n  helenus rebuild_index shop \
+    orders\n  helenus rebuild_index shop orders orders_status_idx"
 )]
 pub struct RebuildIndex {
     /// Keyspace name

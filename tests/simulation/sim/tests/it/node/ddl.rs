@@ -26,6 +26,7 @@ fn dropped_cells_stay_hidden_on_every_replica_after_a_restart() {
     cluster.create_keyspace("k", 3);
     run(&cluster, "CREATE TABLE k.t (k int PRIMARY KEY, v int)");
     run(&cluster, "UPDATE k.t SET v = 1 WHERE k = 1");
+    run(&cluster, "ALTER TABLE k.t WITH allow_future_timestamps = true");
     run(&cluster, "UPDATE k.t USING TIMESTAMP 9000000000000000 SET v = 2 WHERE k = 2");
     for (statement, rows) in [("ALTER TABLE k.t DROP v", 0), ("ALTER TABLE k.t ADD v int", 1)] {
         run(&cluster, statement);

@@ -205,6 +205,7 @@ fn grouped_updates_have_ascending_timestamps() {
 #[test]
 fn shadowed_update_fails_no_other_member() {
     let script = start();
+    script.cluster.ddl("ALTER TABLE sim.t WITH allow_future_timestamps = true");
     let delete = format!("DELETE FROM sim.t USING TIMESTAMP {} WHERE p = 0 AND c = 3", i64::MAX);
     script.cluster.execute(1, &delete, Consistency::All).unwrap();
     let responses = script.run_all(&inserts(6, ""));
@@ -215,6 +216,7 @@ fn shadowed_update_fails_no_other_member() {
 #[test]
 fn later_member_notices_newer_data_in_a_range_that_it_deletes() {
     let script = start();
+    script.cluster.ddl("ALTER TABLE sim.t WITH allow_future_timestamps = true");
     let insert = format!("INSERT INTO sim.t (p, c) VALUES (0, 9) USING TIMESTAMP {}", i64::MAX);
     script.cluster.execute(1, &insert, Consistency::All).unwrap();
     let mut statements = inserts(4, "");

@@ -309,6 +309,7 @@ fn purgeable_tombstone_from_the_future_fails_a_conditional_update() {
 fn data_from_the_future_does_not_affect_other_writes() {
     for (nodes, replication_factor) in TOPOLOGIES {
         let script = start(nodes, replication_factor);
+        script.cluster.ddl("ALTER TABLE sim.t WITH allow_future_timestamps = true");
         let future = Some(i64::MAX);
         script.apply(0, "UPDATE sim.t SET s = 9, w = 9, m[9] = 9 WHERE p = 0 AND c = 1", future);
         script.apply(0, "DELETE FROM sim.t WHERE p = 0 AND c > 1", future);
