@@ -428,13 +428,18 @@ impl OutageCheck<'_> {
 
     fn check_backup(&mut self, keyspace: &str) -> Result<(), String> {
         let url = format!("{BACKUP_URL}/{keyspace}");
-        let command = Backup { url, action: BackupAction::Create };
-        if let Err(error) = self.poll_command(self.coordinator(), command.into()) {
-            // The backup fails if another keyspace lacks its quorums.
-            let has_keyspace = error.contains("is incomplete")
-                && !error.contains(&format!(" {keyspace}."))
-                && !error.contains("more tables");
-            if !has_keyspace {
+        let create = Backup { url: url.clone(), action: BackupAction::Create };
+        if let Err(error) = self.poll_command(self.coordinator(), create.into()) {
+            // The backup fails if another keyspace lacks its quorums, but must have this one.
+            let list = Backup { url, action: BackupAction::List };
+            let backups = self.poll_command(self.coordinator(), list.into()).unwrap_or_default();
+            let prefix = format!("{keyspace}.");
+            let is_own = |name: &Value| name.as_str().is_some_and(|n| n.starts_with(&prefix));
+            let has_keyspace = |backup: &Value| {
+                let missing = backup["missing_tables"].as_array();
+                missing.is_some_and(|names| !names.is_empty() && !names.iter().any(is_own))
+            };
+            if !backups.as_array().is_some_and(|backups| backups.iter().any(has_keyspace)) {
                 return Err(error);
             }
         }
