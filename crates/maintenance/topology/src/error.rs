@@ -38,10 +38,11 @@ pub enum TopologyError {
     #[error("streaming source {0} is down: start, replace or remove it")]
     SourceDown(String),
     #[error(
-        "{0} gives up a range and is down: start or remove it, or the other replicas are used after \
-         cluster.bootstrap_timeout"
+        "{address} gives up a range and is down: start, replace or remove it, or give up the writes \
+         that only it holds with `helenus operations resume {} --force`",
+        operation.map_or("ID".to_owned(), |id| id.to_string())
     )]
-    GiverDown(SocketAddr),
+    GiverDown { address: SocketAddr, operation: Option<OperationId> },
     #[error(
         "streaming source {host} has lost data to corruption: run `helenus repair` on it ({source})"
     )]
@@ -79,7 +80,7 @@ impl TopologyError {
         match self {
             Self::TooFewSources { .. }
             | Self::SourceDown(_)
-            | Self::GiverDown(_)
+            | Self::GiverDown { .. }
             | Self::IncompleteSource { .. } => true,
             Self::PaxosRepair(error) => error.is_retryable(),
             Self::Repair(error) => error.is_retryable(),

@@ -48,7 +48,7 @@ use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::{SortedMap, SortedSet};
+use helenus_platform::collections::SortedSet;
 use helenus_repair::RepairService;
 use helenus_repair::streaming::StreamService;
 use helenus_replica::{ClusterContext, failure};
@@ -121,8 +121,6 @@ pub struct RangeMovementDriver {
     paxos_repair: Arc<PaxosRepair>,
     pub(crate) streams: Arc<StreamService>,
     pub(crate) repair: Arc<RepairService>,
-    /// The monotonic time at which each giver was first found down.
-    pub(crate) givers_down_since: Mutex<SortedMap<HostId, Duration>>,
     /// Collects the progress of all attempts, and keeps the reason of the last failure.
     pub(crate) streaming_task: Mutex<Option<Task>>,
     pub(crate) stats: StreamingStats,
@@ -158,7 +156,7 @@ impl Job for RangeMovement<'_> {
         self.awaits_peer = matches!(
             result,
             Err(TopologyError::TooFewSources { .. }
-                | TopologyError::GiverDown(_)
+                | TopologyError::GiverDown { .. }
                 | TopologyError::SourceDown(_))
         );
         if let Some(table) = self.driver.progress().and_then(|progress| progress.table) {
@@ -204,7 +202,6 @@ impl RangeMovementDriver {
     ) -> RangeMovementDriver {
         RangeMovementDriver {
             context: paxos_repair.cluster.clone(),
-            givers_down_since: Mutex::default(),
             streaming_task: Mutex::new(None),
             stats: StreamingStats::default(),
             estimate: Mutex::new(None),

@@ -156,7 +156,6 @@ impl RangeMovementDriver {
 
     pub(crate) fn clear_progress(&self) {
         *self.streaming_task.lock() = None;
-        self.givers_down_since.lock().clear();
     }
 
     /// Durably receives this node's ranges of the range movements in `state` or, if given, of
@@ -166,7 +165,6 @@ impl RangeMovementDriver {
         state: &Arc<ClusterState>,
         rebuild: Option<&TopologyOperation>,
     ) -> Result<()> {
-        self.givers_down_since.lock().retain(|host, _| !self.context.is_up(host));
         let mut incomplete = SortedSet::new();
         let plan = self.plan(state, rebuild, &incomplete);
         if plan.groups.is_empty() && plan.error.is_none() {
@@ -239,16 +237,19 @@ impl RangeMovementDriver {
                     plan.ranges_completed += 1;
                     continue;
                 }
-                let sources = range.select_sources(receiver, rebuild, &is_up, incomplete);
-                let sources = match sources
-                    .and_then(|found| self.check_givers(range, rebuild).map(|()| found))
-                {
+                let sources = match range.select_sources(receiver, rebuild, &is_up, incomplete) {
                     Ok(sources) => sources,
                     Err(error) => {
                         plan.error = Some(error);
                         continue;
                     }
                 };
+                if rebuild.is_none()
+                    && let Err(error) = range.check_givers(&is_up)
+                {
+                    plan.error = Some(error);
+                    continue;
+                }
                 debug_assert!(
                     !sources.required.contains(&host),
                     "a receiver is not its own source"
@@ -286,21 +287,6 @@ impl RangeMovementDriver {
             "every range without a checkpoint is in exactly one group"
         );
         plan
-    }
-
-    /// Fails while a replica that gives up the range has been down for less than the timeout.
-    fn check_givers(
-        &self,
-        range: RangeReplicas<'_>,
-        rebuild: Option<&TopologyOperation>,
-    ) -> Result<()> {
-        let now = self.context.clock.monotonic();
-        let mut down_since = self.givers_down_since.lock();
-        let givers = range.absent_givers(&|host| self.context.is_up(host));
-        let awaited = givers.into_iter().filter(|_| rebuild.is_none()).find(|giver| {
-            now < *down_since.entry(giver.host_id).or_insert(now) + self.config.bootstrap_timeout
-        });
-        awaited.map_or(Ok(()), |giver| Err(TopologyError::GiverDown(giver.target.address)))
     }
 
     /// Runs all groups. A source that fails does not interrupt the others.

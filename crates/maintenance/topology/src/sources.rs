@@ -4,7 +4,7 @@
 //! It then holds whatever the giver held, so every quorum keeps its size. Otherwise a single source
 //! may lack an acknowledged write. The receiver then streams from one replica and repairs against
 //! the other live ones, which together must intersect every write quorum. That is also the fallback
-//! if the giver stays down, has lost part of the range or is being rebuilt.
+//! if the giver has lost part of the range, is being rebuilt, or is down in a forced operation.
 
 use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
@@ -75,20 +75,22 @@ impl<'a> RangeReplicas<'a> {
         })
     }
 
-    /// Returns the replicas that give up the range and are down, but are expected to return.
+    /// Fails while a replica that gives up the range is down, but expected to return.
     ///
-    /// They are worth waiting for: they may be the only holders of writes that were acknowledged
-    /// below a quorum, which their cleanup would remove.
-    pub(crate) fn absent_givers(&self, is_up: &impl Fn(&HostId) -> bool) -> Vec<&'a ReplicaNode> {
-        let mut givers = self.placement.resolve_nodes(&self.replicas.displaced);
-        givers.retain(|node| {
+    /// It may be the only holder of writes that were acknowledged below a quorum, which its cleanup
+    /// would remove.
+    pub(crate) fn check_givers(&self, is_up: &impl Fn(&HostId) -> bool) -> Result<()> {
+        let givers = self.placement.resolve_nodes(&self.replicas.displaced);
+        let absent = givers.into_iter().find(|node| {
             !is_up(&node.host_id)
                 && !self.state.members.is_being_removed(&node.host_id)
                 // A replication change repairs against the reachable replicas only.
                 && !self.state.previous_replication.contains_key(&self.keyspace.id)
                 && !self.movements().any(|operation| operation.is_forced)
         });
-        givers
+        let Some(absent) = absent else { return Ok(()) };
+        let operation = self.movements().next().map(|operation| operation.id);
+        Err(TopologyError::GiverDown { address: absent.target.address, operation })
     }
 
     /// Selects the sources of `receiver` in a range movement or, if given, in `rebuild`.

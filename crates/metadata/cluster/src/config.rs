@@ -43,8 +43,7 @@ config_section! {
 config_section! {
     /// Settings of topology operations.
     pub struct RangeMovementConfig {
-        /// How long a joining or replacement node may be down before its join is aborted, and how
-        /// long streaming waits for a replica that is down before it uses the other replicas.
+        /// How long a joining or replacement node may be down before its join is aborted.
         bootstrap_timeout: Duration = 10 * MINUTE
             => key("cluster.bootstrap_timeout", Time(SECOND, 7 * DAY)),
         /// How long a node that gains ranges may be unresponsive, or unable to write, before

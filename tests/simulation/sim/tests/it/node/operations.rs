@@ -331,16 +331,39 @@ fn bootstrap_resumes_from_its_checkpoints() {
 }
 
 #[test]
+fn bootstrap_waits_for_the_only_holder_of_a_write() {
+    let mut cluster = setup(319, 3, 3);
+    cluster.admin(0, DisableHandoff).unwrap();
+    crash(&cluster, &[1, 2]);
+    insert(&cluster, 0..ROWS, Consistency::One);
+    cluster.run_for(15 * SECOND);
+    cluster.crash(0);
+    [1, 2].into_iter().for_each(|node| cluster.start(node));
+    cluster.await_serving([1, 2]);
+    let joiner = cluster.add_machine(0);
+    cluster.start(joiner);
+    cluster.run_for(120 * SECOND);
+
+    cluster.start(0);
+    cluster.await_serving([0, joiner]);
+    await_idle(&cluster);
+    cluster.await_all_up();
+    cluster.admin(0, Cleanup::default()).unwrap();
+    assert_eq!(rows(&cluster, 0, Consistency::All), ROWS);
+}
+
+#[test]
 fn previous_replicas_clean_up_even_after_missing_the_change() {
     let mut cluster = setup(317, 3, 3);
     insert(&cluster, 0..ROWS, Consistency::All);
     (0..3).for_each(|node| flush(&cluster, node));
     let before = sstable_bytes(&cluster, 0);
-    // Node 2 is down, so the ranges that it gives up come from the other two after the timeout.
+    // Node 2 is down, so the ranges that it gives up come from the other two.
     crash(&cluster, &[2]);
     let joiner = cluster.add_machine(0);
     cluster.start(joiner);
-    await_waiting(&cluster, "bootstrap", "gives up a range and is down");
+    let id = await_waiting(&cluster, "bootstrap", "gives up a range and is down").id;
+    cluster.admin(0, ResumeOperation { id, force: true }).unwrap();
     cluster.await_serving([joiner]);
     await_idle(&cluster);
     let report = cluster.admin(0, Cleanup::default()).unwrap();
