@@ -464,7 +464,7 @@ impl SchemaPlan {
         if table.options.tombstone_gc == TombstoneGc::Immediate {
             suspended.options.tombstone_gc = TombstoneGc::Repair;
         }
-        ddl::executable_description(&suspended.create_statement(false))
+        suspended.create_statement(false)
     }
 
     pub(super) fn layouts(&self) -> impl Iterator<Item = &Layout> {

@@ -6,7 +6,6 @@
 
 use cql_lite::parser::parse_statements;
 use cql_lite::types::CqlType;
-use cql_lite::types::names::maybe_quote;
 use minicbor::{Decode, Encode};
 
 use super::{Column, ColumnKind, Table};
@@ -29,7 +28,6 @@ pub enum CompactLayout {
 const WARNING_START: &str = "/*\nWarning: Table ";
 const WARNING_END: &str = "(this should not be used to reproduce this schema)\n\n";
 const COMMENT_END: &str = "\n*/";
-const ESCAPE_NOTE: &str = "(a space was added after every asterisk, to keep this comment intact)\n";
 
 impl Table {
     /// Makes a new table compact: without clustering columns, its regular columns become static.
@@ -100,28 +98,10 @@ impl Table {
         let flags = [("compound", is_compound), ("counter", self.counter), ("dense", is_dense)];
         flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).collect()
     }
-
-    /// Wraps the statements of a compact table in the comment that Cassandra prints.
-    ///
-    /// A name or literal must not end the comment: whoever replays the output would run the rest of
-    /// it as statements.
-    pub(crate) fn comment_out(&self, script: &str) -> String {
-        let mut script = script.to_owned();
-        if script.contains("*/") {
-            script = format!("{ESCAPE_NOTE}{}", script.replace('*', "* "));
-        }
-        format!(
-            "{WARNING_START}{}.{} omitted because it has constructs not compatible with CQL (was \
-             created via legacy API).\nApproximate structure, for reference:\n\
-             {WARNING_END}{script}{COMMENT_END}",
-            maybe_quote(&self.keyspace),
-            maybe_quote(&self.name)
-        )
-    }
 }
 
 /// Removes the comment around the compact table in `description`, which is the output of
-/// `DESCRIBE TABLE` or the `schema.cql` of a snapshot. Returns `None` if there is no such comment.
+/// Cassandra's `DESCRIBE TABLE` or the `schema.cql` of its snapshot. Returns `None` if there is none.
 pub fn uncomment_compact_table(description: &str) -> Option<String> {
     let (before, comment) = description.split_once(WARNING_START)?;
     // If the text is part of a name or literal, `before` has an unclosed quote.
@@ -130,8 +110,5 @@ pub fn uncomment_compact_table(description: &str) -> Option<String> {
     }
     let (_, rest) = comment.split_once(WARNING_END)?;
     let (script, after) = rest.rsplit_once(COMMENT_END)?;
-    if let Some(escaped) = script.strip_prefix(ESCAPE_NOTE) {
-        return Some(format!("{before}{}{after}", escaped.replace("* ", "*")));
-    }
     Some(format!("{before}{script}{after}"))
 }

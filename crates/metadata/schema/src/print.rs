@@ -80,8 +80,7 @@ impl Table {
     fn column_definition(&self, column: &Column) -> String {
         // A dropped column shares its id with a column that was added again.
         let is_current = || self.column_by_id(column.id).is_some_and(|c| std::ptr::eq(c, column));
-        let is_declared_regular = self.compact.is_some() && is_current();
-        let is_static = column.kind == ColumnKind::Static && !is_declared_regular;
+        let is_static = column.kind == ColumnKind::Static && self.compact.is_none();
         let suffix = if is_static { " static" } else { "" };
         let mask = self.masks.get(&column.id).filter(|_| is_current());
         let mask = mask.map(|mask| format!(" MASKED WITH {}", mask.to_cql(&column.ty)));
@@ -92,8 +91,7 @@ impl Table {
     }
 
     /// Returns the `CREATE TABLE` or `CREATE MATERIALIZED VIEW` statement. With `with_internals`,
-    /// includes the table id and statements that replay its column drops. As in Cassandra, those of
-    /// a compact table are in a comment.
+    /// includes the table id and statements that replay its column drops.
     pub fn create_statement(&self, with_internals: bool) -> String {
         let name = format!("{}.{}", maybe_quote(&self.keyspace), maybe_quote(&self.name));
         if let Some(view) = &self.view {
@@ -122,8 +120,7 @@ impl Table {
             }
         }
         script.extend(self.annotation_statements());
-        let script = script.join("\n");
-        if self.compact.is_some() { self.comment_out(&script) } else { script }
+        script.join("\n")
     }
 
     fn create_view_statement(&self, name: &str, view: &View, with_internals: bool) -> String {
@@ -151,7 +148,7 @@ impl Table {
         if with_internals {
             clauses.push(format!("ID = {}", print_uuid(&self.uuid)));
         }
-        if !self.clustering.is_empty() {
+        if self.has_declared_clustering() {
             let order = |column: &Column| {
                 let direction = if column.descending { "DESC" } else { "ASC" };
                 format!("{} {direction}", maybe_quote(&column.name))

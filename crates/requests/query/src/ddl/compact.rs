@@ -78,8 +78,8 @@ fn without_abbreviated_id(script: String) -> String {
     format!("{before}COMPACT STORAGE{after}")
 }
 
-/// Returns the statements that recreate a table, given the output of `DESCRIBE TABLE` or the
-/// `schema.cql` of a snapshot.
+/// Returns the statements that recreate a table, given the output of Cassandra's
+/// `DESCRIBE TABLE` or the `schema.cql` of its snapshot.
 ///
 /// Those of a compact table are in a comment, and are not valid if it has no clustering columns:
 /// they order its hidden column, and declare its dropped columns as static.

@@ -24,24 +24,10 @@ fn a_description_recreates_a_compact_table() {
         let description = describe(&node);
 
         let other = TestNode::with_keyspace();
-        for statement in parse_statements(&executable_description(&description)).unwrap() {
+        for statement in parse_statements(&description).unwrap() {
             other.run(statement.text).unwrap();
         }
         assert_eq!(describe(&other), description);
-    }
-}
-
-#[test]
-fn a_name_or_literal_cannot_end_the_comment_around_a_compact_table() {
-    let text = "* **/ DROP TABLE ks.other; /*";
-    for (column, comment) in [(text, ""), ("v", text)] {
-        let node = TestNode::with_keyspace();
-        let columns = format!("k int PRIMARY KEY, \"{column}\" int");
-        let options = format!("COMPACT STORAGE AND comment = '{comment}'");
-        node.run(&format!("CREATE TABLE t ({columns}) WITH {options}")).unwrap();
-        let description = describe(&node);
-        assert!(parse_statements(&description).unwrap().is_empty(), "{description}");
-        assert!(executable_description(&description).contains(text), "{description}");
     }
 }
 
