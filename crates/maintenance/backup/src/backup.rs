@@ -392,6 +392,7 @@ async fn commit(
             None => Ok(()),
         }
     };
+    repository::mark_postdated(context, store, &manifest.name).await?;
     let key = repository::manifest_key(&manifest.name);
     let bytes = manifest.encode()?;
     lease.commit(&key, &bytes, check, |delay| context.sleep(delay, task), task).await?;

@@ -285,9 +285,8 @@ async fn choose_latest(
 
 /// Returns a warning if backups without rows follow the `chosen` one.
 fn note_empty_backups(backups: &Backups<'_>, chosen: &Manifest) -> Option<String> {
-    let is_later =
-        |name: &&String| **name > chosen.name && BackupKind::of(name) != BackupKind::Selective;
-    let last = backups.names.iter().rfind(is_later)?;
+    let mut later = backups.names.iter().rev().take_while(|name| **name != chosen.name);
+    let last = later.find(|name| BackupKind::of(name) != BackupKind::Selective)?;
     Some(format!("skipped the later backups, which have no rows; the last is {last}"))
 }
 

@@ -56,6 +56,7 @@ pub mod manifest;
 mod member_source;
 mod member_store;
 mod message;
+mod order;
 mod purge_check;
 mod reader;
 mod replay;

@@ -23,9 +23,9 @@ use crate::error::{BackupError, Result};
 use crate::lease::{self, Holder, Lease};
 use crate::manifest::absent::AbsentTable;
 use crate::manifest::{self, Manifest, cluster_tag};
+use crate::order::{BACKUPS, Listing};
 use crate::store::{self, Store};
 
-const BACKUPS: &str = "backups";
 pub(crate) const SSTABLES: &str = "sstables";
 
 /// Marks the name of a [`BackupKind::Extra`].
@@ -233,6 +233,20 @@ pub(crate) fn is_in_future(name: &str, now_micros: i64, cluster: ClusterId) -> b
     *name > *backup_name(latest_micros, BackupKind::Regular, cluster)
 }
 
+/// Records that this cluster's backups that are dated in the future precede the new backup `name`.
+pub(crate) async fn mark_postdated(
+    context: &BackupContext,
+    store: &dyn Store,
+    name: &str,
+) -> Result<()> {
+    let now_micros = context.clock.wall_micros();
+    let cluster = context.metadata.cluster_id();
+    let is_postdated = |other: &str| {
+        cluster_of(other) == cluster_of(name) && is_in_future(other, now_micros, cluster)
+    };
+    Listing::read(store).await?.mark(store, name, is_postdated).await
+}
+
 /// Checks that the last of the sorted `names` is known to be the latest backup.
 ///
 /// A backup that is dated in the future may have been taken before or after the others. If all are,
@@ -258,10 +272,7 @@ pub(crate) fn manifest_key(name: &str) -> String {
 
 /// Returns the names of all backups, oldest first.
 pub(crate) async fn names(store: &dyn Store) -> Result<Vec<String>> {
-    let name = |key: String| {
-        Some(key.strip_prefix(BACKUPS)?.strip_prefix('/')?.strip_suffix(".json")?.to_owned())
-    };
-    Ok(store.list(BACKUPS).await?.into_keys().filter_map(name).collect())
+    Ok(Listing::read(store).await?.names)
 }
 
 /// Returns the names of this cluster's backups, oldest first, except those dated in the future.
@@ -414,9 +425,9 @@ async fn prune(
     };
     let mut unused = store.list(SSTABLES).await?;
     let mut newer = KeptBackups::default();
-    let mut oldest_manifest = None;
-    let names = names(store).await?;
-    for name in names.iter().rev() {
+    let mut oldest_manifest: Option<Manifest> = None;
+    let listing = Listing::read(store).await?;
+    for name in listing.names.iter().rev() {
         let is_own = cluster_of(name) == cluster;
         let may_delete = is_own && !holders.contains(&Holder::Reader(name.clone()));
         if may_delete && newer.count >= keep && newer.short_tables(keep).is_empty() {
@@ -453,15 +464,19 @@ async fn prune(
         if BackupKind::of(name) != BackupKind::Extra && !is_future {
             newer.add(&manifest);
         }
-        oldest_manifest = Some(manifest);
+        // The archive goes by dates, also where they differ from the order of the backups.
+        if oldest_manifest.as_ref().is_none_or(|oldest| manifest.name < oldest.name) {
+            oldest_manifest = Some(manifest);
+        }
     }
     // Manifests go first, so that an interrupted prune leaves only complete backups.
     for name in &summary.deleted_backups {
         proceed().await?;
         store.delete(&manifest_key(name)).await?;
+        listing.delete_marker(store, name).await?;
     }
     // Without any manifest, the location may not be a repository, and its files may be unrelated.
-    if summary.files_deferred || names.is_empty() {
+    if summary.files_deferred || listing.names.is_empty() {
         return Ok(summary);
     }
     task.set_total(unused.len() as u64, "files");

@@ -125,7 +125,7 @@ async fn restore_to_moment(
             .await
         {
             Ok(source) => source,
-            // Writes could take longer when the backup was taken than they can now.
+            // Writes could take longer at some time since the backup than they can now.
             Err(BackupError::NotYetArchived { write_timeout, .. }) if write_timeout > awaited => {
                 awaited = write_timeout;
                 archive_recent_writes(runner, url, at_micros, awaited, task).await?;

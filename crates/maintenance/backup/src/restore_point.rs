@@ -87,8 +87,8 @@ pub(crate) async fn open(
                 && !window.is_closed
                 && window.first <= at_micros
             {
-                let recorded = Duration::from_micros(base.write_timeout_micros.unsigned_abs());
-                write_timeout.get_or_insert(recorded);
+                let recorded = timeline.write_timeout_micros(base).unsigned_abs();
+                write_timeout.get_or_insert(Duration::from_micros(recorded));
             }
             windows.push(window);
             continue;

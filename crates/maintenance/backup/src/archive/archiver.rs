@@ -30,7 +30,7 @@ use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use helenus_telemetry::{Counter, Gauge, Registry};
 use minicbor::{Decode, Encode};
 
-use super::chunk::{ChunkKind, ChunkName, HistoryName, RoundEnd};
+use super::chunk::{ChunkKind, ChunkName, HistoryName, RoundEnd, TimeoutName};
 use super::object;
 use super::proposal::ArchivedProposal;
 use super::record_buffer::{BufferedChunk, RecordBuffer};
@@ -226,6 +226,7 @@ impl Archiver {
             host: context.metadata.host_id().to_string(),
             destination: Mutex::default(),
             point,
+            write_timeout: Duration::ZERO,
             has_reported_loss: false,
             body_buffer: Vec::new(),
         };
@@ -275,6 +276,8 @@ struct Worker<'a> {
     host: String,
     destination: Mutex<Destination>,
     point: ArchivedPoint,
+    /// The longest timeout of a write during the last round.
+    write_timeout: Duration,
     has_reported_loss: bool,
     /// Reused, because mapping fresh pages costs more than filling them.
     body_buffer: Vec<u8>,
@@ -330,6 +333,7 @@ impl Worker<'_> {
         self.point.last_round = until;
         self.archiver.save(context, Some(self.point)).await;
         self.upload_history().await;
+        self.upload_timeout(until).await;
 
         let mut end = RoundEnd { from: self.point.micros, epoch: state.history_epoch, previous };
         if !self.has_reported_loss && (context.may_have_lost_writes)() {
@@ -412,6 +416,16 @@ impl Worker<'_> {
             self.point.epoch = last.epoch;
             history.discard_through(last.epoch);
         }
+    }
+
+    /// Records a write timeout that has grown, because the windows trail the archive by it.
+    async fn upload_timeout(&mut self, since_micros: i64) {
+        let timeout = (self.context.write_timeout)();
+        if timeout > self.write_timeout {
+            let name = TimeoutName { since_micros, timeout_micros: micros(timeout) };
+            self.upload(&name.key(&self.cluster), Bytes::new()).await;
+        }
+        self.write_timeout = timeout;
     }
 
     /// Uploads the records of `builder` as the next parts of the round, and empties it. With `end`,

@@ -150,6 +150,28 @@ impl HistoryName {
     }
 }
 
+/// The name of an empty object, which says that a node's writes may take longer from now on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct TimeoutName {
+    pub(super) since_micros: i64,
+    pub(super) timeout_micros: i64,
+}
+
+impl TimeoutName {
+    pub(super) fn key(&self, cluster: &str) -> String {
+        let TimeoutName { since_micros, timeout_micros } = self;
+        format!("{ARCHIVE}/{cluster}/{HISTORY}/{since_micros}-{timeout_micros}.timeout")
+    }
+
+    pub(super) fn parse(name: &str) -> Option<TimeoutName> {
+        let (since, timeout) = name.strip_suffix(".timeout")?.split_once('-')?;
+        Some(TimeoutName {
+            since_micros: since.parse().ok()?,
+            timeout_micros: timeout.parse().ok()?,
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

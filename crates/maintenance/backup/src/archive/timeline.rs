@@ -6,7 +6,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::encoding;
 
-use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName, RoundEnd};
+use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName, RoundEnd, TimeoutName};
 use super::object;
 use super::scope::Scope;
 use crate::error::{BackupError, Result};
@@ -59,6 +59,7 @@ pub(crate) struct Timeline {
     pub(super) interval_ends: SortedSet<i64>,
     /// By epoch and time.
     events: SortedMap<(u64, i64), HistoryEvent>,
+    timeouts: Vec<TimeoutName>,
     /// Whether a window may include moments at which the archive may lack a batchlog entry.
     pub(crate) accepts_partial_batches: bool,
 }
@@ -132,7 +133,9 @@ impl Timeline {
     async fn load_events(&mut self, store: &dyn Store, cluster: &str) -> Result<()> {
         let mut objects = Vec::new();
         for key in store.list(&format!("{ARCHIVE}/{cluster}/{HISTORY}")).await?.into_keys() {
-            if let Some(name) = split_key(&key).and_then(|(_, name)| HistoryName::parse(name)) {
+            let Some((_, name)) = split_key(&key) else { continue };
+            self.timeouts.extend(TimeoutName::parse(name));
+            if let Some(name) = HistoryName::parse(name) {
                 objects.push((name, key));
             }
         }
@@ -161,6 +164,13 @@ impl Timeline {
             }
         }
         Ok(())
+    }
+
+    /// Returns the longest time that a write may have taken since `base`, in microseconds.
+    pub(crate) fn write_timeout_micros(&self, base: &ArchiveBase) -> i64 {
+        let later =
+            self.timeouts.iter().filter(|name| name.since_micros >= base.replay_from_micros());
+        later.map(|name| name.timeout_micros).fold(base.write_timeout_micros, i64::max)
     }
 
     /// Iterates over the events above `epoch`, except those that a rollback undid before `base`.
@@ -309,6 +319,7 @@ pub(crate) async fn expired_objects(
         let name = name.split_inclusive(".log").next().unwrap_or(name);
         if ChunkName::parse(name).is_some_and(|chunk| chunk.until < first_micros)
             || HistoryName::parse(name).is_some_and(|events| events.last_micros < first_micros)
+            || TimeoutName::parse(name).is_some_and(|timeout| timeout.since_micros < first_micros)
         {
             objects.insert(key, bytes);
         }

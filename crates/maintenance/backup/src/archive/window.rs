@@ -170,7 +170,7 @@ impl Timeline {
             self.follow(base, base.state(&manifest.name)?)?;
         let history_end = self.history_break(base, state.epoch);
         let tails = self.tails(&state, base, gaps.earliest().unwrap_or(i64::MIN));
-        let delay_micros = if is_alone { 0 } else { base.write_timeout_micros };
+        let delay_micros = if is_alone { 0 } else { self.write_timeout_micros(base) };
         let keyspace_window = |keyspace: Option<KeyspaceId>| {
             let gap = gaps.of(keyspace).unwrap_or(i64::MIN);
             let end = gap.saturating_sub(delay_micros);

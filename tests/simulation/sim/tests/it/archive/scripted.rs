@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::Quorum;
-use helenus_admin::{Backup, BackupAction, RestoreOptions};
+use helenus_admin::{Backup, BackupAction, RestoreOptions, SetTimeout};
 use helenus_node::config::Config;
 use helenus_platform::disk::{Disk, FaultyDisk};
 use helenus_sim::SimCluster;
@@ -185,6 +185,20 @@ fn restore_waits_for_the_write_timeout_that_its_backup_recorded() {
     insert(&cluster, 2);
     restore_copy(&cluster, moment(&cluster), "copy").unwrap();
     assert_eq!(keys(&cluster, "copy.t"), [0, 1, 2]);
+}
+
+#[test]
+fn window_trails_by_a_write_timeout_that_was_raised_after_the_backup() {
+    let (cluster, _repository) = start_archiving(3, |_| {});
+    for node in cluster.nodes() {
+        cluster.admin(node, SetTimeout { timeout: "write".into(), millis: 20_000 }).unwrap();
+    }
+    cluster.run_for(Duration::from_secs(60));
+    let (_, last) = windows(&cluster, 0)[0];
+    assert!(last <= now(&cluster) - 20_000_000);
+    insert(&cluster, 1);
+    restore_copy(&cluster, moment(&cluster), "copy").unwrap();
+    assert_eq!(keys(&cluster, "copy.t"), [0, 1]);
 }
 
 #[test]

@@ -500,6 +500,29 @@ fn prune_frees_the_files_of_a_backup_that_crashed_while_the_clocks_were_ahead() 
 }
 
 #[test]
+fn backup_from_clocks_that_were_ahead_never_becomes_the_latest() {
+    let shared = shared_disk();
+    let cluster = start(13, 1, &shared);
+    let step_clock = |hours: i64| {
+        cluster.machines[0].group.step_wall_clock(hours * 3_600_000_000);
+        cluster.run_for(Duration::from_secs(30));
+    };
+    populate(&cluster, 1);
+    step_clock(48);
+    backup(&cluster).unwrap();
+    step_clock(-48);
+    insert(&cluster, 100..110);
+    let latest = backup(&cluster).unwrap()["name"].clone();
+
+    step_clock(50);
+    restore(&cluster, renamed("k", "copy")).unwrap();
+    assert_eq!(count(&cluster, "copy.t"), 110);
+    cluster.admin(0, command(BackupAction::Prune { keep: NonZeroUsize::new(1) })).unwrap();
+    assert_eq!(list(&cluster, 0)[0]["name"], latest);
+    assert_eq!(files(&*shared, "/shared/backups/backups").len(), 1);
+}
+
+#[test]
 fn interrupted_restore_fails_and_can_be_repeated() {
     let cluster = start(13, 3, &shared_disk());
     populate(&cluster, 3);
