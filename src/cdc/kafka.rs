@@ -313,6 +313,9 @@ impl Producer {
         if is_rows_mode && !self.allows_retention {
             self.cluster.check_settings(&mut metadata.connection).await?;
         }
+        if !is_rows_mode && is_first_connection {
+            self.cluster.check_keeps_changes(&mut metadata.connection).await?;
+        }
         let count =
             if is_first_connection { metadata.partition_count() } else { self.queues.len() };
         let connect = |partition| Leader::connect(&self.cluster, &metadata, partition);

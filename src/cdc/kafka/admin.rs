@@ -111,6 +111,27 @@ impl Cluster {
         Ok(())
     }
 
+    /// Fails if Kafka would keep only the last change of each row.
+    pub(super) async fn check_keeps_changes(
+        &self,
+        broker: &mut Connection,
+    ) -> Result<(), KafkaError> {
+        let topic = self.topic.clone();
+        match self.settings(broker).await {
+            Ok(settings) if value_of(&settings, "cleanup.policy").contains("compact") => {
+                Err(KafkaError::CompactsChanges {
+                    brokers: self.bootstrap_brokers.join(","),
+                    topic,
+                })
+            }
+            Err(KafkaError::SettingsDenied) => {
+                tracing::warn!(topic, "cannot check that the topic is not compacted");
+                Ok(())
+            }
+            other => other.map(drop),
+        }
+    }
+
     /// Raises the time for which a compacted topic keeps tombstones, unless somebody has chosen it.
     pub(super) async fn retain_tombstones(&mut self) -> Result<(), KafkaError> {
         let mut broker = self.metadata().await?.connection;

@@ -37,6 +37,12 @@ pub(crate) enum KafkaError {
     )]
     DeletesRows { policy: String, brokers: String, topic: String },
     #[error(
+        "it is compacted, so Kafka would discard all but the last change of each row. Publish whole \
+         rows with --mode rows, or run `kafka-configs.sh --bootstrap-server {brokers} --alter \
+         --topic {topic} --add-config cleanup.policy=delete`"
+    )]
+    CompactsChanges { brokers: String, topic: String },
+    #[error(
         "with delete.retention.ms={current}, a consumer that pauses for longer would keep deleted \
          rows, and the bridge cannot raise it ({cause}). Grant AlterConfigs on the topic, or run \
          `kafka-configs.sh --bootstrap-server {brokers} --alter --topic {topic} --add-config \
@@ -95,7 +101,8 @@ impl KafkaError {
             | KafkaError::NoPartitions
             | KafkaError::OtherCluster(_)
             | KafkaError::Timeout { .. } => true,
-            KafkaError::Compressed
+            KafkaError::CompactsChanges { .. }
+            | KafkaError::Compressed
             | KafkaError::DeletesRows { .. }
             | KafkaError::DropsTombstones { .. }
             | KafkaError::Login { .. }

@@ -538,6 +538,13 @@ def test_existing_topic_keeps_tombstones_longer_unless_it_has_its_own_setting(cd
     assert topic_settings(admin, cdc.table)["delete.retention.ms"] == "1000"
 
 
+def test_changes_are_not_sent_to_a_compacted_topic(cdc, node, admin):
+    execute(node, SIMPLE)
+    create_compacted_topic(admin, cdc.table)
+    command = cdc.command("kafka", "--brokers", f"{BROKER}:9092")
+    assert "--add-config cleanup.policy=delete" in helenus(*command, code=1)
+
+
 def test_topic_of_another_application_is_not_altered(cdc, node, admin):
     execute(node, SIMPLE)
     create_compacted_topic(admin, cdc.table)
