@@ -50,7 +50,9 @@ fn lone_node_serves_a_keyspace_of_three_replicas() {
         UPDATE k.c SET n = n + 7 WHERE k = 1; APPLY BATCH; SELECT k, n FROM a.c";
     assert_prints(&run(batch), "1,7");
 
-    assert_refused(&run(&format!("CONSISTENCY LOCAL_QUORUM; {SELECT}")), UNAVAILABLE);
+    let chosen = run(&format!("CONSISTENCY LOCAL_QUORUM; {SELECT}"));
+    assert_refused(&chosen, UNAVAILABLE);
+    assert_refused(&chosen, "`helenus status` shows");
     assert_refused(&shell(&dir, &node, &["--consistency-level=LOCAL_QUORUM"], SELECT), UNAVAILABLE);
     let conditional = "CONSISTENCY LOCAL_QUORUM; DELETE FROM k.t WHERE k = 1 IF EXISTS";
     assert_refused(&run(conditional), UNAVAILABLE);

@@ -1,12 +1,15 @@
 //! Error reports: the message, its location in the statement and a "did you mean" suggestion.
 
-use cql_lite::wire::ErrorBody;
+use cql_lite::wire::{ErrorBody, ErrorKind};
 use helenus_advice::{Diagnosis, Span, diagnose};
 use helenus_client::terminal::{printable, printable_lines};
 
 use super::error::{ShellError, format_server_error};
 use super::print::color::{Highlight, colored, width};
 use super::schema::Schema;
+
+const UNAVAILABLE_ADVICE: &str = "Too few replicas are up. `helenus status` shows the nodes to start. \
+                                  CONSISTENCY ONE needs one replica, which may be outdated.";
 
 /// Formats `failure`. Where possible, adds the offending part of the statement and a suggestion.
 pub(super) fn report(
@@ -29,6 +32,8 @@ pub(super) fn report(
     let suggestion = suggestion.as_deref().map(printable);
     // A newer node may recognize more mistakes.
     let advice = if suggestion.is_none() { advice.or(server_hint) } else { advice };
+    let is_unavailable = matches!(error.kind, ErrorKind::Unavailable { .. });
+    let advice = advice.or(is_unavailable.then_some(UNAVAILABLE_ADVICE));
     // A statement with a password is not echoed.
     match span.filter(|_| cql_lite::redact_passwords(statement) == statement) {
         Some(span) => push_caret_line(&mut out, statement, span, suggestion.as_deref(), colors),
@@ -70,7 +75,6 @@ fn push_caret_line(
 #[cfg(test)]
 mod tests {
     use cql_lite::parse;
-    use cql_lite::wire::ErrorKind;
     use helenus_schema::ColumnKind;
 
     use super::super::schema::{Column, Keyspace};

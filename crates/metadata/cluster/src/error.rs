@@ -116,7 +116,8 @@ pub enum MembershipError {
     NeededForQuorum { subject: String, absent: String },
     #[error(
         "this node is the only replica of rows of keyspace {keyspaces}, which are lost with its \
-         disk: raise the replication factor or, for a restart, pass --allow-unavailable"
+         disk: raise the replication factor and wait for that in `helenus operations` or, for a \
+         restart, pass --allow-unavailable"
     )]
     OnlyReplica { keyspaces: String },
     #[error("member {0} is being removed; this node joins as a new member afterwards")]

@@ -99,10 +99,12 @@ impl CheckedFunction {
         };
         let [first, second] = [0, 1].map(|index| arguments.get(index).copied().flatten());
         if self.overflows([first.unwrap_or_default(), second.unwrap_or_default()], result) {
-            return Err(Error::invalid(format!(
-                "{text} overflows the type {}; use a wider type for the column, or CAST an operand",
-                self.function.returns
-            )));
+            let remedy = match self.operation {
+                Operation::Cast => "cast to a wider type",
+                _ => "use a wider type for the column, or CAST an operand",
+            };
+            let ty = &self.function.returns;
+            return Err(Error::invalid(format!("{text} overflows the type {ty}; {remedy}")));
         }
         Ok(())
     }
