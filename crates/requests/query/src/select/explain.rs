@@ -21,6 +21,7 @@ use super::execute::{
     BoundSelect, aggregates_in_parts, evaluate_scan_limit, limit_value, read_params,
 };
 use super::scan::ScanLimit;
+use super::selector::Selector;
 use crate::bindings::Bindings;
 use crate::explain::{
     Explanation, LISTED_MAX, ROUTING_COST, count, describe_key, describe_slice, node_name,
@@ -61,6 +62,7 @@ pub(crate) fn explain(
         out.push("rejected", error.message);
     }
     let environment = request.environment(bindings);
+    let masked = masks.as_ref().map_or_default(|masks| masked_names(plan, masks));
     let mut bound = BoundSelect::new(request, plan, &environment, masks, writer)?;
     if !plan.table.is_view() {
         remove_filter_for_paxos(&mut bound.command, bound.consistency);
@@ -83,6 +85,10 @@ pub(crate) fn explain(
 
     out.push("statement", format!("SELECT from {}", table_name(&plan.table)));
     out.push("access", explainer.access());
+    // The shell's `COPY TO` looks for this property.
+    if !masked.is_empty() {
+        out.push("masked", masked.join(", "));
+    }
     if explainer.reads_nothing() {
         return Ok(());
     }
@@ -106,6 +112,19 @@ pub(crate) fn explain(
         explainer.push_advice(out);
     }
     Ok(())
+}
+
+/// Returns the selected columns of which the client gets substitutes.
+fn masked_names(plan: &SelectPlan, masks: &ColumnMasks) -> Vec<String> {
+    let mut columns = Vec::new();
+    let mut pending = Vec::from_iter(&plan.selectors);
+    while let Some(selector) = pending.pop() {
+        if let Selector::Column { column, .. } = selector {
+            columns.push(*column);
+        }
+        pending.extend(selector.operands());
+    }
+    masks.names_among(&plan.table, &columns).into_iter().map(maybe_quote).collect()
 }
 
 impl SelectExplainer<'_> {
