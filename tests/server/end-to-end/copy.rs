@@ -28,7 +28,8 @@ impl Fixture {
         command.current_dir(self.dir.path());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        child.stdin.take().unwrap().write_all(input).unwrap();
+        // The shell may stop reading after an error.
+        drop(child.stdin.take().unwrap().write_all(input));
         let output = child.wait_with_output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (output.status.success(), text(output.stdout), text(output.stderr))
@@ -42,12 +43,16 @@ impl Fixture {
     }
 
     /// Runs a statement that must have the given outcome, and print `message` as an error or warning.
-    fn expect(&self, statement: &str, succeeds: bool, message: &str) {
+    pub(crate) fn expect(&self, statement: &str, succeeds: bool, message: &str) {
         let (is_success, _, errors) = self.shell(&["-e", statement], b"");
         assert!(is_success == succeeds && errors.contains(message), "{statement}: {errors}");
     }
 
-    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+    pub(crate) fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.dir.path().join(name)).unwrap()
+    }
+
+    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>) {
         std::fs::write(self.dir.path().join(name), content).unwrap();
     }
 
@@ -89,11 +94,6 @@ fn byte_order_mark_is_not_data() {
     assert!(fixture.shell(&["-f", "s.cql"], b"").0);
     fixture.run("\u{feff}SOURCE 's.cql'; COPY k.t TO 'o.csv'; TRUNCATE k.t; COPY k.t FROM 'o.csv'");
     assert_eq!(fixture.take_rows(), ["\u{feff}s=\n\u{feff}"]);
-
-    fixture.write("wide", b"\xff\xfea\0,\x001\0\n\0");
-    fixture.expect("COPY k.t FROM 'wide'", false, "wide: the text is UTF-16");
-    fixture.expect("SOURCE 'wide'", false, "wide: the text is UTF-16");
-    assert!(fixture.take_rows().is_empty());
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn rows_without_a_value_for_a_not_null_column_are_rejected() {
     fixture.run("INSERT INTO k.t (k, v, w) VALUES ('a', 'old', 7)");
     fixture.write("t.csv", "a,1,\nb,,2\nc,\"\",3\n");
     fixture.expect("COPY k.t FROM 't.csv'", false, &format!("t.csv:2: {message}"));
-    assert_eq!(std::fs::read(fixture.dir.path().join("import_k_t.err")).unwrap(), b"b,,2\n");
+    assert_eq!(fixture.read("import_k_t.err"), format!("#helenus: t.csv:2: {message}\nb,,2\n"));
     // An empty field of another column still deletes nothing.
     assert!(fixture.run("SELECT w FROM k.t WHERE k = 'a'").contains('7'));
     assert_eq!(fixture.take_rows(), ["a=1", "c="]);
@@ -245,14 +245,16 @@ fn denied_export_keeps_the_existing_file() {
 }
 
 #[test]
-fn standard_csv_has_an_option_and_a_warning() {
+fn standard_csv_is_told_from_that_of_cqlsh() {
     let fixture = Fixture::new(TABLE);
     let expected = ["a=say \"hi\"", "b=C:\\dir\\new"];
     let standard = ["a,\"say \"\"hi\"\"\"\r\n", "b,C:\\dir\\new\r\n"];
     for line in standard {
         fixture.write("line.csv", line);
-        fixture.expect("COPY k.t FROM 'line.csv'", true, "FORMAT = 'RFC4180'");
+        fixture.run("COPY k.t FROM 'line.csv'");
+        fixture.expect("COPY k.t FROM 'line.csv' WITH FORMAT = 'CSV'", false, "FORMAT = 'RFC4180'");
     }
+    assert_eq!(fixture.take_rows(), expected);
     fixture.write("standard.csv", standard.concat());
     fixture.run("COPY k.t FROM 'standard.csv' WITH FORMAT = 'RFC4180'");
     let exported = fixture.run("COPY k.t TO STDOUT WITH FORMAT = rfc4180");
@@ -280,7 +282,6 @@ fn other_formats_are_never_treated_as_csv() {
         fixture.expect(&format!("COPY k.t FROM '{name}'"), false, "COPY does not support");
     }
     fixture.expect("COPY k.t FROM 'x.*'", false, "COPY does not support");
-    fixture.expect("COPY k.t TO 'x.tsv'", false, "DELIMITER");
     fixture.write("packed.csv", b"\x1f\x8b\x08\0");
     fixture.expect("COPY k.t FROM 'packed.csv'", false, "gzip");
     assert!(fixture.take_rows().is_empty());
@@ -379,14 +380,9 @@ fn damaged_gzip_files_import_nothing() {
 #[test]
 fn options_that_do_not_match_the_input_are_reported() {
     let fixture = Fixture::new(TABLE);
-    fixture.write("kv.csv", "k,v\na,1\n");
-    fixture.write("vk.csv", "v,k\n2,b\n");
     fixture.write("open.csv", "c,\"3\nd,4\n");
     fixture.expect("COPY k.t FROM 'open.csv'", false, "a quote is not closed");
     assert!(fixture.take_rows().is_empty());
-    fixture.expect("COPY k.t FROM 'kv.csv, vk.csv' WITH HEADER = true", false, "differs from");
-    fixture.expect("COPY k.t FROM 'kv.csv'", true, "Use HEADER = true");
-    fixture.expect("COPY k.t (k, v) FROM 'vk.csv' WITH HEADER = true", true, "omit the list");
     fixture.expect("COPY k.t TO STDOUT WITH SKIPCOLS = 'w'", true, "SKIPCOLS names w");
     fixture.expect("COPY k.t TO STDOUT WITH SKIPROWS = 1", true, "no effect");
     fixture.expect("COPY k.t TO STDOUT WITH BEGINTOKEN = 2 AND ENDTOKEN = 1", false, "greater");

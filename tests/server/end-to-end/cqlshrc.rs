@@ -1,4 +1,4 @@
-//! Under the name `cqlsh`, the shell takes its node, TLS settings and login from cqlshrc.
+//! Under the name `cqlsh`, the shell takes its node, login and other settings from cqlshrc.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -6,6 +6,7 @@ use std::process::{Command, Output};
 
 use helenus_launcher::{Node, TempDir, binary, command, free_address};
 
+use crate::copy::Fixture;
 use crate::protection::{assert_refused, text};
 
 const LOGIN: [&str; 3] =
@@ -82,4 +83,22 @@ fn node_certificates_and_login_come_from_the_files() {
     write(home, "other", &format!("{connection}{ssl}[certfiles]\n127.0.0.1 = ~/ca.pem\n"));
     write(home, "credentials", &format!("[PlainTextAuthProvider]\n{login}"));
     assert_logs_in(&["--cqlshrc", "~/other", "--ssl"]);
+}
+
+#[test]
+fn copy_follows_cqlshrc_and_deletes_nulls() {
+    let fixture = Fixture::new("(k int PRIMARY KEY, at timestamp, v text)");
+    let home = fixture.dir.path();
+    let cqlshrc = "[copy]\ndelimiter = :\n[copy-from:k.t]\ndatetimeformat = %d/%m/%Y\n\
+                   [copy-to]\nheader = true\n[ui]\nbrowser = firefox\n";
+    write(home, ".cassandra/cqlshrc", cqlshrc);
+    let script = "INSERT INTO k.t (k, v) VALUES (1, 'old');\nCOPY k.t FROM STDIN;\n1:01/02/2025:\n\\.\n\
+                  COPY k.t TO STDOUT WITH DELIMITER = '|';\n";
+    fixture.write("script.cql", script);
+    let mut command = Command::new(binary());
+    command.arg0("cqlsh").env_clear().env("HOME", home).current_dir(home);
+    let output = command.args([&fixture.node.address.to_string(), "-f", "script.cql"]).output();
+    let output = text(&output.unwrap());
+    assert!(output.contains("k|at|v\n1|2025-02-01 00:00:00.000+0000|\n"), "{output}");
+    assert!(output.contains("browser"), "{output}");
 }

@@ -280,6 +280,11 @@ fn embedded_mode_needs_no_server() {
     assert_eq!(locked_out.status.code(), Some(1), "{}", text(&locked_out.stderr));
 }
 
+fn rows_of_error_file(path: &str) -> String {
+    let content = std::fs::read_to_string(path).unwrap();
+    content.split_inclusive('\n').filter(|line| !line.starts_with("#helenus: ")).collect()
+}
+
 #[test]
 fn copy_round_trips_and_error_file_can_be_retried() {
     let dir = TempDir::new();
@@ -318,15 +323,15 @@ fn copy_round_trips_and_error_file_can_be_retried() {
     let output = run(&copy);
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stdout).starts_with("1 row imported"), "{}", text(&output.stdout));
-    assert!(text(&output.stderr).contains("id: Unable to make int from 'zwei'"));
-    let failed_rows = std::fs::read_to_string(&error_file).unwrap();
+    assert!(text(&output.stderr).contains("id: 'zwei' is not a valid int"));
+    let failed_rows = rows_of_error_file(&error_file);
     assert_eq!(failed_rows, "zwei,Zwei,\n3,Drei,{broken\n4,Vier\n");
     // Retrying the unmodified error file fails again and rotates the old file.
     let output = run(&format!("COPY users FROM '{error_file}' WITH ERRFILE = '{error_file}'"));
     assert!(text(&output.stdout).starts_with("0 rows imported"), "{}", text(&output.stdout));
     assert!(text(&output.stderr).contains("failed.err.1\n"), "{}", text(&output.stderr));
     for file in [path_to("failed.err"), path_to("failed.err.1")] {
-        assert_eq!(std::fs::read_to_string(file).unwrap(), failed_rows);
+        assert_eq!(rows_of_error_file(&file), failed_rows);
     }
     let fixed_rows =
         failed_rows.replace("zwei", "2").replace("{broken", "").replace("Vier", "Vier,");
@@ -352,7 +357,7 @@ fn rejected_row_does_not_fail_its_batch() {
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stdout).starts_with("19 rows imported"), "{}", text(&output.stdout));
     assert!(text(&output.stderr).contains("rows.csv:6: InvalidRequest"));
-    assert_eq!(std::fs::read_to_string(errors).unwrap(), format!("105,{long_value},\n"));
+    assert_eq!(rows_of_error_file(&errors), format!("105,{long_value},\n"));
 }
 
 #[test]

@@ -1,23 +1,24 @@
 //! Executes statements from `-e`, a file, a pipe or the interactive prompt.
-#![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
 use std::borrow::Cow;
-use std::fs::File;
-use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::io::{self, BufRead, IsTerminal, Read};
+use std::path::Path;
 
 use helenus_client::terminal::errln;
 use helenus_config::text::{BYTE_ORDER_MARK, EncodingError, decode};
 
 use super::backslash::{self, Expansion};
 use super::command::{self, Command};
-use super::commands;
 use super::describe::describe;
 use super::error::ShellError;
 use super::execute::{execute, print_timing};
 use super::report::report;
-use super::script::{RawStatement, split};
+use super::script::{RawStatement, blank_foreign_syntax, split};
+use super::script_input::{InlineRows, ScriptInput};
 use super::session::Session;
+use super::sink::Sink;
+use super::user_file::expand_home;
+use super::{commands, copy};
 
 /// Maximum nesting depth of `SOURCE` commands.
 const SOURCE_DEPTH_MAX: usize = 16;
@@ -68,20 +69,17 @@ pub(super) fn run_text(session: &mut Session, text: &str) -> Outcome {
 
 /// Runs a script, executing each statement as soon as it is complete. An unterminated final
 /// statement is not run: a `DELETE` that was truncated could delete more than intended.
-///
-/// `read_line` appends the next line, or nothing at end of input. It must not hold a lock between
-/// calls, so that a statement can read from the same input.
-pub(super) fn run_script(
-    session: &mut Session,
-    read_line: &mut dyn FnMut(&mut Vec<u8>) -> std::io::Result<usize>,
-    name: &str,
-) -> Outcome {
+pub(super) fn run_script(session: &mut Session, mut script: ScriptInput) -> Outcome {
+    let name = script.name.clone();
     let mut outcome = Outcome::SUCCESS;
     let mut text = String::new();
     let mut line = 1;
     loop {
         let previous_len = text.len();
-        if let Err(error) = append_line(read_line, &mut text) {
+        if previous_len == 0 {
+            line = script.lines + 1;
+        }
+        if let Err(error) = append_line(&mut script, &mut text) {
             errln!("{name}: {error}");
             return Outcome { code: 1, should_exit: false };
         }
@@ -96,7 +94,8 @@ pub(super) fn run_script(
         let statements = split(&text);
         for statement in &statements.complete {
             let location = line + text.get(..statement.offset).map_or(0, count_newlines);
-            outcome = outcome.and(run_statement(session, *statement, Some((name, location))));
+            outcome =
+                outcome.and(run_statement(session, *statement, Some((&mut script, location))));
             if outcome.ends_script(session) {
                 if !outcome.should_exit {
                     errln!("{name}: stopped at line {location}");
@@ -118,21 +117,20 @@ pub(super) fn run_script(
 }
 
 /// Appends the next line to the incomplete statement in `text`.
-fn append_line(
-    read_line: &mut dyn FnMut(&mut Vec<u8>) -> std::io::Result<usize>,
-    text: &mut String,
-) -> std::io::Result<()> {
+fn append_line(script: &mut ScriptInput, text: &mut String) -> io::Result<()> {
     let mut bytes = Vec::new();
-    read_line(&mut bytes)?;
+    let length =
+        (&mut script.reader).take(STATEMENT_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes)?;
+    script.lines += usize::from(length > 0);
     // In concatenated files, a byte order mark can precede any statement. Within one, it is data.
     let line = if text.is_empty() {
         decode(&bytes)
     } else {
         std::str::from_utf8(&bytes).map_err(|_| EncodingError::Invalid)
     };
-    text.push_str(line.map_err(std::io::Error::other)?);
+    text.push_str(line.map_err(io::Error::other)?);
     if text.len() > STATEMENT_BYTES_MAX {
-        return Err(std::io::Error::other("statement is too long"));
+        return Err(io::Error::other("statement is too long"));
     }
     Ok(())
 }
@@ -147,41 +145,32 @@ pub(super) fn run_file(session: &mut Session, path: &Path) -> Outcome {
         errln!("{}: SOURCE nesting exceeds {SOURCE_DEPTH_MAX} levels", path.display());
         return Outcome { code: 2, should_exit: false };
     }
-    let file = match File::open(path) {
-        Ok(file) => file,
+    let script = match ScriptInput::open(path) {
+        Ok(script) => script,
         Err(error) => {
             errln!("{}", ShellError::file(path, error));
             return Outcome { code: 1, should_exit: false };
         }
     };
     session.source_depth += 1;
-    let mut file = BufReader::new(file);
-    let mut read_line = |line: &mut Vec<u8>| file.read_until(b'\n', line);
-    let outcome = run_script(session, &mut read_line, &path.display().to_string());
+    let outcome = run_script(session, script);
     session.source_depth -= 1;
     outcome
 }
 
-/// Expands a leading `~/` to the home directory.
-pub(super) fn expand_home(name: &str) -> PathBuf {
-    match (name.strip_prefix("~/"), std::env::var_os("HOME")) {
-        (Some(rest), Some(home)) => PathBuf::from(home).join(rest),
-        _ => PathBuf::from(name),
-    }
-}
-
-/// Runs one statement and reports any error. `location` is its source file and line.
+/// Runs one statement and reports any error. `location` is its script and line.
 fn run_statement(
     session: &mut Session,
     statement: RawStatement<'_>,
-    location: Option<(&str, usize)>,
+    mut location: Option<(&mut ScriptInput, usize)>,
 ) -> Outcome {
-    let mut text = Cow::Borrowed(statement.text);
+    let mut text = blank_foreign_syntax(statement.text);
+    let script = location.as_mut().map(|(script, _)| &mut **script);
     let result = match backslash::expand(statement.text, &session.settings) {
-        Ok(None) => dispatch(session, &text),
+        Ok(None) => dispatch(session, &text, script),
         Ok(Some(Expansion::Statement(expanded))) => {
             text = Cow::Owned(expanded);
-            dispatch(session, &text)
+            dispatch(session, &text, script)
         }
         Ok(Some(Expansion::List(kind, keyspace))) => {
             backslash::list(session, kind, keyspace).map(|()| Outcome::SUCCESS)
@@ -202,7 +191,7 @@ fn run_statement(
     let text = report(&failure, &text, schema.as_deref(), keyspace, colors);
     #[expect(clippy::print_stderr, reason = "the report has colors, and is otherwise escaped")]
     match location {
-        Some((name, line)) => eprint!("{name}:{line}:{text}"),
+        Some((script, line)) => eprint!("{}:{line}:{text}", script.name),
         None => eprint!("{text}"),
     }
     // Ctrl-C aborts a script, but at the prompt it cancels only the statement.
@@ -210,7 +199,11 @@ fn run_statement(
     Outcome { code: failure.exit_code(), should_exit }
 }
 
-fn dispatch(session: &mut Session, text: &str) -> Result<Outcome, ShellError> {
+fn dispatch(
+    session: &mut Session,
+    text: &str,
+    script: Option<&mut ScriptInput>,
+) -> Result<Outcome, ShellError> {
     let start = session.now();
     match command::parse(text)? {
         Command::Cql => execute(session, text)?,
@@ -218,9 +211,42 @@ fn dispatch(session: &mut Session, text: &str) -> Result<Outcome, ShellError> {
             describe(session, text)?;
             print_timing(session, start)?;
         }
+        Command::Copy => run_copy(session, text, script)?,
         Command::Exit => return Ok(Outcome { code: 0, should_exit: true }),
         Command::Source(file) => return Ok(run_file(session, &expand_home(&file))),
-        other => commands::run(session, other, text)?,
+        other => commands::run(session, other)?,
     }
     Ok(Outcome::SUCCESS)
+}
+
+/// Runs a COPY, with the rows that follow it in `script` if it reads `STDIN`.
+fn run_copy(
+    session: &mut Session,
+    text: &str,
+    script: Option<&mut ScriptInput>,
+) -> Result<(), ShellError> {
+    if !copy::reads_stdin(text) {
+        return copy::run(session, text, &mut io::empty());
+    }
+    if let Some(script) = script {
+        let path = Path::new(&script.name);
+        if session.settings.is_cqlsh
+            || script.has_rows().map_err(|error| ShellError::file(path, error))?
+        {
+            let mut rows = InlineRows::new(&mut script.reader);
+            let result = copy::run(session, text, &mut rows);
+            if !matches!(result, Err(ShellError::Interrupted)) {
+                rows.skip_rest().map_err(|error| ShellError::file(path, error))?;
+            }
+            script.lines += rows.lines;
+            return result;
+        }
+    }
+    let mut stdin = io::stdin().lock();
+    if stdin.is_terminal() {
+        Sink::print("Enter the rows, and then \\. on a line by itself.\n")?;
+    } else if !session.settings.is_cqlsh {
+        return copy::run(session, text, &mut stdin);
+    }
+    copy::run(session, text, &mut InlineRows::new(&mut stdin))
 }

@@ -5,7 +5,6 @@ use cql_lite::types::text::parse_uuid;
 use cql_lite::wire::Consistency;
 use helenus_client::terminal::prompt_password;
 
-use super::batch::expand_home;
 use super::command::{Command, Expand, Paging};
 use super::error::{ShellError, UsageError};
 use super::help;
@@ -13,12 +12,13 @@ use super::history;
 use super::session::{OutputFormat, Session};
 use super::sink::Sink;
 use super::trace;
+use super::user_file::expand_home;
 
 /// Default number of entries that HISTORY shows.
 const HISTORY_LINES: usize = 50;
 
 /// Runs a shell command.
-pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result<(), ShellError> {
+pub(super) fn run(session: &mut Session, command: Command) -> Result<(), ShellError> {
     let message = match command {
         Command::Consistency(requested) => {
             let settings = &mut session.settings;
@@ -50,9 +50,10 @@ pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result
         Command::Clear => return Sink::print_unescaped("\x1b[H\x1b[2J\x1b[3J"),
         Command::History(count) => history::format_recent(count.unwrap_or(HISTORY_LINES)),
         Command::Help(topics) => help::text(&topics),
-        Command::Copy => return super::copy::run(session, text),
         // Handled by the caller.
-        Command::Cql | Command::Describe | Command::Source(_) | Command::Exit => String::new(),
+        Command::Copy | Command::Cql | Command::Describe | Command::Source(_) | Command::Exit => {
+            String::new()
+        }
     };
     Sink::print(&message)
 }

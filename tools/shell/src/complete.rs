@@ -554,7 +554,10 @@ impl CompletionContext<'_> {
             "TO" | "FROM" => Vec::new(),
             "=" if self.word_from_end(1) == "FORMAT" => verbatim(FORMAT_NAMES),
             _ if self.has_word("WITH") => keywords(["AND"]),
-            _ if self.has_word("TO") || self.has_word("FROM") => keywords(["WITH"]),
+            "USING" => keywords(["TIMESTAMP", "TTL"]),
+            "SET" => self.unlisted_columns(),
+            _ if self.has_word("TO") => keywords(["WITH"]),
+            _ if self.has_word("FROM") => keywords(["SET", "USING", "WITH"]),
             ")" => keywords(["FROM", "TO"]),
             _ => keywords(["(", "FROM", "TO"]),
         }

@@ -1,59 +1,36 @@
-//! Reads the node, the TLS settings and the login from cqlsh's configuration files.
+//! Reads the settings of cqlsh from its configuration files.
 
-use std::fmt::Display;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use configparser::ini::{Ini, IniDefault};
-use helenus_client::terminal::{ConnectionArgs, read_text};
+use helenus_client::terminal::{ConnectionArgs, errln};
 use helenus_config::Secret;
 
-use super::ShellOptions;
-use super::batch::expand_home;
-use super::error::UsageError;
+use super::copy::defaults::CopyDefaults;
+use super::ini::{IniError, IniFile};
+use super::print::datetime;
+use super::session::Settings;
+use super::user_file::expand_home;
+use super::{ShellOptions, parse_protocol_version};
 
 /// The default files, of which the first that exists applies.
 const DEFAULT_FILES: [&str; 2] = ["~/.cassandra/cqlshrc", "~/.cqlshrc"];
+/// The settings that apply, by section, apart from those of COPY and `[certfiles]`.
+const FOLLOWED: [(&str, &[&str]); 8] = [
+    ("auth_provider", &["classname", "module", "password", "username"]),
+    ("authentication", &["credentials", "keyspace", "password", "username"]),
+    ("connection", &["factory", "hostname", "port", "request_timeout", "ssl", "timeout"]),
+    ("cql", &["version"]),
+    // A field may be of any size that a node accepts.
+    ("csv", &["field_size_limit"]),
+    ("protocol", &["version"]),
+    ("ssl", &["certfile", "usercert", "userkey"]),
+    ("ui", &["color", "double_precision", "float_precision", "time_format"]),
+];
 
-/// A file in the syntax of Python's `configparser`.
-struct IniFile {
-    path: PathBuf,
-    ini: Ini,
-}
-
-impl IniFile {
-    fn read(path: PathBuf) -> Result<IniFile, UsageError> {
-        let mut file = IniFile::empty(path);
-        let text = read_text(&file.path).map_err(|error| file.error(error))?;
-        file.ini.read(text).map_err(|error| file.error(error))?;
-        Ok(file)
-    }
-
-    /// Like [`IniFile::read`], but a file that does not exist has no settings.
-    fn read_if_present(path: PathBuf) -> Result<IniFile, UsageError> {
-        if path.exists() { IniFile::read(path) } else { Ok(IniFile::empty(path)) }
-    }
-
-    fn empty(path: PathBuf) -> IniFile {
-        let mut syntax = IniDefault::default();
-        // A password may contain `#` and `;`.
-        syntax.enable_inline_comments = false;
-        syntax.cascade_defaults = true;
-        IniFile { path, ini: Ini::new_from_defaults(syntax) }
-    }
-
-    fn get(&self, section: &str, key: &str) -> Option<String> {
-        self.ini.get(section, key).filter(|value| !value.is_empty())
-    }
-
-    fn error(&self, reason: impl Display) -> UsageError {
-        UsageError::Cqlshrc(self.path.clone(), reason.to_string())
-    }
-}
-
-/// Fills the options that neither an argument nor a variable has set.
+/// Fills the options that neither an argument nor a variable has set, and returns the file.
 ///
 /// A file that cannot be understood is an error, because it may ask for TLS.
-pub(super) fn apply(options: &mut ShellOptions) -> Result<(), UsageError> {
+pub(super) fn apply(options: &mut ShellOptions) -> Result<IniFile, IniError> {
     let cqlshrc = match &options.cqlshrc {
         Some(name) => IniFile::read(expand_home(name))?,
         None => {
@@ -67,27 +44,84 @@ pub(super) fn apply(options: &mut ShellOptions) -> Result<(), UsageError> {
         let host = host.parse().map_err(|error| cqlshrc.error(format!("hostname: {error}")))?;
         options.default_host = Some(host);
     }
-    if options.default_port.is_none()
-        && let Some(port) = cqlshrc.get("connection", "port")
+    options.default_port =
+        options.default_port.or(cqlshrc.parse("connection", "port", "a port number")?);
+    options.connect_timeout =
+        options.connect_timeout.or(cqlshrc.parse("connection", "timeout", "seconds")?);
+    options.request_timeout =
+        options.request_timeout.or(cqlshrc.parse("connection", "request_timeout", "seconds")?);
+    if options.protocol_version.is_none()
+        && let Some(number) = cqlshrc.get("protocol", "version")
     {
-        let port = port.parse().map_err(|_| cqlshrc.error("port: expected a port number"))?;
-        options.default_port = Some(port);
+        let version = parse_protocol_version(&number)
+            .map_err(|error| cqlshrc.error(format!("version: {error}")))?;
+        options.protocol_version = Some(version);
+    }
+    if let Some(color) =
+        cqlshrc.flag("ui", "color")?.filter(|_| !options.color && !options.no_color)
+    {
+        (options.color, options.no_color) = (color, !color);
     }
     if options.keyspace.is_none() {
         options.keyspace = cqlshrc.get("authentication", "keyspace");
     }
     let host = options.node().name;
     apply_tls(&cqlshrc, &host, &mut options.connection)?;
-    apply_login(&cqlshrc, options)
+    apply_login(&cqlshrc, options)?;
+    name_ignored_settings(&cqlshrc);
+    Ok(cqlshrc)
+}
+
+/// Applies the settings that say how values are printed.
+pub(super) fn apply_formats(cqlshrc: IniFile, settings: &mut Settings) -> Result<(), IniError> {
+    let style = &mut settings.table_style;
+    style.float_precision =
+        cqlshrc.parse("ui", "float_precision", "a number")?.or(style.float_precision);
+    style.double_precision =
+        cqlshrc.parse("ui", "double_precision", "a number")?.or(style.double_precision);
+    if let Some(format) = cqlshrc.get("ui", "time_format") {
+        datetime::validate_format(&format)
+            .map_err(|error| cqlshrc.error(format!("time_format: {error}")))?;
+        settings.copy_defaults.add("DATETIMEFORMAT", &format);
+        style.timestamp_format = format;
+    }
+    settings.cqlshrc = Some(cqlshrc);
+    Ok(())
+}
+
+fn name_ignored_settings(cqlshrc: &IniFile) {
+    let mut ignored = Vec::new();
+    for (section, key, value) in cqlshrc.entries() {
+        let applies_in = |name: &str, keys: &[&str]| {
+            (name == section || section == "default") && keys.contains(&key)
+        };
+        let is_followed = match (section, key) {
+            ("ssl", "validate") => {
+                cqlshrc.flag(section, key).is_ok_and(|validates| validates == Some(true))
+            }
+            ("ui", "encoding") => value.replace('-', "").eq_ignore_ascii_case("utf8"),
+            ("auth_provider", "classname") => value == "PlainTextAuthProvider",
+            ("certfiles", _) => true,
+            _ => {
+                CopyDefaults::is_section(section)
+                    || FOLLOWED.iter().any(|(name, keys)| applies_in(name, keys))
+            }
+        };
+        if !is_followed && !value.is_empty() {
+            ignored.push(format!("[{section}] {key}"));
+        }
+    }
+    if !ignored.is_empty() {
+        errln!("Warning: {}: ignoring {}", cqlshrc.path.display(), ignored.join(", "));
+    }
 }
 
 fn apply_tls(
     cqlshrc: &IniFile,
     host: &str,
     connection: &mut ConnectionArgs,
-) -> Result<(), UsageError> {
-    let ssl = cqlshrc.ini.getboolcoerce("connection", "ssl");
-    let ssl = ssl.map_err(|_| cqlshrc.error("ssl: expected true or false"))?;
+) -> Result<(), IniError> {
+    let ssl = cqlshrc.flag("connection", "ssl")?;
     // Guides for older releases of cqlsh turn on TLS with `cqlshlib.ssl.ssl_transport_factory`.
     let has_ssl_factory =
         cqlshrc.get("connection", "factory").is_some_and(|factory| factory.contains("ssl"));
@@ -109,7 +143,7 @@ fn apply_tls(
     Ok(())
 }
 
-fn apply_login(cqlshrc: &IniFile, options: &mut ShellOptions) -> Result<(), UsageError> {
+fn apply_login(cqlshrc: &IniFile, options: &mut ShellOptions) -> Result<(), IniError> {
     let credentials = match (&options.credentials, cqlshrc.get("authentication", "credentials")) {
         (Some(name), _) => IniFile::read(expand_home(name))?,
         (None, Some(name)) => IniFile::read_if_present(expand_home(&name))?,

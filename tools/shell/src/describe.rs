@@ -43,7 +43,7 @@ fn shows_defaults(session: &Session, text: &str, rows: &Page) -> bool {
         Ok(Statement::Describe(describe)) => describe.with_internals,
         _ => false,
     };
-    session.settings.describes_defaults || is_dump || has_internals
+    session.settings.is_cqlsh || is_dump || has_internals
 }
 
 /// Formats one line per range in ring order: its end token and its replicas. Returns `None` if

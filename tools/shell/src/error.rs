@@ -11,6 +11,7 @@ use helenus_client::{ClientError, PoolError};
 use helenus_platform::BoxError;
 
 use crate::copy::error::{CopyError, CopyUsageError};
+use crate::ini::IniError;
 
 /// An error from a shell command or statement.
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +48,8 @@ pub enum ShellError {
     Json(CqlType, ValueError),
     #[error("cannot start threads: {0}")]
     Threads(io::Error),
+    #[error("cannot get random numbers: {0}")]
+    Random(io::Error),
     #[error("failed to install the Ctrl-C handler: {0}")]
     Signals(io::Error),
     #[error("failed to read from the terminal: {0}")]
@@ -89,8 +92,8 @@ pub enum UsageError {
     Credentials(ConnectionArgsError),
     #[error(transparent)]
     AuthenticationRequired(PoolError),
-    #[error("{0}: {1}")]
-    Cqlshrc(PathBuf, String),
+    #[error(transparent)]
+    Ini(#[from] IniError),
     #[error("LOGIN requires a password in non-interactive mode")]
     LoginWithoutPassword,
     #[error("LOGIN failed: the role or password is incorrect")]
@@ -125,6 +128,12 @@ impl ShellError {
             ShellError::Interrupted => 130,
             _ => 1,
         }
+    }
+}
+
+impl From<IniError> for ShellError {
+    fn from(error: IniError) -> Self {
+        UsageError::Ini(error).into()
     }
 }
 

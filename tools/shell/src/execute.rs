@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use cql_lite::types::text::json;
-use cql_lite::types::{CqlType, ValueError};
 use cql_lite::wire::{ColumnSpec, Response, ResultBody, Rows};
 use helenus_client::terminal::{errln, printable};
 use helenus_schema::ColumnKind;
@@ -139,7 +138,8 @@ impl ResultPrinter {
         let names =
             columns.iter().map(|column| column_header(column, colors, schema.as_ref())).collect();
         let is_expanded = session.settings.expand == Expand::On;
-        ResultPrinter { columns, names, style: ValueStyle::table(colors), is_expanded }
+        let style = ValueStyle { colors, ..session.settings.table_style.clone() };
+        ResultPrinter { columns, names, style, is_expanded }
     }
 
     fn print_page(
@@ -154,7 +154,7 @@ impl ResultPrinter {
             OutputFormat::Json => {
                 let mut text = String::new();
                 for row in rows.iter() {
-                    json_line(&mut text, &self.columns, &row, json::to_json)?;
+                    json_line(&mut text, &self.columns, &row)?;
                 }
                 session.sink.write_result(&text)
             }
@@ -162,7 +162,7 @@ impl ResultPrinter {
                 let mut text = String::new();
                 if is_first_page {
                     let names = self.columns.iter().map(|column| column.name.as_str());
-                    csv::Dialect::default().write_record(&mut text, names);
+                    csv::Dialect::default().write_header(&mut text, names);
                 }
                 let style = ValueStyle::file();
                 for row in rows.iter() {
@@ -221,12 +221,11 @@ fn column_header(column: &ColumnSpec, colors: bool, schema: Option<&Arc<Schema>>
     colored(colors, color, &printable(&column.name))
 }
 
-/// Appends a row as one line of JSON, using `encode` to encode each value.
+/// Appends a row as one line of JSON, in which NaN and infinity are strings.
 pub(super) fn json_line(
     out: &mut String,
     columns: &[ColumnSpec],
     row: &[Option<&[u8]>],
-    encode: fn(&CqlType, Option<&[u8]>) -> Result<String, ValueError>,
 ) -> Result<(), ShellError> {
     out.push('{');
     for (index, (column, bytes)) in columns.iter().zip(row).enumerate() {
@@ -235,7 +234,7 @@ pub(super) fn json_line(
         }
         out.push_str(&json::quote(&column.name));
         out.push_str(": ");
-        let encoded = encode(&column.ty, *bytes)
+        let encoded = json::to_json_with_nan(&column.ty, *bytes)
             .map_err(|error| ShellError::Json(column.ty.clone(), error))?;
         out.push_str(&encoded);
     }

@@ -22,17 +22,20 @@ mod error;
 mod execute;
 mod help;
 mod history;
+mod ini;
 mod interactive;
 mod print;
 mod report;
 mod schema;
 mod script;
+mod script_input;
 mod session;
 mod sink;
 mod trace;
+mod user_file;
 mod wait;
 
-use std::io::{BufRead, IsTerminal};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -46,9 +49,12 @@ use helenus_client::{ConnectOptions, Endpoint};
 use helenus_platform::runtime::TokioRuntime;
 
 use batch::Outcome;
+use copy::defaults::CopyDefaults;
 pub use embedded::{EmbeddedNode, OpenEmbedded};
 pub use error::ShellError;
 use error::UsageError;
+use print::value::ValueStyle;
+use script_input::ScriptInput;
 use session::{OutputFormat, PAGE_SIZE_PIPE, PAGE_SIZE_TERMINAL, Session, Settings};
 
 /// Worker threads for connections and, with `--embedded`, for the node.
@@ -85,7 +91,7 @@ pub struct ShellOptions {
     #[arg(long)]
     continue_on_error: bool,
     /// Set when run as cqlsh: reads cqlshrc, statements default to ONE, scripts continue after
-    /// errors, and DESCRIBE shows every option
+    /// errors, COPY deletes nulls, and DESCRIBE shows every option
     #[arg(long, hide = true)]
     as_cqlsh: bool,
     /// The configuration file when run as cqlsh [default: ~/.cassandra/cqlshrc]
@@ -100,12 +106,12 @@ pub struct ShellOptions {
     /// Output format for result rows
     #[arg(long, value_enum, default_value_t = OutputFormat::Table)]
     output: OutputFormat,
-    /// Connection timeout in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 5.0)]
-    connect_timeout: f64,
-    /// Request timeout in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
-    request_timeout: f64,
+    /// Connection timeout in seconds [default: 5]
+    #[arg(long, value_name = "SECONDS")]
+    connect_timeout: Option<f64>,
+    /// Request timeout in seconds [default: 10]
+    #[arg(long, value_name = "SECONDS")]
+    request_timeout: Option<f64>,
     /// Initial consistency level [default: LOCAL_QUORUM]
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
     consistency_level: Option<Consistency>,
@@ -182,6 +188,10 @@ impl ShellOptions {
         let colors = self.color || (is_terminal && !color_disabled && !is_dumb_terminal);
         // In `helenus shell | tee log`, a typo must not end the session.
         let is_typed_script = self.reads_terminal() && !self.is_interactive();
+        let mut copy_defaults = CopyDefaults::default();
+        if self.as_cqlsh {
+            copy_defaults.add("DELETENULLS", "true");
+        }
         Settings {
             consistency: self.consistency_level,
             default_consistency: if self.as_cqlsh {
@@ -198,11 +208,14 @@ impl ShellOptions {
             format: self.output,
             colors,
             force_colors: self.color,
-            connect_timeout: timeout_from_secs(self.connect_timeout),
-            request_timeout: timeout_from_secs(self.request_timeout),
+            connect_timeout: timeout_from_secs(self.connect_timeout.unwrap_or(5.0)),
+            request_timeout: timeout_from_secs(self.request_timeout.unwrap_or(10.0)),
             interactive: self.is_interactive(),
             stop_on_error: !(self.continue_on_error || self.as_cqlsh || is_typed_script),
-            describes_defaults: self.as_cqlsh,
+            is_cqlsh: self.as_cqlsh,
+            table_style: ValueStyle::table(colors),
+            copy_defaults,
+            cqlshrc: None,
         }
     }
 
@@ -265,8 +278,11 @@ pub fn run_unattended(endpoint: Endpoint, path: &Path) -> Result<(), ShellError>
 
 fn start(options: &ShellOptions, open_embedded: OpenEmbedded) -> Result<Outcome, ShellError> {
     let mut options = options.clone();
-    if options.as_cqlsh && options.embedded.is_none() {
-        cqlshrc::apply(&mut options)?;
+    let reads_cqlshrc = options.as_cqlsh && options.embedded.is_none();
+    let cqlshrc = reads_cqlshrc.then(|| cqlshrc::apply(&mut options)).transpose()?;
+    let mut settings = options.settings();
+    if let Some(cqlshrc) = cqlshrc {
+        cqlshrc::apply_formats(cqlshrc, &mut settings)?;
     }
     let runtime = Arc::new(TokioRuntime::new(THREADS).map_err(ShellError::Threads)?);
     let connect_options = options.connect_options()?;
@@ -278,7 +294,8 @@ fn start(options: &ShellOptions, open_embedded: OpenEmbedded) -> Result<Outcome,
         Some(node) => node.endpoint.clone(),
         None => options.connection.endpoint(&options.node())?,
     };
-    let mut session = Session::new(runtime.clone(), endpoint, connect_options, options.settings())?;
+    let mut session = Session::new(runtime.clone(), endpoint, connect_options, settings)?;
+    session.connection_args = embedded.is_none().then(|| options.connection.clone());
     let outcome = run_session(&mut session, &options);
     session.disconnect();
     let capture_result = session.sink.stop_capture();
@@ -311,7 +328,5 @@ fn run_session(session: &mut Session, options: &ShellOptions) -> Result<Outcome,
         interactive::run(session)?;
         return Ok(Outcome::SUCCESS);
     }
-    // Lock stdin per line, not for the whole script: `COPY FROM STDIN` reads its rows from it too.
-    let mut read_line = |line: &mut Vec<u8>| std::io::stdin().lock().read_until(b'\n', line);
-    Ok(batch::run_script(session, &mut read_line, "<stdin>"))
+    Ok(batch::run_script(session, ScriptInput::stdin()))
 }

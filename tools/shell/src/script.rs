@@ -2,6 +2,11 @@
 //!
 //! A CQL statement ends at a semicolon outside strings, comments, batches and transactions. A shell
 //! command also ends at the end of its line.
+//!
+//! Scripts may also have what CQL lacks: comments that start with `#`, and the no-break spaces of text
+//! that was copied from a web page.
+
+use std::borrow::Cow;
 
 use cql_lite::lexer::{Keyword, Lexer, Symbol, TokenKind};
 
@@ -72,6 +77,10 @@ pub(super) fn split(input: &str) -> SplitInput<'_> {
             }
         };
         rest = rest.get(start..).unwrap_or_default();
+        if let length @ 1.. = foreign_blank_length("", rest) {
+            rest = &rest[length..];
+            continue;
+        }
         let offset = input.len() - rest.len();
         let end = if rest.is_empty() || has_open_comment {
             None
@@ -92,12 +101,56 @@ pub(super) fn split(input: &str) -> SplitInput<'_> {
     }
 }
 
+/// Returns the length of the comment or space at the start of `rest` that CQL lacks, or 0. `before` is
+/// the statement so far.
+fn foreign_blank_length(before: &str, rest: &str) -> usize {
+    // Elsewhere, `#` may be a mistake, such as a color without quotes.
+    let starts_line = before
+        .trim_end_matches([' ', '\t'])
+        .chars()
+        .next_back()
+        .is_none_or(|c| c == '\n' || c == '\r');
+    match rest.chars().next() {
+        Some('#') if starts_line || rest.starts_with("# ") => {
+            rest.find(['\n', '\r']).unwrap_or(rest.len())
+        }
+        Some(space)
+            if !space.is_ascii()
+                && (space.is_whitespace() || "\u{200b}\u{feff}".contains(space)) =>
+        {
+            space.len_utf8()
+        }
+        _ => 0,
+    }
+}
+
+/// Replaces the comments and spaces that CQL lacks with plain spaces, except in strings and names.
+pub(super) fn blank_foreign_syntax(text: &str) -> Cow<'_, str> {
+    if text.is_ascii() && !text.contains('#') {
+        return Cow::Borrowed(text);
+    }
+    let mut out = String::with_capacity(text.len());
+    let mut rest = text;
+    loop {
+        let mut lexer = Lexer::new(rest);
+        while lexer.next_token().is_ok_and(|token| token.kind != TokenKind::End) {}
+        let (before, after) = rest.split_at_checked(lexer.offset()).unwrap_or((rest, ""));
+        out.push_str(before);
+        let length = foreign_blank_length(&out, after);
+        if length == 0 {
+            return Cow::Owned(out + after);
+        }
+        out.push(' ');
+        rest = &after[length..];
+    }
+}
+
 /// Returns the end of a line command: the first newline or unquoted semicolon.
 fn line_end(text: &str) -> usize {
     let mut open_quote = None;
     for (index, character) in text.char_indices() {
         match (open_quote, character) {
-            (_, '\n') | (None, ';') => return index,
+            (_, '\n' | '\r') | (None, ';') => return index,
             (None, '\'' | '"') => open_quote = Some(character),
             (Some(open), close) if open == close => open_quote = None,
             _ => {}
@@ -155,10 +208,13 @@ fn statement_end(text: &str) -> Option<usize> {
             // Skip the invalid character and keep looking for the semicolon; the node reports the
             // error.
             Err(_) => {
-                let rest = text.get(base + lexer.offset()..)?;
-                base += lexer.offset() + rest.chars().next().map_or(1, char::len_utf8);
+                let (before, rest) = text.split_at_checked(base + lexer.offset())?;
+                let blank = foreign_blank_length(before, rest);
+                base = before.len() + blank.max(rest.chars().next().map_or(1, char::len_utf8));
                 lexer = Lexer::new(text.get(base..)?);
-                (first, previous) = (false, TokenKind::Invalid);
+                if blank == 0 {
+                    (first, previous) = (false, TokenKind::Invalid);
+                }
             }
         }
     }
@@ -235,9 +291,18 @@ mod tests {
         assert_eq!(texts("SELECT 'a;\n b").1, Some("SELECT 'a;\n b"));
         assert_eq!(texts("SELECT $$a;").1, Some("SELECT $$a;"));
         assert_eq!(texts("/* a ; "), (vec![], Some("/* a ;")));
-        assert_eq!(texts("SELECT # @ FROM t; SELECT 2;").0, ["SELECT # @ FROM t", "SELECT 2"]);
+        assert_eq!(texts("SELECT #a @ FROM t; SELECT 2;").0, ["SELECT #a @ FROM t", "SELECT 2"]);
         assert_eq!(texts("SELECT ! é; x"), (vec!["SELECT ! é"], Some("x")));
         assert_eq!(texts(" \n -- nothing"), (vec![], None));
+    }
+
+    #[test]
+    fn hash_comments_and_no_break_spaces_are_blank() {
+        let script =
+            "#!/bin/cqlsh\n\u{a0}SELECT\u{a0}a, # it's; b\n#c;\n '#\u{a0}' FROM t; # d\nUSE a;";
+        let (complete, rest) = texts(script);
+        assert_eq!((complete.len(), complete[1], rest), (2, "USE a", None));
+        assert_eq!(blank_foreign_syntax(complete[0]), "SELECT a,  \n \n '#\u{a0}' FROM t");
     }
 
     #[test]

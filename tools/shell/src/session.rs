@@ -1,19 +1,25 @@
 //! Shell session state and request execution.
 
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use cql_lite::types::Value;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{
-    Consistency, ErrorKind, Query, QueryOptions, Request, Response, ResponseBody, ResultBody, Rows,
+    Consistency, ErrorKind, ProtocolVersion, Query, QueryOptions, Request, Response, ResponseBody,
+    ResultBody, Rows,
 };
+use helenus_client::terminal::ConnectionArgs;
 use helenus_client::{ClientError, ConnectOptions, Connection, Endpoint, Pool, PoolOptions};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Interrupts, TokioRuntime};
 
 use super::command::Expand;
+use super::copy::defaults::CopyDefaults;
 use super::error::{ShellError, UsageError};
+use super::ini::IniFile;
+use super::print::value::ValueStyle;
 use super::schema::{self, Schema};
 use super::sink::Sink;
 use super::wait::interruptible;
@@ -66,8 +72,13 @@ pub(super) struct Settings {
     pub(super) interactive: bool,
     /// Whether a script ends at its first failed statement.
     pub(super) stop_on_error: bool,
-    /// Whether DESCRIBE always prints the table options that have their default values.
-    pub(super) describes_defaults: bool,
+    /// Whether the shell runs under the name `cqlsh`.
+    pub(super) is_cqlsh: bool,
+    /// How values are printed in a table.
+    pub(super) table_style: ValueStyle,
+    /// The options of COPY that apply unless `cqlshrc` or the command has others.
+    pub(super) copy_defaults: CopyDefaults,
+    pub(super) cqlshrc: Option<IniFile>,
 }
 
 impl Settings {
@@ -82,6 +93,8 @@ pub(super) struct Session {
     pub(super) runtime: Arc<TokioRuntime>,
     pub(super) endpoint: Endpoint,
     pub(super) connect_options: ConnectOptions,
+    /// The TLS options for reaching other nodes, or `None` if that is impossible.
+    pub(super) connection_args: Option<ConnectionArgs>,
     pub(super) settings: Settings,
     pub(super) sink: Sink,
     pub(super) clock: RealClock,
@@ -110,6 +123,7 @@ impl Session {
             runtime,
             endpoint,
             connect_options,
+            connection_args: None,
             settings,
             sink: Sink::new(),
             clock: RealClock::new(),
@@ -121,22 +135,36 @@ impl Session {
         })
     }
 
-    /// Returns a new pool for the session's node, with its current credentials.
-    pub(super) fn pool(&self, request_timeout: Duration) -> Pool {
-        let options = PoolOptions {
-            handshake: self.connect_options.clone(),
-            version_min: None,
-            connect_timeout: self.settings.connect_timeout,
-            request_timeout,
-        };
-        Pool::new(self.runtime.clone(), vec![self.endpoint.clone().into_contact_point()], options)
+    fn pool(
+        &self,
+        endpoint: &Endpoint,
+        handshake: ConnectOptions,
+        request_timeout: Duration,
+    ) -> Pool {
+        let connect_timeout = self.settings.connect_timeout;
+        let options =
+            PoolOptions { handshake, version_min: None, connect_timeout, request_timeout };
+        Pool::new(self.runtime.clone(), vec![endpoint.clone().into_contact_point()], options)
+    }
+
+    /// Returns a new pool for the rows of a COPY, with the session's current credentials.
+    pub(super) fn bulk_pool(&self, endpoint: &Endpoint, request_timeout: Duration) -> Pool {
+        let mut handshake = self.connect_options.clone();
+        // Version 3 cannot leave a column unchanged.
+        handshake.version.take_if(|version| *version < ProtocolVersion::V4);
+        handshake.compression &= !endpoint.address.ip().is_loopback();
+        self.pool(endpoint, handshake, request_timeout)
     }
 
     /// Returns the connection, reconnecting and restoring the current keyspace if necessary.
     pub(super) fn connect(&mut self) -> Result<&mut Connection, ShellError> {
         if self.connection.as_mut().is_none_or(Connection::is_closed) {
             self.connection = None;
-            let pool = self.pool(self.settings.request_timeout);
+            let pool = self.pool(
+                &self.endpoint,
+                self.connect_options.clone(),
+                self.settings.request_timeout,
+            );
             let connect = async {
                 let mut connection = pool.connect().await?;
                 if let Some(keyspace) = &self.keyspace {
@@ -288,6 +316,13 @@ impl Session {
     pub(super) fn pause(&mut self, duration: Duration) -> Result<(), ShellError> {
         let never = std::future::pending::<()>();
         interruptible(&self.runtime, &mut self.interrupts, duration, never).map(drop)
+    }
+
+    /// Fails if the user has pressed Ctrl-C.
+    pub(super) fn check_interrupt(&mut self) -> Result<(), ShellError> {
+        let is_pressed =
+            self.interrupts.poll_next(&mut Context::from_waker(Waker::noop())).is_ready();
+        if is_pressed { Err(ShellError::Interrupted) } else { Ok(()) }
     }
 
     /// Returns the monotonic time.

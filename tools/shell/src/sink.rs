@@ -1,7 +1,6 @@
 //! Shell output (terminal, pipe or CAPTURE file), and the pager prompt.
-#![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
@@ -9,6 +8,7 @@ use crossterm::event::{Event, KeyCode, KeyEventKind, KeyModifiers, read};
 use crossterm::terminal;
 
 use super::error::ShellError;
+use super::user_file::private_file;
 
 /// The destination of query output.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl Sink {
 
     /// Starts appending query output to `path`.
     pub(super) fn start_capture(&mut self, path: &Path) -> Result<(), ShellError> {
-        let file = OpenOptions::new().create(true).append(true).open(path);
+        let file = private_file().create(true).append(true).open(path);
         let file = file.map_err(|error| ShellError::file(path, error))?;
         self.capture = Some((path.to_owned(), BufWriter::new(file)));
         Ok(())

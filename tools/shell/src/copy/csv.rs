@@ -1,82 +1,51 @@
-//! CSV reader and writer.
+//! The CSV writer.
 //!
 //! Fields are quoted only where necessary. Text that equals the null marker is also quoted, which
-//! distinguishes it from null.
-//!
-//! A byte order mark before a record is not part of it, since files may have been concatenated.
-//! Text that starts with that character is quoted.
-//!
-//! The `csv` crates cannot read this dialect: they honor the escape character only inside quotes,
-//! while cqlsh also writes it in unquoted fields.
+//! distinguishes it from null. So is text that starts like something that a reader skips: a byte
+//! order mark, or a note of an error file.
 
 use cql_lite::types::CqlType;
-use helenus_config::text::{BYTE_ORDER_MARK, strip_byte_order_mark};
+use helenus_config::text::BYTE_ORDER_MARK;
 
+use super::format::TEXT_MARK;
 use crate::print::value::ValueStyle;
 
-/// The delimiter, quote and escape characters of a CSV file.
+/// Starts a line of an error file that gives the place and the reason of the next record.
+pub(super) const NOTE_PREFIX: &str = "#helenus: ";
+/// Spreadsheets round a number to this many digits.
+const SPREADSHEET_DIGITS_MAX: usize = 15;
+
+/// The special characters of a CSV file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Dialect {
-    /// Separates fields.
     pub(crate) delimiter: u8,
-    /// Encloses fields.
     pub(crate) quote: u8,
     /// Escapes a quote or itself within a field.
     pub(crate) escape: u8,
-    /// Ends a written record. The reader accepts both LF and CRLF.
     pub(crate) line_ending: &'static str,
+    /// Whether a [`TEXT_MARK`] precedes the fields that a spreadsheet would change or evaluate.
+    pub(crate) marks_text: bool,
 }
 
 impl Default for Dialect {
-    /// The spreadsheet convention: quotes within fields are doubled.
+    /// Standard CSV, in which quotes within fields are doubled.
     fn default() -> Self {
-        Dialect { delimiter: b',', quote: b'"', escape: b'"', line_ending: "\n" }
+        Dialect { delimiter: b',', quote: b'"', escape: b'"', line_ending: "\n", marks_text: false }
     }
 }
 
-/// A parsed field.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Field {
-    /// The contents, unquoted and unescaped.
-    pub(crate) text: Vec<u8>,
-    /// Whether the field was quoted. A quoted field is never null.
-    pub(crate) quoted: bool,
-    /// Whether the input ended before the closing quote.
-    pub(crate) is_unterminated: bool,
-    /// Whether the field has something that a writer of this dialect does not produce: text after
-    /// the closing quote, or an escape character before an ordinary one.
-    pub(crate) is_irregular: bool,
-}
-
-/// The scanner's state within a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum ScanState {
-    /// At the start of a record.
-    #[default]
-    RecordStart,
-    /// After this many bytes of an incomplete byte order mark.
-    ByteOrderMark(usize),
-    /// At the start of a field, the only position where a quote opens a quoted field.
-    Start,
-    /// In an unquoted field.
-    Unquoted,
-    /// In a quoted field.
-    Quoted,
-    /// After a closing quote, or after the first of a doubled quote.
-    AfterQuote,
-    /// After an escape character.
-    Escaped { in_quotes: bool },
-}
-
 impl Dialect {
-    /// Appends a record of text fields.
-    pub(crate) fn write_record<'a>(&self, out: &mut String, texts: impl Iterator<Item = &'a str>) {
-        for (index, text) in texts.enumerate() {
+    /// Appends a header. A mark on its first name tells a reader that the file has marks.
+    pub(crate) fn write_header<'a>(&self, out: &mut String, names: impl Iterator<Item = &'a str>) {
+        for (index, name) in names.enumerate() {
             if index > 0 {
                 out.push(char::from(self.delimiter));
             }
             let start = out.len();
-            out.push_str(text);
+            if self.marks_text && (index == 0 || !name.starts_with(char::is_alphabetic)) {
+                out.push(TEXT_MARK);
+            }
+            out.push_str(name);
             self.quote_if_needed(out, start, false);
         }
         out.push_str(self.line_ending);
@@ -99,7 +68,10 @@ impl Dialect {
                 continue;
             }
             style.print(out, ty, bytes);
-            let looks_null = out.get(start..) == Some(style.null.as_str());
+            if self.marks_text && needs_mark(ty, &out[start..]) {
+                out.insert(start, TEXT_MARK);
+            }
+            let looks_null = out[start..] == style.null;
             self.quote_if_needed(out, start, looks_null);
         }
         out.push_str(self.line_ending);
@@ -107,7 +79,12 @@ impl Dialect {
 
     /// Returns whether `byte` needs quoting or escaping.
     fn is_special(&self, byte: u8) -> bool {
-        [self.delimiter, self.quote, self.escape, b'\n', b'\r'].contains(&byte)
+        // Without short circuits, a field is checked with vector instructions.
+        (byte == self.delimiter)
+            | (byte == self.quote)
+            | (byte == self.escape)
+            | (byte == b'\n')
+            | (byte == b'\r')
     }
 
     /// Appends the null marker, escaped but not quoted: in quotes it would be read back as text.
@@ -128,9 +105,12 @@ impl Dialect {
 
     /// Quotes the field that begins at `start` if it has special characters or `force` is set.
     fn quote_if_needed(&self, out: &mut String, start: usize, force: bool) {
-        let field = out.as_bytes().get(start..).unwrap_or_default();
-        let has_mark = field.starts_with(BYTE_ORDER_MARK.as_bytes());
-        if !force && !has_mark && !field.iter().any(|byte| self.is_special(*byte)) {
+        let field = &out[start..];
+        let has_special = field.bytes().fold(false, |found, byte| found | self.is_special(byte));
+        let is_skipped = field.starts_with(BYTE_ORDER_MARK) || field.starts_with(NOTE_PREFIX);
+        // Spreadsheets split at other delimiters too, and evaluate what follows one.
+        let may_be_split = self.marks_text && field.contains([',', ';', '\t', '|', ':', ' ']);
+        if !force && !has_special && !is_skipped && !may_be_split {
             return;
         }
         let field = out.split_off(start);
@@ -143,101 +123,28 @@ impl Dialect {
         }
         out.push(char::from(self.quote));
     }
+}
 
-    /// Advances `state` by one byte and returns `true` if that byte ends a record.
-    pub(crate) fn ends_record(&self, state: &mut ScanState, byte: u8) -> bool {
-        let escapes = byte == self.escape && self.escape != self.quote;
-        let mark = BYTE_ORDER_MARK.as_bytes();
-        *state = match *state {
-            ScanState::RecordStart if mark.first() == Some(&byte) => ScanState::ByteOrderMark(1),
-            ScanState::ByteOrderMark(1) if mark.get(1) == Some(&byte) => {
-                ScanState::ByteOrderMark(2)
-            }
-            ScanState::ByteOrderMark(2) if mark.get(2) == Some(&byte) => ScanState::Start,
-            ScanState::Escaped { in_quotes: true } => ScanState::Quoted,
-            ScanState::Escaped { in_quotes: false } => ScanState::Unquoted,
-            ScanState::Quoted if escapes => ScanState::Escaped { in_quotes: true },
-            ScanState::Quoted if byte == self.quote => ScanState::AfterQuote,
-            ScanState::Quoted => ScanState::Quoted,
-            _ if escapes => ScanState::Escaped { in_quotes: false },
-            ScanState::RecordStart | ScanState::Start if byte == self.quote => ScanState::Quoted,
-            ScanState::AfterQuote if byte == self.quote && self.escape == self.quote => {
-                ScanState::Quoted
-            }
-            _ if byte == self.delimiter => ScanState::Start,
-            _ if byte == b'\n' => ScanState::RecordStart,
-            _ => ScanState::Unquoted,
-        };
-        *state == ScanState::RecordStart
-    }
-
-    /// Parses the first record in `bytes` into `fields`, whose buffers are reused across calls.
-    /// Returns the record's length, including the line terminator, and its number of fields.
-    pub(crate) fn read(&self, bytes: &[u8], fields: &mut Vec<Field>) -> (usize, usize) {
-        let mut count = 0;
-        let mut offset = bytes.len() - strip_byte_order_mark(bytes).len();
-        loop {
-            if fields.len() == count {
-                fields.push(Field::default());
-            }
-            let Some(field) = fields.get_mut(count) else { return (offset, count) };
-            field.text.clear();
-            field.quoted = false;
-            field.is_unterminated = false;
-            field.is_irregular = false;
-            count += 1;
-            let (end, record_ended) = self.read_field(bytes, offset, field);
-            offset = end;
-            if record_ended {
-                return (offset, count);
-            }
+/// Returns whether a spreadsheet might show `field` as something else, or evaluate it.
+fn needs_mark(ty: &CqlType, field: &str) -> bool {
+    let digits = field.bytes().filter(u8::is_ascii_digit).count();
+    match ty {
+        _ if field.is_empty() => false,
+        _ if ty.is_numeric() || ty.is_counter() => !(1..=SPREADSHEET_DIGITS_MAX).contains(&digits),
+        CqlType::Boolean
+        | CqlType::Date
+        | CqlType::Timestamp
+        | CqlType::Uuid
+        | CqlType::Timeuuid => !field.starts_with(char::is_alphanumeric),
+        _ if field.starts_with(['[', '{']) => false,
+        // Words are safe. With a digit they may be a date or an amount, as in `March 4` and `USD 5`.
+        _ => {
+            let is_boolean =
+                ["true", "false"].iter().any(|word| word.eq_ignore_ascii_case(field.trim()));
+            !field.starts_with(char::is_alphabetic)
+                || field.contains(char::is_numeric)
+                || is_boolean
         }
-    }
-
-    /// Parses the field at `offset`. Returns the next field's offset and whether the record ended.
-    fn read_field(&self, bytes: &[u8], mut offset: usize, field: &mut Field) -> (usize, bool) {
-        let mut in_quotes = false;
-        // Length of the prefix that was quoted or escaped; a `\r` in it is not part of a line
-        // ending.
-        let mut literal_len = 0;
-        while let Some(&byte) = bytes.get(offset) {
-            offset += 1;
-            if byte == self.escape && self.escape != self.quote {
-                // A trailing escape character is literal.
-                let escaped = bytes.get(offset).copied().unwrap_or(byte);
-                field.is_irregular |= !self.is_special(escaped);
-                field.text.push(escaped);
-                offset += 1;
-                literal_len = field.text.len();
-            } else if byte == self.quote {
-                if in_quotes && self.escape == self.quote && bytes.get(offset) == Some(&self.quote)
-                {
-                    field.text.push(byte);
-                    offset += 1;
-                } else if in_quotes || (field.text.is_empty() && !field.quoted) {
-                    in_quotes = !in_quotes;
-                    field.quoted = true;
-                    literal_len = field.text.len();
-                    let ends_field = |next: &u8| [self.delimiter, b'\n', b'\r'].contains(next);
-                    field.is_irregular |= !in_quotes && !bytes.get(offset).is_none_or(ends_field);
-                } else {
-                    field.text.push(byte);
-                }
-            } else if in_quotes {
-                field.text.push(byte);
-            } else if byte == self.delimiter {
-                return (offset, false);
-            } else if byte == b'\n' {
-                if field.text.len() > literal_len && field.text.last() == Some(&b'\r') {
-                    field.text.pop();
-                }
-                return (offset, true);
-            } else {
-                field.text.push(byte);
-            }
-        }
-        field.is_unterminated = in_quotes;
-        (bytes.len(), true)
     }
 }
 
@@ -245,92 +152,31 @@ impl Dialect {
 mod tests {
     use super::*;
 
-    const COPY: Dialect =
-        Dialect { delimiter: b',', quote: b'"', escape: b'\\', line_ending: "\n" };
-
-    fn read_all(dialect: Dialect, text: &str) -> Vec<Vec<String>> {
-        let mut fields = Vec::new();
-        let mut offset = 0;
-        let mut records = Vec::new();
-        while offset < text.len() {
-            let (length, count) = dialect.read(&text.as_bytes()[offset..], &mut fields);
-            offset += length;
-            let texts = fields[..count].iter();
-            records.push(texts.map(|f| String::from_utf8(f.text.clone()).unwrap()).collect());
-        }
-        records
-    }
-
-    #[test]
-    fn records_round_trip() {
-        let texts =
-            ["plain", "a,b", "say \"hi\"", "back\\slash", "two\nlines", "", "é'", "\\\"", "\r"];
-        for dialect in [COPY, Dialect::default(), Dialect { delimiter: b'|', ..COPY }] {
-            let mut out = String::new();
-            dialect.write_record(&mut out, texts.into_iter());
-            dialect.write_record(&mut out, ["second"].into_iter());
-            assert_eq!(read_all(dialect, &out), [texts.to_vec(), vec!["second"]], "{out}");
-        }
-    }
-
-    #[test]
-    fn null_is_distinct_from_empty_text() {
-        let style = ValueStyle::file();
+    fn write(dialect: Dialect, null: &str, cells: &[(CqlType, Option<&[u8]>)]) -> String {
+        let style = ValueStyle { null: null.to_owned(), ..ValueStyle::file() };
         let mut out = String::new();
-        let text = CqlType::Text;
-        let cells = [(&text, None), (&text, Some(&b""[..])), (&text, Some(&b"x"[..]))];
-        COPY.write_row(&mut out, cells.into_iter(), &style);
-        assert_eq!(out, ",\"\",x\n");
-        let mut fields = Vec::new();
-        COPY.read(out.as_bytes(), &mut fields);
-        let quoted: Vec<_> = fields.iter().map(|field| field.quoted).collect();
-        assert_eq!(quoted, [false, true, false]);
+        dialect.write_row(&mut out, cells.iter().map(|(ty, bytes)| (ty, *bytes)), &style);
+        out
     }
 
     #[test]
-    fn arbitrary_null_markers_round_trip() {
-        let text = CqlType::Text;
-        for null in ["\\N", "a,b", "\"", "\"\"", "\n", "\r", "-"] {
-            let style = ValueStyle { null: null.to_owned(), ..ValueStyle::file() };
-            let mut out = String::new();
-            let cells = [(&text, None), (&text, Some(null.as_bytes())), (&text, None)];
-            COPY.write_row(&mut out, cells.into_iter(), &style);
-            assert_eq!(read_all(COPY, &out), [[null, null, null]], "{out}");
-            let mut fields = Vec::new();
-            COPY.read(out.as_bytes(), &mut fields);
-            let quoted: Vec<_> = fields.iter().map(|field| field.quoted).collect();
-            assert_eq!(quoted, [false, true, false], "{out}");
-        }
+    fn null_is_distinct_from_text_that_equals_its_marker() {
+        let dialect = Dialect { escape: b'\\', ..Dialect::default() };
+        let cells = [None, Some(&b""[..]), Some(b"\\N")].map(|bytes| (CqlType::Text, bytes));
+        assert_eq!(write(dialect, "", &cells), ",\"\",\"\\\\N\"\n");
+        assert_eq!(write(dialect, "\\N", &cells), "\\\\N,,\"\\\\N\"\n");
         assert!(!Dialect::default().can_write_null("a,b"));
     }
 
     #[test]
-    fn records_end_at_unquoted_newlines() {
-        let bytes = b"a,\"b\nc\"\nd\\\ne\nf";
-        let mut state = ScanState::default();
-        let ends = (0..bytes.len()).filter(|offset| COPY.ends_record(&mut state, bytes[*offset]));
-        assert_eq!(ends.collect::<Vec<_>>(), [7, 12]);
-        assert_eq!(read_all(COPY, "a,b\r\nc,d"), [["a", "b"], ["c", "d"]]);
-        assert_eq!(read_all(COPY, "5\" pipe,b\nc,d"), [["5\" pipe", "b"], ["c", "d"]]);
-    }
-
-    /// Checks every six-character string over the significant characters.
-    #[test]
-    fn scanner_and_parser_agree_on_record_boundaries() {
-        const CHARACTERS: &[u8] = b",\"\\\n\r\xef\xbb\xbf";
-        let count = CHARACTERS.len().pow(6);
-        for dialect in [COPY, Dialect::default()] {
-            let mut fields = Vec::new();
-            for number in 0..count {
-                let char_at =
-                    |digit| CHARACTERS[number / CHARACTERS.len().pow(digit) % CHARACTERS.len()];
-                let bytes =
-                    [char_at(0), char_at(1), char_at(2), char_at(3), char_at(4), char_at(5)];
-                let mut state = ScanState::default();
-                let end = bytes.iter().position(|byte| dialect.ends_record(&mut state, *byte));
-                let (length, _) = dialect.read(&bytes, &mut fields);
-                assert_eq!(end.map_or(6, |end| end + 1), length, "{}", bytes.escape_ascii());
-            }
-        }
+    fn spreadsheets_get_text_as_text_and_numbers_as_numbers() {
+        let dialect = Dialect { marks_text: true, ..Dialect::default() };
+        let texts = ["=1+1", "+47123", "00123", "@a", "TRUE", "MAR1", "'x", "a;=b", "Oslo"];
+        let cells = texts.map(|text| (CqlType::Text, Some(text.as_bytes())));
+        let expected = "'=1+1,'+47123,'00123,'@a,'TRUE,'MAR1,''x,\"a;=b\",Oslo\n";
+        assert_eq!(write(dialect, "", &cells), expected);
+        let numbers = [-5_i64, i64::MAX].map(i64::to_be_bytes);
+        let cells = numbers.each_ref().map(|bytes| (CqlType::Bigint, Some(bytes.as_slice())));
+        assert_eq!(write(dialect, "", &cells), "-5,'9223372036854775807\n");
     }
 }

@@ -4,15 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fmt, io};
 
-use cql_lite::types::ValueError;
-use cql_lite::wire::{ErrorBody, WireError};
 use helenus_client::terminal::counted;
 use helenus_config::suggest::closest_match;
 use helenus_config::text::EncodingError;
 
-use super::format::FORMAT_NAMES;
-use super::literal::LiteralError;
-use crate::error::format_server_error;
 use crate::print::datetime::UnsupportedConversion;
 
 /// The end of a message about an unknown name: a similar name, if there is one.
@@ -45,12 +40,47 @@ pub enum CopyUsageError {
     UnknownTable { keyspace: String, table: String, suggestion: Suggestion },
     #[error("{table} has no column {column}{suggestion}")]
     UnknownColumn { table: String, column: String, suggestion: Suggestion },
+    #[error(
+        "{table} has no column '{column}'; correct the name, or list it in SKIPCOLS{suggestion}"
+    )]
+    UnknownField { table: String, column: String, suggestion: Suggestion },
+    #[error("the header has column {0} twice; rename one, and list it in SKIPCOLS")]
+    RepeatedName(String),
+    #[error(
+        "the header has {0} in another place than the column list. Use the header's order in the \
+         list or, to ignore the header, replace HEADER = true with SKIPROWS = 1"
+    )]
+    MisplacedName(String),
+    #[error("{name}: {cause}")]
+    InFile { name: String, cause: Box<CopyUsageError> },
+    #[error("cannot compute {name}: {message}")]
+    Expression { name: String, message: String },
+    #[error("an expression needs the field {0}, but the file or the column list lacks it")]
+    MissingInput(String),
     #[error("the query has two columns named {0}; rename one with AS")]
     DuplicateColumn(String),
     #[error("Primary key column '{0}' missing or skipped")]
     MissingKeyColumn(String),
-    #[error("counters cannot expire; remove the TTL option")]
-    CounterTtl,
+    #[error("counters have no TTL and no write time; remove TTL, USING and PRESERVE")]
+    CounterTimes,
+    #[error(
+        "this role reads substitutes for the masked columns {0}, and an import of them would replace \
+         the real values. Log in with a role that has UNMASK, leave those columns out, or specify \
+         MASKED = true"
+    )]
+    Masked(String),
+    #[error(
+        "an import of these files ended after {0} records, and importing those again would count them \
+         twice. Specify RESUME = true to continue it, or RESUME = false to start again"
+    )]
+    UnfinishedCounters(u64),
+    #[error("no import of these files is unfinished; remove RESUME to add all their counts")]
+    NothingToResume,
+    #[error(
+        "the files or the table have changed since the import ended after {0} records; specify \
+         RESUME = false to start again, with SKIPROWS if those records are the same"
+    )]
+    ChangedInput(u64),
     #[error("{0}: {1}")]
     Pattern(PathBuf, glob::PatternError),
     #[error(
@@ -59,10 +89,10 @@ pub enum CopyUsageError {
     )]
     UnsupportedExtension { path: PathBuf, extension: String, remedy: &'static str },
     #[error(
-        "the name {path} implies another format than '{names}'; import each format \
-         separately, or specify FORMAT"
+        "the name {path} implies another format than {first}; import each format separately, or \
+         specify FORMAT"
     )]
-    MixedFormats { path: PathBuf, names: String },
+    MixedFormats { path: PathBuf, first: PathBuf },
     #[error(
         "this build of helenus has no Parquet support; use CSV or JSON Lines, or run \
          `cargo install --locked --path . --features parquet` in the Helenus repository"
@@ -84,10 +114,16 @@ pub enum CopySyntaxError {
     MissingValue(String),
     #[error("{name}: {cause}")]
     InvalidOption { name: String, cause: OptionError },
-    #[error("the default delimiter is a comma; for .tsv, add DELIMITER = '\\t'")]
-    TsvWithoutDelimiter,
-    #[error("FORMAT = 'RFC4180' doubles quotes and has no ESCAPE")]
-    Rfc4180WithEscape,
+    #[error("only FORMAT = 'CSV' has an ESCAPE")]
+    UnusedEscape,
+    #[error("{0} is only for COPY FROM")]
+    OnlyForImport(&'static str),
+    #[error("{0} needs a header; remove HEADER = false")]
+    NeedsHeader(&'static str),
+    #[error("RESUME needs files, not STDIN")]
+    ResumedStream,
+    #[error("{0} is specified twice")]
+    Repeated(String),
     #[error("Parquet needs a file name, not STDIN or STDOUT")]
     ParquetStream,
     #[error("Parquet has its own compression; use a file that is not compressed with gzip")]
@@ -98,6 +134,8 @@ pub enum CopySyntaxError {
     InvertedTokens,
     #[error("DELIMITER must differ from QUOTE and ESCAPE")]
     AmbiguousDelimiter,
+    #[error("DECIMALSEP must differ from THOUSANDSSEP")]
+    EqualSeparators,
     #[error("a NULL marker with special characters needs an ESCAPE that differs from QUOTE")]
     UnwritableNull,
 }
@@ -119,10 +157,10 @@ pub enum OptionError {
     SeveralCharacters(String),
     #[error("expected exactly one character")]
     NoCharacter,
-    #[error("'{0}' is not one of {names}", names = FORMAT_NAMES.join(", "))]
-    UnknownFormat(String),
-    #[error("only utf8 is supported")]
-    Encoding,
+    #[error("'{value}' is not one of {choices}")]
+    UnknownChoice { value: String, choices: String },
+    #[error("'{0}' is not a known encoding; examples are utf-8, utf-16 and windows-1252")]
+    Encoding(String),
     #[error(transparent)]
     TimeFormat(#[from] UnsupportedConversion),
     #[error("expected two words separated by a comma")]
@@ -131,8 +169,8 @@ pub enum OptionError {
     EqualWords,
     #[error("statements are always prepared")]
     Unprepared,
-    #[error("not supported; specify options in the WITH clause")]
-    ConfigFile,
+    #[error("this option of cqlsh is not supported")]
+    Unsupported,
 }
 
 /// A failure of a running COPY.
@@ -154,10 +192,10 @@ pub enum CopyError {
     #[cfg(feature = "parquet")]
     #[error("{name}: {cause}")]
     Parquet { name: String, cause: Box<super::parquet::FileError> },
-    #[error("record is too long; check for an unclosed quote")]
-    RecordTooLong,
-    #[error(transparent)]
-    Encode(WireError),
+    #[error("a value cannot be written in {0}; export it as UTF-8")]
+    Unencodable(&'static str),
+    #[error("the node at {0} belongs to another cluster")]
+    OtherNode(String),
     #[error("no response within {} s", .0.as_secs())]
     InsertTimeout(Duration),
     #[error("Exceeded maximum number of parse errors {0}")]
@@ -183,41 +221,24 @@ pub enum InputError {
     Gzip(io::Error),
     #[error(transparent)]
     Encoding(#[from] EncodingError),
-    #[error("the header is too long; check for an unclosed quote")]
-    HeaderTooLong,
-    #[error("the header ({}) differs from that of the first file; import this file separately", .0.join(", "))]
-    OtherHeader(Vec<String>),
-}
-
-/// The reason why one row is not imported.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum RowError {
-    #[error("a quote is not closed before the end of the input")]
-    UnclosedQuote,
-    #[error("expected {expected} fields, found {found}")]
-    FieldCount { expected: usize, found: usize },
-    #[error("{column} is not UTF-8")]
-    FieldNotUtf8 { column: String },
-    #[error("{column}: {cause}")]
-    Field { column: String, cause: LiteralError },
-    #[error("the line is not UTF-8")]
-    LineNotUtf8,
-    #[error(transparent)]
-    Json(ValueError),
-    #[error("the line is not a JSON object")]
-    NotAnObject,
-    #[error("unknown column {0}")]
-    UnknownColumn(String),
-    #[error("the statement has too few markers")]
-    TooFewMarkers,
-    #[error("Cannot insert null value for primary key column '{0}'")]
-    NullKey(String),
-    #[error("Cannot insert null value for NOT NULL column '{0}'")]
-    NullValue(String),
-    #[error(transparent)]
-    Encode(#[from] WireError),
-    #[error("{}", format_server_error(.0))]
-    Rejected(ErrorBody),
-    #[error("the import ended before the row was acknowledged")]
-    Unacknowledged,
+    #[error("the text seems to be {0} without a byte order mark; specify ENCODING = '{0}'")]
+    Unmarked(&'static str),
+    #[error(
+        "the record that starts on line {line} exceeds {limit} MiB; check for an unclosed quote, or \
+         missing line ends"
+    )]
+    RecordTooLong { line: u64, limit: usize },
+    #[error(
+        "the header does not end within 1 MiB; check for an unclosed quote, or missing line ends"
+    )]
+    UnendedHeader,
+    #[error(
+        "record {0} has the names of the columns, but those above it look like rows. Specify \
+         HEADER = true to skip them, or HEADER = false to import every line"
+    )]
+    LateHeader(usize),
+    #[error("the content seems to be JSON; specify FORMAT = 'JSON'")]
+    Json,
+    #[error("the JSON array is not closed; the file may be truncated")]
+    OpenArray,
 }

@@ -4,26 +4,27 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
-use cql_lite::types::text::json::to_json_with_nan;
+use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{ColumnSpec, QueryOptions, Rows};
+use encoding_rs::{UTF_16BE, UTF_16LE};
 use helenus_client::terminal::Progress;
 use helenus_client::{Pool, PoolError, RangeScanner, TokenRange};
+use helenus_config::text::BYTE_ORDER_MARK;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::runtime::Runtime;
 
-use super::error::CopyError;
+use super::error::{CopyError, CopyUsageError};
 use super::format::Format;
-use super::options::{CopyCommand, CopyOptions};
-use super::output::{Output, TextOutput};
-use super::{CopyTable, quoted_list, record};
-use crate::batch::expand_home;
+use super::format_rows::{Records, RowFormatter};
+use super::masks::refuse_substitutes;
+use super::options::CopyOptions;
+use super::output::{Output, PendingFile, TextOutput};
+use super::{CopyTable, times};
 use crate::consistency;
 use crate::error::{ShellError, is_client_error};
-use crate::execute::json_line;
 use crate::session::Session;
 use crate::wait::interruptible;
 
@@ -34,8 +35,7 @@ const PAGE_QUEUE_CAPACITY: usize = 16;
 
 /// A message to the writer.
 pub(super) enum ExportEvent {
-    /// A row count and the formatted rows.
-    Rows(u64, Vec<u8>),
+    Rows(Records),
     /// A token range has been exported.
     RangeDone,
     Failed(ShellError),
@@ -47,54 +47,98 @@ struct ExportPlan {
     ranges: Vec<Option<TokenRange>>,
     next_range: AtomicUsize,
     options: CopyOptions,
+    formatter: RowFormatter,
     page_options: QueryOptions<'static>,
     pool: Pool,
 }
 
-/// Exports the rows of `table` to the command's destination.
+/// Exports the columns `names` of `table` to `path`, or else to standard output.
 pub(super) fn run(
     session: &mut Session,
-    command: &CopyCommand,
-    mut table: CopyTable,
+    table: &CopyTable,
+    mut names: Vec<&str>,
+    path: Option<&Path>,
+    options: &CopyOptions,
 ) -> Result<(), ShellError> {
-    table.selected.retain(|name| !command.options.skip_columns.contains(name));
-    let columns = super::prepare(session, &select_all(&table))?.columns.unwrap_or_default();
-    let session_options = consistency::copy_options(session)?;
-    let (mut events, ranges) = spawn_workers(session, &table, &command.options, session_options);
+    names.retain(|name| !options.skip_columns.iter().any(|skipped| skipped == name));
+    let select =
+        format!("SELECT {} FROM {}", selectors(table, &names, options)?, table.qualified_name());
+    let columns = describe(session, &select, options)?;
+    let formatter = RowFormatter::new(options, path, names.len());
+    let (mut events, ranges) = spawn_workers(session, table, select, options, formatter)?;
     let mut next = |session: &mut Session| next_event(session, &mut events);
-    write(session, command, &columns, Some(ranges as u64), &mut next)
+    write(session, path, options, &columns, Some(ranges as u64), &mut next)
 }
 
-/// Writes the rows that `next_event` returns to the command's destination.
+fn selectors(
+    table: &CopyTable,
+    names: &[&str],
+    options: &CopyOptions,
+) -> Result<String, CopyUsageError> {
+    if options.preserves_times() && table.is_counter() {
+        return Err(CopyUsageError::CounterTimes);
+    }
+    let mut selectors: Vec<String> = names.iter().map(|name| maybe_quote(name)).collect();
+    let mut add = |selector: String, name: &str| {
+        selectors.push(format!("{selector} AS {}", maybe_quote(name)))
+    };
+    for name in names.iter().filter(|name| table.column(name).is_some_and(|c| !c.kind.is_key())) {
+        if options.preserved.write_time {
+            add(format!("writetime({})", maybe_quote(name)), &times::write_time_name(name));
+        }
+        if options.preserved.ttl {
+            add(format!("ttl({})", maybe_quote(name)), &times::ttl_name(name));
+        }
+    }
+    if options.preserved.ttl {
+        add("toUnixTimestamp(now())".to_owned(), times::EXPORT_TIME);
+    }
+    Ok(selectors.join(", "))
+}
+
+/// Returns the columns of `select`, and checks that it returns their real values.
+pub(super) fn describe(
+    session: &mut Session,
+    select: &str,
+    options: &CopyOptions,
+) -> Result<Vec<ColumnSpec>, ShellError> {
+    let columns = super::prepare(session, select)?.columns.unwrap_or_default();
+    if let Some(first) = columns.first().filter(|_| !options.allows_masked) {
+        let selected = columns.iter().map(|column| (column.table.as_str(), column.name.as_str()));
+        refuse_substitutes(session, &first.keyspace, select, &Vec::from_iter(selected))?;
+    }
+    Ok(columns)
+}
+
+/// Writes the rows that `next_event` returns to `path`, or else to standard output.
 pub(super) fn write(
     session: &mut Session,
-    command: &CopyCommand,
+    path: Option<&Path>,
+    options: &CopyOptions,
     columns: &[ColumnSpec],
     total_ranges: Option<u64>,
     next_event: &mut dyn FnMut(&mut Session) -> Result<Option<ExportEvent>, ShellError>,
 ) -> Result<(), ShellError> {
-    let options = &command.options;
-    let path = command.file.as_deref().map(expand_home);
-    // An export that cannot read the table must not replace an earlier file.
+    let show_progress = path.is_some() && std::io::stderr().is_terminal();
+    let mut progress =
+        Progress::new(show_progress, total_ranges, session.now(), options.report_interval);
+    let failure = |error| ShellError::file(path.unwrap_or(Path::new("")), error);
+    let pending = path.map(PendingFile::create).transpose().map_err(failure)?;
+    let file =
+        pending.as_ref().map(|pending| pending.file.try_clone()).transpose().map_err(failure)?;
+    // An export that cannot read the table must not even print a header.
     let mut event = next_event(session)?;
     if let Some(ExportEvent::Failed(failure)) = event {
         return Err(failure);
     }
-    let mut out = open_output(columns, options, path.as_deref())?;
-    let show_progress = path.is_some() && std::io::stderr().is_terminal();
-    let mut progress =
-        Progress::new(show_progress, total_ranges, session.now(), options.report_interval);
+    let mut out = open_output(columns, options, path.zip(file))?;
     let mut rows = 0;
     let mut ranges_done = 0;
     while let Some(current) = event.take() {
         match current {
-            ExportEvent::Rows(count, mut records) => {
-                let remaining = options.rows_max - rows;
-                if count > remaining {
-                    records.truncate(records_length(&records, remaining, columns.len(), options));
-                }
-                out.write(&records, count.min(remaining))?;
-                rows += count.min(remaining);
+            ExportEvent::Rows(Records { count, bytes }) => {
+                out.write(&bytes, count)?;
+                rows += count;
             }
             ExportEvent::RangeDone => ranges_done += 1,
             ExportEvent::Failed(failure) => return Err(failure),
@@ -105,6 +149,7 @@ pub(super) fn write(
         }
     }
     out.finish()?;
+    pending.map(PendingFile::commit).transpose().map_err(failure)?;
     let summary = progress.finish(session.now(), rows, "exported");
     if path.is_some() {
         crate::sink::Sink::print(&summary)?;
@@ -112,29 +157,37 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Opens the destination, and writes the header if there is one.
+/// Starts the file, or else standard output, and writes the header if there is one.
 fn open_output(
     columns: &[ColumnSpec],
     options: &CopyOptions,
-    path: Option<&Path>,
+    file: Option<(&Path, std::fs::File)>,
 ) -> Result<Box<dyn Output>, ShellError> {
     #[cfg(feature = "parquet")]
-    if let (Format::Parquet, Some(path)) = (options.format, path) {
-        let file = super::output::create_file(path)?;
-        let name = path.display().to_string();
-        return Ok(Box::new(super::parquet::ParquetWriter::new(&name, file, columns)?));
+    let file = match file {
+        Some((path, file)) if options.format == Format::Parquet => {
+            let name = path.display().to_string();
+            return Ok(Box::new(super::parquet::ParquetWriter::new(&name, file, columns)?));
+        }
+        file => file,
+    };
+    let dialect = options.dialect(file.as_ref().map(|(path, _)| *path));
+    let mut start = String::new();
+    let needs_mark = match options.encoding {
+        Some(encoding) => encoding == UTF_16LE || encoding == UTF_16BE,
+        // Otherwise Excel assumes a legacy encoding.
+        None => options.format == Format::Spreadsheet,
+    };
+    if needs_mark {
+        start.push_str(BYTE_ORDER_MARK);
     }
-    let mut out = TextOutput::open(path)?;
-    if options.header && options.is_csv() {
-        let mut line = String::new();
-        options.dialect.write_record(&mut line, columns.iter().map(|column| column.name.as_str()));
-        out.write(line.as_bytes(), 1)?;
+    let needs_header = dialect.marks_text || options.preserves_times();
+    if options.header.unwrap_or(needs_header) && options.format.is_delimited() {
+        dialect.write_header(&mut start, columns.iter().map(|column| column.name.as_str()));
     }
+    let mut out = TextOutput::new(file, options.encoding);
+    out.write(start.as_bytes(), 0)?;
     Ok(Box::new(out))
-}
-
-fn select_all(table: &CopyTable) -> String {
-    format!("SELECT {} FROM {}", quoted_list(&table.selected), table.qualified_name())
 }
 
 /// Waits for the next worker event. Ctrl-C aborts the export.
@@ -142,40 +195,23 @@ fn next_event(
     session: &mut Session,
     events: &mut Receiver<ExportEvent>,
 ) -> Result<Option<ExportEvent>, ShellError> {
-    if let Poll::Ready(event) = events.try_recv() {
-        return Ok(event);
-    }
+    // A page that is ready would take precedence.
+    session.check_interrupt()?;
     let stall_timeout = Duration::from_secs(86_400);
     let event =
         interruptible(&session.runtime, &mut session.interrupts, stall_timeout, events.recv())?;
     event.ok_or(CopyError::Stalled.into())
 }
 
-/// Returns the length of the first `count` records, which have `columns` values each.
-fn records_length(records: &[u8], count: u64, columns: usize, options: &CopyOptions) -> usize {
-    let mut offset = 0;
-    let mut fields = Vec::new();
-    for _ in 0..count {
-        let rest = records.get(offset..).unwrap_or_default();
-        offset += match options.format {
-            Format::Csv | Format::Rfc4180 => options.dialect.read(rest, &mut fields).0,
-            Format::Json => {
-                rest.iter().position(|byte| *byte == b'\n').map_or(rest.len(), |end| end + 1)
-            }
-            Format::Parquet => record::read(rest, columns).0,
-        };
-    }
-    offset
-}
-
 /// Spawns the workers. Returns their event channel and the number of token ranges.
 fn spawn_workers(
-    session: &Session,
+    session: &mut Session,
     table: &CopyTable,
+    base_query: String,
     options: &CopyOptions,
-    session_options: QueryOptions<'static>,
-) -> (Receiver<ExportEvent>, usize) {
-    let base_query = select_all(table);
+    formatter: RowFormatter,
+) -> Result<(Receiver<ExportEvent>, usize), ShellError> {
+    let session_options = consistency::copy_options(session)?;
     let key = table.partition_key();
     // Virtual tables have no token ranges.
     let is_virtual = ["system_views", "system_virtual_schema"].contains(&table.keyspace.as_str());
@@ -192,8 +228,9 @@ fn spawn_workers(
         ranges,
         next_range: AtomicUsize::new(0),
         options: options.clone(),
+        formatter,
         page_options: QueryOptions { page_size: Some(options.page_size), ..session_options },
-        pool: session.pool(options.page_timeout),
+        pool: session.bulk_pool(&session.endpoint, options.page_timeout),
     });
     let (sender, events) = bounded(PAGE_QUEUE_CAPACITY);
     for _ in 0..options.connections.min(plan.ranges.len()) {
@@ -207,15 +244,15 @@ fn spawn_workers(
         };
         session.runtime.spawn_worker("copy", Box::pin(work));
     }
-    (events, plan.ranges.len())
+    Ok((events, plan.ranges.len()))
 }
 
 async fn run_worker(plan: &ExportPlan, out: &Sender<ExportEvent>) -> Result<(), ShellError> {
     while let Some(range) = plan.ranges.get(plan.next_range.fetch_add(1, Ordering::Relaxed)) {
         let mut scanner = RangeScanner::new(&plan.select, *range);
         while let Some(rows) = next_page(plan, &mut scanner).await? {
-            let records = format_rows(&plan.options, &rows)?;
-            if out.send(ExportEvent::Rows(rows.len() as u64, records)).await.is_err() {
+            let records = plan.formatter.format(&rows)?;
+            if out.send(ExportEvent::Rows(records)).await.is_err() {
                 return Ok(());
             }
         }
@@ -224,27 +261,6 @@ async fn run_worker(plan: &ExportPlan, out: &Sender<ExportEvent>) -> Result<(), 
         }
     }
     Ok(())
-}
-
-pub(super) fn format_rows(options: &CopyOptions, rows: &Rows) -> Result<Vec<u8>, ShellError> {
-    if options.format == Format::Parquet {
-        let mut records = Vec::new();
-        for row in rows.iter() {
-            record::write(&mut records, row.into_iter());
-        }
-        return Ok(records);
-    }
-    let columns = rows.metadata.columns.as_deref().unwrap_or_default();
-    let mut text = String::new();
-    for row in rows.iter() {
-        if options.is_json() {
-            json_line(&mut text, columns, &row, to_json_with_nan)?;
-        } else {
-            let cells = columns.iter().map(|column| &column.ty).zip(row);
-            options.dialect.write_row(&mut text, cells, &options.style);
-        }
-    }
-    Ok(text.into_bytes())
 }
 
 /// Fetches a page, retrying on a new connection after a failure or timeout.
@@ -279,15 +295,4 @@ pub(super) fn retry_delay(
         return Err(failure);
     }
     Ok(delay)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn records_length_ends_at_record_boundaries() {
-        let options = CopyOptions::default();
-        assert_eq!(records_length(b"a\n\"b\nc\"\nd\n", 2, 1, &options), 8);
-    }
 }

@@ -2,12 +2,18 @@
 
 use std::path::Path;
 
-use helenus_config::text::reject_wide_encoding;
+use encoding_rs::Encoding;
+use helenus_config::text::{EncodingError, reject_wide_encoding};
 
-use super::error::{CopyUsageError, InputError, OptionError};
+use super::error::{CopyUsageError, InputError};
 
 /// The values of the `FORMAT` option.
-pub(crate) const FORMAT_NAMES: [&str; 4] = ["CSV", "JSON", "PARQUET", "RFC4180"];
+pub(crate) const FORMAT_NAMES: [&str; 6] =
+    ["CSV", "JSON", "PARQUET", "RFC4180", "SPREADSHEET", "TEXT"];
+/// Makes a spreadsheet take the rest of a field as text.
+pub(super) const TEXT_MARK: char = '\'';
+/// The number of bytes that [`check_content`] needs.
+pub(super) const SIGNATURE_BYTES: u64 = 16;
 
 const JSON_EXTENSIONS: [&str; 3] = ["json", "jsonl", "ndjson"];
 const PARQUET_EXTENSIONS: [&str; 3] = ["parq", "parquet", "pq"];
@@ -36,26 +42,27 @@ const SIGNATURES: [(&[u8], &str); 8] = [
 /// The format of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
+    /// For an import, [`Format::Csv`] or [`Format::Rfc4180`], as the file shows. An export writes the
+    /// former.
+    Detected,
     /// cqlsh's CSV, in which a backslash escapes the next character.
     Csv,
     /// Standard CSV, in which quotes are doubled and a backslash is an ordinary character.
     Rfc4180,
-    /// JSON Lines.
+    /// Standard CSV in which a [`TEXT_MARK`] keeps a spreadsheet from interpreting a field.
+    Spreadsheet,
+    /// The text format of PostgreSQL and MySQL.
+    Text,
+    /// JSON Lines or, for an import, an array.
     Json,
     /// Apache Parquet, which needs the `parquet` feature.
     Parquet,
 }
 
 impl Format {
-    /// Parses the value of the `FORMAT` option.
-    pub(super) fn parse(name: &str) -> Result<Format, OptionError> {
-        match name.to_ascii_uppercase().as_str() {
-            "CSV" => Ok(Format::Csv),
-            "JSON" => Ok(Format::Json),
-            "PARQUET" => Ok(Format::Parquet),
-            "RFC4180" => Ok(Format::Rfc4180),
-            _ => Err(OptionError::UnknownFormat(name.to_owned())),
-        }
+    /// Returns whether the format has delimiters, and spells every value as text.
+    pub(super) fn is_delimited(self) -> bool {
+        !matches!(self, Format::Json | Format::Parquet)
     }
 
     /// Returns the format that a file's name implies, which is CSV unless it names another.
@@ -78,7 +85,7 @@ impl Format {
         } else if PARQUET_EXTENSIONS.contains(&extension.as_str()) {
             return Ok(Format::Parquet);
         } else {
-            return Ok(Format::Csv);
+            return Ok(Format::Detected);
         };
         Err(CopyUsageError::UnsupportedExtension { path: path.to_owned(), extension, remedy })
     }
@@ -98,8 +105,11 @@ fn last_extension(path: &Path) -> String {
     path.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase()
 }
 
-/// Rejects input whose first bytes show that it is not UTF-8 text.
-pub(super) fn check_content(start: &[u8]) -> Result<(), InputError> {
+/// Rejects input whose first bytes show that it is not text, or needs another `encoding`.
+pub(super) fn check_content(
+    start: &[u8],
+    encoding: Option<&'static Encoding>,
+) -> Result<(), InputError> {
     for (signature, format, extension) in NAMED_SIGNATURES {
         if start.starts_with(signature) {
             return Err(InputError::Misnamed { format, extension });
@@ -110,5 +120,11 @@ pub(super) fn check_content(start: &[u8]) -> Result<(), InputError> {
             return Err(InputError::Binary(name));
         }
     }
-    reject_wide_encoding(start).map_err(InputError::Encoding)
+    match reject_wide_encoding(start) {
+        Err(EncodingError::Wide(name @ ("UTF-16LE" | "UTF-16BE"))) if encoding.is_none() => {
+            Err(InputError::Unmarked(name))
+        }
+        Err(error @ EncodingError::Wide("UTF-32")) => Err(InputError::Encoding(error)),
+        _ => Ok(()),
+    }
 }

@@ -1,653 +1,438 @@
-//! COPY FROM: splits the input into chunks of whole records and distributes them to workers.
-#![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
+//! COPY FROM: fills one window with rows while the previous one is being sent.
 
-use std::cell::Cell;
-use std::collections::VecDeque;
-use std::fs::{File, OpenOptions};
-use std::io::{IsTerminal, Read, Write};
-use std::path::{Path, PathBuf};
-use std::rc::Rc;
+mod checkpoint;
+mod constraints;
+mod encoder;
+mod mapping;
+mod plan;
+mod rejects;
+mod ring;
+mod sender;
+mod window;
+mod writes;
+
+use std::io::{IsTerminal, Read};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
 use std::time::Duration;
 
-use cql_lite::types::names::maybe_quote;
-use flate2::read::MultiGzDecoder;
+use cql_lite::types::Value;
 use helenus_client::terminal::{Progress, counted, errln};
-use helenus_config::text::strip_byte_order_mark;
-use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
-use helenus_platform::collections::IndirectSort;
+use helenus_platform::channel::{self, Receiver, bounded};
+use helenus_platform::clock::Clock;
+use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::Runtime;
-use helenus_schema::ColumnKind;
 
-use super::constraints::not_null_columns;
-use super::csv::{Dialect, ScanState};
-use super::error::{CopyError, CopyUsageError, InputError};
-use super::format::{Format, check_content, is_gzip};
-use super::gzip::{self, CountingReader};
-use super::ingest::{
-    Chunk, FailedRow, ImportPlan, ImportStats, PrefixStatement, count_lines, run_worker,
-};
-use super::options::{CopyCommand, CopyOptions};
-use super::pattern::matching_files;
-use super::record::RECORD_BYTES_MAX;
-use super::{CopyTable, quoted_list};
-use crate::batch::expand_home;
+use super::command::CopyCommand;
+use super::error::{CopyError, CopyUsageError};
+use super::format::Format;
+use super::options::CopyOptions;
+use super::row_error::RowError;
+use super::source::files::{self, InputFile};
+use super::source::{self, Origin, Row, Source};
+use super::{CopyTable, prepare};
 use crate::consistency;
 use crate::error::ShellError;
-use crate::schema::Column;
 use crate::session::Session;
 use crate::sink::Sink;
+use crate::user_file::expand_home;
+use crate::wait::interruptible;
+use checkpoint::{Checkpoint, Position};
+use encoder::Encoder;
+use mapping::Mapping;
+use plan::Plan;
+use rejects::ErrorFile;
+use ring::Ring;
+use sender::{SendState, Sender};
+use window::Window;
 
-/// Size of one read from the input.
-pub(super) const READ_BYTES: usize = 1 << 20;
-/// Capacity of each worker's chunk queue.
-const CHUNK_QUEUE_CAPACITY: usize = 2;
-/// Interval for polling workers for queue capacity or completion.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Number of failed rows whose error is printed.
-const PRINTED_ERRORS_MAX: u64 = 5;
+/// The records between two looks at the clock and at Ctrl-C.
+const POLL_RECORDS: u64 = 1_024;
+/// Rows from a slow input wait this long for their window to fill.
+const WINDOW_AGE_MAX: Duration = Duration::from_secs(2);
+/// A crash leaves the outcome of a whole window of increments unknown.
+const INCREMENT_WINDOW_ROWS: usize = 5_000;
+/// Fewer rows do not repay connecting to their replicas.
+const ROUTED_ROWS_MIN: usize = 1_000;
 
-/// The input of an import, as chunks of whole records.
-pub(super) trait RecordSource {
-    /// Prepares to supply records for `plan`, before any row is imported.
-    fn start(&mut self, _session: &mut Session, _plan: &ImportPlan) -> Result<(), ShellError> {
-        Ok(())
-    }
-
-    /// Returns up to `max_records` records and their count, or `None` at the end of the input.
-    fn next(&mut self, max_records: usize) -> Result<Option<(Chunk, u64)>, ShellError>;
-
-    /// Returns the amount of input that has been read, and the total if it is known.
-    fn progress(&self) -> (u64, Option<u64>);
-
-    /// Describes the place of a record, whose line is counted like [`Chunk::first_line`].
-    fn locate(&self, line: u64) -> String;
-
-    /// Returns a failed record as the error file stores it.
-    fn failed_record(&self, record: Vec<u8>) -> Result<Vec<u8>, ShellError> {
-        Ok(record)
-    }
-}
-
-/// Opens the input. If it names its columns and the command does not, selects them in `table`.
-fn open_source<'a>(
-    session: &mut Session,
-    command: &'a CopyCommand,
-    table: &mut CopyTable,
-) -> Result<Box<dyn RecordSource + 'a>, ShellError> {
-    let options = &command.options;
-    #[cfg(feature = "parquet")]
-    if options.format == Format::Parquet {
-        return Ok(Box::new(super::parquet::ParquetSource::open(command, table)?));
-    }
-    let files = InputFiles::open(session, command)?;
-    let state = ScanState::default();
-    let mut source =
-        TextSource { files, options, buffer: Vec::new(), state, scan_offset: 0, line: 0 };
-    if let Some(dialect) = source.files.header {
-        let line = source.next(1)?.map_or_default(|(chunk, _)| chunk.bytes);
-        let (_, names) = parse_header(dialect, &line);
-        if command.columns.is_empty() {
-            source.files.expected_header = Some(names.clone());
-            table.selected = names;
-            table.validate_columns()?;
-        } else if names != table.selected && names.iter().all(|n| table.selected.contains(n)) {
-            errln!(
-                "Warning: fields are assigned in the order of the column list, which differs from \
-                 the header ({}); omit the list to use the header",
-                names.join(", ")
-            );
-        }
-    }
-    Ok(Box::new(source))
-}
-
-/// Opens the files that the command names.
-pub(super) fn open_files(command: &CopyCommand) -> Result<Vec<(PathBuf, File)>, ShellError> {
-    let Some(names) = &command.file else { return Ok(Vec::new()) };
-    let literal_path = expand_home(names);
-    let mut paths = vec![literal_path.clone()];
-    if File::open(&literal_path).is_err() {
-        paths.clear();
-        for name in names.split(',') {
-            paths.extend(matching_files(&expand_home(name.trim()))?);
-        }
-    }
-    let mut files = Vec::new();
-    for path in paths {
-        let format = command.options.format;
-        if !command.has_explicit_format && Format::from_path(&path, false)? != format {
-            return Err(CopyUsageError::MixedFormats { path, names: names.clone() }.into());
-        }
-        let file = File::open(&path).map_err(|error| ShellError::file(&path, error))?;
-        files.push((path, file));
-    }
-    Ok(files)
-}
-
-/// Imports the command's input files into `table`.
+/// Imports the command's files, or else `stdin`, into `table`.
 pub(super) fn run(
     session: &mut Session,
     command: &CopyCommand,
-    mut table: CopyTable,
-) -> Result<(), ShellError> {
-    let options = &command.options;
-    let mut source = open_source(session, command, &mut table)?;
-    let plan = Arc::new(build_plan(session, &table, options)?);
-    source.start(session, &plan)?;
-    let stats = Arc::new(ImportStats::default());
-    let (sender, mut workers_done) = bounded::<()>(1);
-    let pool = Arc::new(session.pool(options.page_timeout));
-    let mut workers = Vec::new();
-    for _ in 0..options.connections {
-        let (chunks, chunk_receiver) = bounded(CHUNK_QUEUE_CAPACITY);
-        let plan = plan.clone();
-        let stats = stats.clone();
-        let pool = pool.clone();
-        let completion_guard = sender.clone();
-        let task = async move {
-            run_worker(&plan, &pool, &stats, chunk_receiver).await;
-            // The channel closes when the last worker drops its sender.
-            drop(completion_guard);
-        };
-        session.runtime.spawn_worker("copy", Box::pin(task));
-        workers.push(chunks);
-    }
-    drop(sender);
-    let show_progress = std::io::stderr().is_terminal() && command.file.is_some();
-    let (_, total) = source.progress();
-    let progress = Progress::new(show_progress, total, session.now(), options.report_interval);
-    let mut importer = Importer {
-        session,
-        options,
-        stats: &stats,
-        progress,
-        errors: ErrorFile::new(&table, options),
-    };
-    let feed_result = importer.feed(source.as_mut(), &workers);
-    if feed_result.is_err() {
-        stats.stop.store(true, Ordering::SeqCst);
-    }
-    drop(workers);
-    let finish_result = importer.finish(&mut workers_done, source.as_ref());
-    let summary = importer.summary();
-    Sink::print(&summary)?;
-    print_warnings(&stats, options);
-    feed_result.and(finish_result)?;
-    let fatal = stats.fatal.lock().take();
-    let failed =
-        stats.parse_errors.load(Ordering::Relaxed) + stats.insert_errors.load(Ordering::Relaxed);
-    match fatal {
-        Some(failure) => Err(failure),
-        None if failed > 0 => Err(CopyError::NotImported(failed).into()),
-        None => Ok(()),
-    }
-}
-
-/// Reports signs that the options do not match the input.
-fn print_warnings(stats: &ImportStats, options: &CopyOptions) {
-    let count = stats.irregular_records.load(Ordering::Relaxed);
-    let rows_have = counted(count, "row has", "rows have");
-    let their = if count == 1 { "its" } else { "their" };
-    if count > 0 && options.dialect.escape == options.dialect.quote {
-        errln!(
-            "Warning: {rows_have} text after a closing quote, and {their} values may be wrong. \
-             If the file escapes quotes with backslashes, import it again with FORMAT = 'CSV' and \
-             the default ESCAPE"
-        );
-    } else if count > 0 {
-        errln!(
-            "Warning: {rows_have} doubled quotes or backslashes that cqlsh does not write, \
-             and {their} values may be wrong. If the file is standard CSV, delete the imported \
-             rows and import it again WITH FORMAT = 'RFC4180'"
-        );
-    }
-    if stats.has_header_record.load(Ordering::Relaxed) {
-        errln!(
-            "Warning: a line with the column names was treated as data. Use HEADER = true to skip \
-             the first line of each file"
-        );
-    }
-}
-
-fn build_plan(
-    session: &mut Session,
     table: &CopyTable,
-    options: &CopyOptions,
-) -> Result<ImportPlan, ShellError> {
-    let is_skipped = |name: &String| options.skip_columns.contains(name);
-    let mut names: Vec<String> =
-        table.selected.iter().filter(|name| !is_skipped(name)).cloned().collect();
-    let is_key = |name: &String| {
-        let kind = table.column(name).map(|column| column.kind);
-        matches!(kind, Some(ColumnKind::PartitionKey | ColumnKind::Clustering))
-    };
-    for Column { name, .. } in &table.columns {
-        if is_key(name) && !names.contains(name) {
-            return Err(CopyUsageError::MissingKeyColumn(name.clone()).into());
+    mut options: CopyOptions,
+    stdin: &mut dyn Read,
+) -> Result<(), ShellError> {
+    let started_at = session.now();
+    let name = format!("{}_{}", table.keyspace, table.name);
+    let error_path =
+        expand_home(&options.error_file.clone().unwrap_or(format!("import_{name}.err")));
+    let names = command.file.as_deref().unwrap_or_default();
+    let files = if command.file.is_some() { files::find(names, &error_path)? } else { Vec::new() };
+    settle_format(&mut options, &files)?;
+    let mapping = Mapping::new(session, command, table, &options)?;
+    for file in &files {
+        file.verify(session)?;
+        if options.format == Format::Parquet {
+            source::open(Some(file), stdin, &options, &mapping.fields)?;
         }
     }
-    let is_counter_table = table.columns.iter().any(|column| column.ty == "counter");
-    if is_counter_table && options.ttl.is_some() {
-        return Err(CopyUsageError::CounterTtl.into());
-    }
-    if is_counter_table {
-        // An UPDATE binds the non-key columns first, then the key columns.
-        names.sort_indirect_by_key(is_key);
-    }
-    let ttl = options.ttl.map_or(String::new(), |ttl| format!(" USING TTL {ttl}"));
-    let statement_for = |names: &[String]| {
-        if is_counter_table {
-            let (counters, key) = names.split_at(names.partition_point(|name| !is_key(name)));
-            return counter_update(table, counters, key);
-        }
-        let markers = vec!["?"; names.len()].join(", ");
-        let columns = quoted_list(names);
-        format!("INSERT INTO {} ({columns}) VALUES ({markers}){ttl}", table.qualified_name())
+    let mut checkpoint =
+        Checkpoint::new(names, &files, [&name, &table_id(session, table)?], &error_path);
+    let resumed = checkpoint.load(options.resumes, table.is_counter())?;
+    let total_bytes = files.iter().map(|file| file.metadata.len()).sum();
+    let is_visible = std::io::stderr().is_terminal() && !files.is_empty();
+    let random = RealRandom::new().map_err(ShellError::Random)?;
+    let mut import = Import {
+        clock_offset: cluster_clock_offset(session)?,
+        session,
+        table,
+        options: &options,
+        mapping: &mapping,
+        plan: None,
+        encoder: Encoder::new(&mapping, options.deletes_nulls, random),
+        row: Row::default(),
+        window: Window::new(table.is_counter()),
+        window_started_at: started_at,
+        pipeline: None,
+        state: Arc::default(),
+        errors: ErrorFile::new(error_path, options.encoding.is_some()),
+        checkpoint,
+        resumed,
+        completed: resumed,
+        progress: Progress::new(is_visible, Some(total_bytes), started_at, options.report_interval),
+        started_at,
+        counts: Counts::default(),
     };
-    let bind_index = |name: &String| names.iter().position(|candidate| candidate == name);
-    let mut prefixes = Vec::new();
-    if table.is_dense {
-        let clustering = table.columns.iter().filter(|c| c.kind == ColumnKind::Clustering);
-        let optional: Vec<&String> = clustering.skip(1).map(|column| &column.name).collect();
-        for omitted in (0..optional.len()).map(|first| optional.split_at(first).1) {
-            let mut written = names.clone();
-            written.retain(|name| !omitted.contains(&name));
-            prefixes.push(PrefixStatement {
-                statement: statement_for(&written),
-                omitted: omitted.iter().copied().filter_map(bind_index).collect(),
+    let result = import.read_all(&files, stdin);
+    import.finish(result)
+}
+
+/// Takes the format from the names of the files, which a directory or a pattern may not show.
+fn settle_format(options: &mut CopyOptions, files: &[InputFile]) -> Result<(), CopyUsageError> {
+    let Some(first) = files.first().filter(|_| options.is_format_implied) else { return Ok(()) };
+    let format = Format::from_path(&first.path, false)?;
+    for InputFile { path, .. } in files {
+        if Format::from_path(path, false)? != format {
+            return Err(CopyUsageError::MixedFormats {
+                path: path.clone(),
+                first: first.path.clone(),
             });
         }
     }
-    // In a multi-node cluster, rows have different replicas and a mixed batch would wait for all of
-    // them.
-    let single_node = !is_counter_table && session.is_only_node()?;
-    let not_null = not_null_columns(session, table)?;
-    Ok(ImportPlan {
-        statement: statement_for(&names),
-        prefixes,
-        file_columns: table.selected.clone(),
-        bind_indexes: table.selected.iter().map(bind_index).collect(),
-        is_key: names.iter().map(is_key).collect(),
-        is_not_null: names.iter().map(|name| not_null.contains(name)).collect(),
-        names,
-        is_counter_table,
-        single_node,
-        options: options.clone(),
-        session_options: consistency::copy_options(session)?,
-    })
-}
-
-/// Builds the UPDATE that increments a counter table's columns.
-fn counter_update(table: &CopyTable, counters: &[String], key: &[String]) -> String {
-    let assignments = counters.iter().map(|name| format!("{0} = {0} + ?", maybe_quote(name)));
-    let assignments = assignments.collect::<Vec<_>>().join(", ");
-    let predicates: Vec<_> = key.iter().map(|name| format!("{} = ?", maybe_quote(name))).collect();
-    format!(
-        "UPDATE {} SET {assignments} WHERE {}",
-        table.qualified_name(),
-        predicates.join(" AND ")
-    )
-}
-
-struct Importer<'a> {
-    session: &'a mut Session,
-    options: &'a CopyOptions,
-    stats: &'a ImportStats,
-    progress: Progress,
-    errors: ErrorFile,
-}
-
-impl Importer<'_> {
-    /// Splits the input into chunks and distributes them round-robin.
-    fn feed(
-        &mut self,
-        source: &mut dyn RecordSource,
-        workers: &[Sender<Chunk>],
-    ) -> Result<(), ShellError> {
-        let mut skip = self.options.skip_rows;
-        let mut remaining = self.options.rows_max;
-        let start = self.session.now();
-        let mut dispatched = 0_u64;
-        let mut next_worker = 0_usize;
-        while remaining > 0 && !self.stats.stop.load(Ordering::SeqCst) {
-            let (max_records, skipping) = if skip > 0 { (skip, true) } else { (remaining, false) };
-            let max_records =
-                usize::try_from(max_records).unwrap_or(usize::MAX).min(self.options.chunk_rows);
-            let Some((mut chunk, rows)) = source.next(max_records)? else { break };
-            if skipping {
-                skip -= rows;
-                continue;
-            }
-            remaining -= rows;
-            while let Some(worker) = workers.get(next_worker % workers.len().max(1)) {
-                next_worker += 1;
-                match worker.try_send(chunk) {
-                    Ok(()) => break,
-                    Err(TrySendError::Full(rejected)) => chunk = rejected,
-                    // The worker has recorded its error in `stats`.
-                    Err(TrySendError::Closed(_)) => return Ok(()),
-                }
-                if next_worker.is_multiple_of(workers.len()) {
-                    self.report_and_sleep(source)?;
-                }
-            }
-            dispatched += rows;
-            while let Some(rate) = self.options.rows_per_second {
-                let due = Duration::from_secs_f64(dispatched as f64 / rate as f64);
-                if self.session.now().saturating_sub(start) >= due {
-                    break;
-                }
-                self.report_and_sleep(source)?;
-            }
-        }
-        Ok(())
+    if format == Format::Parquet && !cfg!(feature = "parquet") {
+        return Err(CopyUsageError::ParquetDisabled);
     }
-
-    /// Updates the progress line, writes failed rows and sleeps for one poll interval.
-    fn report_and_sleep(&mut self, source: &dyn RecordSource) -> Result<(), ShellError> {
-        self.progress.update(
-            self.session.now(),
-            self.stats.inserted.load(Ordering::Relaxed),
-            source.progress().0,
-        );
-        self.errors.write_failed(self.stats, source)?;
-        self.session.pause(POLL_INTERVAL)
-    }
-
-    /// Waits for the workers to finish.
-    fn finish(
-        &mut self,
-        workers_done: &mut Receiver<()>,
-        source: &dyn RecordSource,
-    ) -> Result<(), ShellError> {
-        let mut outcome = Ok(());
-        while matches!(workers_done.try_recv(), Poll::Pending) {
-            if let Err(failure) = self.report_and_sleep(source) {
-                self.stats.stop.store(true, Ordering::SeqCst);
-                outcome = Err(failure);
-            }
-        }
-        self.errors.write_failed(self.stats, source)?;
-        outcome
-    }
-
-    fn summary(self) -> String {
-        let inserted = self.stats.inserted.load(Ordering::Relaxed);
-        let mut summary = self.progress.finish(self.session.now(), inserted, "imported");
-        if self.errors.file.is_some() {
-            let rows_were = counted(self.errors.rows_written, "failed row was", "failed rows were");
-            summary.push_str(&format!("{rows_were} written to {}\n", self.errors.path.display()));
-        }
-        summary
-    }
-}
-
-/// Renames an existing error file, as cqlsh does. It may be the import's own input, in which case
-/// appending failed rows to it would make the import run forever.
-fn rotate_existing_file(path: &Path) -> Result<(), ShellError> {
-    // Devices are written to directly.
-    if !path.is_file() {
-        return Ok(());
-    }
-    let mut number = 1;
-    while path.with_added_extension(number.to_string()).symlink_metadata().is_ok() {
-        number += 1;
-    }
-    let backup_path = path.with_added_extension(number.to_string());
-    std::fs::rename(path, &backup_path).map_err(|error| ShellError::file(path, error))?;
-    errln!("renamed existing file {} to {}", path.display(), backup_path.display());
+    options.format = format;
+    options.settle_format();
     Ok(())
 }
 
-/// The file that receives failed rows. It is created on the first failure.
-struct ErrorFile {
-    path: PathBuf,
-    file: Option<File>,
-    rows_written: u64,
+fn table_id(session: &mut Session, table: &CopyTable) -> Result<String, ShellError> {
+    let CopyTable { keyspace, name, .. } = table;
+    let select = format!(
+        "SELECT id FROM system_schema.tables WHERE keyspace_name = '{keyspace}' AND table_name = '{name}'"
+    );
+    Ok(format!("{:?}", session.query_all(&select)?))
 }
 
-impl ErrorFile {
-    fn new(table: &CopyTable, options: &CopyOptions) -> Self {
-        let name = || format!("import_{}_{}.err", table.keyspace, table.name);
-        let path = expand_home(&options.error_file.clone().unwrap_or_else(name));
-        ErrorFile { path, file: None, rows_written: 0 }
-    }
+/// Returns how many microseconds the node's clock is ahead of this machine's.
+fn cluster_clock_offset(session: &mut Session) -> Result<i64, ShellError> {
+    let rows = session.query_all("SELECT toUnixTimestamp(now()) FROM system.local")?;
+    Ok(match rows.first().map(Vec::as_slice) {
+        Some([Some(Value::Bigint(millis))]) => millis * 1_000 - session.clock.wall_micros(),
+        _ => 0,
+    })
+}
 
-    fn write_failed(
-        &mut self,
-        stats: &ImportStats,
-        source: &dyn RecordSource,
-    ) -> Result<(), ShellError> {
-        let failed = std::mem::take(&mut *stats.failed.lock());
-        for FailedRow { record, line, error } in failed {
-            let mut record = source.failed_record(record)?;
-            let failure = |error| ShellError::file(&self.path, error);
-            let file = match &mut self.file {
-                Some(file) => file,
-                None => {
-                    rotate_existing_file(&self.path)?;
-                    let file = OpenOptions::new().create(true).append(true).open(&self.path);
-                    self.file.insert(file.map_err(failure)?)
-                }
-            };
-            if self.rows_written < PRINTED_ERRORS_MAX {
-                errln!("Failed to import a row: {}: {error}", source.locate(line));
+/// The channels of the task that sends windows.
+struct Pipeline {
+    windows: channel::Sender<Window>,
+    sent: Receiver<(Window, Result<(), ShellError>)>,
+    /// Whether the task has a window.
+    is_busy: bool,
+}
+
+#[derive(Default)]
+struct Counts {
+    records: u64,
+    submitted: u64,
+    parse_errors: u64,
+    expired: u64,
+    bytes_read: u64,
+}
+
+/// Why no more records are read.
+enum Abort {
+    /// The rows before the error are still imported.
+    Input(ShellError),
+    /// The rows that have not been sent are dropped.
+    Now(ShellError),
+}
+
+struct Import<'a> {
+    session: &'a mut Session,
+    table: &'a CopyTable,
+    options: &'a CopyOptions,
+    mapping: &'a Mapping,
+    plan: Option<Plan>,
+    encoder: Encoder<'a>,
+    clock_offset: i64,
+    row: Row,
+    window: Window,
+    window_started_at: Duration,
+    pipeline: Option<Pipeline>,
+    state: Arc<SendState>,
+    errors: ErrorFile,
+    checkpoint: Checkpoint,
+    /// Where an earlier run has ended.
+    resumed: Position,
+    /// The end of the last window that is complete.
+    completed: Position,
+    progress: Progress,
+    started_at: Duration,
+    counts: Counts,
+}
+
+impl Import<'_> {
+    fn read_all(&mut self, files: &[InputFile], stdin: &mut dyn Read) -> Result<(), Abort> {
+        let inputs = files.iter().map(Some).chain(files.is_empty().then_some(None));
+        let mut bytes_before = 0;
+        for file in inputs {
+            if self.is_at_limit() {
+                break;
             }
-            self.rows_written += 1;
-            if record.last() != Some(&b'\n') {
-                record.push(b'\n');
-            }
-            file.write_all(&record).map_err(failure)?;
+            let mut source = source::open(file, stdin, self.options, &self.mapping.fields)
+                .map_err(Abort::Input)?;
+            self.read(source.as_mut(), bytes_before)?;
+            bytes_before += file.map_or(0, |file| file.metadata.len());
         }
         Ok(())
     }
-}
 
-/// A file or standard input.
-struct Input {
-    name: String,
-    reader: Box<dyn Read>,
-    is_started: bool,
-}
+    fn is_at_limit(&self) -> bool {
+        self.counts.records >= self.options.skip_rows.saturating_add(self.options.rows_max)
+    }
 
-/// The place of a file in the concatenated input.
-struct InputStart {
-    name: String,
-    /// The zero-based line of the concatenated input on which the file starts.
-    line: u64,
-    /// The lines of the file's header, if it is left out of the concatenated input.
-    omitted_lines: u64,
-}
+    fn read(&mut self, source: &mut dyn Source, bytes_before: u64) -> Result<(), Abort> {
+        self.use_plan(source.fields())?;
+        let origin = Arc::new(source.origin());
+        let first = self.options.skip_rows.max(self.resumed.done);
+        let rows_max = self.window_rows_max();
+        self.poll().map_err(Abort::Now)?;
+        while !self.is_at_limit() && source.advance().map_err(Abort::Input)? {
+            self.counts.records += 1;
+            if self.counts.records > first {
+                self.add(source, &origin)?;
+            }
+            let mut is_due = self.window.is_full() || self.window.len() >= rows_max;
+            if self.counts.records.is_multiple_of(POLL_RECORDS) {
+                self.counts.bytes_read = bytes_before + source.bytes_read();
+                self.poll().map_err(Abort::Now)?;
+                is_due |= self.session.now() >= self.window_started_at + WINDOW_AGE_MAX;
+            }
+            if is_due {
+                self.submit(false).map_err(Abort::Now)?;
+            }
+        }
+        Ok(())
+    }
 
-/// The concatenated input files, or standard input.
-struct InputFiles {
-    /// All files are opened up front, because a path may refer to a different file later.
-    inputs: VecDeque<Input>,
-    total_bytes: Option<u64>,
-    /// Counted before decompression, like `total_bytes`.
-    bytes_read: Rc<Cell<u64>>,
-    /// The dialect of each file's header line, if the files have headers.
-    header: Option<Dialect>,
-    /// The first header, if it supplies the column names.
-    expected_header: Option<Vec<String>>,
-    has_content: bool,
-    /// The files that have been started, in order.
-    starts: Vec<InputStart>,
-    /// The line breaks in the concatenated input so far.
-    lines: u64,
-}
+    fn window_rows_max(&self) -> usize {
+        let tenth_of_a_second =
+            self.options.rows_per_second.map_or(usize::MAX, |rate| rate.div_ceil(10) as usize);
+        let increments = if self.table.is_counter() { INCREMENT_WINDOW_ROWS } else { usize::MAX };
+        self.options.window_rows_max.min(tenth_of_a_second).min(increments)
+    }
 
-impl InputFiles {
-    fn open(session: &mut Session, command: &CopyCommand) -> Result<Self, ShellError> {
-        let options = &command.options;
-        let mut source = InputFiles {
-            inputs: VecDeque::new(),
-            total_bytes: None,
-            bytes_read: Rc::default(),
-            header: (options.header && !options.is_json()).then_some(options.dialect),
-            expected_header: None,
-            has_content: false,
-            starts: Vec::new(),
-            lines: 0,
+    /// Plans for a file with these fields, unless the previous file had the same.
+    fn use_plan(&mut self, mut fields: Vec<usize>) -> Result<(), Abort> {
+        fields.sort_unstable();
+        if self.plan.as_ref().is_some_and(|plan| plan.fields == fields) {
+            return Ok(());
+        }
+        self.submit(false).map_err(Abort::Now)?;
+        let plan = Plan::new(self.mapping, fields, self.table, self.options);
+        let plan = plan.map_err(|error| Abort::Input(error.into()))?;
+        prepare(self.session, &plan.statements[0]).map_err(Abort::Input)?;
+        self.plan = Some(plan);
+        Ok(())
+    }
+
+    /// Adds the current record of `source` to the window.
+    fn add(&mut self, source: &mut dyn Source, origin: &Arc<Origin>) -> Result<(), Abort> {
+        let Import { plan: Some(plan), encoder, row, window, counts, .. } = self else {
+            unreachable!("a file is planned before it is read");
         };
-        if command.file.is_none() {
-            source.push("STDIN".to_owned(), Box::new(std::io::stdin()));
-            return Ok(source);
-        }
-        let mut total_bytes = 0;
-        for (path, file) in open_files(command)? {
-            let metadata = file.metadata().map_err(|error| ShellError::file(&path, error))?;
-            total_bytes += metadata.len();
-            // A named pipe can be read only once, so damage ends its import midway.
-            if is_gzip(&path) && metadata.is_file() {
-                gzip::verify(session, &path, &file)?;
-            }
-            let reader = CountingReader { inner: file, count: source.bytes_read.clone() };
-            let name = path.display().to_string();
-            if is_gzip(&path) {
-                source.push(name, Box::new(MultiGzDecoder::new(reader)));
-            } else {
-                source.push(name, Box::new(reader));
-            }
-        }
-        source.total_bytes = Some(total_bytes);
-        Ok(source)
-    }
-
-    fn push(&mut self, name: String, reader: Box<dyn Read>) {
-        self.inputs.push_back(Input { name, reader, is_started: false });
-    }
-
-    /// Appends more input to `buffer`. Returns `false` at the end of the last file.
-    fn read(&mut self, buffer: &mut Vec<u8>) -> Result<bool, ShellError> {
-        while let Some(mut input) = self.inputs.pop_front() {
-            let start = buffer.len();
-            let failure = |cause| CopyError::Input { name: input.name.clone(), cause };
-            let length = input.reader.by_ref().take(READ_BYTES as u64).read_to_end(buffer);
-            let length = length.map_err(|error| failure(InputError::Io(error)))?;
-            if length > 0 {
-                if !input.is_started {
-                    let bytes = buffer.get(start..).unwrap_or_default();
-                    let skipped = self.start_file(bytes).map_err(failure)?;
-                    self.starts.push(InputStart {
-                        name: input.name.clone(),
-                        line: self.lines,
-                        omitted_lines: count_lines(&bytes[..skipped]),
-                    });
-                    buffer.drain(start..start + skipped);
-                    input.is_started = true;
-                }
-                self.lines += count_lines(&buffer[start..]);
-                self.inputs.push_front(input);
-                return Ok(true);
-            }
-            // A file may lack a trailing newline.
-            if !buffer.is_empty() && buffer.last() != Some(&b'\n') {
-                buffer.push(b'\n');
-                self.lines += 1;
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    /// Checks the first bytes of a file, and returns how many of them to skip.
-    fn start_file(&mut self, bytes: &[u8]) -> Result<usize, InputError> {
-        check_content(bytes)?;
-        if strip_byte_order_mark(bytes).is_empty() {
-            return Ok(bytes.len());
-        }
-        // The header of the first non-empty file is read as a record.
-        let is_first = !std::mem::replace(&mut self.has_content, true);
-        let Some(dialect) = self.header else { return Ok(0) };
-        if is_first {
-            return Ok(0);
-        }
-        let (length, names) = parse_header(dialect, bytes);
-        if length == READ_BYTES {
-            return Err(InputError::HeaderTooLong);
-        }
-        if self.expected_header.as_ref().is_some_and(|expected| *expected != names) {
-            return Err(InputError::OtherHeader(names));
-        }
-        Ok(length)
-    }
-}
-
-/// Returns the length of the first record of `bytes`, and its fields as column names.
-fn parse_header(dialect: Dialect, bytes: &[u8]) -> (usize, Vec<String>) {
-    let mut fields = Vec::new();
-    let (length, _) = dialect.read(bytes, &mut fields);
-    let names = fields.iter().map(|field| String::from_utf8_lossy(&field.text).trim().to_owned());
-    (length, names.collect())
-}
-
-/// Splits CSV or JSON Lines at record boundaries.
-struct TextSource<'a> {
-    files: InputFiles,
-    options: &'a CopyOptions,
-    buffer: Vec<u8>,
-    state: ScanState,
-    scan_offset: usize,
-    /// The zero-based line of the concatenated input on which `buffer` starts.
-    line: u64,
-}
-
-impl RecordSource for TextSource<'_> {
-    fn next(&mut self, max_records: usize) -> Result<Option<(Chunk, u64)>, ShellError> {
-        let mut end = 0;
-        let mut rows = 0;
-        loop {
-            while rows < max_records {
-                let Some(byte) = self.buffer.get(self.scan_offset) else { break };
-                self.scan_offset += 1;
-                let record_ended = if self.options.is_json() {
-                    *byte == b'\n'
-                } else {
-                    self.options.dialect.ends_record(&mut self.state, *byte)
-                };
-                if record_ended {
-                    (end, rows) = (self.scan_offset, rows + 1);
-                }
-            }
-            if rows == max_records || (self.buffer.len() >= READ_BYTES && rows > 0) {
-                break;
-            }
-            if self.buffer.len() > RECORD_BYTES_MAX {
-                return Err(CopyError::RecordTooLong.into());
-            }
-            if !self.files.read(&mut self.buffer)? {
-                // The remainder is an unterminated record.
-                if end < self.buffer.len() {
-                    (end, rows) = (self.buffer.len(), rows + 1);
-                }
-                break;
-            }
-        }
-        if end == 0 {
-            return Ok(None);
-        }
-        let rest = self.buffer.split_off(end);
-        self.scan_offset = self.scan_offset.saturating_sub(end);
-        let bytes = std::mem::replace(&mut self.buffer, rest);
-        let chunk = Chunk { bytes, first_line: self.line };
-        self.line += count_lines(&chunk.bytes);
-        Ok(Some((chunk, rows as u64)))
-    }
-
-    fn progress(&self) -> (u64, Option<u64>) {
-        (self.files.bytes_read.get(), self.files.total_bytes)
-    }
-
-    /// Formats a zero-based line of the concatenated input as `file:line`.
-    fn locate(&self, line: u64) -> String {
-        let Some(start) = self.files.starts.iter().rfind(|start| start.line <= line) else {
-            debug_assert!(false, "the first file starts at line 0");
-            return String::new();
+        row.clear(self.mapping.slot_count());
+        let start = window.bytes.len();
+        let encoded = match source.convert(row) {
+            Ok(false) => return Ok(()),
+            Ok(true) => encoder.encode(plan, row, &mut window.bytes),
+            Err(error) => Err(error),
         };
-        format!("{}:{}", start.name, line - start.line + start.omitted_lines + 1)
+        let error = match encoded {
+            Ok(Some(_)) if window.has_increments && counts.records <= self.resumed.sent => {
+                RowError::UnknownOutcome("the import was interrupted".to_owned())
+            }
+            Ok(Some(key)) => {
+                window.add_row(origin, source.record(), start, key);
+                return Ok(());
+            }
+            Ok(None) => {
+                counts.expired += 1;
+                return Ok(());
+            }
+            Err(error) => error,
+        };
+        window.bytes.truncate(start);
+        window.add_failure(origin, source.record(), error);
+        counts.parse_errors += 1;
+        if counts.parse_errors > self.options.parse_errors_max {
+            return Err(Abort::Input(
+                CopyError::TooManyParseErrors(self.options.parse_errors_max).into(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Updates the progress and the time, and fails after Ctrl-C.
+    fn poll(&mut self) -> Result<(), ShellError> {
+        self.encoder.now_micros = self.session.clock.wall_micros() + self.clock_offset;
+        let inserted = self.state.inserted.load(Ordering::Relaxed);
+        self.progress.update(self.session.now(), inserted, self.counts.bytes_read);
+        self.session.check_interrupt()
+    }
+
+    /// Hands the window to the sender, once that has completed the previous one.
+    fn submit(&mut self, is_last: bool) -> Result<(), ShellError> {
+        let Some(plan) = self.plan.as_ref().filter(|_| self.window.len() > 0) else {
+            self.window_started_at = self.session.now();
+            return Ok(());
+        };
+        self.window.statements = plan.statements.clone();
+        self.window.end = self.counts.records;
+        let spare =
+            self.await_window(true)?.unwrap_or_else(|| Window::new(self.table.is_counter()));
+        self.await_rate()?;
+        if self.pipeline.is_none() {
+            let is_small = is_last && self.window.len() < ROUTED_ROWS_MIN;
+            self.pipeline = Some(self.start_sender(is_small)?);
+        }
+        if self.window.has_increments {
+            // If this process dies, the next run must not send these again.
+            let sent = self.window.end.max(self.resumed.sent);
+            self.checkpoint.save(Position { sent, ..self.completed });
+        }
+        let window = std::mem::replace(&mut self.window, spare);
+        self.counts.submitted += window.len() as u64;
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.is_busy = true;
+            let is_accepted = pipeline.windows.try_send(window).is_ok();
+            assert!(is_accepted, "the sender is idle");
+        }
+        self.window_started_at = self.session.now();
+        self.poll()
+    }
+
+    fn await_rate(&mut self) -> Result<(), ShellError> {
+        let Some(rate) = self.options.rows_per_second else { return Ok(()) };
+        let due =
+            self.started_at + Duration::from_secs_f64(self.counts.submitted as f64 / rate as f64);
+        self.session.pause(due.saturating_sub(self.session.now()))
+    }
+
+    fn start_sender(&mut self, is_small: bool) -> Result<Pipeline, ShellError> {
+        let ring =
+            if is_small { Ring::of_contact(self.session) } else { Ring::discover(self.session)? };
+        let query_options = consistency::copy_options(self.session)?;
+        let mut sender = Sender::new(
+            self.session,
+            ring,
+            self.options.clone(),
+            query_options,
+            self.state.clone(),
+        );
+        let (windows, mut queued) = bounded::<Window>(1);
+        let (results, sent) = bounded(1);
+        let task = async move {
+            while let Some(mut window) = queued.recv().await {
+                let result = sender.send(&mut window).await;
+                // The receiver is gone if the import has ended.
+                drop(results.send((window, result)).await);
+            }
+        };
+        self.session.runtime.spawn_worker("copy", Box::pin(task));
+        Ok(Pipeline { windows, sent, is_busy: false })
+    }
+
+    /// Waits for the window that is being sent, if there is one, and returns it empty. Records its
+    /// failures and, if it `may_continue`, a checkpoint.
+    fn await_window(&mut self, may_continue: bool) -> Result<Option<Window>, ShellError> {
+        let (mut window, result) = loop {
+            let Some(pipeline) = self.pipeline.as_mut().filter(|pipeline| pipeline.is_busy) else {
+                return Ok(None);
+            };
+            let Session { runtime, interrupts, .. } = &mut *self.session;
+            let interval = self.options.report_interval;
+            if let Some(sent) = interruptible(runtime, interrupts, interval, pipeline.sent.recv())?
+            {
+                pipeline.is_busy = false;
+                break sent.ok_or(ShellError::Interrupted)?;
+            }
+            self.poll()?;
+        };
+        self.errors.append(&mut window)?;
+        if result.is_ok() || window.has_increments {
+            let failed = self.resumed.failed + self.errors.rows;
+            self.completed =
+                Position { done: window.end, sent: window.end.max(self.resumed.sent), failed };
+            if may_continue || result.is_err() {
+                self.errors.sync();
+                self.checkpoint.save(self.completed);
+            }
+        }
+        window.clear();
+        result.map(|()| Some(window))
+    }
+
+    /// Completes or stops the windows, and reports the outcome.
+    fn finish(mut self, read: Result<(), Abort>) -> Result<(), ShellError> {
+        let mut result = match read {
+            Ok(()) => self.submit(true).and_then(|()| self.await_window(false)).map(drop),
+            Err(Abort::Input(error)) => {
+                self.submit(true).and_then(|()| self.await_window(true)).and(Err(error))
+            }
+            Err(Abort::Now(error)) => Err(error),
+        };
+        if result.is_err() {
+            self.state.stop.store(true, Ordering::Relaxed);
+            // The first error is the cause. Another Ctrl-C ends the wait.
+            drop(self.await_window(true));
+        } else {
+            self.checkpoint.remove();
+        }
+        if result.is_err() && self.pipeline.is_none() {
+            return result;
+        }
+        let inserted = self.state.inserted.load(Ordering::Relaxed);
+        let mut summary = self.progress.finish(self.session.now(), inserted, "imported");
+        if self.counts.expired > 0 {
+            summary += &format!(
+                "{} expired.\n",
+                counted(self.counts.expired, "row had already", "rows had already")
+            );
+        }
+        Sink::print(&(summary + &self.errors.summary()))?;
+        let failed = self.resumed.failed + self.errors.rows;
+        if self.checkpoint.is_saved() {
+            let records = counted(self.completed.done, "record", "records");
+            errln!("To continue after the first {records}, repeat the command with RESUME = true.");
+        } else if result.is_ok() && failed > 0 {
+            result = Err(CopyError::NotImported(failed).into());
+        } else if result.is_ok() && self.counts.records == 0 && self.options.rows_max > 0 {
+            errln!("Warning: the input has no rows");
+        }
+        result
     }
 }

@@ -1,25 +1,29 @@
-//! Parser for the COPY command and its options.
+//! The options of COPY.
 
 use std::path::Path;
 use std::time::Duration;
 
-use cql_lite::lexer::{Lexer, Symbol, TokenKind};
+use encoding_rs::{Encoding, UTF_8};
 
+use super::command::{CopyCommand, CopySubject};
 use super::csv::Dialect;
+use super::defaults::CopyDefaults;
 use super::error::{CopySyntaxError, CopyUsageError, OptionError, Suggestion};
-use super::format::{Format, extension, is_gzip};
-use super::literal::EMPTY_VALUE;
-use crate::error::ShellError;
+use super::format::{FORMAT_NAMES, Format, extension, is_gzip};
+use super::value::{BlobFormat, Program, Syntax, TimeUnit};
 use crate::print::datetime;
-use crate::print::value::ValueStyle;
 
 /// Names of the supported options.
-pub(crate) const OPTION_NAMES: [&str; 33] = [
+pub(crate) const OPTION_NAMES: [&str; 43] = [
     "BEGINTOKEN",
+    "BLOBFORMAT",
     "BOOLSTYLE",
     "CHUNKSIZE",
+    "CONFIGFILE",
+    "DATEFORMAT",
     "DATETIMEFORMAT",
     "DECIMALSEP",
+    "DELETENULLS",
     "DELIMITER",
     "DOUBLEPRECISION",
     "ENCODING",
@@ -30,6 +34,7 @@ pub(crate) const OPTION_NAMES: [&str; 33] = [
     "FORMAT",
     "HEADER",
     "INGESTRATE",
+    "MASKED",
     "MAXATTEMPTS",
     "MAXBATCHSIZE",
     "MAXINSERTERRORS",
@@ -42,18 +47,43 @@ pub(crate) const OPTION_NAMES: [&str; 33] = [
     "PAGESIZE",
     "PAGETIMEOUT",
     "PREPAREDSTATEMENTS",
+    "PRESERVE",
     "QUOTE",
     "REPORTFREQUENCY",
+    "RESUME",
     "SKIPCOLS",
     "SKIPROWS",
+    "SOURCE",
     "THOUSANDSSEP",
+    "TIMEFORMAT",
+    "TIMEUNIT",
     "TTL",
 ];
-
-const EXPORT_ONLY_OPTIONS: [&str; 2] = ["BEGINTOKEN", "ENDTOKEN"];
+/// Options of cqlsh that have no counterpart here.
+const UNSUPPORTED_OPTIONS: [&str; 7] = [
+    "CHILDTIMEOUT",
+    "MAXBACKOFFATTEMPTS",
+    "MAXINFLIGHTMESSAGES",
+    "MAXOUTPUTSIZE",
+    "MAXPENDINGCHUNKS",
+    "RATEFILE",
+    "REQUESTTIMEOUT",
+];
+const EXPORT_ONLY_OPTIONS: [&str; 3] = ["BEGINTOKEN", "ENDTOKEN", "MASKED"];
 /// Options that select rows or columns, as a query does itself.
-const TABLE_ONLY_OPTIONS: [&str; 3] = ["BEGINTOKEN", "ENDTOKEN", "SKIPCOLS"];
-const IMPORT_ONLY_OPTIONS: [&str; 3] = ["INGESTRATE", "SKIPROWS", "TTL"];
+const TABLE_ONLY_OPTIONS: [&str; 4] = ["BEGINTOKEN", "ENDTOKEN", "PRESERVE", "SKIPCOLS"];
+const IMPORT_ONLY_OPTIONS: [&str; 10] = [
+    "BLOBFORMAT",
+    "DATEFORMAT",
+    "DELETENULLS",
+    "INGESTRATE",
+    "RESUME",
+    "SKIPROWS",
+    "SOURCE",
+    "TIMEFORMAT",
+    "TIMEUNIT",
+    "TTL",
+];
 /// Options that describe how values are written as text.
 const TEXT_OPTIONS: [&str; 11] = [
     "BOOLSTYLE",
@@ -69,48 +99,65 @@ const TEXT_OPTIONS: [&str; 11] = [
     "THOUSANDSSEP",
 ];
 
-/// What a COPY command copies.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum CopySubject {
-    Table {
-        keyspace: Option<String>,
-        name: String,
-    },
-    /// The text of a SELECT, which can only be exported.
-    Query(String),
+/// The values of `FORMAT`, in the order of [`FORMAT_NAMES`].
+const FORMATS: [Format; 6] = [
+    Format::Csv,
+    Format::Json,
+    Format::Parquet,
+    Format::Rfc4180,
+    Format::Spreadsheet,
+    Format::Text,
+];
+const PROGRAMS: [(&str, Program); 5] = [
+    ("CQLSH", Program::Helenus),
+    ("DUCKDB", Program::DuckDb),
+    ("HELENUS", Program::Helenus),
+    ("PANDAS", Program::Pandas),
+    ("POSTGRESQL", Program::Postgres),
+];
+const TIME_UNITS: [(&str, TimeUnit); 6] = [
+    ("DAYS", TimeUnit::Days),
+    ("SECONDS", TimeUnit::Seconds),
+    ("MILLISECONDS", TimeUnit::Milliseconds),
+    ("MICROSECONDS", TimeUnit::Microseconds),
+    ("NANOSECONDS", TimeUnit::Nanoseconds),
+    ("SPREADSHEET", TimeUnit::Spreadsheet),
+];
+const BLOB_FORMATS: [(&str, BlobFormat); 2] =
+    [("BASE64", BlobFormat::Base64), ("HEX", BlobFormat::Hex)];
+
+/// The times of each value that an export writes beside it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Preserved {
+    pub(super) write_time: bool,
+    pub(super) ttl: bool,
 }
 
-/// A parsed COPY command.
-#[derive(Debug)]
-pub(super) struct CopyCommand {
-    pub(super) subject: CopySubject,
-    /// The listed columns; empty means all columns.
-    pub(super) columns: Vec<String>,
-    pub(super) is_export: bool,
-    /// The file path, or `None` for STDIN or STDOUT.
-    pub(super) file: Option<String>,
-    pub(super) options: CopyOptions,
-    /// Whether the format was specified, and not derived from the file name.
-    pub(super) has_explicit_format: bool,
-    /// Describes options that have no effect.
-    pub(super) warnings: Vec<String>,
-}
-
-/// Options from the WITH clause, with defaults applied.
+/// The options of a command, with defaults applied. `None` leaves the choice to the file.
 #[derive(Debug, Clone)]
 pub(super) struct CopyOptions {
     pub(super) format: Format,
-    pub(super) header: bool,
-    pub(super) dialect: Dialect,
-    pub(super) style: ValueStyle,
+    /// Whether the format is that of the file's name.
+    pub(super) is_format_implied: bool,
+    pub(super) header: Option<bool>,
+    pub(super) delimiter: Option<u8>,
+    pub(super) quote: u8,
+    escape: Option<u8>,
+    /// `None` for UTF-8.
+    pub(super) encoding: Option<&'static Encoding>,
+    pub(super) syntax: Syntax,
     pub(super) rows_max: u64,
     pub(super) skip_rows: u64,
     pub(super) skip_columns: Vec<String>,
     pub(super) begin_token: i64,
     pub(super) end_token: i64,
+    pub(super) preserved: Preserved,
+    pub(super) allows_masked: bool,
+    pub(super) deletes_nulls: bool,
+    pub(super) resumes: Option<bool>,
     pub(super) connections: usize,
     pub(super) in_flight_max: usize,
-    pub(super) chunk_rows: usize,
+    pub(super) window_rows_max: usize,
     pub(super) batch_rows_max: usize,
     pub(super) batch_rows_min: usize,
     pub(super) rows_per_second: Option<u64>,
@@ -122,24 +169,34 @@ pub(super) struct CopyOptions {
     pub(super) parse_errors_max: u64,
     pub(super) insert_errors_max: u64,
     pub(super) report_interval: Duration,
+    /// Describes options that have no effect.
+    pub(super) warnings: Vec<String>,
 }
 
 impl Default for CopyOptions {
     fn default() -> Self {
         CopyOptions {
-            format: Format::Csv,
-            header: false,
-            dialect: Dialect { escape: b'\\', ..Dialect::default() },
-            style: ValueStyle { empty: EMPTY_VALUE, ..ValueStyle::file() },
+            format: Format::Detected,
+            is_format_implied: true,
+            header: None,
+            delimiter: None,
+            quote: b'"',
+            escape: None,
+            encoding: None,
+            syntax: Syntax::default(),
             rows_max: u64::MAX,
             skip_rows: 0,
             skip_columns: Vec::new(),
             begin_token: i64::MIN,
             end_token: i64::MAX,
+            preserved: Preserved::default(),
+            allows_masked: false,
+            deletes_nulls: false,
+            resumes: None,
             connections: 4,
             in_flight_max: 128,
-            chunk_rows: 5_000,
-            batch_rows_max: 20,
+            window_rows_max: usize::MAX,
+            batch_rows_max: 100,
             batch_rows_min: 10,
             rows_per_second: None,
             page_size: 5_000,
@@ -150,199 +207,14 @@ impl Default for CopyOptions {
             parse_errors_max: u64::MAX,
             insert_errors_max: 1_000,
             report_interval: Duration::from_millis(250),
+            warnings: Vec::new(),
         }
     }
 }
 
-/// Parses a COPY command.
-pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
-    let mut parser = CopyParser { text, lexer: Lexer::new(text) };
-    parser.next_token();
-    let subject = parser.subject()?;
-    let is_query = matches!(subject, CopySubject::Query(_));
-    let mut columns = Vec::new();
-    if !is_query && parser.eat_symbol(Symbol::OpenParen) {
-        loop {
-            columns.push(parser.name("column name")?);
-            if !parser.eat_symbol(Symbol::Comma) {
-                break;
-            }
-        }
-        if !parser.eat_symbol(Symbol::CloseParen) {
-            return Err(CopySyntaxError::Expected("')' after the column list").into());
-        }
-    }
-    let is_export = match parser.word().as_str() {
-        "TO" => true,
-        _ if is_query => return Err(CopySyntaxError::Expected("TO after the query").into()),
-        "FROM" => false,
-        _ => return Err(CopySyntaxError::Expected("TO or FROM after the table name").into()),
-    };
-    let (kind, file) = parser.next_token().ok_or(CopySyntaxError::Missing("file name"))?;
-    let file = match (kind, file.to_ascii_uppercase().as_str()) {
-        (TokenKind::String | TokenKind::QuotedName, _) => Some(file),
-        (_, "STDIN") if !is_export => None,
-        (_, "STDOUT") if is_export => None,
-        _ => {
-            let expected = "a file name in single quotes, STDIN or STDOUT";
-            return Err(CopySyntaxError::Expected(expected).into());
-        }
-    };
-    let mut options = CopyOptions::default();
-    let names = parser.options(&mut options)?;
-    let is_specified = |option: &str| names.iter().any(|name| name == option);
-    let has_explicit_format = is_specified("FORMAT");
-    if let Some(path) = file.as_deref().map(Path::new) {
-        if !has_explicit_format {
-            options.format = Format::from_path(path, is_export)?;
-        }
-        if is_export && extension(path) == "tsv" && !is_specified("DELIMITER") {
-            return Err(CopySyntaxError::TsvWithoutDelimiter.into());
-        }
-    }
-    if options.format == Format::Parquet {
-        check_parquet_file(file.as_deref())?;
-    }
-    let mut warnings = Vec::new();
-    for name in &names {
-        if is_query && TABLE_ONLY_OPTIONS.contains(&name.as_str()) {
-            return Err(CopySyntaxError::NotForQuery(name.clone()).into());
-        }
-        if is_query && name == "NUMPROCESSES" {
-            warnings.push(format!("{name} has no effect on a query"));
-        } else if is_export && IMPORT_ONLY_OPTIONS.contains(&name.as_str()) {
-            warnings.push(format!("{name} has no effect on COPY TO"));
-        } else if !is_export && EXPORT_ONLY_OPTIONS.contains(&name.as_str()) {
-            warnings.push(format!("{name} has no effect on COPY FROM"));
-        } else if options.format == Format::Parquet && TEXT_OPTIONS.contains(&name.as_str()) {
-            warnings.push(format!("{name} has no effect on Parquet files"));
-        }
-    }
-    Ok(CopyCommand { subject, columns, is_export, file, options, has_explicit_format, warnings })
-}
-
-fn check_parquet_file(file: Option<&str>) -> Result<(), ShellError> {
-    let Some(file) = file else { return Err(CopySyntaxError::ParquetStream.into()) };
-    if is_gzip(Path::new(file)) {
-        return Err(CopySyntaxError::ParquetWithGzip.into());
-    }
-    if !cfg!(feature = "parquet") {
-        return Err(CopyUsageError::ParquetDisabled.into());
-    }
-    Ok(())
-}
-
-impl From<CopySyntaxError> for ShellError {
+impl From<CopySyntaxError> for CopyUsageError {
     fn from(error: CopySyntaxError) -> Self {
-        CopyUsageError::Syntax(error).into()
-    }
-}
-
-struct CopyParser<'a> {
-    text: &'a str,
-    lexer: Lexer<'a>,
-}
-
-impl CopyParser<'_> {
-    /// Returns the next token's kind and text, or `None` at the end of input.
-    fn next_token(&mut self) -> Option<(TokenKind, String)> {
-        let token = self.lexer.next_token().ok().filter(|token| token.kind != TokenKind::End)?;
-        Some((token.kind, token.text(self.text)))
-    }
-
-    fn word(&mut self) -> String {
-        self.next_token().map_or_else(String::new, |(_, text)| text.to_ascii_uppercase())
-    }
-
-    fn eat_symbol(&mut self, symbol: Symbol) -> bool {
-        let mut lookahead = self.lexer;
-        let found = lookahead.next_token().is_ok_and(|token| token.kind == symbol.into());
-        if found {
-            self.lexer = lookahead;
-        }
-        found
-    }
-
-    fn name(&mut self, description: &'static str) -> Result<String, CopySyntaxError> {
-        match self.next_token() {
-            Some((TokenKind::QuotedName, text)) => Ok(text),
-            Some((TokenKind::Identifier | TokenKind::Keyword(_), text)) => {
-                Ok(text.to_ascii_lowercase())
-            }
-            _ => Err(CopySyntaxError::Missing(description)),
-        }
-    }
-
-    fn subject(&mut self) -> Result<CopySubject, CopySyntaxError> {
-        if self.eat_symbol(Symbol::OpenParen) {
-            return Ok(CopySubject::Query(self.query()?));
-        }
-        let first = self.name("table name")?;
-        if !self.eat_symbol(Symbol::Dot) {
-            return Ok(CopySubject::Table { keyspace: None, name: first });
-        }
-        Ok(CopySubject::Table { keyspace: Some(first), name: self.name("table name")? })
-    }
-
-    /// Returns the SELECT after an opening parenthesis, and consumes the closing one.
-    fn query(&mut self) -> Result<String, CopySyntaxError> {
-        let start = self.lexer.offset();
-        // Another statement could write, and would be repeated after a timeout.
-        if self.word() != "SELECT" {
-            return Err(CopySyntaxError::Expected("SELECT after '('"));
-        }
-        let mut depth = 1;
-        let mut end = start;
-        while depth > 0 {
-            end = self.lexer.offset();
-            let Some((kind, _)) = self.next_token() else {
-                return Err(CopySyntaxError::Expected("')' after the query"));
-            };
-            depth += usize::from(kind == Symbol::OpenParen.into());
-            depth -= usize::from(kind == Symbol::CloseParen.into());
-        }
-        Ok(self.text.get(start..end).unwrap_or_default().to_owned())
-    }
-
-    /// Parses the WITH clause into `options`, and returns the names that it specifies.
-    fn options(&mut self, options: &mut CopyOptions) -> Result<Vec<String>, CopySyntaxError> {
-        let mut names = Vec::new();
-        let mut expected = "WITH";
-        while let Some((_, word)) = self.next_token() {
-            if !word.eq_ignore_ascii_case(expected) {
-                return Err(CopySyntaxError::Unexpected { expected, found: word });
-            }
-            expected = "AND";
-            let name = self.word();
-            if !self.eat_symbol(Symbol::Equal) {
-                return Err(CopySyntaxError::MissingEquals(name));
-            }
-            let Some((_, value)) = self.next_token() else {
-                return Err(CopySyntaxError::MissingValue(name));
-            };
-            if let Err(cause) = options.set(&name, &value) {
-                return Err(CopySyntaxError::InvalidOption { name, cause });
-            }
-            names.push(name);
-        }
-        if options.format == Format::Rfc4180 {
-            if names.iter().any(|name| name == "ESCAPE") {
-                return Err(CopySyntaxError::Rfc4180WithEscape);
-            }
-            options.dialect.escape = options.dialect.quote;
-            options.dialect.line_ending = "\r\n";
-        }
-        if options.begin_token > options.end_token {
-            return Err(CopySyntaxError::InvertedTokens);
-        }
-        let dialect = options.dialect;
-        if dialect.delimiter == dialect.quote || dialect.delimiter == dialect.escape {
-            return Err(CopySyntaxError::AmbiguousDelimiter);
-        }
-        if !dialect.can_write_null(&options.style.null) {
-            return Err(CopySyntaxError::UnwritableNull);
-        }
-        Ok(names)
+        CopyUsageError::Syntax(error)
     }
 }
 
@@ -375,46 +247,235 @@ fn parse_optional_char(value: &str) -> Result<Option<char>, OptionError> {
     }
 }
 
+fn parse_choice<T>(
+    value: &str,
+    choices: impl IntoIterator<Item = (&'static str, T)>,
+) -> Result<T, OptionError> {
+    let mut names = Vec::new();
+    for (name, choice) in choices {
+        if name.eq_ignore_ascii_case(value) {
+            return Ok(choice);
+        }
+        names.push(name);
+    }
+    Err(OptionError::UnknownChoice { value: value.to_owned(), choices: names.join(", ") })
+}
+
+fn parse_time_format(value: &str) -> Result<String, OptionError> {
+    datetime::validate_format(value)?;
+    Ok(value.to_owned())
+}
+
+/// Accepts the labels of the Encoding Standard, also as Python spells them.
+fn parse_encoding(value: &str) -> Result<&'static Encoding, OptionError> {
+    let label = value.to_ascii_lowercase().replace('_', "-");
+    let label = label.trim_end_matches("-sig");
+    let find = |label: &str| Encoding::for_label_no_replacement(label.as_bytes());
+    find(label)
+        .or_else(|| find(&label.replace('-', "")))
+        .ok_or(OptionError::Encoding(value.to_owned()))
+}
+
 impl CopyOptions {
-    pub(super) fn is_json(&self) -> bool {
-        self.format == Format::Json
+    /// Applies the `defaults` for the `keyspace.table` of a command, and then its WITH clause.
+    pub(super) fn new(
+        command: &CopyCommand,
+        defaults: &CopyDefaults,
+        table: Option<&str>,
+    ) -> Result<CopyOptions, CopyUsageError> {
+        let mut options = CopyOptions::default();
+        let mut has_null = false;
+        for (name, value) in defaults.of(command.is_export, table) {
+            has_null |= name == "NULL";
+            match options.set(name, value) {
+                Ok(()) => {}
+                Err(
+                    cause @ (OptionError::Unknown(_)
+                    | OptionError::Unsupported
+                    | OptionError::Unprepared),
+                ) => {
+                    options.warnings.push(format!("{}: {name} is ignored: {cause}", defaults.file));
+                }
+                Err(cause) => {
+                    let name = format!("{name} in {}", defaults.file);
+                    return Err(CopySyntaxError::InvalidOption { name, cause }.into());
+                }
+            }
+        }
+        for (name, value) in &command.options {
+            has_null |= name == "NULL";
+            let result = options.set(name, value);
+            result.map_err(|cause| CopySyntaxError::InvalidOption { name: name.clone(), cause })?;
+        }
+        if let Some(file) = command.file.as_deref().filter(|_| options.is_format_implied) {
+            options.format = Format::from_path(Path::new(file), command.is_export)?;
+        }
+        if options.format == Format::Text && !has_null {
+            "\\N".clone_into(&mut options.syntax.style.null);
+        }
+        options.settle_format();
+        options.check(command)?;
+        options.warn_of_unused(command)?;
+        Ok(options)
     }
 
-    pub(super) fn is_csv(&self) -> bool {
-        matches!(self.format, Format::Csv | Format::Rfc4180)
+    /// Applies what the format and the other options imply for each other.
+    pub(super) fn settle_format(&mut self) {
+        self.format = match (self.format, self.syntax.program) {
+            (Format::Detected, _) if self.escape.is_some() => Format::Csv,
+            (Format::Detected, Some(Program::Helenus)) => Format::Csv,
+            (Format::Detected, Some(_)) => Format::Rfc4180,
+            (format, _) => format,
+        };
+        if self.format == Format::Text {
+            self.syntax.program.get_or_insert(Program::Postgres);
+        }
+        self.syntax.style.escapes_backslashes = self.escape() == self.quote;
+    }
+
+    fn check(&self, command: &CopyCommand) -> Result<(), CopyUsageError> {
+        let file = command.file.as_deref().map(Path::new);
+        let dialect = self.dialect(file);
+        let style = &self.syntax.style;
+        let is_headless = command.is_export && self.header == Some(false);
+        let error = match self.format {
+            Format::Parquet if file.is_none() => CopySyntaxError::ParquetStream,
+            Format::Parquet if file.is_some_and(is_gzip) => CopySyntaxError::ParquetWithGzip,
+            Format::Parquet if !cfg!(feature = "parquet") => {
+                return Err(CopyUsageError::ParquetDisabled);
+            }
+            Format::Text if command.is_export => CopySyntaxError::OnlyForImport("FORMAT = 'TEXT'"),
+            Format::Rfc4180 | Format::Spreadsheet | Format::Text
+                if command.options.iter().any(|(name, _)| name == "ESCAPE") =>
+            {
+                CopySyntaxError::UnusedEscape
+            }
+            Format::Spreadsheet if is_headless => {
+                CopySyntaxError::NeedsHeader("FORMAT = 'SPREADSHEET'")
+            }
+            format if is_headless && format.is_delimited() && self.preserves_times() => {
+                CopySyntaxError::NeedsHeader("PRESERVE")
+            }
+            _ if self.begin_token > self.end_token => CopySyntaxError::InvertedTokens,
+            _ if [dialect.quote, dialect.escape].contains(&dialect.delimiter) => {
+                CopySyntaxError::AmbiguousDelimiter
+            }
+            _ if style.thousands_separator == Some(style.decimal_separator) => {
+                CopySyntaxError::EqualSeparators
+            }
+            _ if !dialect.can_write_null(&style.null) => CopySyntaxError::UnwritableNull,
+            _ if self.resumes == Some(true) && file.is_none() && !command.is_export => {
+                CopySyntaxError::ResumedStream
+            }
+            _ => return Ok(()),
+        };
+        Err(error.into())
+    }
+
+    fn warn_of_unused(&mut self, command: &CopyCommand) -> Result<(), CopySyntaxError> {
+        let is_query = matches!(command.subject, CopySubject::Query(_));
+        for (name, _) in &command.options {
+            let name = name.as_str();
+            let context = match name {
+                _ if is_query && TABLE_ONLY_OPTIONS.contains(&name) => {
+                    return Err(CopySyntaxError::NotForQuery(name.to_owned()));
+                }
+                "NUMPROCESSES" if is_query => "a query",
+                _ if command.is_export && IMPORT_ONLY_OPTIONS.contains(&name) => "COPY TO",
+                _ if !command.is_export && EXPORT_ONLY_OPTIONS.contains(&name) => "COPY FROM",
+                _ if self.format == Format::Parquet && TEXT_OPTIONS.contains(&name) => {
+                    "Parquet files"
+                }
+                _ => continue,
+            };
+            self.warnings.push(format!("{name} has no effect on {context}"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn preserves_times(&self) -> bool {
+        self.preserved != Preserved::default()
+    }
+
+    /// Returns the character that precedes a quote within a field.
+    pub(super) fn escape(&self) -> u8 {
+        match self.format {
+            Format::Rfc4180 | Format::Spreadsheet => self.quote,
+            Format::Text => b'\\',
+            _ => self.escape.unwrap_or(b'\\'),
+        }
+    }
+
+    /// Returns the delimiter of an export to `path`, which an import tries first.
+    pub(super) fn default_delimiter(&self, path: &Path) -> u8 {
+        let has_tabs = self.format == Format::Text || extension(path) == "tsv";
+        self.delimiter.unwrap_or(if has_tabs { b'\t' } else { b',' })
+    }
+
+    /// Returns the dialect of an export to `path`.
+    pub(super) fn dialect(&self, path: Option<&Path>) -> Dialect {
+        let is_standard = matches!(self.format, Format::Rfc4180 | Format::Spreadsheet);
+        Dialect {
+            delimiter: self.default_delimiter(path.unwrap_or(Path::new(""))),
+            quote: self.quote,
+            escape: self.escape(),
+            line_ending: if is_standard { "\r\n" } else { "\n" },
+            marks_text: self.format == Format::Spreadsheet,
+        }
     }
 
     fn set(&mut self, name: &str, value: &str) -> Result<(), OptionError> {
+        let Syntax { style, program, date_format, time_format, time_unit, blob_format } =
+            &mut self.syntax;
         match name {
-            "FORMAT" => self.format = Format::parse(value)?,
-            "HEADER" => self.header = parse_bool(value)?,
-            "DELIMITER" => self.dialect.delimiter = parse_ascii_byte(value)?,
-            "QUOTE" => self.dialect.quote = parse_ascii_byte(value)?,
-            "ESCAPE" => self.dialect.escape = parse_ascii_byte(value)?,
-            "NULL" => value.clone_into(&mut self.style.null),
-            "ENCODING" => {
-                if !["utf8", "utf-8"].contains(&value.to_ascii_lowercase().as_str()) {
-                    return Err(OptionError::Encoding);
-                }
+            "FORMAT" => {
+                self.format = parse_choice(value, FORMAT_NAMES.into_iter().zip(FORMATS))?;
+                self.is_format_implied = false;
             }
-            "DATETIMEFORMAT" => {
-                datetime::validate_format(value)?;
-                value.clone_into(&mut self.style.timestamp_format);
-            }
+            "HEADER" => self.header = Some(parse_bool(value)?),
+            "DELIMITER" => self.delimiter = Some(parse_ascii_byte(value)?),
+            "QUOTE" => self.quote = parse_ascii_byte(value)?,
+            "ESCAPE" => self.escape = Some(parse_ascii_byte(value)?),
+            "ENCODING" => self.encoding = Some(parse_encoding(value)?).filter(|e| *e != UTF_8),
+            "NULL" => value.clone_into(&mut style.null),
+            "SOURCE" => *program = Some(parse_choice(value, PROGRAMS)?),
+            "DATETIMEFORMAT" => style.timestamp_format = parse_time_format(value)?,
+            "DATEFORMAT" => *date_format = Some(parse_time_format(value)?),
+            "TIMEFORMAT" => *time_format = Some(parse_time_format(value)?),
+            "TIMEUNIT" => *time_unit = Some(parse_choice(value, TIME_UNITS)?),
+            "BLOBFORMAT" => *blob_format = Some(parse_choice(value, BLOB_FORMATS)?),
             "DECIMALSEP" => {
-                let separator = parse_optional_char(value)?;
-                self.style.decimal_separator = separator.ok_or(OptionError::NoCharacter)?;
+                style.decimal_separator =
+                    parse_optional_char(value)?.ok_or(OptionError::NoCharacter)?;
             }
-            "THOUSANDSSEP" => self.style.thousands_separator = parse_optional_char(value)?,
+            "THOUSANDSSEP" => style.thousands_separator = parse_optional_char(value)?,
             "BOOLSTYLE" => {
                 let pair = value.split_once(',').ok_or(OptionError::NotTwoWords)?;
-                self.style.booleans = (pair.0.trim().to_owned(), pair.1.trim().to_owned());
-                if self.style.booleans.0 == self.style.booleans.1 {
+                style.booleans = (pair.0.trim().to_owned(), pair.1.trim().to_owned());
+                if style.booleans.0 == style.booleans.1 {
                     return Err(OptionError::EqualWords);
                 }
             }
-            "FLOATPRECISION" => self.style.float_precision = Some(parse_number(value)?),
-            "DOUBLEPRECISION" => self.style.double_precision = Some(parse_number(value)?),
+            "FLOATPRECISION" => style.float_precision = Some(parse_number(value)?),
+            "DOUBLEPRECISION" => style.double_precision = Some(parse_number(value)?),
+            _ => return self.set_behavior(name, value),
+        }
+        Ok(())
+    }
+
+    /// Sets an option that does not describe the file.
+    fn set_behavior(&mut self, name: &str, value: &str) -> Result<(), OptionError> {
+        match name {
+            "PRESERVE" => {
+                self.preserved = Preserved::default();
+                for word in value.split(',') {
+                    let Preserved { write_time, ttl } = &mut self.preserved;
+                    *parse_choice(word.trim(), [("WRITETIME", write_time), ("TTL", ttl)])? = true;
+                }
+            }
+            "MASKED" => self.allows_masked = parse_bool(value)?,
+            "DELETENULLS" => self.deletes_nulls = parse_bool(value)?,
+            "RESUME" => self.resumes = Some(parse_bool(value)?),
             "MAXROWS" => self.rows_max = parse_limit(value)?,
             "PREPAREDSTATEMENTS" if parse_bool(value)? => {}
             "PREPAREDSTATEMENTS" => return Err(OptionError::Unprepared),
@@ -427,7 +488,7 @@ impl CopyOptions {
             "BEGINTOKEN" | "ENDTOKEN" => {}
             "NUMPROCESSES" => self.connections = parse_number::<usize>(value)?.clamp(1, 64),
             "MAXREQUESTS" => self.in_flight_max = parse_number::<usize>(value)?.clamp(1, 1_024),
-            "CHUNKSIZE" => self.chunk_rows = parse_number::<usize>(value)?.clamp(1, 1_000_000),
+            "CHUNKSIZE" => self.window_rows_max = parse_number::<usize>(value)?.max(1),
             "MAXBATCHSIZE" => self.batch_rows_max = parse_number::<usize>(value)?.clamp(1, 1_000),
             "MINBATCHSIZE" => self.batch_rows_min = parse_number::<usize>(value)?.max(1),
             "INGESTRATE" => {
@@ -452,7 +513,9 @@ impl CopyOptions {
                 self.report_interval = Duration::try_from_secs_f64(seconds)
                     .map_err(|_| OptionError::NotANumber(value.to_owned()))?;
             }
-            "CONFIGFILE" => return Err(OptionError::ConfigFile),
+            // It has supplied the defaults.
+            "CONFIGFILE" => {}
+            _ if UNSUPPORTED_OPTIONS.contains(&name) => return Err(OptionError::Unsupported),
             _ => return Err(OptionError::Unknown(Suggestion::new(name, OPTION_NAMES.into_iter()))),
         }
         Ok(())
@@ -462,47 +525,45 @@ impl CopyOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::copy::command::parse;
+
+    fn options(text: &str) -> Result<CopyOptions, CopyUsageError> {
+        CopyOptions::new(&parse(text).unwrap(), &CopyDefaults::default(), None)
+    }
 
     #[test]
-    fn parses_full_command() {
-        let text = "COPY ks.\"T\" (a, \"B\") TO '/x/y.csv' WITH HEADER = true AND delimiter='|' AND \
-                    MAXROWS = -1 AND NULL = 'nil' AND DATETIMEFORMAT = '%Y' AND PAGESIZE = 100";
-        let command = parse(text).unwrap();
-        let table = CopySubject::Table { keyspace: Some("ks".to_owned()), name: "T".to_owned() };
-        assert_eq!(command.subject, table);
-        assert_eq!(
-            (command.columns.as_slice(), command.is_export),
-            (&["a".to_owned(), "B".to_owned()][..], true)
-        );
-        assert_eq!(command.file.as_deref(), Some("/x/y.csv"));
-        assert!(command.options.header && command.options.dialect.delimiter == b'|');
-        assert_eq!((command.options.style.null.as_str(), command.options.page_size), ("nil", 100));
-        assert!(parse("COPY t FROM STDIN").unwrap().file.is_none());
-        assert!(parse("copy t from 'a.jsonl'").unwrap().options.is_json());
+    fn file_name_and_source_imply_the_format() {
+        for (text, format) in [
+            ("COPY t FROM 'a.jsonl'", Format::Json),
+            ("COPY t FROM 'a.jsonl' WITH FORMAT = csv", Format::Csv),
+            ("COPY t FROM STDIN", Format::Detected),
+            ("COPY t FROM 'a.csv' WITH SOURCE = 'pandas'", Format::Rfc4180),
+            ("COPY t FROM 'a.json' WITH SOURCE = 'pandas'", Format::Json),
+            ("COPY t FROM 'a' WITH FORMAT = 'spreadsheet'", Format::Spreadsheet),
+        ] {
+            assert_eq!(options(text).unwrap().format, format, "{text}");
+        }
     }
 
     #[test]
     fn invalid_options_report_hints() {
         for (text, hint) in [
-            ("COPY t", "TO or FROM"),
-            ("COPY (SELECT f(a) FROM t TO 'x'", "')' after the query"),
-            ("COPY (SELECT a FROM t) FROM 'x'", "TO after the query"),
-            ("COPY (SELECT a FROM t) (a) TO 'x'", "TO after the query"),
             ("COPY (SELECT a FROM t) TO 'x' WITH SKIPCOLS = 'a'", "does not apply to a query"),
             ("COPY (SELECT a FROM t) TO 'x' WITH ENDTOKEN = 5", "does not apply to a query"),
-            ("COPY t TO x", "single quotes"),
             ("COPY t TO 'x' WITH HEADR = true", "did you mean HEADER?"),
             ("COPY t TO 'x' WITH HEADER = maybe", "neither true nor false"),
-            ("COPY t TO 'x' WITH ENCODING = 'latin1'", "only utf8"),
-            ("COPY t TO 'x' WITH CONFIGFILE = 'y'", "not supported"),
+            ("COPY t TO 'x' WITH ENCODING = 'latin99'", "not a known encoding"),
+            ("COPY t TO 'x' WITH RATEFILE = 'y'", "not supported"),
             ("COPY t TO 'x' WITH QUOTE = ','", "must differ"),
+            ("COPY t TO 'x' WITH THOUSANDSSEP = '.'", "must differ"),
             ("COPY t TO 'x' WITH NULL = 'a,b' AND ESCAPE = '\"'", "needs an ESCAPE"),
             ("COPY t TO STDOUT WITH FORMAT = 'parquet'", "needs a file name"),
             ("COPY t TO 'x.parquet.gz'", "its own compression"),
-            ("COPY t TO 'x.tsv.gz'", "DELIMITER"),
-            ("COPY t TO 'x' HEADER = true", "expected WITH"),
+            ("COPY t TO 'x' WITH PRESERVE = 'all'", "not one of WRITETIME, TTL"),
+            ("COPY t TO 'x' WITH PRESERVE = 'ttl' AND HEADER = false", "needs a header"),
+            ("COPY t FROM STDIN WITH RESUME = true", "needs files"),
         ] {
-            let Err(ShellError::Usage(error)) = parse(text) else { panic!("{text} was accepted") };
+            let error = options(text).unwrap_err();
             assert!(error.to_string().contains(hint), "{error}");
         }
     }

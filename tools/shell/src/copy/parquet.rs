@@ -48,8 +48,8 @@ pub enum FileError {
     Compression(String),
     #[error("the file has no column {0}")]
     MissingColumn(String),
-    #[error("the columns differ from those of the first file; import this file separately")]
-    OtherColumns,
+    #[error("the file has column {0} twice; name one in SKIPCOLS")]
+    RepeatedColumn(String),
     #[error("the Parquet type {found} cannot be imported as {expected}")]
     Mismatch { found: String, expected: CqlType },
     #[error("{ty} has no field {field}")]

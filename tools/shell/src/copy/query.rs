@@ -2,6 +2,8 @@
 //!
 //! The session's own connection runs the query, so it has the keyspace of the last `USE`.
 
+use std::path::Path;
+
 use cql_lite::ast::Statement;
 use cql_lite::wire::{
     ColumnSpec, Query, QueryOptions, Request, Response, ResponseBody, ResultBody, Rows,
@@ -12,7 +14,9 @@ use helenus_platform::runtime::Runtime;
 
 use super::error::{CopyError, CopyUsageError};
 use super::export::{self, ExportEvent};
-use super::options::{CopyCommand, CopyOptions};
+use super::format::Format;
+use super::format_rows::{Records, RowFormatter};
+use super::options::CopyOptions;
 use crate::consistency;
 use crate::error::ShellError;
 use crate::session::Session;
@@ -21,6 +25,7 @@ struct Pages<'a> {
     select: &'a str,
     columns: &'a [ColumnSpec],
     options: &'a CopyOptions,
+    formatter: RowFormatter,
     session_options: QueryOptions<'static>,
     /// Whether the node has already encoded each row in the file's format.
     is_encoded: bool,
@@ -30,17 +35,19 @@ struct Pages<'a> {
     warnings: Vec<String>,
 }
 
-/// Exports the result of `select` to the command's destination.
+/// Exports the result of `select` to `path`, or else to standard output.
 pub(super) fn run(
     session: &mut Session,
-    command: &CopyCommand,
     select: &str,
+    path: Option<&Path>,
+    options: &CopyOptions,
 ) -> Result<(), ShellError> {
-    let options = &command.options;
-    let columns = super::prepare(session, select)?.columns.unwrap_or_default();
+    let columns = export::describe(session, select, options)?;
     for (index, column) in columns.iter().enumerate() {
         // Readers of the other formats would keep only one of the values.
-        if !options.is_csv() && columns[..index].iter().any(|other| other.name == column.name) {
+        if !options.format.is_delimited()
+            && columns[..index].iter().any(|other| other.name == column.name)
+        {
             return Err(CopyUsageError::DuplicateColumn(column.name.clone()).into());
         }
     }
@@ -50,23 +57,24 @@ pub(super) fn run(
         select,
         columns: &columns,
         options,
+        formatter: RowFormatter::new(options, path, columns.len()),
         session_options: consistency::copy_options(session)?,
-        is_encoded: is_select_json && options.is_json(),
+        is_encoded: is_select_json && options.format == Format::Json,
         paging_state: None,
         is_exhausted: false,
         warnings: Vec::new(),
     };
-    export::write(session, command, &columns, None, &mut |session| pages.next(session))
+    export::write(session, path, options, &columns, None, &mut |session| pages.next(session))
 }
 
-/// Returns the objects of a `SELECT JSON`, one per line.
-fn json_lines(rows: &Rows) -> Vec<u8> {
-    let mut lines = Vec::new();
-    for object in rows.iter().flatten().flatten() {
-        lines.extend_from_slice(object);
-        lines.push(b'\n');
+/// Returns the first `count` objects of a `SELECT JSON`, one per line.
+fn json_lines(rows: &Rows, count: u64) -> Records {
+    let mut bytes = Vec::new();
+    for object in rows.iter().take(count as usize).flatten().flatten() {
+        bytes.extend_from_slice(object);
+        bytes.push(b'\n');
     }
-    lines
+    Records { count, bytes }
 }
 
 impl Pages<'_> {
@@ -91,11 +99,11 @@ impl Pages<'_> {
         self.paging_state = rows.metadata.paging_state.take();
         self.is_exhausted = self.paging_state.is_none();
         let records = if self.is_encoded {
-            json_lines(&rows)
+            json_lines(&rows, self.formatter.admit(&rows))
         } else {
-            export::format_rows(self.options, &rows)?
+            self.formatter.format(&rows)?
         };
-        Ok(Some(ExportEvent::Rows(rows.len() as u64, records)))
+        Ok(Some(ExportEvent::Rows(records)))
     }
 
     fn fetch(&self, session: &mut Session) -> Result<ResponseBody, ShellError> {

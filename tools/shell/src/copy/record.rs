@@ -5,7 +5,8 @@
 use cql_lite::types::serialization::put_length_prefixed;
 use helenus_platform::codec::Reader;
 
-/// Maximum size of a record in any format. In CSV, a longer one indicates an unclosed quote.
+/// Maximum size of a record.
+#[cfg(feature = "parquet")]
 pub(super) const RECORD_BYTES_MAX: usize = 256 << 20;
 
 /// Appends a record.

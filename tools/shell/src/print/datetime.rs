@@ -1,10 +1,10 @@
 //! Formats and parses timestamps with `strftime` patterns. All times are UTC.
 
-use std::fmt::Write;
-
+use cql_lite::types::text::print_timestamp_iso;
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
 use jiff::fmt::strtime::BrokenDownTime;
+use jiff::fmt::temporal::DateTimePrinter;
 use jiff::tz::Offset;
 
 /// cqlsh's default timestamp format.
@@ -35,27 +35,30 @@ pub(crate) fn validate_format(format: &str) -> Result<(), UnsupportedConversion>
 }
 
 /// Appends `millis` since the epoch, formatted with `format`. `%f` prints six digits, or three if
-/// `millis_only`. Timestamps outside the years 1 to 9999 are printed as raw milliseconds, which can
-/// be parsed back.
-pub(crate) fn print(out: &mut String, format: &str, millis: i64, millis_only: bool) {
+/// `is_file`. Outside the years 1 to 9999, a file gets ISO 8601, and otherwise raw milliseconds.
+pub(crate) fn print(out: &mut String, format: &str, millis: i64, is_file: bool) {
     let start = out.len();
-    if try_print(out, format, millis, millis_only).is_none() {
+    if try_print(out, format, millis, is_file).is_none() {
         out.truncate(start);
-        // Writing to a string cannot fail.
-        let _ = write!(out, "{millis}");
+        out.push_str(&if is_file { print_timestamp_iso(millis) } else { millis.to_string() });
     }
 }
 
-fn try_print(out: &mut String, format: &str, millis: i64, millis_only: bool) -> Option<()> {
+fn try_print(out: &mut String, format: &str, millis: i64, is_file: bool) -> Option<()> {
     let time = EPOCH.checked_add(SignedDuration::from_millis(millis)).ok();
-    let mut time = BrokenDownTime::from(time.filter(|time| time.year() >= 1)?);
+    let time = time.filter(|time| time.year() >= 1)?;
+    if format == TABLE_FORMAT {
+        // This is several times faster than interpreting the pattern.
+        let printer =
+            DateTimePrinter::new().separator(b' ').precision(Some(if is_file { 3 } else { 6 }));
+        printer.print_datetime(&time, &mut *out).ok()?;
+        out.push_str("+0000");
+        return Some(());
+    }
+    let mut time = BrokenDownTime::from(time);
     time.set_offset(Some(Offset::UTC));
-    let format = match (format, millis_only) {
-        (TABLE_FORMAT, true) => "%F %T.%3f+0000",
-        (TABLE_FORMAT, false) => "%F %T.%6f+0000",
-        _ => &substitute(format, [('f', if millis_only { "%3f" } else { "%6f" }), ('Z', "UTC")]),
-    };
-    time.format(format, out).ok()
+    time.format(substitute(format, [('f', if is_file { "%3f" } else { "%6f" }), ('Z', "UTC")]), out)
+        .ok()
 }
 
 /// Replaces the conversions that jiff interprets differently from Python.
@@ -115,7 +118,7 @@ mod tests {
         );
         assert_eq!(format_to_string("%y %Z %%f", -631_152_000_000, true), "50 UTC %f");
         assert_eq!(format_to_string(TABLE_FORMAT, -1, true), "1969-12-31 23:59:59.999+0000");
-        assert_eq!(format_to_string(TABLE_FORMAT, i64::MAX, true), i64::MAX.to_string());
+        assert_eq!(format_to_string(TABLE_FORMAT, i64::MAX, false), i64::MAX.to_string());
     }
 
     #[test]

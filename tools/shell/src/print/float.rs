@@ -4,6 +4,8 @@ use std::fmt::{Display, LowerExp};
 
 /// A `double` has at most 17 significant decimal digits.
 const DIGITS_MAX: usize = 17;
+/// A longer number is written with an exponent.
+const PLAIN_LENGTH_MAX: usize = 20;
 
 /// Formats `value` as cqlsh does: with `precision` fractional digits for moderate magnitudes, and
 /// otherwise in scientific notation with `precision` significant digits.
@@ -23,12 +25,27 @@ pub(super) fn print_float(value: f64, precision: usize) -> String {
 }
 
 /// Returns the shortest text that round-trips as a `float` or `double`.
-pub(super) fn shortest<T: Copy + Display + LowerExp + Into<f64>>(value: T) -> String {
+pub(super) fn shortest<T: zmij::Float + Display + LowerExp + Into<f64> + Copy>(value: T) -> String {
+    let mut text = String::new();
+    push_shortest(&mut text, value);
+    text
+}
+
+/// Appends [`shortest`].
+pub(super) fn push_shortest<T>(out: &mut String, value: T)
+where
+    T: zmij::Float + Display + LowerExp + Into<f64> + Copy,
+{
     if !value.into().is_finite() {
-        return non_finite_name(value.into()).to_owned();
+        return out.push_str(non_finite_name(value.into()));
+    }
+    let mut buffer = zmij::Buffer::new();
+    let text = buffer.format_finite(value);
+    if !text.contains('e') && text.len() <= PLAIN_LENGTH_MAX {
+        return out.push_str(text.strip_suffix(".0").unwrap_or(text));
     }
     let plain = value.to_string();
-    if plain.len() <= 20 { plain } else { format!("{value:e}") }
+    out.push_str(&if plain.len() <= PLAIN_LENGTH_MAX { plain } else { format!("{value:e}") });
 }
 
 fn non_finite_name(value: f64) -> &'static str {

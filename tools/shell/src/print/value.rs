@@ -4,13 +4,13 @@ use std::iter::repeat;
 
 use cql_lite::types::duration::Duration;
 
-use cql_lite::types::text::{hex, print_date, print_time, print_uuid};
+use cql_lite::types::text::{hex, json, print_date, print_time, print_uuid};
 use cql_lite::types::{CqlType, Value, decode, serialization};
 use helenus_client::terminal::printable;
 
 use super::color::{Highlight, push_colored};
 use super::datetime;
-use super::float::{print_float, shortest};
+use super::float::{print_float, push_shortest, shortest};
 
 /// Value formatting options.
 #[derive(Debug, Clone)]
@@ -31,8 +31,11 @@ pub(crate) struct ValueStyle {
     pub(crate) booleans: (String, String),
     /// A `strftime` pattern.
     pub(crate) timestamp_format: String,
-    /// Whether fractional seconds have three digits instead of six.
-    pub(crate) millis_only: bool,
+    /// Whether the text is for `COPY FROM` to read back, rather than for people.
+    pub(crate) is_file: bool,
+    /// Whether nested text with a backslash is written as a JSON string. Within single quotes,
+    /// a reader could not tell it from an escape of Python's.
+    pub(crate) escapes_backslashes: bool,
     /// The text for null.
     pub(crate) null: String,
     /// The text for a zero-length value of a type such as `int` or `timestamp`.
@@ -51,7 +54,8 @@ impl ValueStyle {
             thousands_separator: None,
             booleans: ("True".to_owned(), "False".to_owned()),
             timestamp_format: datetime::TABLE_FORMAT.to_owned(),
-            millis_only: false,
+            is_file: false,
+            escapes_backslashes: false,
             null: "null".to_owned(),
             empty: "",
         }
@@ -63,7 +67,7 @@ impl ValueStyle {
             escape: false,
             float_precision: None,
             double_precision: None,
-            millis_only: true,
+            is_file: true,
             null: String::new(),
             ..Self::table(false)
         }
@@ -82,12 +86,42 @@ impl ValueStyle {
     }
 
     fn print_value(&self, out: &mut String, ty: &CqlType, bytes: &[u8], nested: bool) {
+        if self.is_file && !nested && self.print_plain(out, ty, bytes).is_some() {
+            return;
+        }
         let length = out.len();
         let printed = self.print_composite(out, ty, bytes);
         if printed.or_else(|| self.print_scalar(out, ty, bytes, nested)).is_none() {
             out.truncate(length);
             self.print_blob(out, bytes);
         }
+    }
+
+    /// Appends a value of the commonest types without allocating, unless an option changes it.
+    fn print_plain(&self, out: &mut String, ty: &CqlType, bytes: &[u8]) -> Option<()> {
+        let has_separators = self.thousands_separator.is_some() || self.decimal_separator != '.';
+        match ty {
+            CqlType::Text => out.push_str(std::str::from_utf8(bytes).ok()?),
+            CqlType::Timestamp => {
+                self.print_timestamp(out, i64::from_be_bytes(bytes.try_into().ok()?))
+            }
+            _ if has_separators => return None,
+            CqlType::Int => {
+                out.push_str(itoa::Buffer::new().format(i32::from_be_bytes(bytes.try_into().ok()?)))
+            }
+            CqlType::Bigint => {
+                out.push_str(itoa::Buffer::new().format(i64::from_be_bytes(bytes.try_into().ok()?)))
+            }
+            CqlType::Double if self.double_precision.is_none() => {
+                push_shortest(out, f64::from_be_bytes(bytes.try_into().ok()?));
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn print_timestamp(&self, out: &mut String, millis: i64) {
+        datetime::print(out, &self.timestamp_format, millis, self.is_file);
     }
 
     fn print_blob(&self, out: &mut String, bytes: &[u8]) {
@@ -128,7 +162,12 @@ impl ValueStyle {
                 let values = serialization::udt_fields(bytes, udt).ok()?;
                 let fields = udt.fields.iter().zip(values);
                 self.print_delimited(out, ["{", "}"], fields, |out, ((name, ty), value)| {
-                    let name = if self.escape { printable(name) } else { name.as_str().into() };
+                    let is_word = name.chars().all(|c| c.is_alphanumeric() || c == '_');
+                    let name = match name {
+                        name if self.escape => printable(name),
+                        name if is_word => name.into(),
+                        name => json::quote(name).into(),
+                    };
                     self.push_highlighted(out, Highlight::Text, &name);
                     self.push_highlighted(out, Highlight::Bracket, ": ");
                     self.print_nullable(out, ty, value);
@@ -142,9 +181,7 @@ impl ValueStyle {
     fn print_nullable(&self, out: &mut String, ty: &CqlType, bytes: Option<&[u8]>) {
         match bytes {
             Some(bytes) => self.print_value(out, ty, bytes, true),
-            // A nested null must be spelled out: empty text is not a valid literal.
-            None if self.null.is_empty() => self.push_highlighted(out, Highlight::Error, "null"),
-            None => self.push_highlighted(out, Highlight::Error, &self.null),
+            None => self.push_highlighted(out, Highlight::Error, "null"),
         }
     }
 
@@ -210,7 +247,7 @@ impl ValueStyle {
             }
             Value::Timestamp(millis) => {
                 let mut text = String::new();
-                datetime::print(&mut text, &self.timestamp_format, millis, self.millis_only);
+                self.print_timestamp(&mut text, millis);
                 quoted(text)
             }
             Value::Date(value) => quoted(print_date(value)),
@@ -235,6 +272,11 @@ impl ValueStyle {
             // The caller prints a blob.
             _ => return None,
         };
+        // The separators of a number must not be taken for those of its collection.
+        let has_separator =
+            ty.is_numeric() && text.contains(|c: char| !c.is_alphanumeric() && !".-+".contains(c));
+        let text =
+            if nested && has_separator { format!("'{}'", text.replace('\'', "''")) } else { text };
         self.push_highlighted(out, Highlight::Constant, &text);
         Some(())
     }
@@ -270,7 +312,11 @@ impl ValueStyle {
     }
 
     fn print_text(&self, out: &mut String, text: &str, nested: bool) {
-        let text = if nested { format!("'{}'", text.replace('\'', "''")) } else { text.to_owned() };
+        let text = match text {
+            text if !nested => text.to_owned(),
+            text if self.escapes_backslashes && text.contains('\\') => json::quote(text),
+            text => format!("'{}'", text.replace('\'', "''")),
+        };
         if !self.escape {
             out.push_str(&text);
             return;

@@ -3,8 +3,8 @@
 use cql_lite::ast::{ColumnConstraint, ColumnDefinition, Statement};
 use cql_lite::wire::ErrorKind;
 
-use super::CopyTable;
-use super::error::CopyError;
+use crate::copy::CopyTable;
+use crate::copy::error::CopyError;
 use crate::error::ShellError;
 use crate::schema::value_as_text;
 use crate::session::Session;
@@ -36,7 +36,7 @@ fn parse_not_null_columns(description: &str) -> Option<Vec<String>> {
     if !description.contains("NOT NULL") {
         return Some(Vec::new());
     }
-    // The definition of some compact tables is inside a comment.
+    // Cassandra puts the definition of a compact table in a comment.
     let definition = &description[description.find("CREATE TABLE")?..];
     let Ok(Statement::CreateTable(create)) = cql_lite::parse(definition.trim_end_matches("*/"))
     else {

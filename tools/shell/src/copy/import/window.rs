@@ -1,0 +1,175 @@
+//! A stretch of the input, whose rows are grouped by partition before they are sent.
+//!
+//! The writes of a batch share a write time, and concurrent requests have no order. So a line that
+//! writes what an earlier line has written belongs to a later *round*, which starts when the earlier
+//! round is acknowledged. For the same reason, a window starts when the previous one is complete.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use foldhash::fast::FixedState;
+
+use crate::copy::row_error::RowError;
+use crate::copy::source::Origin;
+
+/// The memory at which a window is full. Two exist at a time.
+const WINDOW_BYTES: usize = 40 << 20;
+
+/// Identifies what a row writes. A collision of hashes only costs a round, or a larger batch.
+#[derive(Clone, Copy)]
+pub(super) struct RowKey {
+    pub(super) token: i64,
+    /// A hash of the primary key.
+    pub(super) row: u64,
+    /// A hash of the static values, if there are any.
+    pub(super) statics: Option<u64>,
+}
+
+/// Where a record comes from.
+#[derive(Clone)]
+pub(super) struct Place {
+    /// An index into [`Window::origins`].
+    pub(super) origin: u32,
+    pub(super) line: u64,
+    /// The record in [`Window::bytes`].
+    pub(super) text: Range<u32>,
+}
+
+pub(super) struct Entry {
+    pub(super) round: u32,
+    pub(super) token: i64,
+    /// Where its [writes](super::writes) start in [`Window::bytes`]. They end at its record.
+    start: u32,
+    pub(super) place: Place,
+}
+
+/// The last static values of a partition, and the rounds that write them.
+struct Statics {
+    hash: u64,
+    rounds: Range<u32>,
+}
+
+#[derive(Default)]
+pub(super) struct Window {
+    pub(super) statements: Arc<Vec<String>>,
+    /// Whether the rows add to counters. Their order does not matter, but none may be repeated.
+    pub(super) has_increments: bool,
+    pub(super) origins: Vec<Arc<Origin>>,
+    pub(super) bytes: Vec<u8>,
+    pub(super) entries: Vec<Entry>,
+    pub(super) failures: Vec<(Place, RowError)>,
+    /// The number of records of the input up to the window's end.
+    pub(super) end: u64,
+    /// The first free round of each row.
+    next_rounds: HashMap<u64, u32, FixedState>,
+    statics: HashMap<i64, Statics, FixedState>,
+}
+
+impl Window {
+    pub(super) fn new(has_increments: bool) -> Window {
+        Window { has_increments, ..Window::default() }
+    }
+
+    /// Empties the window, and keeps its memory.
+    pub(super) fn clear(&mut self) {
+        self.origins.clear();
+        self.bytes.clear();
+        self.entries.clear();
+        self.failures.clear();
+        self.next_rounds.clear();
+        self.statics.clear();
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len() + self.failures.len()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        // The hash maps and the messages are estimated.
+        let entry_bytes = self.entries.len() * (size_of::<Entry>() + 32) + self.statics.len() * 48;
+        self.bytes.len() + entry_bytes + self.failures.len() * 512 >= WINDOW_BYTES
+    }
+
+    fn add_record(&mut self, origin: &Arc<Origin>, (line, text): (u64, &[u8])) -> Place {
+        if self.origins.last().is_none_or(|last| !Arc::ptr_eq(last, origin)) {
+            self.origins.push(origin.clone());
+        }
+        let start = self.bytes.len() as u32;
+        self.bytes.extend_from_slice(text);
+        Place { origin: self.origins.len() as u32 - 1, line, text: start..self.bytes.len() as u32 }
+    }
+
+    pub(super) fn add_failure(
+        &mut self,
+        origin: &Arc<Origin>,
+        record: (u64, &[u8]),
+        error: RowError,
+    ) {
+        let place = self.add_record(origin, record);
+        self.failures.push((place, error));
+    }
+
+    /// Adds a row whose writes have been appended to [`Self::bytes`] at `start`.
+    pub(super) fn add_row(
+        &mut self,
+        origin: &Arc<Origin>,
+        record: (u64, &[u8]),
+        start: usize,
+        key: RowKey,
+    ) {
+        let round = if self.has_increments { 0 } else { self.assign_round(key) };
+        let place = self.add_record(origin, record);
+        self.entries.push(Entry { round, token: key.token, start: start as u32, place });
+    }
+
+    fn assign_round(&mut self, key: RowKey) -> u32 {
+        let next_round = self.next_rounds.entry(key.row).or_insert(0);
+        let mut round = *next_round;
+        if let Some(hash) = key.statics {
+            let last = self.statics.entry(key.token).or_insert(Statics { hash, rounds: 0..0 });
+            if last.hash != hash {
+                *last = Statics { hash, rounds: last.rounds.end..last.rounds.end };
+            }
+            round = round.max(last.rounds.start);
+            last.rounds.end = last.rounds.end.max(round + 1);
+        }
+        *next_round = round + 1;
+        round
+    }
+
+    /// Sorts the rows by round and token, and otherwise keeps the order of the file.
+    pub(super) fn sort(&mut self) {
+        self.entries.sort_unstable_by_key(|entry| (entry.round, entry.token, entry.start));
+    }
+
+    pub(super) fn writes(&self, entry: &Entry) -> &[u8] {
+        &self.bytes[entry.start as usize..entry.place.text.start as usize]
+    }
+
+    pub(super) fn text(&self, place: &Place) -> &[u8] {
+        &self.bytes[place.text.start as usize..place.text.end as usize]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_writes_of_a_row_or_of_other_static_values_take_later_rounds() {
+        let mut window = Window::default();
+        let rows = [
+            (1, None),
+            (2, Some(7)),
+            (1, Some(7)),
+            (3, Some(7)),
+            (4, Some(8)),
+            (5, None),
+            (6, Some(7)),
+        ];
+        let rounds =
+            rows.map(|(row, statics)| window.assign_round(RowKey { token: 0, row, statics }));
+        assert_eq!(rounds, [0, 0, 1, 0, 2, 0, 3]);
+    }
+}

@@ -1,0 +1,247 @@
+//! The records of a CSV file.
+//!
+//! Unless the options choose, the first record that has only one right reading decides whether the file
+//! doubles its quotes or escapes them with backslashes.
+
+use super::fields::{Fields, Meaning};
+use super::files::InputFile;
+use super::header::{Layout, find_layout};
+use super::input::Input;
+use super::split::{Escaping, Evidence, Flaw, SplitField, Splitter};
+use super::{Origin, Row, Source};
+use crate::copy::format::{Format, TEXT_MARK};
+use crate::copy::options::CopyOptions;
+use crate::copy::row_error::RowError;
+use crate::copy::value::{Converter, Program, is_text};
+use crate::error::ShellError;
+
+/// How far ahead the escaping is sought in a pipe, which can be read only once.
+const LOOKAHEAD_BYTES: usize = 8 << 20;
+
+/// What is known about the escaping of a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Knowledge {
+    /// It has made no difference so far.
+    Unneeded,
+    Known(Escaping),
+    /// No record shows it.
+    Unknowable,
+}
+
+pub(super) struct CsvSource<'a> {
+    input: Input<'a>,
+    file: Option<&'a InputFile>,
+    options: &'a CopyOptions,
+    fields: &'a Fields,
+    layout: Layout,
+    escaping: Knowledge,
+    /// Whether the current record has several readings.
+    is_ambiguous: bool,
+}
+
+impl<'a> CsvSource<'a> {
+    pub(super) fn open(
+        mut input: Input<'a>,
+        file: Option<&'a InputFile>,
+        options: &'a CopyOptions,
+        fields: &'a Fields,
+    ) -> Result<Self, ShellError> {
+        let mut layout = find_layout(&mut input, options, fields)?;
+        layout.splitter.length = 0;
+        let escaping =
+            Escaping::chosen_by(options).or(layout.has_text_marks.then_some(Escaping::Standard));
+        let escaping = escaping.map_or(Knowledge::Unneeded, Knowledge::Known);
+        Ok(CsvSource { input, file, options, fields, layout, escaping, is_ambiguous: false })
+    }
+
+    /// Looks for a record that shows the escaping.
+    fn look_ahead(&mut self) -> Result<Knowledge, ShellError> {
+        let mut splitter = self.layout.splitter.duplicate();
+        let width = self.layout.columns.len();
+        let found = match self.file.filter(|file| file.can_reopen()) {
+            Some(file) => {
+                let mut again = Input::from_file(file, self.options)?;
+                find_escaping(&mut again, &mut splitter, width)
+            }
+            None => {
+                while self.input.bytes().len() < LOOKAHEAD_BYTES && !self.input.is_complete {
+                    self.input.fill()?;
+                }
+                let mut bytes = self.input.bytes();
+                if !self.input.is_complete {
+                    bytes = &bytes[..memchr::memrchr(self.input.line_end, bytes).unwrap_or(0)];
+                }
+                let mut decoded = self.options.clone();
+                decoded.encoding = None;
+                let rest = Input::new(String::new(), bytes, &decoded);
+                rest.ok().and_then(|mut rest| find_escaping(&mut rest, &mut splitter, width))
+            }
+        };
+        // By default, a file is cqlsh's.
+        let default = (!self.layout.is_foreign).then_some(Escaping::Escaped);
+        Ok(found.or(default).map_or(Knowledge::Unknowable, Knowledge::Known))
+    }
+
+    fn check_structure(&self) -> Result<(), RowError> {
+        let Layout { splitter, columns, .. } = &self.layout;
+        match splitter.flaw {
+            Some(Flaw::UnclosedQuote) => return Err(RowError::UnclosedQuote),
+            Some(Flaw::TextAfterQuote) => return Err(RowError::TextAfterQuote),
+            Some(Flaw::ControlEscape | Flaw::StrayEscape) => return Err(RowError::Backslash),
+            None if self.is_ambiguous => return Err(RowError::Backslash),
+            None => {}
+        }
+        let found = splitter.fields.len();
+        // A row need not have the unnamed columns at the end.
+        if columns.get(found..).is_some_and(|missing| missing.iter().all(Option::is_none)) {
+            return Ok(());
+        }
+        let (_, record) = self.record();
+        let is_other_delimiter = |byte: &u8| b",;\t|".contains(byte) && *byte != splitter.delimiter;
+        let advice = match record.trim_ascii() {
+            [b'{' | b'[', .., b'}' | b']' | b','] | [b'{' | b'['] => {
+                "; for JSON, specify FORMAT = 'JSON'"
+            }
+            line if line.contains(&b'\r') => "; the file may have mixed line ends",
+            line if found == 1 && line.iter().any(is_other_delimiter) => "; check the DELIMITER",
+            _ if found > columns.len() => "; put values that contain the delimiter in quotes",
+            _ if self.layout.header.is_empty() => {
+                "; list the file's columns after the table's name"
+            }
+            _ => "",
+        };
+        Err(RowError::FieldCount { expected: columns.len(), found, advice })
+    }
+
+    /// Returns whether the record has no values, like the rows that a spreadsheet leaves at its end.
+    fn is_blank(&self) -> bool {
+        let Layout { splitter, columns, .. } = &self.layout;
+        let is_blank = match splitter.fields.len() {
+            1 if columns.len() > 1 => splitter.all_text().trim_ascii().is_empty(),
+            _ => splitter.all_text().is_empty(),
+        };
+        // One empty field may be an empty key of a view, or a part of a composite one.
+        let may_be_key = |field: &SplitField| field.is_quoted && !self.layout.is_foreign;
+        is_blank && splitter.flaw.is_none() && !splitter.fields.iter().any(may_be_key)
+    }
+
+    fn converter(&self) -> Converter<'a> {
+        let mut converter = Converter::new(&self.options.syntax);
+        if self.escaping == Knowledge::Known(Escaping::Escaped) {
+            converter.program.get_or_insert(Program::Helenus);
+        }
+        converter
+    }
+
+    /// Returns whether all fields are text, so that the header could be a row.
+    fn has_only_text(&self) -> bool {
+        self.fields().iter().all(|index| is_text(&self.fields.all[*index].ty))
+    }
+}
+
+fn find_escaping(input: &mut Input<'_>, splitter: &mut Splitter, width: usize) -> Option<Escaping> {
+    loop {
+        // The import reports an error when it gets there.
+        let evidence =
+            input.parse(|bytes, is_complete| splitter.examine(bytes, is_complete, width));
+        if let Evidence::Only(escaping) = evidence.ok()?? {
+            return Some(escaping);
+        }
+        input.consume(splitter.length);
+    }
+}
+
+impl Source for CsvSource<'_> {
+    fn origin(&self) -> Origin {
+        let header = self.layout.header.clone();
+        Origin { name: self.input.name.clone(), header, binary_columns: None }
+    }
+
+    fn fields(&self) -> Vec<usize> {
+        let mut indexes = Vec::new();
+        for column in &self.layout.columns {
+            if let Some(Meaning::Field(index)) = column {
+                indexes.push(*index);
+            }
+        }
+        indexes
+    }
+
+    fn advance(&mut self) -> Result<bool, ShellError> {
+        let width = self.layout.columns.len();
+        let splitter = &mut self.layout.splitter;
+        self.input.consume(std::mem::take(&mut splitter.length));
+        self.is_ambiguous = false;
+        if let Knowledge::Known(escaping) = self.escaping {
+            let read =
+                self.input.parse(|bytes, is_complete| splitter.read(escaping, bytes, is_complete));
+            return Ok(read?.is_some());
+        }
+        match self.input.parse(|bytes, is_complete| splitter.examine(bytes, is_complete, width))? {
+            None => return Ok(false),
+            Some(Evidence::None) => {}
+            Some(Evidence::Only(escaping)) => self.escaping = Knowledge::Known(escaping),
+            Some(Evidence::Ambiguous) if self.escaping == Knowledge::Unknowable => {
+                self.is_ambiguous = true;
+            }
+            Some(Evidence::Ambiguous) => {
+                self.escaping = self.look_ahead()?;
+                self.layout.splitter.length = 0;
+                return self.advance();
+            }
+        }
+        Ok(true)
+    }
+
+    fn record(&self) -> (u64, &[u8]) {
+        (self.input.line, &self.input.bytes()[..self.layout.splitter.length])
+    }
+
+    fn convert(&mut self, row: &mut Row) -> Result<bool, RowError> {
+        let Layout { splitter, columns, header, has_text_marks, .. } = &self.layout;
+        if self.is_blank() {
+            return Ok(false);
+        }
+        // Files may have been concatenated.
+        if self.record().1 == header && columns.len() > 1 {
+            return if self.has_only_text() { Err(RowError::RepeatedHeader) } else { Ok(false) };
+        }
+        self.check_structure()?;
+        let all_text = self.input.text(splitter.all_text())?;
+        let converter = self.converter();
+        let null = self.options.syntax.style.null.as_str();
+        let is_escaped = self.escaping == Knowledge::Known(Escaping::Escaped);
+        let is_detected = self.options.format == Format::Detected && !has_text_marks;
+        for (position, (split, column)) in splitter.fields.iter().zip(columns).enumerate() {
+            let text = all_text.get(split.range.clone()).ok_or(RowError::Encoding("UTF-8"))?;
+            let index = match column {
+                Some(Meaning::Field(index)) => *index,
+                None if !text.trim().is_empty() => {
+                    return Err(RowError::UnnamedField(position + 1));
+                }
+                Some(Meaning::Skipped) | None => continue,
+            };
+            // An export escapes the special characters of the marker.
+            if split.is_null_marker || (is_escaped && !split.is_quoted && text == null) {
+                row.set(index, None);
+                continue;
+            }
+            if text == "\\N" && !split.is_quoted && !is_escaped && is_detected {
+                return Err(RowError::NullMarker);
+            }
+            let field = &self.fields.all[index];
+            let text = text.strip_prefix(TEXT_MARK).filter(|_| *has_text_marks).unwrap_or(text);
+            match row.write(index, |out| converter.convert(&field.ty, text, out)) {
+                Ok(()) => {}
+                // Some writers quote every field, or pad it.
+                Err(_) if text.trim() == null => row.set(index, None),
+                Err(cause) => return Err(RowError::Field { column: field.name.clone(), cause }),
+            }
+        }
+        Ok(true)
+    }
+
+    fn bytes_read(&self) -> u64 {
+        self.input.bytes_read.get()
+    }
+}
