@@ -21,10 +21,10 @@ const TIME_TESTS: &str = "host=$(rustc --print host-tuple | tr a-z- A-Z_); expor
 pub(crate) const CI: &[Step] = &[
     Step {
         name: "format",
-        summary: "Formatting",
+        summary: "Formatting, and the lints of Python",
         needs: &[],
         after: &[],
-        commands: &["cargo fmt --all --check"],
+        commands: &["cargo fmt --all --check", "tests/harness/lint-python"],
     },
     Step {
         name: "dependencies",
@@ -278,14 +278,15 @@ pub(crate) const EXTENDED: &[Step] = &[
         ],
     },
     Step {
-        name: "parquet",
-        summary: "COPY's Parquet files against pyarrow, pandas and DuckDB",
+        name: "files",
+        summary: "COPY against the files of PostgreSQL, pandas, DuckDB and pyarrow",
         needs: &[],
         after: &[],
         commands: &[
             "cargo clippy --package helenus-shell --features parquet --locked -- -D warnings",
             "cargo build --features parquet --locked",
-            "tests/run parquet target/debug/helenus",
+            "tests/harness/install-packages --postgresql",
+            "tests/run files target/debug/helenus",
         ],
     },
     Step {
