@@ -218,8 +218,19 @@ impl Handler for RequestHandler {
         if let Err(limit) = meter.charge(LOOKUP_COST * batch.statements.len()) {
             return reject_lookup(context, out, limit.into());
         }
+        let mut previous_id = None;
         for statement in batch.statements.iter() {
+            let id = match statement.source {
+                StatementSource::Prepared(id) => Some(id),
+                StatementSource::Text(_) => None,
+            };
+            let is_repeated = std::mem::replace(&mut previous_id, id) == id;
             let prepared = match statement.source {
+                StatementSource::Prepared(_)
+                    if is_repeated && let Some((previous, _)) = statements.last() =>
+                {
+                    Ok(LocalArc::clone(previous))
+                }
                 StatementSource::Prepared(id) => {
                     self.lookup_statement(context.client, id, false, &meter)
                 }

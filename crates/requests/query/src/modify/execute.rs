@@ -123,12 +123,19 @@ impl WriteRequest<'_> {
         let services = self.request.services;
         let value_guard = ValueGuard::new(&services.guardrails);
         let mut mutations = MutationSet::default();
-        for WriteStatement { plan, bindings } in self.statements {
-            let environment = self.request.environment(bindings);
+        for run in self.statements.chunk_by(|a, b| Arc::ptr_eq(a.plan, b.plan)) {
+            let [WriteStatement { plan, .. }, ..] = run else { continue };
             let keyspace = self.request.keyspace_id(&plan.table)?;
-            let context = self.write_context(&environment, &value_guard);
-            let keys = plan.partition_keys(&environment)?;
-            plan.write(keyspace, &keys, &context, &mut ReadSet::default(), &mut mutations)?;
+            for statement in run {
+                let environment = self.request.environment(&statement.bindings);
+                let context = self.write_context(&environment, &value_guard);
+                if plan.is_simple {
+                    plan.add_simple(keyspace, &context, &mut mutations)?;
+                    continue;
+                }
+                let keys = plan.partition_keys(&environment)?;
+                plan.write(keyspace, &keys, &context, &mut ReadSet::default(), &mut mutations)?;
+            }
         }
         mutations.write_counters(self.timestamp)?;
         let tables = || self.statements.iter().map(|statement| &*statement.plan.table).collect();

@@ -22,7 +22,9 @@ use super::limits::{
 };
 use super::operation::Action;
 use super::plan::{ModifyKind, ModifyPlan, Target};
-use super::write::WriteContext;
+use super::write::{
+    CellTimes, MutationSet, OPERATION_COST, PARTITION_BYTES, ROW_COST, WriteContext,
+};
 use crate::restriction::{KeyComponentRestriction, check_single_component_key, required_value};
 use crate::row::key_columns;
 use crate::term::{Environment, Term, TermValue};
@@ -74,13 +76,67 @@ impl ModifyPlan {
         keyspace: KeyspaceId,
         context: &WriteContext<'_>,
     ) -> Result<Option<Vec<u8>>> {
-        let environment = context.environment;
         let times = self.cell_times(context)?;
-        let key = self.simple_key(environment)?;
+        let key = self.simple_key(context.environment)?;
+        let mut position = Vec::new();
+        let Some(row) = self.simple_row(context, times, &mut position)? else { return Ok(None) };
+        let token = Token(murmur3::token(&key));
+        check_mutation_size(&self.table, &key, row.len(), context.bytes_max)?;
+        check_indexed_values(&self.table, &key, &position, &row, context.guard)?;
+        if key.len() + position.len() + row.len() > SMALL_ROW_BYTES
+            && !self.table.indexes.is_empty()
+        {
+            RepeatedBytes::default().add_terms(&self.table, (&key, &position), &row, context)?;
+        }
+        let partition = PartitionKeyRef { token, key: &key };
+        let mutation =
+            MutationBuilder::single_row(keyspace, partition, self.table.id, &position, &row)
+                .map_err(storage_error)?;
+        check_mutation_size(&self.table, &key, mutation.len(), context.bytes_max)?;
+        Ok(Some(mutation))
+    }
+
+    /// Adds the row of a simple plan to the `mutations` of a batch.
+    pub(super) fn add_simple(
+        &self,
+        keyspace: KeyspaceId,
+        context: &WriteContext<'_>,
+        mutations: &mut MutationSet,
+    ) -> Result<()> {
+        let meter = context.environment.meter;
+        let key = self.simple_key(context.environment)?;
+        let times = self.cell_times(context)?;
+        meter.charge(ROW_COST + OPERATION_COST * self.regulars.len())?;
+        meter.allocate(PARTITION_BYTES + 2 * key.len())?;
+        mutations.repeated.add_events(&self.table, &key, 1, context.bytes_max)?;
+        let mut position = Vec::new();
+        let row = self.simple_row(context, times, &mut position)?;
+        if let Some(row) = &row {
+            mutations.bytes += position.len() + row.len();
+            meter.charge(2 * (position.len() + row.len()))?;
+            check_mutation_size(&self.table, &key, mutations.bytes, context.bytes_max)?;
+            mutations.repeated.add_terms(&self.table, (&key, &position), row, context)?;
+            check_indexed_values(&self.table, &key, &position, row, context.guard)?;
+        }
+        let table = mutations.partition_of(keyspace, &key).table(self.table.id);
+        if let Some(row) = &row {
+            table.row(&position, row);
+        }
+        Ok(())
+    }
+
+    /// Encodes the row and its `position`. Returns `None` if it is empty.
+    #[inline(always)]
+    fn simple_row(
+        &self,
+        context: &WriteContext<'_>,
+        times: CellTimes,
+        position: &mut Vec<u8>,
+    ) -> Result<Option<Vec<u8>>> {
+        let environment = context.environment;
         let overhead = 16 * (self.regulars.len() + 2);
         let mut row = RowBuilder::with_capacity(environment.bindings.bytes() + overhead);
-        let mut position = Vec::new();
-        self.simple_position(environment, &mut position, &mut row)?;
+        self.simple_position(environment, position, &mut row)?;
         if self.kind == ModifyKind::Insert {
             row.liveness(Liveness::expiring(times.timestamp, times.ttl, times.expiry()));
         }
@@ -106,21 +162,7 @@ impl ModifyPlan {
         if row.is_empty() {
             return Ok(None);
         }
-        let token = Token(murmur3::token(&key));
-        let row = row.finish().map_err(storage_error)?;
-        check_mutation_size(&self.table, &key, row.len(), context.bytes_max)?;
-        check_indexed_values(&self.table, &key, &position, &row, context.guard)?;
-        if key.len() + position.len() + row.len() > SMALL_ROW_BYTES
-            && !self.table.indexes.is_empty()
-        {
-            RepeatedBytes::default().add_terms(&self.table, (&key, &position), &row, context)?;
-        }
-        let partition = PartitionKeyRef { token, key: &key };
-        let mutation =
-            MutationBuilder::single_row(keyspace, partition, self.table.id, &position, &row)
-                .map_err(storage_error)?;
-        check_mutation_size(&self.table, &key, mutation.len(), context.bytes_max)?;
-        Ok(Some(mutation))
+        row.finish().map(Some).map_err(storage_error)
     }
 
     /// Returns the serialized partition key.
@@ -199,7 +241,6 @@ mod tests {
     use crate::bindings::Bindings;
     use crate::guardrails::value::ValueGuard;
     use crate::modify::read::ReadSet;
-    use crate::modify::write::MutationSet;
     use crate::prepare;
     use crate::prepared::Plan;
     use crate::tests::schema_from;
@@ -244,6 +285,9 @@ mod tests {
             };
             let keyspace = KeyspaceId(3);
             let fast_path_mutation = plan.write_simple(keyspace, &context).unwrap();
+            let mut batch = MutationSet::default();
+            plan.add_simple(keyspace, &context, &mut batch).unwrap();
+            assert_eq!(batch.finish().unwrap().pop(), fast_path_mutation, "{text}");
             let mut general_path_mutations = MutationSet::default();
             let keys = plan.partition_keys(&environment).unwrap();
             let mut reads = ReadSet::default();

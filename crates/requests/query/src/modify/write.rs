@@ -24,7 +24,7 @@ use super::limits::{
 use super::plan::{ModifyKind, ModifyPlan, Target};
 use super::read::{ReadSet, RowScope};
 use crate::guardrails::value::ValueGuard;
-use crate::restriction::{partition_keys, row_keys, slices};
+use crate::restriction::{decorate_key, partition_keys, row_keys, slices};
 use crate::row::key_columns;
 use crate::services::Services;
 use crate::term::{Environment, Term, TermValue};
@@ -73,11 +73,11 @@ impl<'a> WriteContext<'a> {
 }
 
 /// The cost of adding a row or partition to a mutation, in nanoseconds.
-const ROW_COST: usize = 500;
+pub(super) const ROW_COST: usize = 500;
 /// The cost of applying one operation to a row, apart from its value, in nanoseconds.
-const OPERATION_COST: usize = 50;
+pub(super) const OPERATION_COST: usize = 50;
 /// The memory of a partition's mutation before any row is added.
-const PARTITION_BYTES: usize = 512;
+pub(super) const PARTITION_BYTES: usize = 512;
 
 /// Above this many partitions, lookups use a map instead of a linear search.
 const LINEAR_SEARCH_MAX: usize = 16;
@@ -89,7 +89,7 @@ pub(crate) struct MutationSet {
     /// Indexes into `mutations`, populated once there are more than [`LINEAR_SEARCH_MAX`].
     indexes: SortedMap<(KeyspaceId, PartitionKey), usize>,
     /// Size of the rows added so far. Slightly less than their encoded size.
-    bytes: usize,
+    pub(super) bytes: usize,
     pub(super) repeated: RepeatedBytes,
     /// Counter deltas, which [`MutationSet::write_counters`] adds to the mutations.
     pub(super) counters: CounterDeltas,
@@ -114,6 +114,20 @@ impl MutationSet {
         });
         #[expect(clippy::indexing_slicing, reason = "found or pushed just above")]
         &mut self.mutations[index].2
+    }
+
+    /// Like [`Self::partition`], but hashes `key` only if it differs from the newest partition's.
+    pub(super) fn partition_of(
+        &mut self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+    ) -> &mut MutationBuilder {
+        let newest = self.mutations.len().wrapping_sub(1);
+        if self.mutations.get(newest).is_some_and(|(ks, k, _)| *ks == keyspace && *k.key == *key) {
+            #[expect(clippy::indexing_slicing, reason = "found just above")]
+            return &mut self.mutations[newest].2;
+        }
+        self.partition(keyspace, &decorate_key(key))
     }
 
     /// Adds new mutations to the map, then looks up a partition in it.

@@ -95,19 +95,27 @@ impl Term {
     }
 
     /// Evaluates the term and validates the value against its type.
+    #[inline(always)]
     pub(crate) fn evaluate<'a>(&'a self, environment: &Environment<'a>) -> Result<TermValue<'a>> {
+        // Most terms of prepared statements take this path.
+        if let Term::Marker { index, ty } = self
+            && let BoundValue::Bytes(bytes) = environment.bindings.get(*index)
+            && bytes.len() <= FREE_BYTES
+            && cost::has_plain_order(ty)
+        {
+            validate(ty, bytes)?;
+            return Ok(TermValue::Bytes(Cow::Borrowed(bytes)));
+        }
+        self.evaluate_general(environment)
+    }
+
+    fn evaluate_general<'a>(&'a self, environment: &Environment<'a>) -> Result<TermValue<'a>> {
         match self {
             Term::Constant(None) => Ok(TermValue::Null),
             Term::Constant(Some(bytes)) => Ok(TermValue::Bytes(Cow::Borrowed(bytes))),
             Term::Marker { index, ty } => match environment.bindings.get(*index) {
                 BoundValue::Null => Ok(TermValue::Null),
                 BoundValue::Unset => Ok(TermValue::Unset),
-                BoundValue::Bytes(bytes)
-                    if bytes.len() <= FREE_BYTES && cost::has_plain_order(ty) =>
-                {
-                    validate(ty, bytes)?;
-                    Ok(TermValue::Bytes(Cow::Borrowed(bytes)))
-                }
                 BoundValue::Bytes(bytes) => {
                     environment.meter.charge(cost::scan(ty, bytes.len()))?;
                     validate(ty, bytes)?;
