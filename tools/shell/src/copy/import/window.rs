@@ -5,10 +5,12 @@
 //! round is acknowledged. For the same reason, a window starts when the previous one is complete.
 
 use std::collections::HashMap;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 
 use foldhash::fast::FixedState;
+use prefetch_index::prefetch_index;
 
 use crate::copy::row_error::RowError;
 use crate::copy::source::Origin;
@@ -39,15 +41,12 @@ pub(super) struct Place {
 pub(super) struct Entry {
     pub(super) round: u32,
     pub(super) token: i64,
+    /// The hashes of its [`RowKey`].
+    row: u32,
+    statics: Option<NonZeroU64>,
     /// Where its [writes](super::writes) start in [`Window::bytes`]. They end at its record.
     start: u32,
     pub(super) place: Place,
-}
-
-/// The last static values of a partition, and the rounds that write them.
-struct Statics {
-    hash: u64,
-    rounds: Range<u32>,
 }
 
 #[derive(Default)]
@@ -61,9 +60,6 @@ pub(super) struct Window {
     pub(super) failures: Vec<(Place, RowError)>,
     /// The number of records of the input up to the window's end.
     pub(super) end: u64,
-    /// The first free round of each row.
-    next_rounds: HashMap<u64, u32, FixedState>,
-    statics: HashMap<i64, Statics, FixedState>,
 }
 
 impl Window {
@@ -77,8 +73,6 @@ impl Window {
         self.bytes.clear();
         self.entries.clear();
         self.failures.clear();
-        self.next_rounds.clear();
-        self.statics.clear();
     }
 
     pub(super) fn len(&self) -> usize {
@@ -86,8 +80,8 @@ impl Window {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        // The hash maps and the messages are estimated.
-        let entry_bytes = self.entries.len() * (size_of::<Entry>() + 32) + self.statics.len() * 48;
+        // The messages are estimated.
+        let entry_bytes = self.entries.len() * size_of::<Entry>();
         self.bytes.len() + entry_bytes + self.failures.len() * 512 >= WINDOW_BYTES
     }
 
@@ -118,29 +112,37 @@ impl Window {
         start: usize,
         key: RowKey,
     ) {
-        let round = if self.has_increments { 0 } else { self.assign_round(key) };
         let place = self.add_record(origin, record);
-        self.entries.push(Entry { round, token: key.token, start: start as u32, place });
-    }
-
-    fn assign_round(&mut self, key: RowKey) -> u32 {
-        let next_round = self.next_rounds.entry(key.row).or_insert(0);
-        let mut round = *next_round;
-        if let Some(hash) = key.statics {
-            let last = self.statics.entry(key.token).or_insert(Statics { hash, rounds: 0..0 });
-            if last.hash != hash {
-                *last = Statics { hash, rounds: last.rounds.end..last.rounds.end };
-            }
-            round = round.max(last.rounds.start);
-            last.rounds.end = last.rounds.end.max(round + 1);
-        }
-        *next_round = round + 1;
-        round
+        self.entries.push(Entry {
+            round: 0,
+            token: key.token,
+            row: key.row as u32,
+            statics: key.statics.map(|hash| NonZeroU64::MIN | hash),
+            start: start as u32,
+            place,
+        });
     }
 
     /// Sorts the rows by round and token, and otherwise keeps the order of the file.
     pub(super) fn sort(&mut self) {
-        self.entries.sort_unstable_by_key(|entry| (entry.round, entry.token, entry.start));
+        let order = |entry: &Entry| (entry.round, entry.token, entry.start);
+        self.entries.sort_unstable_by_key(order);
+        if self.has_increments {
+            return;
+        }
+        for partition in self.entries.chunk_by_mut(|a, b| a.token == b.token) {
+            if partition.len() > 1 {
+                assign_rounds(partition);
+            }
+        }
+        // This takes one pass if all rows are in the first round.
+        self.entries.sort_unstable_by_key(order);
+    }
+
+    /// Starts to load the writes of an entry into the cache. After sorting, they are scattered.
+    pub(super) fn prefetch(&self, entry: &Entry) {
+        prefetch_index(&self.bytes, entry.start as usize);
+        prefetch_index(&self.bytes, entry.place.text.start as usize);
     }
 
     pub(super) fn writes(&self, entry: &Entry) -> &[u8] {
@@ -149,6 +151,26 @@ impl Window {
 
     pub(super) fn text(&self, place: &Place) -> &[u8] {
         &self.bytes[place.text.start as usize..place.text.end as usize]
+    }
+}
+
+/// Numbers the rounds of a partition's rows, which are in the order of the file.
+fn assign_rounds(partition: &mut [Entry]) {
+    let mut next_rounds = HashMap::with_capacity_and_hasher(partition.len(), FixedState::default());
+    // The last static values, and the rounds that write them.
+    let (mut statics, mut static_rounds) = (None, 0..0);
+    for entry in partition {
+        let next_round = next_rounds.entry(entry.row).or_insert(0);
+        entry.round = *next_round;
+        if entry.statics.is_some() {
+            if entry.statics != statics {
+                statics = entry.statics;
+                static_rounds.start = static_rounds.end;
+            }
+            entry.round = entry.round.max(static_rounds.start);
+            static_rounds.end = static_rounds.end.max(entry.round + 1);
+        }
+        *next_round = entry.round + 1;
     }
 }
 
@@ -168,8 +190,15 @@ mod tests {
             (5, None),
             (6, Some(7)),
         ];
-        let rounds =
-            rows.map(|(row, statics)| window.assign_round(RowKey { token: 0, row, statics }));
+        let origin = Origin { name: String::new(), header: Vec::new(), binary_columns: None };
+        let origin = Arc::new(origin);
+        for (line, (row, statics)) in (0..).zip(rows) {
+            let start = window.bytes.len();
+            window.add_row(&origin, (line, b"\n"), start, RowKey { token: 0, row, statics });
+        }
+        window.sort();
+        window.entries.sort_by_key(|entry| entry.place.line);
+        let rounds = Vec::from_iter(window.entries.iter().map(|entry| entry.round));
         assert_eq!(rounds, [0, 0, 1, 0, 2, 0, 3]);
     }
 }

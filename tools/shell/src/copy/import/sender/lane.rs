@@ -204,6 +204,9 @@ impl Lane {
         let prepared =
             |id: StatementId| self.prepared[usize::from(id)].as_ref().ok_or(Unsent::Unprepared(id));
         let entries = &job.window.entries[request.entries.clone()];
+        for entry in entries {
+            job.window.prefetch(entry);
+        }
         let mut statements =
             entries.iter().flat_map(|entry| writes::iter(job.window.writes(entry))).peekable();
         let options = QueryOptions { page_size: None, ..job.query_options };
