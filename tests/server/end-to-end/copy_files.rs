@@ -37,6 +37,13 @@ fn ordinary_files_give_the_rows_of_a_clean_one() {
         ("order.csv", "QTY,Name,Id\n7,Åse,1\n,Bo,2\n".into(), ""),
         ("title.csv", format!("Stock in May,,\n\n{clean},,\n,,\n").into(), "HEADER = true"),
         ("index.csv", ",id,name,qty\n0,1,Åse,7.0\n1,2,Bo,\n".into(), ""),
+        (
+            "quoted.csv",
+            format!("\"{}", clean.replace(',', "\",\"").replace('\n', "\"\n\""))
+                .trim_end_matches('"')
+                .into(),
+            "",
+        ),
         ("trailing.csv", clean.replace('\n', ",\n").into(), ""),
         ("extra.csv", "id,note,name,qty\n1,x,Åse,7\n2,y,Bo,\n".into(), "SKIPCOLS = 'note'"),
         ("joined.csv", "id,name,qty\n1,Åse,7\nid,name,qty\n2,Bo,\n".into(), ""),
@@ -186,14 +193,33 @@ fn scripts_have_rows_comments_and_pasted_spaces() {
                   INSERT\u{a0}INTO k.t (id, name)\u{a0}VALUES (2, 'Bo');\r\n";
     let wide: Vec<u8> = script.encode_utf16().flat_map(u16::to_le_bytes).collect();
     fixture.write("plain.cql", script);
+    fixture.write("mac.cql", script.replace('\n', ""));
     fixture.write("wide.cql", [b"\xff\xfe", wide.as_slice()].concat());
-    for (arguments, input) in
-        [(&["-f", "plain.cql"][..], ""), (&["-f", "wide.cql"], ""), (&[], script)]
-    {
+    for (arguments, input) in [
+        (&["-f", "plain.cql"][..], ""),
+        (&["-f", "wide.cql"], ""),
+        (&["-f", "mac.cql"], ""),
+        (&[], script),
+    ] {
         let (is_success, _, errors) = fixture.shell(arguments, input.as_bytes());
         assert!(is_success, "{arguments:?}: {errors}");
         assert_eq!(fixture.run(TAKE_ROWS), ROWS);
     }
     fixture.run("INSERT INTO k.t (id, name) VALUES (3, '#\u{a0}\n# kept')");
     assert_eq!(fixture.run("SELECT name FROM k.t"), "{\"name\": \"#\u{a0}\\n# kept\"}\n");
+}
+
+#[test]
+fn quoted_empty_text_is_null_only_if_everything_is_quoted() {
+    let fixture = Fixture::new("(id int, c text, v text, PRIMARY KEY (id, c))");
+    for (content, expected) in [
+        ("\"id\",\"c\",\"v\"\n\"1\",\"\",\"\"\n", "1,\"\",\n"),
+        // PostgreSQL and R write these, and have other spellings for null.
+        ("id,c,v\n\"1\",\"\",\"\"\n", "1,\"\",\"\"\n"),
+        ("\"id\",\"c\",\"v\"\n1,\"\",\"\"\n", "1,\"\",\"\"\n"),
+    ] {
+        fixture.write("t.csv", content);
+        fixture.run("TRUNCATE k.t; COPY k.t FROM 't.csv'");
+        assert_eq!(fixture.run("COPY k.t TO STDOUT"), expected, "{content}");
+    }
 }

@@ -14,7 +14,7 @@ use super::error::ShellError;
 use super::execute::{execute, print_timing};
 use super::report::report;
 use super::script::{RawStatement, blank_foreign_syntax, split};
-use super::script_input::{InlineRows, ScriptInput};
+use super::script_input::{InlineRows, ScriptInput, read_line};
 use super::session::Session;
 use super::sink::Sink;
 use super::user_file::expand_home;
@@ -118,10 +118,8 @@ pub(super) fn run_script(session: &mut Session, mut script: ScriptInput) -> Outc
 
 /// Appends the next line to the incomplete statement in `text`.
 fn append_line(script: &mut ScriptInput, text: &mut String) -> io::Result<()> {
-    let mut bytes = Vec::new();
-    let length =
-        (&mut script.reader).take(STATEMENT_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes)?;
-    script.lines += usize::from(length > 0);
+    let bytes = read_line(&mut script.reader, STATEMENT_BYTES_MAX)?;
+    script.lines += usize::from(!bytes.is_empty());
     // In concatenated files, a byte order mark can precede any statement. Within one, it is data.
     let line = if text.is_empty() {
         decode(&bytes)

@@ -9,7 +9,7 @@ use encoding_rs::Encoding;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
 /// The most bytes of a line that are held at a time, while rows are read.
-const PIECE_BYTES: u64 = 64 << 10;
+const PIECE_BYTES: usize = 64 << 10;
 
 /// Converts text to UTF-8: from the encoding of its byte order mark, or else from `encoding`. Without
 /// either, the bytes pass unchanged.
@@ -17,6 +17,30 @@ pub(crate) fn decode(reader: impl Read, encoding: Option<&'static Encoding>) -> 
     let mut builder = DecodeReaderBytesBuilder::new();
     builder.encoding(encoding).bom_override(true).strip_bom(true).utf8_passthru(encoding.is_none());
     builder.build(reader)
+}
+
+/// Reads a line that ends with LF, CR LF or CR. Stops early once it has more than `limit` bytes.
+pub(crate) fn read_line(reader: &mut dyn BufRead, limit: usize) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    while line.len() <= limit && !ends_line(&line) {
+        let available = reader.fill_buf()?;
+        if available.is_empty() {
+            break;
+        }
+        let end = memchr::memchr2(b'\n', b'\r', available);
+        let length = end.map_or(available.len(), |end| end + 1);
+        line.extend_from_slice(&available[..length]);
+        reader.consume(length);
+    }
+    if line.ends_with(b"\r") && reader.fill_buf()?.starts_with(b"\n") {
+        line.push(b'\n');
+        reader.consume(1);
+    }
+    Ok(line)
+}
+
+fn ends_line(bytes: &[u8]) -> bool {
+    matches!(bytes.last(), Some(b'\n' | b'\r'))
 }
 
 pub(crate) struct ScriptInput {
@@ -47,7 +71,7 @@ impl ScriptInput {
         let Some(path) = &self.path else { return Ok(true) };
         let mut again = ScriptInput::open(path)?;
         for _ in 0..self.lines {
-            again.reader.skip_until(b'\n')?;
+            read_line(&mut again.reader, usize::MAX)?;
         }
         let mut rows = InlineRows::new(&mut again.reader);
         rows.skip_rest()?;
@@ -85,9 +109,8 @@ impl<'a> InlineRows<'a> {
     fn next_piece(&mut self) -> io::Result<()> {
         self.piece.set_position(0);
         let piece = self.piece.get_mut();
-        let starts_line = piece.last().is_none_or(|last| *last == b'\n');
-        piece.clear();
-        (&mut *self.reader).take(PIECE_BYTES).read_until(b'\n', piece)?;
+        let starts_line = piece.is_empty() || ends_line(piece);
+        *piece = read_line(self.reader, PIECE_BYTES)?;
         self.lines += usize::from(starts_line && !piece.is_empty());
         self.has_end_mark = starts_line && piece.trim_ascii_end() == b"\\.";
         if self.has_end_mark {

@@ -38,7 +38,7 @@ pub(super) enum RowError {
     Field { column: String, cause: InvalidValue },
     #[error("invalid JSON: {0}")]
     Json(serde_json::Error),
-    #[error("the line is not a JSON object")]
+    #[error("the line is not a JSON object; a file has only objects, or one array of them")]
     NotAnObject,
     #[error(
         "the object holds many rows; write one object for each, as with orient='records' in pandas"

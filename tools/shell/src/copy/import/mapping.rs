@@ -145,6 +145,9 @@ impl Mapping {
             let field = self.fields.add(name, ty);
             self.fields.positional.push(Meaning::Field(field));
             let is_key = column.is_some_and(|column| self.columns[column].kind.is_key());
+            if is_key {
+                self.fields.keys.push(field);
+            }
             if self.fields.is_listed || is_key || is_input(name) {
                 self.fields.required.push(field);
             }

@@ -37,6 +37,8 @@ pub(super) struct CsvSource<'a> {
     escaping: Knowledge,
     /// Whether the current record has several readings.
     is_ambiguous: bool,
+    /// Whether all fields are text, so that the header could be a row.
+    has_only_text: bool,
 }
 
 impl<'a> CsvSource<'a> {
@@ -51,7 +53,18 @@ impl<'a> CsvSource<'a> {
         let escaping =
             Escaping::chosen_by(options).or(layout.has_text_marks.then_some(Escaping::Standard));
         let escaping = escaping.map_or(Knowledge::Unneeded, Knowledge::Known);
-        Ok(CsvSource { input, file, options, fields, layout, escaping, is_ambiguous: false })
+        let is_other_type = |column: &Option<Meaning>| matches!(column, Some(Meaning::Field(index)) if !is_text(&fields.all[*index].ty));
+        let has_only_text = !layout.columns.iter().any(is_other_type);
+        Ok(CsvSource {
+            input,
+            file,
+            options,
+            fields,
+            layout,
+            escaping,
+            is_ambiguous: false,
+            has_only_text,
+        })
     }
 
     /// Looks for a record that shows the escaping.
@@ -133,9 +146,14 @@ impl<'a> CsvSource<'a> {
         converter
     }
 
-    /// Returns whether all fields are text, so that the header could be a row.
-    fn has_only_text(&self) -> bool {
-        self.fields().iter().all(|index| is_text(&self.fields.all[*index].ty))
+    /// Returns whether the file's writer quotes every field, numbers included, and so also a null.
+    fn quotes_nulls(&self) -> bool {
+        let Layout { splitter, has_quoted_header, has_text_marks, .. } = &self.layout;
+        *has_quoted_header
+            && splitter.is_all_quoted()
+            && !has_text_marks
+            && !self.has_only_text
+            && matches!(self.options.syntax.program, None | Some(Program::Pandas))
     }
 }
 
@@ -204,13 +222,14 @@ impl Source for CsvSource<'_> {
         }
         // Files may have been concatenated.
         if self.record().1 == header && columns.len() > 1 {
-            return if self.has_only_text() { Err(RowError::RepeatedHeader) } else { Ok(false) };
+            return if self.has_only_text { Err(RowError::RepeatedHeader) } else { Ok(false) };
         }
         self.check_structure()?;
         let all_text = self.input.text(splitter.all_text())?;
         let converter = self.converter();
         let null = self.options.syntax.style.null.as_str();
         let is_escaped = self.escaping == Knowledge::Known(Escaping::Escaped);
+        let quotes_nulls = self.quotes_nulls();
         let is_detected = self.options.format == Format::Detected && !has_text_marks;
         for (position, (split, column)) in splitter.fields.iter().zip(columns).enumerate() {
             let text = all_text.get(split.range.clone()).ok_or(RowError::Encoding("UTF-8"))?;
@@ -222,7 +241,12 @@ impl Source for CsvSource<'_> {
                 Some(Meaning::Skipped) | None => continue,
             };
             // An export escapes the special characters of the marker.
-            if split.is_null_marker || (is_escaped && !split.is_quoted && text == null) {
+            let may_be_null = if split.is_quoted {
+                quotes_nulls && !self.fields.keys.contains(&index)
+            } else {
+                is_escaped
+            };
+            if split.is_null_marker || (may_be_null && text == null) {
                 row.set(index, None);
                 continue;
             }

@@ -32,6 +32,8 @@ pub(in crate::copy) struct Fields {
     pub(in crate::copy) is_listed: bool,
     /// The fields that every header has: the listed ones, or else those of the primary key.
     pub(in crate::copy) required: Vec<usize>,
+    /// The fields of the primary key.
+    pub(in crate::copy) keys: Vec<usize>,
     /// The fields from this index on hold write times and TTLs.
     pub(in crate::copy) first_time_field: usize,
     exact: HashMap<String, Meaning>,

@@ -25,6 +25,8 @@ pub(super) struct Layout {
     pub(super) header: Vec<u8>,
     /// Whether [`TEXT_MARK`] may precede a field.
     pub(super) has_text_marks: bool,
+    /// Whether all names of the header are in quotes.
+    pub(super) has_quoted_header: bool,
     /// Whether the layout shows that neither cqlsh nor Helenus has written the file.
     pub(super) is_foreign: bool,
 }
@@ -35,6 +37,7 @@ struct Line {
     start: usize,
     end: usize,
     texts: Vec<String>,
+    is_all_quoted: bool,
 }
 
 /// The first records of a file, split at one delimiter.
@@ -156,7 +159,8 @@ impl Sample {
             }
             let texts = splitter.texts().map(|text| String::from_utf8_lossy(text).into_owned());
             let end = start + splitter.length;
-            lines.push(Line { start, end, texts: texts.collect() });
+            let is_all_quoted = splitter.is_all_quoted();
+            lines.push(Line { start, end, texts: texts.collect(), is_all_quoted });
             start = end + input.preamble_length(end);
         }
         let is_default = delimiter == options.default_delimiter(Path::new(&input.name));
@@ -246,6 +250,7 @@ impl Sample {
         let layout = self.into_layout(columns, input, options);
         Ok(Layout {
             header,
+            has_quoted_header: line.is_all_quoted,
             has_text_marks: layout.has_text_marks || names.first().is_some_and(is_marked),
             is_foreign: layout.is_foreign || is_foreign,
             ..layout
@@ -263,7 +268,14 @@ impl Sample {
             // The rows that showed the escaping of the original may have been imported.
             || input.has_notes;
         let has_text_marks = options.format == Format::Spreadsheet;
-        Layout { splitter: self.splitter, columns, header: Vec::new(), has_text_marks, is_foreign }
+        Layout {
+            splitter: self.splitter,
+            columns,
+            header: Vec::new(),
+            has_text_marks,
+            has_quoted_header: false,
+            is_foreign,
+        }
     }
 }
 

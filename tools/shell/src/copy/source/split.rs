@@ -124,6 +124,10 @@ impl Splitter {
         self.fields.iter().map(|field| &self.text[field.range.clone()])
     }
 
+    pub(super) fn is_all_quoted(&self) -> bool {
+        self.fields.iter().all(|field| field.is_quoted)
+    }
+
     pub(super) fn has_escape(&self, record: &[u8]) -> bool {
         memchr::memchr(self.escape, record).is_some()
     }
