@@ -51,6 +51,7 @@ fn ordinary_files_give_the_rows_of_a_clean_one() {
         ("wide.csv", wide.clone(), "ENCODING = 'utf-16le'"),
         ("western.csv", b"1,\xc5se,7\n2,Bo,\n".into(), "ENCODING = 'cp1252'"),
         ("null.tsv", "1\tÅse\t7\n2\tBo\t\\N\n".into(), "NULL = '\\N'"),
+        ("blank.csv", "1,Åse,7\n2,Bo,\n".into(), "NULL = 'N/A'"),
         ("dump.txt", "1\tÅse\t7\n2\tBo\t\\N\n".into(), "FORMAT = 'TEXT'"),
         ("lines.jsonl", objects.join("\r\n\r\n").into(), ""),
         ("array.json", format!("[\n{}\n]\n", objects.join(",\n")).into(), ""),
@@ -77,6 +78,7 @@ fn ambiguous_files_store_nothing_and_name_the_cause() {
         ("dump.tsv", b"1\ta\\nb\t7\n", "", "FORMAT = 'TEXT'"),
         ("extra.csv", b"id,name,qyt\n1,a,7\n", "", "SKIPCOLS"),
         ("twice.csv", b"id,name,Name\n1,a,b\n", "", "twice"),
+        ("partly.csv", b"Id,Navn,Antall\n1,a,7\n", "", "HEADER = true"),
         ("comma.csv", b"1,Lee, Ann,7\n", "", "in quotes"),
         ("chosen.csv", b"1;a;7\n", "DELIMITER = ','", "DELIMITER"),
         ("objects.csv", b"{\"id\": 1, \"qty\": 7}\n", "", "FORMAT = 'JSON'"),
@@ -156,6 +158,12 @@ fn error_file_has_the_reasons_and_can_be_imported() {
     fixture.write("import_k_t.err", errors.replace(";seven", ";7"));
     fixture.run("COPY k.t FROM 'import_k_t.err'");
     assert_eq!(fixture.run(TAKE_ROWS), ROWS);
+
+    fixture.write("t.json", r#"[{"id": 1, "name": "Åse", "qty": "x"}, {"id": 2, "name": "Bo"}]"#);
+    fixture.expect("COPY k.t FROM 't.json'", false, "1 row was not imported");
+    fixture.write("import_k_t.err", fixture.read("import_k_t.err").replace("\"x\"", "7"));
+    fixture.run("COPY k.t FROM 'import_k_t.err'");
+    assert_eq!(fixture.run(TAKE_ROWS), ROWS);
 }
 
 #[test]
@@ -222,4 +230,16 @@ fn quoted_empty_text_is_null_only_if_everything_is_quoted() {
         fixture.run("TRUNCATE k.t; COPY k.t FROM 't.csv'");
         assert_eq!(fixture.run("COPY k.t TO STDOUT"), expected, "{content}");
     }
+}
+
+#[test]
+fn point_is_doubtful_in_a_file_with_decimal_commas() {
+    let fixture = Fixture::new("(id int PRIMARY KEY, amount decimal)");
+    fixture.write("t.csv", "id;amount\n1;1.000\n2;12,5\n");
+    fixture.expect("COPY k.t FROM 't.csv'", false, "2 rows were not imported");
+    fixture.run("COPY k.t FROM 't.csv' WITH THOUSANDSSEP = '.' AND DECIMALSEP = ','");
+    assert_eq!(
+        fixture.run("COPY (SELECT * FROM k.t WHERE id IN (1, 2)) TO STDOUT"),
+        "1,1000\n2,12.5\n"
+    );
 }

@@ -1,7 +1,7 @@
 //! Executes statements from `-e`, a file, a pipe or the interactive prompt.
 
 use std::borrow::Cow;
-use std::io::{self, BufRead, IsTerminal, Read};
+use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use helenus_client::terminal::errln;

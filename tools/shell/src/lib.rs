@@ -90,15 +90,15 @@ pub struct ShellOptions {
     /// Run the remaining statements after one has failed
     #[arg(long)]
     continue_on_error: bool,
-    /// Set when run as cqlsh: reads cqlshrc, statements default to ONE, scripts continue after
-    /// errors, COPY deletes nulls, and DESCRIBE shows every option
-    #[arg(long, hide = true)]
+    /// Behave as under the name cqlsh: read cqlshrc, default to ONE, continue scripts after errors,
+    /// delete nulls in COPY, and show every option in DESCRIBE
+    #[arg(long)]
     as_cqlsh: bool,
     /// The configuration file when run as cqlsh [default: ~/.cassandra/cqlshrc]
-    #[arg(long, hide = true, value_name = "FILE", requires = "as_cqlsh")]
+    #[arg(long, value_name = "FILE", requires = "as_cqlsh")]
     cqlshrc: Option<String>,
     /// The file with the login when run as cqlsh [default: credentials, beside cqlshrc]
-    #[arg(long, hide = true, value_name = "FILE", requires = "as_cqlsh")]
+    #[arg(long, value_name = "FILE", requires = "as_cqlsh")]
     credentials: Option<String>,
     /// Initial keyspace
     #[arg(short, long, value_name = "KEYSPACE")]

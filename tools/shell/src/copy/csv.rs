@@ -12,6 +12,8 @@ use crate::print::value::ValueStyle;
 
 /// Starts a line of an error file that gives the place and the reason of the next record.
 pub(super) const NOTE_PREFIX: &str = "#helenus: ";
+/// The first line of an error file that has JSON.
+pub(super) const JSON_NOTE: &str = "#helenus: the rows below are JSON";
 /// Spreadsheets round a number to this many digits.
 const SPREADSHEET_DIGITS_MAX: usize = 15;
 

@@ -28,6 +28,8 @@ impl CopyDefaults {
         self.file = file.path.display().to_string();
         for (section, name, value) in file.entries() {
             if CopyDefaults::is_section(section) {
+                // The sample of cqlshrc has had this name.
+                let name = if name == "nullval" { "null" } else { name };
                 self.entries.push((section.to_owned(), name.to_uppercase(), value.to_owned()));
             }
         }

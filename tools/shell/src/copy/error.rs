@@ -134,7 +134,7 @@ pub enum CopySyntaxError {
     InvertedTokens,
     #[error("DELIMITER must differ from QUOTE and ESCAPE")]
     AmbiguousDelimiter,
-    #[error("DECIMALSEP must differ from THOUSANDSSEP")]
+    #[error("DECIMALSEP, which is '.' by default, must differ from THOUSANDSSEP")]
     EqualSeparators,
     #[error("a NULL marker with special characters needs an ESCAPE that differs from QUOTE")]
     UnwritableNull,
@@ -237,6 +237,11 @@ pub enum InputError {
          HEADER = true to skip them, or HEADER = false to import every line"
     )]
     LateHeader(usize),
+    #[error(
+        "the first line has the names of only some columns. Specify HEADER = true and list the file's \
+         columns after the table's name, or HEADER = false if the line is a row"
+    )]
+    PartialHeader,
     #[error("the content seems to be JSON; specify FORMAT = 'JSON'")]
     Json,
     #[error("the JSON array is not closed; the file may be truncated")]

@@ -1,14 +1,17 @@
 //! The reasons why one row is not imported.
 
 use cql_lite::wire::ErrorBody;
+use helenus_client::terminal::counted;
 
 use super::value::InvalidValue;
 use crate::error::format_server_error;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RowError {
-    #[error("a quote is not closed before the end of the input")]
-    UnclosedQuote,
+    #[error("a quote is not closed in the last {} of the input", counted(*.0, "line", "lines"))]
+    UnclosedQuote(u64),
+    #[error("the line seems to be JSON; specify FORMAT = 'JSON'")]
+    JsonAsCsv,
     #[error(
         "text follows a closing quote. A quote may be unclosed, or else specify FORMAT = 'CSV' if \
          backslashes escape quotes, and FORMAT = 'RFC4180' if quotes are doubled"

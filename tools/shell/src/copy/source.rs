@@ -14,6 +14,7 @@ use std::ops::Range;
 
 use cql_lite::wire::ColumnSpec;
 
+use super::csv::JSON_NOTE;
 use super::format::Format;
 use super::options::CopyOptions;
 use super::row_error::RowError;
@@ -47,6 +48,8 @@ pub(super) struct Origin {
     pub(super) name: String,
     /// The line with the names of the columns, if there is one.
     pub(super) header: Vec<u8>,
+    /// Whether the error file has the records as JSON.
+    pub(super) is_json: bool,
     /// The columns of the records, if they are [binary](super::record).
     pub(super) binary_columns: Option<Vec<ColumnSpec>>,
 }
@@ -66,7 +69,9 @@ pub(super) fn open<'a>(
         Some(file) => Input::from_file(file, options)?,
         None => Input::new("STDIN".to_owned(), stdin, options)?,
     };
-    if options.format == Format::Json {
+    let has_json_note =
+        options.is_format_implied && input.bytes().starts_with(JSON_NOTE.as_bytes());
+    if options.format == Format::Json || has_json_note {
         return Ok(Box::new(json::JsonSource::open(input, options, fields)?));
     }
     Ok(Box::new(csv::CsvSource::open(input, file, options, fields)?))

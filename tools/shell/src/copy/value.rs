@@ -17,6 +17,7 @@ use cql_lite::types::{CqlType, text};
 
 use crate::print::value::ValueStyle;
 pub(super) use blob::BlobFormat;
+pub(super) use number::has_decimal_comma;
 pub(super) use time::TimeUnit;
 
 /// A zero-length value of any type but text. `""` cannot be used, because some writers quote null.
@@ -79,13 +80,16 @@ enum Problem {
     Malformed,
     #[error(": it is out of range")]
     OutOfRange,
-    #[error("; if it stands for null, specify it as NULL")]
-    NullSpelling,
+    #[error("; if it stands for null, specify NULL = '{0}'")]
+    NullSpelling(String),
     #[error("; specify the words for true and false with BOOLSTYLE")]
     Boolean,
     #[error(": only version 1 UUIDs have a time")]
     UuidVersion,
-    #[error("; if it has digit groups or a decimal comma, specify THOUSANDSSEP and DECIMALSEP")]
+    #[error(
+        "; import the whole file again with its separators, such as THOUSANDSSEP = ',' for 1,234.5, or \
+         THOUSANDSSEP = '.' AND DECIMALSEP = ',' for 1.234,5"
+    )]
     Separators,
     #[error("; write only digits, with any minus sign before them")]
     NotANumber,
@@ -93,11 +97,14 @@ enum Problem {
     Fraction,
     #[error(": a spreadsheet may have rounded it; save the number with all its digits")]
     Rounded,
-    #[error("; write it like 2026-03-04, or specify its format with DATEFORMAT")]
+    #[error("; write it like 2026-03-04, or specify a DATEFORMAT that matches, such as '%d/%m/%y'")]
     DateForm,
     #[error("; write it like 10:15:00, or specify its format with TIMEFORMAT")]
     TimeForm,
-    #[error("; write it like 2026-03-04 10:15:00+0000, or specify its format with DATETIMEFORMAT")]
+    #[error(
+        "; write it like 2026-03-04 10:15:00+0000, or specify a DATETIMEFORMAT that matches, such as \
+         '%d/%m/%y %H:%M'"
+    )]
     TimestampForm,
     #[error(
         ": a bare number has several meanings. Write it like {example}, or specify its format with \
@@ -106,11 +113,18 @@ enum Problem {
     BareNumber { example: &'static str, option: &'static str },
     #[error(": a bare number has no unit; write it like 90m, or specify TIMEUNIT")]
     BareDuration,
-    #[error(": the day or the month may come first; specify {0}, such as '%d/%m/%Y'")]
+    #[error(": the day or the month may come first; specify {0} = '%d/%m/%Y' or '%m/%d/%Y'")]
     DayOrMonth(&'static str),
+    #[error(": its day and month are not in the order of {0}. If that is wrong, so are other rows")]
+    OtherOrder(&'static str),
+    #[error("; write it like 1h30m, or like 01:30:00")]
+    DurationForm,
     #[error(": there is no such day")]
     NoSuchDay,
-    #[error(": it has a time of day")]
+    #[error(
+        ": it has a time of day. To drop that, list the field as a timestamp, and SET the column to \
+         its to_date()"
+    )]
     HasTime,
     #[error(": its months and the rest have different signs")]
     MixedSigns,
@@ -170,11 +184,13 @@ pub(super) struct Converter<'a> {
     pub(super) program: Option<Program>,
     /// Whether the text is JSON, whose numbers and booleans have one spelling.
     pub(super) is_json: bool,
+    /// Whether other numbers of the file have a decimal comma, although no option says so.
+    pub(super) has_decimal_commas: bool,
 }
 
 impl<'a> Converter<'a> {
     pub(super) fn new(syntax: &'a Syntax) -> Self {
-        Converter { syntax, program: syntax.program, is_json: false }
+        Converter { syntax, program: syntax.program, is_json: false, has_decimal_commas: false }
     }
 
     /// Appends the value that `field` spells.
@@ -195,7 +211,11 @@ impl<'a> Converter<'a> {
         };
         result.map_err(|invalid| {
             let is_null = NULL_SPELLINGS.iter().any(|null| null.eq_ignore_ascii_case(field.trim()));
-            if is_null { Problem::NullSpelling.of(field, ty) } else { invalid }
+            if is_null {
+                Problem::NullSpelling(field.trim().to_owned()).of(field, ty)
+            } else {
+                invalid
+            }
         })
     }
 

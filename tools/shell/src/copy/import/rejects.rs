@@ -11,7 +11,7 @@ use helenus_client::terminal::{counted, errln, printable};
 use helenus_config::text::BYTE_ORDER_MARK;
 
 use super::window::Window;
-use crate::copy::csv::NOTE_PREFIX;
+use crate::copy::csv::{JSON_NOTE, NOTE_PREFIX};
 use crate::copy::record;
 use crate::copy::source::Origin;
 use crate::error::ShellError;
@@ -53,13 +53,13 @@ impl ErrorFile {
                 push_line(&mut out, format!("{NOTE_PREFIX}{note}").as_bytes());
                 push_record(&mut out, origin, window.text(place))?;
             }
-            self.write(&origin.header, &out)
-                .map_err(|error| ShellError::file(&self.path, error))?;
+            self.write(origin, &out).map_err(|error| ShellError::file(&self.path, error))?;
         }
         Ok(())
     }
 
-    fn write(&mut self, header: &[u8], records: &[u8]) -> io::Result<()> {
+    fn write(&mut self, origin: &Origin, records: &[u8]) -> io::Result<()> {
+        let header = &origin.header;
         // One file has one header.
         let file = match self
             .open
@@ -67,16 +67,18 @@ impl ErrorFile {
             .filter(|(_, current)| current.trim_ascii_end() == header.trim_ascii_end())
         {
             Some((file, _)) => file,
-            None => self.create(header)?,
+            None => self.create(origin)?,
         };
         self.open.insert((file, header.to_vec())).0.write_all(records)
     }
 
-    fn create(&self, header: &[u8]) -> io::Result<File> {
+    fn create(&self, Origin { header, is_json, .. }: &Origin) -> io::Result<File> {
         rotate_existing_file(&self.path)?;
         let mut file = private_file().create(true).append(true).open(&self.path)?;
         let mut start = if self.is_transcoded { BYTE_ORDER_MARK.into() } else { Vec::new() };
-        if !header.is_empty() {
+        if *is_json {
+            push_line(&mut start, JSON_NOTE.as_bytes());
+        } else if !header.is_empty() {
             push_line(&mut start, format!("{NOTE_PREFIX}the header of the rows below").as_bytes());
             push_line(&mut start, header);
         }

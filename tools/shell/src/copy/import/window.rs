@@ -190,7 +190,12 @@ mod tests {
             (5, None),
             (6, Some(7)),
         ];
-        let origin = Origin { name: String::new(), header: Vec::new(), binary_columns: None };
+        let origin = Origin {
+            name: String::new(),
+            header: Vec::new(),
+            is_json: false,
+            binary_columns: None,
+        };
         let origin = Arc::new(origin);
         for (line, (row, statics)) in (0..).zip(rows) {
             let start = window.bytes.len();

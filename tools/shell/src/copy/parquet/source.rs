@@ -95,7 +95,7 @@ fn contain<T>(read: impl FnOnce() -> Result<T>) -> Result<T> {
 impl Source for ParquetSource {
     fn origin(&self) -> Origin {
         let binary_columns = Some(self.columns.clone());
-        Origin { name: self.name.clone(), header: Vec::new(), binary_columns }
+        Origin { name: self.name.clone(), header: Vec::new(), is_json: true, binary_columns }
     }
 
     fn fields(&self) -> Vec<usize> {

@@ -98,7 +98,11 @@ impl<'a> CsvSource<'a> {
     fn check_structure(&self) -> Result<(), RowError> {
         let Layout { splitter, columns, .. } = &self.layout;
         match splitter.flaw {
-            Some(Flaw::UnclosedQuote) => return Err(RowError::UnclosedQuote),
+            Some(_) if self.record().1.starts_with(b"{\"") => return Err(RowError::JsonAsCsv),
+            Some(Flaw::UnclosedQuote) => {
+                let lines = memchr::memchr_iter(self.input.line_end, self.record().1).count();
+                return Err(RowError::UnclosedQuote(lines as u64));
+            }
             Some(Flaw::TextAfterQuote) => return Err(RowError::TextAfterQuote),
             Some(Flaw::ControlEscape | Flaw::StrayEscape) => return Err(RowError::Backslash),
             None if self.is_ambiguous => return Err(RowError::Backslash),
@@ -119,7 +123,7 @@ impl<'a> CsvSource<'a> {
             line if found == 1 && line.iter().any(is_other_delimiter) => "; check the DELIMITER",
             _ if found > columns.len() => "; put values that contain the delimiter in quotes",
             _ if self.layout.header.is_empty() => {
-                "; list the file's columns after the table's name"
+                "; list the file's columns after the table's name, with HEADER = true if it has one"
             }
             _ => "",
         };
@@ -140,6 +144,7 @@ impl<'a> CsvSource<'a> {
 
     fn converter(&self) -> Converter<'a> {
         let mut converter = Converter::new(&self.options.syntax);
+        converter.has_decimal_commas = self.layout.has_decimal_commas;
         if self.escaping == Knowledge::Known(Escaping::Escaped) {
             converter.program.get_or_insert(Program::Helenus);
         }
@@ -172,7 +177,7 @@ fn find_escaping(input: &mut Input<'_>, splitter: &mut Splitter, width: usize) -
 impl Source for CsvSource<'_> {
     fn origin(&self) -> Origin {
         let header = self.layout.header.clone();
-        Origin { name: self.input.name.clone(), header, binary_columns: None }
+        Origin { name: self.input.name.clone(), header, is_json: false, binary_columns: None }
     }
 
     fn fields(&self) -> Vec<usize> {
@@ -257,8 +262,8 @@ impl Source for CsvSource<'_> {
             let text = text.strip_prefix(TEXT_MARK).filter(|_| *has_text_marks).unwrap_or(text);
             match row.write(index, |out| converter.convert(&field.ty, text, out)) {
                 Ok(()) => {}
-                // Some writers quote every field, or pad it.
-                Err(_) if text.trim() == null => row.set(index, None),
+                // Some writers quote every field, or pad it. A blank has no other meaning.
+                Err(_) if [null, ""].contains(&text.trim()) => row.set(index, None),
                 Err(cause) => return Err(RowError::Field { column: field.name.clone(), cause }),
             }
         }

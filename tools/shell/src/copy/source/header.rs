@@ -10,6 +10,7 @@ use super::split::{Escaping, Flaw, Splitter};
 use crate::copy::error::{CopyUsageError, InputError};
 use crate::copy::format::{Format, TEXT_MARK};
 use crate::copy::options::CopyOptions;
+use crate::copy::value::has_decimal_comma;
 use crate::error::ShellError;
 
 const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
@@ -25,6 +26,8 @@ pub(super) struct Layout {
     pub(super) header: Vec<u8>,
     /// Whether [`TEXT_MARK`] may precede a field.
     pub(super) has_text_marks: bool,
+    /// Whether the first records have a number with a decimal comma.
+    pub(super) has_decimal_commas: bool,
     /// Whether all names of the header are in quotes.
     pub(super) has_quoted_header: bool,
     /// Whether the layout shows that neither cqlsh nor Helenus has written the file.
@@ -141,6 +144,20 @@ fn fit(line: &Line, fields: &Fields) -> Fit {
     }
 }
 
+/// Returns whether `line` has the names of several columns in their places, or a key's in other letters.
+fn is_partly_header(line: &Line, fields: &Fields) -> bool {
+    let pairs = line.texts.iter().zip(&fields.positional);
+    let mut named = pairs.filter_map(|(text, meaning)| match meaning {
+        Meaning::Field(index) if fields.resolve(text) == Some(*meaning) => Some((text, index)),
+        _ => None,
+    });
+    let is_key_title = |(text, index): (&String, &usize)| {
+        fields.keys.contains(index) && *text != fields.all[*index].name
+    };
+    line.texts.len() == fields.positional.len()
+        && (named.clone().count() > 1 || named.any(is_key_title))
+}
+
 impl Sample {
     fn read(input: &Input<'_>, options: &CopyOptions, delimiter: u8) -> Sample {
         let characters = [delimiter, options.quote, options.escape(), input.line_end];
@@ -208,6 +225,11 @@ impl Sample {
         {
             return Err(input.error(InputError::UnendedHeader));
         }
+        if (options.header, options.skip_rows, has_announcement) == (None, 0, false)
+            && self.lines.first().is_some_and(|line| is_partly_header(line, fields))
+        {
+            return Err(input.error(InputError::PartialHeader));
+        }
         let mut columns: Vec<_> = fields.positional.iter().copied().map(Some).collect();
         let ends_with_delimiter = |line: &Line| {
             line.texts.len() == columns.len() + 1 && line.texts[columns.len()].is_empty()
@@ -215,7 +237,7 @@ impl Sample {
         if self.lines.len() > 1 && !input.has_notes && self.lines.iter().all(ends_with_delimiter) {
             columns.push(None);
         }
-        Ok(self.into_layout(columns, input, options))
+        Ok(self.into_layout(columns, input, options, fields))
     }
 
     fn with_header_at(
@@ -247,7 +269,7 @@ impl Sample {
         let is_foreign = index > 0 || !fields.is_listed && !names.iter().all(is_verbatim);
         let is_marked =
             |name: &String| name.starts_with(TEXT_MARK) && fields.resolve(name).is_none();
-        let layout = self.into_layout(columns, input, options);
+        let layout = self.into_layout(columns, input, options, fields);
         Ok(Layout {
             header,
             has_quoted_header: line.is_all_quoted,
@@ -262,18 +284,26 @@ impl Sample {
         columns: Vec<Option<Meaning>>,
         input: &Input<'_>,
         options: &CopyOptions,
+        fields: &Fields,
     ) -> Layout {
         let is_foreign = !self.is_default
             || input.line_end != b'\n'
             // The rows that showed the escaping of the original may have been imported.
             || input.has_notes;
         let has_text_marks = options.format == Format::Spreadsheet;
+        let is_comma_number = |(column, text): (&Option<Meaning>, &String)| {
+            matches!(column, Some(Meaning::Field(index)) if fields.all[*index].ty.is_numeric())
+                && has_decimal_comma(text.trim())
+        };
+        let has_decimal_commas =
+            self.lines.iter().any(|line| columns.iter().zip(&line.texts).any(is_comma_number));
         Layout {
             splitter: self.splitter,
             columns,
             header: Vec::new(),
             has_text_marks,
             has_quoted_header: false,
+            has_decimal_commas,
             is_foreign,
         }
     }

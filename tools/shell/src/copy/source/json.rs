@@ -111,7 +111,12 @@ impl<'a> JsonSource<'a> {
 
 impl Source for JsonSource<'_> {
     fn origin(&self) -> Origin {
-        Origin { name: self.input.name.clone(), header: Vec::new(), binary_columns: None }
+        Origin {
+            name: self.input.name.clone(),
+            header: Vec::new(),
+            is_json: true,
+            binary_columns: None,
+        }
     }
 
     fn fields(&self) -> Vec<usize> {

@@ -17,7 +17,7 @@ pub(super) fn parse(converter: &Converter<'_>, text: &str) -> Result<Duration, P
     }
     let (mut months, mut days, mut nanos) = (0, 0, 0);
     for part in signed_parts(text) {
-        let span: Span = part.parse().map_err(|_| Problem::Malformed)?;
+        let span: Span = part.parse().map_err(|_| Problem::DurationForm)?;
         months += 12 * i128::from(span.get_years()) + i128::from(span.get_months());
         days += 7 * i128::from(span.get_weeks()) + i128::from(span.get_days());
         let minutes = 60 * i128::from(span.get_hours()) + i128::from(span.get_minutes());

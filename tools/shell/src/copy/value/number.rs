@@ -31,6 +31,9 @@ pub(super) fn parse(
     // The point of `1.000` may separate thousands, unless the options or the format say otherwise.
     let is_point_known = has_separators || converter.is_json || converter.program.is_some();
     match ty {
+        _ if converter.has_decimal_commas && !has_separators && is_grouped(&plain, '.') => {
+            return Err(Problem::Separators);
+        }
         CqlType::Float => out.extend(float::<f32>(&plain)?.to_be_bytes()),
         CqlType::Double => out.extend(float::<f64>(&plain)?.to_be_bytes()),
         CqlType::Decimal => out.extend(decimal(&plain)?.to_bytes()),
@@ -41,6 +44,12 @@ pub(super) fn parse(
         _ => out.extend(integer(ty, &whole_number(&plain)?)?),
     }
     Ok(())
+}
+
+/// Returns whether `text` is a number whose comma cannot set off thousands.
+pub(in crate::copy) fn has_decimal_comma(text: &str) -> bool {
+    let Some((whole, fraction)) = text.split_once(',') else { return false };
+    (is_integer(whole) || is_grouped(whole, '.')) && is_digits(fraction) && !is_grouped(text, ',')
 }
 
 fn without_sign(text: &str) -> &str {

@@ -96,8 +96,20 @@ fn parse_with(format: &str, text: &str) -> Option<i64> {
         datetime::print(&mut printed, format, millis, millis_only);
         printed.len() == text.len()
     };
+    // `%Y` also takes a year of two digits, as one of the first century.
+    let year = CivilDate::from_days(millis.div_euclid(DAY_MILLIS)).year;
+    if (0..1_000).contains(&year) && !text.contains(&format!("{year:04}")) {
+        return None;
+    }
     let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
     (!is_digits || has_full_width(true) || has_full_width(false)).then_some(millis)
+}
+
+/// Returns whether the day precedes the month in `format`, if that has both before the year.
+fn is_day_first(format: &str) -> Option<bool> {
+    let find = |conversions: [&str; 2]| conversions.iter().find_map(|text| format.find(text));
+    let (day, month) = (find(["%d", "%-d"])?, find(["%m", "%-m"])?);
+    (find(["%Y", "%y"])? > day.max(month)).then_some(day < month)
 }
 
 /// Returns the milliseconds since 1970.
@@ -107,7 +119,8 @@ pub(super) fn timestamp(converter: &Converter<'_>, text: &str) -> Result<i64, Pr
         return Ok(millis);
     }
     if !is_number(text) {
-        let (date, nanos, zone) = date_and_time(text, "DATETIMEFORMAT", Problem::TimestampForm)?;
+        let (date, nanos, zone) =
+            date_and_time(text, format, "DATETIMEFORMAT", Problem::TimestampForm)?;
         return to_utc(date, nanos, zone);
     }
     if let Some(unit) = converter.time_unit() {
@@ -153,7 +166,7 @@ pub(super) fn date(converter: &Converter<'_>, text: &str) -> Result<u32, Problem
         let bare = Problem::BareNumber { example: "2026-03-04", option: "DATEFORMAT" };
         whole_days(converter.time_unit().ok_or(bare)?.epoch_millis(text)?)?
     } else {
-        let (date, nanos, zone) = date_and_time(text, "DATEFORMAT", Problem::DateForm)?;
+        let (date, nanos, zone) = date_and_time(text, format, "DATEFORMAT", Problem::DateForm)?;
         if nanos != 0 {
             return Err(Problem::HasTime);
         }
@@ -179,9 +192,11 @@ pub(super) fn time(converter: &Converter<'_>, text: &str) -> Result<i64, Problem
     nanos.ok_or(Problem::OutOfRange)
 }
 
-/// Returns the date, the nanoseconds since midnight, and the rest, which names a zone.
+/// Returns the date, the nanoseconds since midnight, and the rest, which names a zone. The `format`,
+/// which `text` does not match, may still say whether the day comes first.
 fn date_and_time<'a>(
     text: &'a str,
+    format: Option<&str>,
     option: &'static str,
     malformed: Problem,
 ) -> Result<(CivilDate, i64, &'a str), Problem> {
@@ -189,11 +204,15 @@ fn date_and_time<'a>(
     let mut cursor = Cursor(before_christ.unwrap_or(text));
     let (year, month, day) = match cursor.numeric_date() {
         Some(NumericDate::YearFirst(year, month, day)) => (year, month, day),
-        Some(NumericDate::YearLast(first, second, year)) if first > 12 || first == second => {
-            (year, second, first)
-        }
-        Some(NumericDate::YearLast(first, second, year)) if second > 12 => (year, first, second),
-        Some(NumericDate::YearLast(..)) => return Err(Problem::DayOrMonth(option)),
+        Some(NumericDate::YearLast(first, second, year)) => match format.and_then(is_day_first) {
+            Some(true) if second > 12 => return Err(Problem::OtherOrder(option)),
+            Some(false) if first > 12 => return Err(Problem::OtherOrder(option)),
+            Some(true) => (year, second, first),
+            Some(false) => (year, first, second),
+            None if first > 12 || first == second => (year, second, first),
+            None if second > 12 => (year, first, second),
+            None => return Err(Problem::DayOrMonth(option)),
+        },
         None => {
             cursor = Cursor(before_christ.unwrap_or(text));
             cursor.date_with_month_name().ok_or(malformed.clone())?
