@@ -124,7 +124,7 @@ def dsbulk(stack: contextlib.ExitStack, binary: Path) -> System:
     def prepare(table: str) -> tuple[Command, Command]:
         create_table(binary, address, table)
         java: Command = [f"{java_home}/bin/java", "-jar", jar]
-        target = ["-h", address, "-k", "bench", "-t", table, "--log.verbosity", "0"]
+        target = ["-h", address, "-k", "bench", "-t", table, "--log.verbosity", "quiet"]
         return (
             [*java, "load", "-url", "events.csv", *target],
             [*java, "unload", "-url", f"out-{table}", *target],

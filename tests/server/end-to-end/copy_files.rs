@@ -111,13 +111,17 @@ fn lines_with_one_key_apply_in_order() {
     // A later value is smaller, so it would lose a tie.
     let line = |n: usize| format!("{},{},[{n}],v{n:04}\n", n % 2, n % 3);
     fixture.write("t.csv", (0..3_000).rev().map(line).collect::<String>());
-    for options in ["", "CHUNKSIZE = 100"] {
+    for options in ["", "CHUNKSIZE = 20", "CHUNKSIZE = 1000"] {
         fixture.run(&format!("TRUNCATE k.t; {}", copy("t.csv", options)));
         let exported = fixture.run("COPY k.t TO STDOUT");
         let mut lines: Vec<&str> = exported.split_inclusive('\n').collect();
         lines.sort_by_key(|line| &line[4..]);
         assert_eq!(lines, (0..6).map(line).collect::<Vec<_>>());
     }
+    // The write times of the lines do not lie in the future.
+    let update =
+        "UPDATE k.t SET v = 'a' WHERE p = 0 AND c = 0; SELECT v FROM k.t WHERE p = 0 AND c = 0";
+    assert!(fixture.run(&format!("{}; {update}", copy("t.csv", ""))).ends_with("{\"v\": \"a\"}\n"));
 }
 
 #[test]
@@ -242,4 +246,32 @@ fn point_is_doubtful_in_a_file_with_decimal_commas() {
         fixture.run("COPY (SELECT * FROM k.t WHERE id IN (1, 2)) TO STDOUT"),
         "1,1000\n2,12.5\n"
     );
+}
+
+#[test]
+fn error_files_keep_the_layout_of_their_sources() {
+    let fixture = Fixture::new("(id int PRIMARY KEY, day date, note text)");
+    fixture.write("1.csv", "1;2025-01-01;a\n2;05/06/2025;a,b,c\n");
+    fixture.write("2.csv", "3,2025-01-01,a,\n4,05/06/2025,b,\n");
+    fixture.write("3.csv", "day,id\n05/06/2025,5\n");
+    let (_, out, _) = fixture.shell(&["-e", "COPY k.t FROM '?.csv'"], b"");
+    for name in ["import_k_t.err", "import_k_t.2.err", "import_k_t.3.err"] {
+        assert!(out.contains(&format!("1 failed row was written to {name}\n")), "{out}");
+    }
+    fixture.expect("COPY k.t FROM '*.err' WITH SKIPROWS = 1", false, "remove SKIPROWS");
+    fixture.run("COPY k.t FROM '*.err' WITH DATEFORMAT = '%d/%m/%Y'");
+    let rows = fixture.run("COPY (SELECT * FROM k.t WHERE id IN (2, 4, 5)) TO STDOUT");
+    assert_eq!(rows, "2,2025-06-05,\"a,b,c\"\n4,2025-06-05,b\n5,2025-06-05,\n");
+}
+
+#[test]
+fn text_that_fits_two_delimiters_is_refused() {
+    let fixture = Fixture::new("(k text PRIMARY KEY, v text)");
+    for content in ["a\tLee,Ann\nb\tBerg,Bo\n", "a|Lee, Ann\nb|Berg, Bo\n"] {
+        fixture.write("t.txt", content);
+        fixture.expect("COPY k.t FROM 't.txt'", false, "split in two ways");
+    }
+    fixture.write("t.txt", "a,red|blue\nb,green|blue\n");
+    fixture.run("COPY k.t FROM 't.txt'");
+    assert_eq!(fixture.run("SELECT v FROM k.t WHERE k = 'a'"), "{\"v\": \"red|blue\"}\n");
 }

@@ -82,13 +82,14 @@ fn start_slow_import(fixture: &Fixture) -> Child {
     let mut command = Command::new(binary());
     let copy = "COPY k.t FROM 't.csv' WITH INGESTRATE = 100";
     command.args(["shell", &fixture.node.address.to_string(), "-e", copy]);
-    let shell = command.current_dir(fixture.dir.path()).stdout(Stdio::null()).spawn().unwrap();
+    let mut shell = command.current_dir(fixture.dir.path()).stdout(Stdio::null()).spawn().unwrap();
     let has_progress = |entry: std::io::Result<std::fs::DirEntry>| {
         let path = entry.unwrap().path();
         path.extension().is_some_and(|extension| extension == "resume")
             && std::fs::read_to_string(path).is_ok_and(|saved| !saved.contains("\"done\":0"))
     };
     while !std::fs::read_dir(fixture.dir.path()).unwrap().any(has_progress) {
+        assert!(shell.try_wait().unwrap().is_none(), "the import saved no position");
         std::thread::sleep(Duration::from_millis(10));
     }
     shell
@@ -134,4 +135,36 @@ fn increments_are_never_sent_twice() {
     let known: std::collections::HashSet<&str> = counted.lines().chain(doubtful.lines()).collect();
     assert!(numbered_rows().lines().all(|line| known.contains(line)));
     assert!(doubtful.lines().count() < 100, "{doubtful}");
+}
+
+#[test]
+fn elements_with_their_own_ttls_replace_the_collection() {
+    let fixture = Fixture::new(
+        "(k int, c int, l list<int>, s set<int>, z list<int> STATIC, PRIMARY KEY (k, c))",
+    );
+    fixture.run(
+        "INSERT INTO k.t (k, c, l, s, z) VALUES (1, 1, [1], {1}, [1]); INSERT INTO k.t (k, c) VALUES (1, 2);
+         UPDATE k.t USING TTL 9000 SET l = l + [2], s = s + {2}, z = z + [2] WHERE k = 1 AND c = 1",
+    );
+    let rows = fixture.run("SELECT * FROM k.t");
+    fixture.run("COPY k.t TO 't.csv' WITH PRESERVE = 'TTL'");
+    fixture.run("UPDATE k.t SET s = {99} WHERE k = 1 AND c = 1; COPY k.t FROM 't.csv'");
+    assert_eq!(fixture.run("SELECT * FROM k.t"), rows);
+    assert_near(&only_row(&fixture, "SELECT ttl(l) AS l FROM k.t LIMIT 1")["l"][1], 9000);
+}
+
+#[test]
+fn later_line_wins_among_equal_write_times() {
+    let fixture = Fixture::new(
+        "(k int, c int, v text, s text STATIC, l list<int> STATIC, PRIMARY KEY (k, c))",
+    );
+    let lines = "1,1,z,z,[1],5\n1,2,z,a,[2],5\n1,3,z,a,[2],5\n\
+                 2,1,z,,,5\n2,1,y,,,5\n2,1,a,,,6\n3,1,a,,,6\n3,1,z,,,5\n3,1,y,,,5\n";
+    fixture.write("t.csv", lines);
+    for _ in 0..2 {
+        fixture.run("COPY k.t (k, c, v, s, l, w bigint) FROM 't.csv' USING TIMESTAMP w");
+        let statics = "SELECT s, l, writetime(v) AS w FROM k.t WHERE k = 1 AND c = 3";
+        assert_eq!(only_row(&fixture, statics), json!({"s": "a", "l": [2], "w": 5}));
+        assert_eq!(fixture.run("COPY (SELECT v FROM k.t WHERE k IN (2, 3)) TO STDOUT"), "a\na\n");
+    }
 }

@@ -228,8 +228,13 @@ fn assert_round_trips(seed: u64) {
 
 #[test]
 fn random_rows_return_exactly() {
-    let seeds = std::env::var("HELENUS_TEST_SEEDS").map_or(1, |count| count.parse().unwrap());
-    for seed in 0..seeds {
+    assert_round_trips(0);
+}
+
+#[test]
+#[ignore = "run `cargo xtask ci seeds`"]
+fn more_seeds_of_random_rows_return_exactly() {
+    for seed in 1..=4 {
         assert_round_trips(seed);
     }
 }

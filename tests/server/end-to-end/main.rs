@@ -22,6 +22,7 @@ mod compression;
 mod conformance;
 mod console;
 mod copy;
+mod copy_cluster;
 mod copy_export;
 mod copy_files;
 mod copy_history;

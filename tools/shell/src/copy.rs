@@ -17,6 +17,7 @@ pub(super) mod format;
 mod format_rows;
 mod import;
 mod masks;
+mod notes;
 pub(super) mod options;
 mod output;
 #[cfg(feature = "parquet")]

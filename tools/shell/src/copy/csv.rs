@@ -8,12 +8,9 @@ use cql_lite::types::CqlType;
 use helenus_config::text::BYTE_ORDER_MARK;
 
 use super::format::TEXT_MARK;
+use super::notes;
 use crate::print::value::ValueStyle;
 
-/// Starts a line of an error file that gives the place and the reason of the next record.
-pub(super) const NOTE_PREFIX: &str = "#helenus: ";
-/// The first line of an error file that has JSON.
-pub(super) const JSON_NOTE: &str = "#helenus: the rows below are JSON";
 /// Spreadsheets round a number to this many digits.
 const SPREADSHEET_DIGITS_MAX: usize = 15;
 
@@ -109,7 +106,7 @@ impl Dialect {
     fn quote_if_needed(&self, out: &mut String, start: usize, force: bool) {
         let field = &out[start..];
         let has_special = field.bytes().fold(false, |found, byte| found | self.is_special(byte));
-        let is_skipped = field.starts_with(BYTE_ORDER_MARK) || field.starts_with(NOTE_PREFIX);
+        let is_skipped = field.starts_with(BYTE_ORDER_MARK) || field.starts_with(notes::PREFIX);
         // Spreadsheets split at other delimiters too, and evaluate what follows one.
         let may_be_split = self.marks_text && field.contains([',', ';', '\t', '|', ':', ' ']);
         if !force && !has_special && !is_skipped && !may_be_split {

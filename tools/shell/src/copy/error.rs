@@ -242,6 +242,10 @@ pub enum InputError {
          columns after the table's name, or HEADER = false if the line is a row"
     )]
     PartialHeader,
+    #[error("an error file has only the rows that failed; remove SKIPROWS")]
+    SkippedErrors,
+    #[error("every line can be split in two ways; specify DELIMITER = ',' or '{}'", .0.escape_ascii())]
+    TwoDelimiters(u8),
     #[error("the content seems to be JSON; specify FORMAT = 'JSON'")]
     Json,
     #[error("the JSON array is not closed; the file may be truncated")]

@@ -1,7 +1,8 @@
 //! COPY FROM: fills one window with rows while the previous one is being sent.
 
 mod checkpoint;
-mod constraints;
+mod clock;
+mod definition;
 mod encoder;
 mod mapping;
 mod plan;
@@ -16,7 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cql_lite::types::Value;
 use helenus_client::terminal::{Progress, counted, errln};
 use helenus_platform::channel::{self, Receiver, bounded};
 use helenus_platform::clock::Clock;
@@ -38,6 +38,7 @@ use crate::sink::Sink;
 use crate::user_file::expand_home;
 use crate::wait::interruptible;
 use checkpoint::{Checkpoint, Position};
+use clock::ClockOffset;
 use encoder::Encoder;
 use mapping::Mapping;
 use plan::Plan;
@@ -84,7 +85,7 @@ pub(super) fn run(
     let is_visible = std::io::stderr().is_terminal() && !files.is_empty();
     let random = RealRandom::new().map_err(ShellError::Random)?;
     let mut import = Import {
-        clock_offset: cluster_clock_offset(session)?,
+        clock_offset: ClockOffset::measure(session)?,
         session,
         table,
         options: &options,
@@ -136,15 +137,6 @@ fn table_id(session: &mut Session, table: &CopyTable) -> Result<String, ShellErr
     Ok(format!("{:?}", session.query_all(&select)?))
 }
 
-/// Returns how many microseconds the node's clock is ahead of this machine's.
-fn cluster_clock_offset(session: &mut Session) -> Result<i64, ShellError> {
-    let rows = session.query_all("SELECT toUnixTimestamp(now()) FROM system.local")?;
-    Ok(match rows.first().map(Vec::as_slice) {
-        Some([Some(Value::Bigint(millis))]) => millis * 1_000 - session.clock.wall_micros(),
-        _ => 0,
-    })
-}
-
 /// The channels of the task that sends windows.
 struct Pipeline {
     windows: channel::Sender<Window>,
@@ -177,7 +169,7 @@ struct Import<'a> {
     mapping: &'a Mapping,
     plan: Option<Plan>,
     encoder: Encoder<'a>,
-    clock_offset: i64,
+    clock_offset: ClockOffset,
     row: Row,
     window: Window,
     window_started_at: Duration,
@@ -298,7 +290,7 @@ impl Import<'_> {
 
     /// Updates the progress and the time, and fails after Ctrl-C.
     fn poll(&mut self) -> Result<(), ShellError> {
-        self.encoder.now_micros = self.session.clock.wall_micros() + self.clock_offset;
+        self.encoder.now_micros = self.session.clock.wall_micros() + self.clock_offset.min;
         let inserted = self.state.inserted.load(Ordering::Relaxed);
         self.progress.update(self.session.now(), inserted, self.counts.bytes_read);
         self.session.check_interrupt()
@@ -311,6 +303,7 @@ impl Import<'_> {
             return Ok(());
         };
         self.window.statements = plan.statements.clone();
+        self.window.order = plan.order;
         self.window.end = self.counts.records;
         let spare =
             self.await_window(true)?.unwrap_or_else(|| Window::new(self.table.is_counter()));
@@ -352,6 +345,7 @@ impl Import<'_> {
             self.options.clone(),
             query_options,
             self.state.clone(),
+            self.clock_offset,
         );
         let (windows, mut queued) = bounded::<Window>(1);
         let (results, sent) = bounded(1);

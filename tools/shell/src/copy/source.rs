@@ -14,8 +14,9 @@ use std::ops::Range;
 
 use cql_lite::wire::ColumnSpec;
 
-use super::csv::JSON_NOTE;
+use super::error::InputError;
 use super::format::Format;
+use super::notes;
 use super::options::CopyOptions;
 use super::row_error::RowError;
 use crate::error::ShellError;
@@ -46,10 +47,8 @@ pub(super) trait Source {
 /// What the error file must know about the file of a record.
 pub(super) struct Origin {
     pub(super) name: String,
-    /// The line with the names of the columns, if there is one.
-    pub(super) header: Vec<u8>,
-    /// Whether the error file has the records as JSON.
-    pub(super) is_json: bool,
+    /// The notes and the header with which an error file of its records starts.
+    pub(super) preamble: Vec<u8>,
     /// The columns of the records, if they are [binary](super::record).
     pub(super) binary_columns: Option<Vec<ColumnSpec>>,
 }
@@ -69,8 +68,10 @@ pub(super) fn open<'a>(
         Some(file) => Input::from_file(file, options)?,
         None => Input::new("STDIN".to_owned(), stdin, options)?,
     };
-    let has_json_note =
-        options.is_format_implied && input.bytes().starts_with(JSON_NOTE.as_bytes());
+    if input.has_notes && options.skip_rows > 0 {
+        return Err(input.error(InputError::SkippedErrors));
+    }
+    let has_json_note = options.is_format_implied && input.has_note(notes::JSON);
     if options.format == Format::Json || has_json_note {
         return Ok(Box::new(json::JsonSource::open(input, options, fields)?));
     }
@@ -115,6 +116,10 @@ impl Row {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(value.unwrap_or_default());
         self.slots[slot] = value.map_or(Slot::Null, |_| Slot::Value(start..self.bytes.len()));
+    }
+
+    pub(super) fn remove(&mut self, slot: usize) {
+        self.slots[slot] = Slot::Absent;
     }
 
     /// Sets a slot to the bytes that `write` appends.

@@ -119,6 +119,8 @@ enum Problem {
     OtherOrder(&'static str),
     #[error("; write it like 1h30m, or like 01:30:00")]
     DurationForm,
+    #[error(": several time zones have that name; replace it with an offset, such as +0800")]
+    Zone,
     #[error(": there is no such day")]
     NoSuchDay,
     #[error(

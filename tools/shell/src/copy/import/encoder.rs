@@ -1,14 +1,14 @@
 //! Turns the values of a record into the statements that write them.
 
 mod history;
+mod repeats;
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, Hasher};
 
 use cql_lite::types::calendar::{DAY_MILLIS, days_from_date};
 use cql_lite::types::key::encode_component;
-use cql_lite::types::{CqlType, Value, decode, normalize, partition_key};
+use cql_lite::types::{Value, decode, normalize, partition_key};
 use cql_lite::wire::BoundValue;
 use foldhash::quality::FixedState;
 use helenus_platform::murmur3;
@@ -21,10 +21,9 @@ use super::window::RowKey;
 use super::writes;
 use crate::copy::row_error::RowError;
 use crate::copy::source::Row;
+use repeats::Repeats;
 
 const SECOND_MICROS: i64 = 1_000_000;
-/// The number of rows within which a repeated key with an equal write time is noticed.
-const REPEATS_MAX: usize = 400_000;
 
 /// The write time in microseconds and the TTL in seconds, or `None` for their defaults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -40,17 +39,14 @@ pub(super) struct Encoder<'a> {
     random: RealRandom,
     /// The cluster's time, in microseconds since 1970.
     pub(super) now_micros: i64,
-    /// How often each row has occurred with a given write time, by their hash.
-    repeats: HashMap<u64, i64, FixedState>,
-    /// The number of rows so far.
-    rows: u64,
+    repeats: Repeats,
     key: Vec<u8>,
 }
 
 impl<'a> Encoder<'a> {
     pub(super) fn new(mapping: &'a Mapping, deletes_nulls: bool, random: RealRandom) -> Self {
-        let repeats = HashMap::default();
-        Encoder { mapping, deletes_nulls, random, now_micros: 0, repeats, rows: 0, key: Vec::new() }
+        let repeats = Repeats::default();
+        Encoder { mapping, deletes_nulls, random, now_micros: 0, repeats, key: Vec::new() }
     }
 
     /// Appends the [`writes`] of `row`. Returns `None` if there are none, because it has expired.
@@ -67,9 +63,19 @@ impl<'a> Encoder<'a> {
         }
         let (key_length, shape) = choose_shape(plan, row)?;
         let Some(mut times) = self.row_times(row)? else { return Ok(None) };
-        let key = self.identify(plan, row, key_length, times)?;
+        let mut key = self.identify(plan, row, key_length, times)?;
+        // An export has the static values on each line. Two writes of a list with one write time would
+        // both stay, and other values would needlessly move the write time.
+        if (plan.has_static_lists || times.write_time.is_some())
+            && self.repeats.repeats_statics(key)
+        {
+            key.statics = None;
+            for target in plan.targets.iter().filter(|t| t.column.kind == ColumnKind::Static) {
+                row.remove(target.slot);
+            }
+        }
         if let Some(write_time) = &mut times.write_time {
-            *write_time = write_time.saturating_add(self.count_repeats(key.row, *write_time));
+            *write_time = self.repeats.write_time(key, *write_time);
         }
         let start = out.len();
         let writer = RowWriter { plan, row, deletes_nulls: self.deletes_nulls, key_length };
@@ -122,15 +128,6 @@ impl<'a> Encoder<'a> {
         Ok(Some(times))
     }
 
-    /// Returns how many microseconds put this line after the earlier ones with its key and write time.
-    fn count_repeats(&mut self, row: u64, write_time: i64) -> i64 {
-        if self.repeats.len() == REPEATS_MAX {
-            self.repeats.clear();
-        }
-        let hash = FixedState::default().hash_one((row, write_time));
-        *self.repeats.entry(hash).and_modify(|count| *count += 1).or_insert(0)
-    }
-
     fn identify(
         &mut self,
         plan: &Plan,
@@ -165,7 +162,6 @@ impl<'a> Encoder<'a> {
             encoded.map_err(|error| invalid(&target.column.name, error))?;
         }
         let token = murmur3::token(&partition_key);
-        self.rows += 1;
         Ok(RowKey {
             token,
             row: FixedState::default().hash_one((token, &self.key)),
@@ -184,11 +180,8 @@ impl<'a> Encoder<'a> {
                 continue;
             }
             let hasher = hasher.get_or_insert_with(|| FixedState::default().build_hasher());
-            (index, row.get(*slot), times.ttl).hash(hasher);
-            // Two writes of a list with one write time would both stay.
-            if column.is_multi_cell && matches!(column.ty, CqlType::List(_)) {
-                self.rows.hash(hasher);
-            }
+            (index, row.get(*slot), times.write_time, times.ttl).hash(hasher);
+            column.write_time_slot.map(|slot| row.get(slot)).hash(hasher);
         }
         hasher.map(|hasher| hasher.finish())
     }

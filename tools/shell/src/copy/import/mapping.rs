@@ -6,7 +6,7 @@ use cql_lite::types::names::maybe_quote;
 use helenus_query::Expression;
 use helenus_schema::ColumnKind;
 
-use super::constraints::not_null_columns;
+use super::definition;
 use crate::copy::command::CopyCommand;
 use crate::copy::error::CopyUsageError;
 use crate::copy::options::CopyOptions;
@@ -47,6 +47,7 @@ pub(super) struct Computed {
 /// What is the same for all files of an import.
 pub(super) struct Mapping {
     pub(super) fields: Fields,
+    pub(super) is_transactional: bool,
     /// Primary key first.
     pub(super) columns: Vec<TableColumn>,
     pub(super) computed: Vec<Computed>,
@@ -70,9 +71,11 @@ impl Mapping {
             return Err(CopyUsageError::CounterTimes.into());
         }
         let fields = Fields::new(table.qualified_name(), !command.columns.is_empty());
+        let definition = definition::describe(session, table)?;
         let mut mapping = Mapping {
             fields,
-            columns: describe_columns(session, table)?,
+            is_transactional: definition.is_transactional,
+            columns: describe_columns(session, table, &definition.not_null)?,
             computed: Vec::new(),
             write_time: None,
             ttl: None,
@@ -298,6 +301,7 @@ fn field_names(text: &str) -> Vec<(Token, String)> {
 fn describe_columns(
     session: &mut Session,
     table: &CopyTable,
+    not_null: &[String],
 ) -> Result<Vec<TableColumn>, ShellError> {
     let name = table.qualified_name();
     let (key, others) =
@@ -321,7 +325,6 @@ fn describe_columns(
         );
         types = prepare(session, &insert)?.bindings.into_iter().map(|spec| spec.ty).collect();
     }
-    let not_null = not_null_columns(session, table)?;
     let describe = |(column, ty): (&Column, CqlType)| TableColumn {
         name: column.name.clone(),
         kind: column.kind,

@@ -7,6 +7,7 @@ use cql_lite::types::names::maybe_quote;
 use helenus_schema::ColumnKind;
 
 use super::mapping::{Mapping, TableColumn};
+use super::window::Order;
 use crate::copy::CopyTable;
 use crate::copy::error::CopyUsageError;
 use crate::copy::options::CopyOptions;
@@ -23,6 +24,8 @@ pub(super) struct Target {
     pub(super) add: Option<StatementId>,
     /// Removes elements from a list. Binds the write time, the elements and the key.
     pub(super) remove: Option<StatementId>,
+    /// Replaces the value, without writing the row's marker. Binds like `add`.
+    pub(super) replace: Option<StatementId>,
 }
 
 /// A statement that writes a row. It binds its targets, and then the times.
@@ -47,6 +50,8 @@ pub(super) struct Plan {
     pub(super) binds_ttl: bool,
     /// Whether the file has the times of single columns.
     pub(super) has_column_times: bool,
+    pub(super) has_static_lists: bool,
+    pub(super) order: Order,
 }
 
 impl Plan {
@@ -76,10 +81,21 @@ impl Plan {
                 ttl_slot: column.ttl_slot.filter(is_present),
                 ..column.clone()
             };
-            targets.push(Target { column, slot, add: None, remove: None });
+            targets.push(Target { column, slot, add: None, remove: None, replace: None });
         }
         let has_write_times = targets.iter().any(|target| target.column.write_time_slot.is_some());
         let has_ttls = targets.iter().any(|target| target.column.ttl_slot.is_some());
+        let has_static_lists = targets.iter().any(|Target { column, .. }| {
+            column.kind == ColumnKind::Static
+                && column.is_multi_cell
+                && matches!(column.ty, CqlType::List(_))
+        });
+        let order = match mapping.write_time {
+            _ if table.is_counter() => Order::Any,
+            _ if has_write_times || mapping.is_transactional => Order::Serial,
+            Some(_) => Order::Any,
+            None => Order::Stamped,
+        };
         let mut plan = Plan {
             partition_key_length: targets
                 .partition_point(|t| t.column.kind == ColumnKind::PartitionKey),
@@ -91,6 +107,8 @@ impl Plan {
             binds_write_time: has_write_times || mapping.write_time.is_some(),
             binds_ttl: has_ttls || mapping.ttl.is_some(),
             has_column_times: has_write_times || has_ttls,
+            has_static_lists,
+            order,
         };
         let mut statements = Statements {
             texts: Vec::new(),
@@ -167,6 +185,7 @@ impl Plan {
     }
 
     fn add_element_statements(&mut self, statements: &mut Statements) {
+        let using = statements.using.clone();
         for index in self.key_length..self.targets.len() {
             let target = &self.targets[index];
             if !target.column.is_multi_cell {
@@ -195,11 +214,11 @@ impl Plan {
             };
             let mut add = None;
             for assignment in assignments {
-                let Statements { table, using, .. } = &statements;
-                let text = format!("UPDATE {table}{using} SET {assignment} WHERE {relations}");
-                add.get_or_insert(statements.add(text));
+                add.get_or_insert(update(&using, assignment));
             }
-            (self.targets[index].add, self.targets[index].remove) = (add, remove);
+            let replace = add.map(|_| update(&using, format!("{name} = ?")));
+            let target = &mut self.targets[index];
+            (target.add, target.remove, target.replace) = (add, remove, replace);
         }
     }
 }

@@ -11,7 +11,7 @@ use helenus_client::terminal::{counted, errln, printable};
 use helenus_config::text::BYTE_ORDER_MARK;
 
 use super::window::Window;
-use crate::copy::csv::{JSON_NOTE, NOTE_PREFIX};
+use crate::copy::notes;
 use crate::copy::record;
 use crate::copy::source::Origin;
 use crate::error::ShellError;
@@ -21,19 +21,27 @@ use crate::user_file::private_file;
 /// Number of failed rows whose error is printed.
 const PRINTED_ERRORS_MAX: u64 = 5;
 
-/// It is created on the first failure.
+/// It is created on the first failure. Records of another layout get another file.
 pub(super) struct ErrorFile {
-    pub(super) path: PathBuf,
+    path: PathBuf,
     /// Whether it needs a byte order mark, which takes precedence over the import's `ENCODING`.
     is_transcoded: bool,
-    /// The file, and the header of its records.
-    open: Option<(File, Vec<u8>)>,
+    parts: Vec<Part>,
+    /// The index of the part that was written last, and its file.
+    open: Option<(usize, File)>,
     pub(super) rows: u64,
+}
+
+/// The file of the records with one layout.
+struct Part {
+    path: PathBuf,
+    preamble: Vec<u8>,
+    rows: u64,
 }
 
 impl ErrorFile {
     pub(super) fn new(path: PathBuf, is_transcoded: bool) -> Self {
-        ErrorFile { path, is_transcoded, open: None, rows: 0 }
+        ErrorFile { path, is_transcoded, parts: Vec::new(), open: None, rows: 0 }
     }
 
     /// Appends the failures of `window`, in the order of the input.
@@ -50,55 +58,62 @@ impl ErrorFile {
                     errln!("Failed to import a row: {note}");
                 }
                 self.rows += 1;
-                push_line(&mut out, format!("{NOTE_PREFIX}{note}").as_bytes());
+                out.extend(notes::line(&note));
                 push_record(&mut out, origin, window.text(place))?;
             }
-            self.write(origin, &out).map_err(|error| ShellError::file(&self.path, error))?;
+            let known = self.parts.iter().position(|part| part.preamble == origin.preamble);
+            let index = known.unwrap_or_else(|| self.add_part(origin));
+            let written = self.write(index, &out);
+            let part = &mut self.parts[index];
+            written.map_err(|error| ShellError::file(&part.path, error))?;
+            part.rows += failures.len() as u64;
         }
         Ok(())
     }
 
-    fn write(&mut self, origin: &Origin, records: &[u8]) -> io::Result<()> {
-        let header = &origin.header;
-        // One file has one header.
-        let file = match self
-            .open
-            .take()
-            .filter(|(_, current)| current.trim_ascii_end() == header.trim_ascii_end())
-        {
-            Some((file, _)) => file,
-            None => self.create(origin)?,
-        };
-        self.open.insert((file, header.to_vec())).0.write_all(records)
+    fn add_part(&mut self, origin: &Origin) -> usize {
+        let index = self.parts.len();
+        let mut path = self.path.clone();
+        if index > 0 && path.is_file() && !path.starts_with("/dev") {
+            let extension = path.extension().unwrap_or_default().to_owned();
+            path.set_extension((index + 1).to_string());
+            path.add_extension(extension);
+        }
+        self.parts.push(Part { path, preamble: origin.preamble.clone(), rows: 0 });
+        index
     }
 
-    fn create(&self, Origin { header, is_json, .. }: &Origin) -> io::Result<File> {
-        rotate_existing_file(&self.path)?;
-        let mut file = private_file().create(true).append(true).open(&self.path)?;
-        let mut start = if self.is_transcoded { BYTE_ORDER_MARK.into() } else { Vec::new() };
-        if *is_json {
-            push_line(&mut start, JSON_NOTE.as_bytes());
-        } else if !header.is_empty() {
-            push_line(&mut start, format!("{NOTE_PREFIX}the header of the rows below").as_bytes());
-            push_line(&mut start, header);
+    fn write(&mut self, index: usize, records: &[u8]) -> io::Result<()> {
+        if let Some((_, file)) = self.open.as_mut().filter(|(open, _)| *open == index) {
+            return file.write_all(records);
         }
+        self.sync();
+        let Part { path, preamble, rows } = &self.parts[index];
+        let mut start = Vec::new();
+        if *rows == 0 {
+            rotate_existing_file(path)?;
+            start.extend(BYTE_ORDER_MARK.bytes().filter(|_| self.is_transcoded));
+            start.extend(preamble);
+        }
+        let file = private_file().create(true).append(true).open(path)?;
+        let (_, file) = self.open.insert((index, file));
         file.write_all(&start)?;
-        Ok(file)
+        file.write_all(records)
     }
 
     /// Makes the rows durable, before a checkpoint passes them.
     pub(super) fn sync(&self) {
         // A device cannot be synced.
-        drop(self.open.as_ref().map(|(file, _)| file.sync_data()));
+        drop(self.open.as_ref().map(|(_, file)| file.sync_data()));
     }
 
-    /// Returns a line about the file, if it has been written.
+    /// Returns a line about each file that has been written.
     pub(super) fn summary(&self) -> String {
-        if self.open.is_none() {
-            return String::new();
-        }
-        let rows_were = counted(self.rows, "failed row was", "failed rows were");
-        format!("{rows_were} written to {}\n", self.path.display())
+        let describe = |part: &Part| {
+            let rows_were = counted(part.rows, "failed row was", "failed rows were");
+            format!("{rows_were} written to {}\n", part.path.display())
+        };
+        self.parts.iter().filter(|part| part.rows > 0).map(describe).collect()
     }
 }
 

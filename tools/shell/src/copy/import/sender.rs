@@ -15,8 +15,9 @@ use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::Runtime;
 use parking_lot::Mutex;
 
+use super::clock::ClockOffset;
 use super::ring::{CONTACT, Ring};
-use super::window::{Entry, Window};
+use super::window::{Entry, Order, Window};
 use crate::copy::error::CopyError;
 use crate::copy::options::CopyOptions;
 use crate::copy::row_error::RowError;
@@ -31,6 +32,8 @@ const MIXED_BATCH_PARTITIONS_MAX: usize = 10;
 const MIXED_BATCH_BYTES_MAX: usize = 4 << 10;
 /// Fewer requests do not repay another connection.
 const REQUESTS_PER_CONNECTION_MIN: usize = 64;
+/// Fewer rounds are sent one after another, with the write times of the nodes.
+const STAMPED_ROUNDS_MIN: u32 = 8;
 /// How long a node is avoided after its connection has failed.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -55,6 +58,8 @@ struct Job<'a> {
     options: &'a CopyOptions,
     query_options: QueryOptions<'static>,
     state: &'a SendState,
+    /// The write time of the first round in microseconds, if the requests have their own.
+    first_write_time: Option<i64>,
     /// The requests for the next pass.
     retries: Mutex<Vec<Request>>,
     /// By the index of the entry.
@@ -75,6 +80,7 @@ pub(super) struct Sender {
     query_options: QueryOptions<'static>,
     state: Arc<SendState>,
     clock: RealClock,
+    clock_offset: ClockOffset,
     runtime: Arc<dyn Runtime>,
 }
 
@@ -85,6 +91,7 @@ impl Sender {
         options: CopyOptions,
         query_options: QueryOptions<'static>,
         state: Arc<SendState>,
+        clock_offset: ClockOffset,
     ) -> Sender {
         let node = |member| Node {
             destination: Destination::new(session, member, &options),
@@ -93,7 +100,16 @@ impl Sender {
         };
         let nodes = ring.members.iter().map(node).collect();
         let runtime = session.runtime.clone();
-        Sender { nodes, ring, options, query_options, state, clock: RealClock::new(), runtime }
+        Sender {
+            nodes,
+            ring,
+            options,
+            query_options,
+            state,
+            clock: RealClock::new(),
+            clock_offset,
+            runtime,
+        }
     }
 
     /// Sends the rows of `window`, and adds those that fail to its failures.
@@ -114,12 +130,14 @@ impl Sender {
             options: &options,
             query_options: self.query_options,
             state: &state,
+            first_write_time: None,
             retries: Mutex::default(),
             failures: Mutex::default(),
         };
         let mut result = Ok(());
         let mut start = 0;
-        for round in window.entries.chunk_by(|a, b| a.round == b.round) {
+        let is_done = window.order == Order::Stamped && self.send_stamped(&job).await;
+        for round in window.entries.chunk_by(|a, b| a.round == b.round).filter(|_| !is_done) {
             *job.retries.lock() = self.batch(window, round, start);
             start += round.len();
             result = self.send_round(&job).await;
@@ -136,6 +154,45 @@ impl Sender {
             window.failures.push((window.entries[index].place.clone(), error));
         }
         result
+    }
+
+    /// Sends many rounds at once, each with a write time one microsecond after the previous one's.
+    ///
+    /// Returns `false` if the whole window is still to be sent. A request cannot be repeated by itself:
+    /// with its write time it would double a list, and with a new one it would overtake later rounds.
+    async fn send_stamped(&mut self, job: &Job<'_>) -> bool {
+        let entries = &job.window.entries;
+        let last_round = entries.last().map_or(0, |entry| entry.round);
+        if last_round < STAMPED_ROUNDS_MIN {
+            return false;
+        }
+        let mut requests: Vec<Request> = Vec::new();
+        for round in entries.chunk_by(|a, b| a.round == b.round) {
+            let start = requests.last().map_or(0, |request| request.entries.end);
+            requests.extend(self.batch(job.window, round, start));
+        }
+        let first_write_time = self.clock.wall_micros() + self.clock_offset.max;
+        let attempt = Job {
+            state: &SendState::default(),
+            first_write_time: Some(first_write_time),
+            retries: Mutex::new(requests),
+            failures: Mutex::default(),
+            ..*job
+        };
+        self.send_pass(&attempt).await;
+        // Whatever is written next must win.
+        let end = first_write_time + i64::from(last_round) + 1;
+        let lead = end - (self.clock.wall_micros() + self.clock_offset.min);
+        self.runtime.sleep(Duration::from_micros(lead.try_into().unwrap_or(0))).await;
+        if !attempt.retries.lock().is_empty() || attempt.has_too_many_errors() {
+            return false;
+        }
+        let inserted = attempt.state.inserted.load(Ordering::Relaxed);
+        job.state.inserted.fetch_add(inserted, Ordering::Relaxed);
+        for (entry, error) in attempt.failures.into_inner() {
+            job.fail(entry, error);
+        }
+        true
     }
 
     /// Divides a round, which starts at the entry `start`, into requests.

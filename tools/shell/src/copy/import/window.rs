@@ -1,8 +1,8 @@
 //! A stretch of the input, whose rows are grouped by partition before they are sent.
 //!
 //! The writes of a batch share a write time, and concurrent requests have no order. So a line that
-//! writes what an earlier line has written belongs to a later *round*, which starts when the earlier
-//! round is acknowledged. For the same reason, a window starts when the previous one is complete.
+//! writes what an earlier line has written belongs to a later *round*, which must win against the
+//! earlier one. For the same reason, a window starts when the previous one is complete.
 
 use std::collections::HashMap;
 use std::num::NonZeroU64;
@@ -17,6 +17,18 @@ use crate::copy::source::Origin;
 
 /// The memory at which a window is full. Two exist at a time.
 const WINDOW_BYTES: usize = 40 << 20;
+
+/// How a later line wins against an earlier one with its key.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Order {
+    /// Its round starts when the previous one is acknowledged.
+    #[default]
+    Serial,
+    /// Likewise, or else its request has a higher write time.
+    Stamped,
+    /// It needs no round, because it is an increment or has its own write time.
+    Any,
+}
 
 /// Identifies what a row writes. A collision of hashes only costs a round, or a larger batch.
 #[derive(Clone, Copy)]
@@ -52,7 +64,8 @@ pub(super) struct Entry {
 #[derive(Default)]
 pub(super) struct Window {
     pub(super) statements: Arc<Vec<String>>,
-    /// Whether the rows add to counters. Their order does not matter, but none may be repeated.
+    pub(super) order: Order,
+    /// Whether the rows add to counters, so that none may be repeated.
     pub(super) has_increments: bool,
     pub(super) origins: Vec<Arc<Origin>>,
     pub(super) bytes: Vec<u8>,
@@ -127,7 +140,7 @@ impl Window {
     pub(super) fn sort(&mut self) {
         let order = |entry: &Entry| (entry.round, entry.token, entry.start);
         self.entries.sort_unstable_by_key(order);
-        if self.has_increments {
+        if self.order == Order::Any {
             return;
         }
         for partition in self.entries.chunk_by_mut(|a, b| a.token == b.token) {
@@ -190,12 +203,7 @@ mod tests {
             (5, None),
             (6, Some(7)),
         ];
-        let origin = Origin {
-            name: String::new(),
-            header: Vec::new(),
-            is_json: false,
-            binary_columns: None,
-        };
+        let origin = Origin { name: String::new(), preamble: Vec::new(), binary_columns: None };
         let origin = Arc::new(origin);
         for (line, (row, statics)) in (0..).zip(rows) {
             let start = window.bytes.len();

@@ -9,6 +9,7 @@ use cql_lite::wire::ColumnSpec;
 use super::pages::PageFile;
 use super::reader::FileReader;
 use super::{FileError, Result, footer};
+use crate::copy::notes;
 use crate::copy::record;
 use crate::copy::row_error::RowError;
 use crate::copy::source::fields::{Fields, Meaning};
@@ -95,7 +96,7 @@ fn contain<T>(read: impl FnOnce() -> Result<T>) -> Result<T> {
 impl Source for ParquetSource {
     fn origin(&self) -> Origin {
         let binary_columns = Some(self.columns.clone());
-        Origin { name: self.name.clone(), header: Vec::new(), is_json: true, binary_columns }
+        Origin { name: self.name.clone(), preamble: notes::line(notes::JSON), binary_columns }
     }
 
     fn fields(&self) -> Vec<usize> {

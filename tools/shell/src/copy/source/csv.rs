@@ -10,6 +10,7 @@ use super::input::Input;
 use super::split::{Escaping, Evidence, Flaw, SplitField, Splitter};
 use super::{Origin, Row, Source};
 use crate::copy::format::{Format, TEXT_MARK};
+use crate::copy::notes;
 use crate::copy::options::CopyOptions;
 use crate::copy::row_error::RowError;
 use crate::copy::value::{Converter, Program, is_text};
@@ -176,8 +177,20 @@ fn find_escaping(input: &mut Input<'_>, splitter: &mut Splitter, width: usize) -
 
 impl Source for CsvSource<'_> {
     fn origin(&self) -> Origin {
-        let header = self.layout.header.clone();
-        Origin { name: self.input.name.clone(), header, is_json: false, binary_columns: None }
+        let Layout { splitter, columns, header, .. } = &self.layout;
+        let mut preamble = Vec::new();
+        if splitter.delimiter != b',' {
+            preamble.extend(notes::line(&notes::delimiter(splitter.delimiter)));
+        }
+        if !header.is_empty() {
+            preamble.extend(notes::line(notes::HEADER));
+            let length = header.iter().rposition(|byte| !b"\r\n".contains(byte));
+            preamble.extend(&header[..length.map_or(0, |last| last + 1)]);
+            preamble.push(b'\n');
+        } else if columns.last() == Some(&None) {
+            preamble.extend(notes::line(notes::TRAILING_DELIMITER));
+        }
+        Origin { name: self.input.name.clone(), preamble, binary_columns: None }
     }
 
     fn fields(&self) -> Vec<usize> {

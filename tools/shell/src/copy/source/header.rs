@@ -9,11 +9,12 @@ use super::input::Input;
 use super::split::{Escaping, Flaw, Splitter};
 use crate::copy::error::{CopyUsageError, InputError};
 use crate::copy::format::{Format, TEXT_MARK};
+use crate::copy::notes;
 use crate::copy::options::CopyOptions;
-use crate::copy::value::has_decimal_comma;
+use crate::copy::value::{has_decimal_comma, is_text};
 use crate::error::ShellError;
 
-const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const DELIMITERS: [u8; 4] = *b",;\t|";
 /// The number of records in which the header is expected.
 const SAMPLE_RECORDS: usize = 50;
 
@@ -68,6 +69,16 @@ pub(super) fn find_layout(
     options: &CopyOptions,
     fields: &Fields,
 ) -> Result<Layout, ShellError> {
+    let noted;
+    let mut options = options;
+    if input.has_notes {
+        let is_noted = |delimiter: &u8| input.has_note(&notes::delimiter(*delimiter));
+        let mut copy = options.clone();
+        copy.delimiter.get_or_insert((0..128).find(is_noted).unwrap_or(b','));
+        copy.header = Some(input.has_note(notes::HEADER));
+        noted = copy;
+        options = &noted;
+    }
     let mut samples: Vec<Sample> = delimiters(input, options)
         .map(|delimiter| Sample::read(input, options, delimiter))
         .collect();
@@ -93,6 +104,9 @@ pub(super) fn find_layout(
         let number =
             (0..samples.len()).rev().max_by_key(|number| samples[*number].count_width(width));
         let sample = samples.swap_remove(number.unwrap_or(0));
+        if let Some(other) = samples.iter().find(|other| other.rivals(&sample, fields)) {
+            return Err(input.error(InputError::TwoDelimiters(other.splitter.delimiter)));
+        }
         return sample.without_names(input, options, fields);
     }
     let sample = samples.swap_remove(number);
@@ -188,6 +202,18 @@ impl Sample {
         self.lines.iter().filter(|line| line.texts.len() == width).count()
     }
 
+    /// Returns whether all lines fit a table of text like this too, and the commas of the `chosen`
+    /// reading look like a part of the text.
+    fn rivals(&self, chosen: &Sample, fields: &Fields) -> bool {
+        let is_prose = |line: &Line| line.texts.iter().skip(1).all(|text| text.starts_with(' '));
+        chosen.splitter.delimiter == b','
+            && fields.all[..fields.first_time_field].iter().all(|field| is_text(&field.ty))
+            && fields.positional.len() > 1
+            && self.lines.len() > 1
+            && self.count_width(fields.positional.len()) == self.lines.len()
+            && (self.splitter.delimiter == b'\t' || chosen.lines.iter().all(is_prose))
+    }
+
     /// Returns whether a line that fits can be the header, although the command announces none. Rows
     /// may happen to contain some names, and a list of words may contain any one.
     fn may_have_header_at(&self, index: usize, fit: Fit) -> bool {
@@ -234,7 +260,8 @@ impl Sample {
         let ends_with_delimiter = |line: &Line| {
             line.texts.len() == columns.len() + 1 && line.texts[columns.len()].is_empty()
         };
-        if self.lines.len() > 1 && !input.has_notes && self.lines.iter().all(ends_with_delimiter) {
+        let is_usual = self.lines.len() > 1 && self.lines.iter().all(ends_with_delimiter);
+        if is_usual && !input.has_notes || input.has_note(notes::TRAILING_DELIMITER) {
             columns.push(None);
         }
         Ok(self.into_layout(columns, input, options, fields))

@@ -9,9 +9,9 @@ use flate2::read::MultiGzDecoder;
 use helenus_config::text::strip_byte_order_mark;
 
 use super::files::InputFile;
-use crate::copy::csv::NOTE_PREFIX;
 use crate::copy::error::{CopyError, InputError};
 use crate::copy::format::{SIGNATURE_BYTES, check_content, is_gzip};
+use crate::copy::notes;
 use crate::copy::options::CopyOptions;
 use crate::copy::row_error::RowError;
 use crate::error::ShellError;
@@ -91,7 +91,7 @@ impl<'a> Input<'a> {
         };
         input.read(READ_BYTES)?;
         input.line_end = usual_line_end(&input.buffer, options);
-        input.has_notes = input.buffer.starts_with(NOTE_PREFIX.as_bytes());
+        input.has_notes = input.buffer.starts_with(notes::PREFIX.as_bytes());
         input.end_last_line();
         Ok(input)
     }
@@ -147,12 +147,21 @@ impl<'a> Input<'a> {
         let bytes = &self.bytes()[offset..];
         let mut rest = strip_byte_order_mark(bytes);
         while self.has_notes
-            && rest.starts_with(NOTE_PREFIX.as_bytes())
+            && rest.starts_with(notes::PREFIX.as_bytes())
             && let Some(end) = memchr::memchr(self.line_end, rest)
         {
             rest = &rest[end + 1..];
         }
         bytes.len() - rest.len()
+    }
+
+    /// Returns whether a note with this text precedes the current record.
+    pub(super) fn has_note(&self, text: &str) -> bool {
+        let preamble = &self.bytes()[..self.preamble_length(0)];
+        let note = notes::line(text);
+        preamble
+            .split(|byte| *byte == self.line_end)
+            .any(|line| line.trim_ascii() == note.trim_ascii())
     }
 
     /// Moves to the next record, and returns what `parse` finds at its start, or `None` at the end.

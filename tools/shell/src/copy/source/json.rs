@@ -13,6 +13,7 @@ use super::fields::{Field, Fields, Meaning};
 use super::input::Input;
 use super::{Origin, Row, Source};
 use crate::copy::error::InputError;
+use crate::copy::notes;
 use crate::copy::options::CopyOptions;
 use crate::copy::row_error::RowError;
 use crate::copy::value::{Converter, excerpt};
@@ -113,8 +114,7 @@ impl Source for JsonSource<'_> {
     fn origin(&self) -> Origin {
         Origin {
             name: self.input.name.clone(),
-            header: Vec::new(),
-            is_json: true,
+            preamble: notes::line(notes::JSON),
             binary_columns: None,
         }
     }

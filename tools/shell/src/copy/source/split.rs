@@ -14,9 +14,17 @@ use crate::copy::options::CopyOptions;
 const OVERRUN_BYTES: usize = 1 << 20;
 /// More fields than any table has columns.
 const FIELDS_MAX: usize = 1 << 20;
-/// The letters that follow a backslash in PostgreSQL's text format, and what they stand for.
-const CONTROL_ESCAPES: [(u8, u8); 6] =
-    [(b'b', 0x8), (b't', b'\t'), (b'n', b'\n'), (b'v', 0xb), (b'f', 0xc), (b'r', b'\r')];
+/// The letters that follow a backslash in the text format of PostgreSQL and MySQL, and what they stand for.
+const CONTROL_ESCAPES: [(u8, u8); 8] = [
+    (b'0', 0),
+    (b'Z', 0x1a),
+    (b'b', 0x8),
+    (b't', b'\t'),
+    (b'n', b'\n'),
+    (b'v', 0xb),
+    (b'f', 0xc),
+    (b'r', b'\r'),
+];
 
 /// How a field contains quotes and delimiters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -62,6 +62,7 @@ fn dates_and_times_with_one_meaning_are_read() {
         ("timestamp", "2025-11-23 18:05:09.000400", "", moment),
         ("timestamp", "2025-11-23 20:05:09+02", "", moment),
         ("timestamp", "2025-11-23 12:35:09-05:30", "", moment),
+        ("timestamp", "2025-07-04 10:00 EST", "", "'2025-07-04 15:00+0000'"),
         ("timestamp", "1763921109000", "", moment),
         ("timestamp", "1763921109", "TIMEUNIT = 'SECONDS'", moment),
         ("timestamp", "20251123180509", "DATETIMEFORMAT = '%Y%m%d%H%M%S'", moment),
@@ -89,6 +90,7 @@ fn doubtful_dates_and_times_name_their_option() {
         ("timestamp", "20251123180509", "", "DATETIMEFORMAT"),
         ("timestamp", "202511231805", "", "DATETIMEFORMAT"),
         ("timestamp", "2025112318059", "DATETIMEFORMAT = '%Y%m%d%H%M%S'", "DATETIMEFORMAT"),
+        ("timestamp", "2025-11-23 18:05 CST", "", "offset"),
         ("duration", "90", "", "TIMEUNIT"),
     ]);
 }

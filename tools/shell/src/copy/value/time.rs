@@ -21,6 +21,20 @@ const PLAUSIBLE_MILLIS: Range<u64> = 100_000_000_000..10_000_000_000_000;
 const SPREADSHEET_EPOCH_DAYS: i128 = 25_569;
 const NAMED_MONTH_FORMATS: [&str; 7] =
     ["%d %b %Y", "%d %B %Y", "%d-%b-%Y", "%b %d, %Y", "%B %d, %Y", "%b %d %Y", "%B %d %Y"];
+/// CQL takes these for regions, so it would read `EST` in July as `EDT`.
+const ZONE_OFFSETS: [(&str, &str); 9] = [
+    ("CDT", "-05"),
+    ("CEST", "+02"),
+    ("CET", "+01"),
+    ("EDT", "-04"),
+    ("EST", "-05"),
+    ("MDT", "-06"),
+    ("MST", "-07"),
+    ("PDT", "-07"),
+    ("PST", "-08"),
+];
+/// Each of these names zones in several countries.
+const AMBIGUOUS_ZONES: [&str; 4] = ["AST", "BST", "CST", "IST"];
 const UTC_SPELLINGS: [&str; 6] = ["", "+0000", "Z", "+00", "+00:00", " UTC"];
 
 /// The unit of a bare number in a column of a date, a time or a duration.
@@ -145,6 +159,11 @@ fn to_utc(date: CivilDate, nanos: i64, zone: &str) -> Result<i64, Problem> {
         let total = i128::from(date.to_days()) * i128::from(DAY_MILLIS) + i128::from(millis);
         return i64::try_from(total).map_err(|_| Problem::OutOfRange);
     }
+    if AMBIGUOUS_ZONES.contains(&zone.trim()) {
+        return Err(Problem::Zone);
+    }
+    let offset = ZONE_OFFSETS.iter().find(|(name, _)| *name == zone.trim());
+    let zone = offset.map_or(zone, |(_, offset)| offset);
     let CivilDate { year, month, day } = date;
     let (minutes, seconds) = (millis / 60_000, millis / 1_000 % 60);
     let minute =

@@ -135,6 +135,10 @@ impl RowWriter<'_> {
         if elements.iter().all(|element| element.times == first) {
             return Ok(first);
         }
+        // Elements without write times of their own replace the value, as a whole value would.
+        if let (Some(replace), None) = (target.replace, column.write_time_slot) {
+            self.write_update(target, replace, defaults, BoundValue::Null, out);
+        }
         for run in elements.chunk_by(|a, b| (a.statement, a.times) == (b.statement, b.times)) {
             self.write_run(target, run, out);
         }
@@ -151,10 +155,21 @@ impl RowWriter<'_> {
         let is_field = target.column.ty.unfrozen().is_udt();
         let value =
             BoundValue::Bytes(if is_field { parts[0].unwrap_or_default() } else { &collection });
-        self.with_times(*times, |times| {
+        self.write_update(target, *statement, *times, value, out);
+    }
+
+    fn write_update(
+        &self,
+        target: &Target,
+        statement: StatementId,
+        times: Times,
+        value: BoundValue<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        self.with_times(times, |times| {
             writes::push(
                 out,
-                *statement,
+                statement,
                 times.iter().copied().chain([value]).chain(self.key_of(target)),
             );
         });

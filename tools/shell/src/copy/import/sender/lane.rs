@@ -209,7 +209,8 @@ impl Lane {
         }
         let mut statements =
             entries.iter().flat_map(|entry| writes::iter(job.window.writes(entry))).peekable();
-        let options = QueryOptions { page_size: None, ..job.query_options };
+        let timestamp = job.first_write_time.map(|first| first + i64::from(entries[0].round));
+        let options = QueryOptions { page_size: None, timestamp, ..job.query_options };
         let mut batch = BatchBuilder::new();
         let mut is_first = true;
         while let Some((id, values)) = statements.next() {

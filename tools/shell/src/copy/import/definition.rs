@@ -1,4 +1,4 @@
-//! Finds the `NOT NULL` columns of a table. Only `DESCRIBE` reports constraints.
+//! The properties of a table that only `DESCRIBE` reports.
 
 use cql_lite::ast::{ColumnConstraint, ColumnDefinition, Statement};
 use cql_lite::wire::ErrorKind;
@@ -9,25 +9,33 @@ use crate::error::ShellError;
 use crate::schema::value_as_text;
 use crate::session::Session;
 
-/// Returns the names of the columns that every imported row must have a value for.
-pub(super) fn not_null_columns(
-    session: &mut Session,
-    table: &CopyTable,
-) -> Result<Vec<String>, ShellError> {
+#[derive(Default)]
+pub(super) struct Definition {
+    /// The columns that every imported row must have a value for.
+    pub(super) not_null: Vec<String>,
+    /// Whether the nodes choose the write times.
+    pub(super) is_transactional: bool,
+}
+
+pub(super) fn describe(session: &mut Session, table: &CopyTable) -> Result<Definition, ShellError> {
     let name = table.qualified_name();
     let rows = match session.query_all(&format!("DESCRIBE TABLE {name}")) {
         // A server without `DESCRIBE` has no constraints, and neither has a view.
         Err(ShellError::Server(error))
             if matches!(error.kind, ErrorKind::Syntax | ErrorKind::Invalid) =>
         {
-            return Ok(Vec::new());
+            return Ok(Definition::default());
         }
         result => result?,
     };
     // Further rows describe the table's indexes and views.
     let description = rows.first().and_then(|row| value_as_text(row.last()?.as_ref()?));
-    let columns = description.and_then(|text| parse_not_null_columns(&text));
-    columns.ok_or_else(|| CopyError::UnknownConstraints(name).into())
+    let parse = |text: String| {
+        let mut modes = text.split("transactional_mode = ").skip(1);
+        let is_transactional = modes.any(|mode| !mode.starts_with("'off'"));
+        Some(Definition { not_null: parse_not_null_columns(&text)?, is_transactional })
+    };
+    description.and_then(parse).ok_or_else(|| CopyError::UnknownConstraints(name).into())
 }
 
 /// Returns `None` if `description` has constraints, but is not a definition that can be parsed.
