@@ -192,7 +192,7 @@ fn endless_records_are_refused_early() {
         drop(input);
         let errors = String::from_utf8(shell.wait_with_output().unwrap().stderr).unwrap();
         assert!(
-            accepted < 80 && errors.contains("unclosed quote"),
+            accepted < 50 && errors.contains("unclosed quote"),
             "{accepted} MiB: {errors:.300}"
         );
     }

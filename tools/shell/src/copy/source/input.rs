@@ -18,8 +18,9 @@ use crate::error::ShellError;
 use crate::script_input::decode;
 
 const READ_BYTES: usize = 1 << 20;
-/// The size of the longest record. A longer one usually has an unclosed quote.
-const RECORD_BYTES_MAX: usize = 64 << 20;
+/// The size of the longest record, which holds the largest mutation as hexadecimal digits. A longer one
+/// usually has an unclosed quote.
+const RECORD_BYTES_MAX: usize = 36 << 20;
 
 /// Counts the bytes that it reads.
 struct CountingReader<R> {
@@ -116,7 +117,7 @@ impl<'a> Input<'a> {
         self.buffer.drain(..self.start);
         self.start = 0;
         // The last step goes straight to the limit, so that the buffer is not copied at that size.
-        let is_last = length >= RECORD_BYTES_MAX / 4;
+        let is_last = length >= RECORD_BYTES_MAX / 8;
         self.read(if is_last { RECORD_BYTES_MAX + 1 - length } else { length.max(READ_BYTES) })?;
         self.end_last_line();
         Ok(())
