@@ -211,11 +211,10 @@ def test_columns_match_by_name(shell):
     shell.run("CREATE TABLE t (k int PRIMARY KEY, v text, w int)")
     write({"extra": [[1]], "v": ["a"], "k": [1]})
     write({"k": [2]}, "other.parquet")
-    assert "has no column extra" in shell.fail("COPY t FROM 'in.parquet'")
+    assert "has no column 'extra'" in shell.fail("COPY t FROM 'in.parquet'")
     assert "the file has no column w" in shell.fail("COPY t (k, w) FROM 'in.parquet'")
-    assert "columns differ" in shell.fail("COPY t FROM '*.parquet' WITH SKIPCOLS = 'extra'")
     assert shell.rows() == []
-    shell.run("COPY t FROM 'in.parquet' WITH SKIPCOLS = 'extra'; COPY t (k) FROM '*.parquet'")
+    shell.run("COPY t FROM '*.parquet' WITH SKIPCOLS = 'extra'; COPY t (k) FROM '*.parquet'")
     assert shell.rows(columns="k, v") == [{"k": 1, "v": "a"}, {"k": 2, "v": None}]
 
 
@@ -231,7 +230,7 @@ def test_rejected_rows_are_written_as_json(shell):
 def test_zero_length_number_fails_the_export(shell):
     shell.run("CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t (k, v) VALUES (1, blobAsInt(0x))")
     assert "column v: Parquet cannot represent" in shell.fail("COPY t TO 'out.parquet'")
-    assert "truncated" in shell.fail("COPY t FROM 'out.parquet'")
+    assert not Path("out.parquet").exists()
     shell.run("COPY t TO 'out.jsonl.gz'; TRUNCATE t; COPY t FROM 'out.jsonl.gz'")
     assert gzip.decompress(Path("out.jsonl.gz").read_bytes()) == b'{"k": 1, "v": ""}\n'
     assert shell.rows(columns="k, intAsBlob(v) AS v") == [{"k": 1, "v": "0x"}]
