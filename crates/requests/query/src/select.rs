@@ -51,7 +51,7 @@ use having::Having;
 use helenus_request::error::Result;
 use helenus_request::workload::StatementStats;
 use helenus_schema::{ColumnKind, Table};
-use helenus_storage::model::PartitionKey;
+use helenus_storage::model::{KeyspaceId, PartitionKey};
 use scan::ScanLimit;
 use selector::Selector;
 use sort::{SortColumn, SortKey};
@@ -83,6 +83,8 @@ pub(crate) struct SelectPlan {
     pub(crate) stats: OnceLock<Arc<StatementStats>>,
     /// The table.
     pub(crate) table: Arc<Table>,
+    /// The id of a stored table's keyspace, once an execution has looked it up.
+    keyspace: OnceLock<KeyspaceId>,
     /// The names and types of the result columns.
     pub(crate) columns: Vec<ColumnSpec>,
     /// The columns that the read needs.

@@ -103,6 +103,7 @@ pub(crate) fn prepare(
         .collect();
     Ok(SelectPlan {
         stats: Default::default(),
+        keyspace: Default::default(),
         columns: result_columns(table, statement.json, &outputs, &names),
         projection: RowProjection::new(
             table,
