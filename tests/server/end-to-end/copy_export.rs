@@ -46,7 +46,8 @@ fn masked_values_are_exported_only_on_request() {
         "cassandra",
         "CREATE KEYSPACE k; CREATE TABLE k.t (k int PRIMARY KEY, v text MASKED WITH DEFAULT);
          INSERT INTO k.t (k, v) VALUES (1, 'real');
-         CREATE ROLE guest WITH LOGIN = true AND PASSWORD = 'password'; GRANT SELECT ON k.t TO guest;
+         CREATE ROLE guest WITH LOGIN = true AND PASSWORD = 'password';
+         GRANT SELECT ON k.t TO guest;
          COPY k.t TO STDOUT",
     );
     assert_eq!(out, "1,real\n", "{errors}");

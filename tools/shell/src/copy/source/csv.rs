@@ -54,7 +54,10 @@ impl<'a> CsvSource<'a> {
         let escaping =
             Escaping::chosen_by(options).or(layout.has_text_marks.then_some(Escaping::Standard));
         let escaping = escaping.map_or(Knowledge::Unneeded, Knowledge::Known);
-        let is_other_type = |column: &Option<Meaning>| matches!(column, Some(Meaning::Field(index)) if !is_text(&fields.all[*index].ty));
+        let is_other_type = |column: &Option<Meaning>| match column {
+            Some(Meaning::Field(index)) => !is_text(&fields.all[*index].ty),
+            _ => false,
+        };
         let has_only_text = !layout.columns.iter().any(is_other_type);
         Ok(CsvSource {
             input,
