@@ -134,6 +134,9 @@ def test_tombstone_heavy_statement_leads_to_its_trace(page, nodes, session):
     expect(heavy_span.first.locator("dl")).to_be_visible()
     screenshot(page, "statement")
 
+    # More often than the 400 deletions.
+    for _ in range(3):
+        read_products(session)
     navigate(page, "Statements")
     first = page.locator("tbody tr").first
     page.get_by_role("button", name="Most frequent").click()
