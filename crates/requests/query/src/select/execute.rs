@@ -272,13 +272,7 @@ impl SelectExecution {
             }
             (TableSource::Stored, None) => {
                 sample_partitions(services, &command);
-                let keyspace = match plan.keyspace.get() {
-                    Some(keyspace) => *keyspace,
-                    None => {
-                        let keyspace = request.keyspace_id(&plan.table)?;
-                        *plan.keyspace.get_or_init(|| keyspace)
-                    }
-                };
+                let keyspace = plan.keyspace_id(request)?;
                 if progress.terms.searches.is_empty()
                     || try_weigh(services, keyspace, &mut command, &mut progress)?
                 {
