@@ -56,7 +56,6 @@ use scan::ScanLimit;
 use selector::Selector;
 use sort::{SortColumn, SortKey};
 
-use super::request::Request;
 use super::restriction::{ColumnRef, PartitionRestriction, Restrictions, read_partition_keys};
 use super::row::RowProjection;
 use super::term::{Environment, Term};
@@ -123,15 +122,6 @@ pub(crate) struct SelectPlan {
 }
 
 impl SelectPlan {
-    #[inline]
-    fn keyspace_id(&self, request: &Request<'_>) -> Result<KeyspaceId> {
-        if let Some(keyspace) = self.keyspace.get() {
-            return Ok(*keyspace);
-        }
-        let keyspace = request.keyspace_id(&self.table)?;
-        Ok(*self.keyspace.get_or_init(|| keyspace))
-    }
-
     /// Whether there is a GROUP BY.
     pub(crate) fn has_groups(&self) -> bool {
         matches!(self.grouping(), Some(Grouping::PrimaryKey | Grouping::Hash))

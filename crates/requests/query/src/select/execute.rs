@@ -173,6 +173,15 @@ impl BoundSelect {
 }
 
 impl SelectPlan {
+    #[inline]
+    fn keyspace_id(&self, request: &Request<'_>) -> Result<KeyspaceId> {
+        if let Some(keyspace) = self.keyspace.get() {
+            return Ok(*keyspace);
+        }
+        let keyspace = request.keyspace_id(&self.table)?;
+        Ok(*self.keyspace.get_or_init(|| keyspace))
+    }
+
     /// Returns whether each row that is read becomes a row of the result. Only then can replicas
     /// count toward `PER PARTITION LIMIT`.
     fn returns_every_row(&self) -> bool {
