@@ -275,3 +275,59 @@ fn text_that_fits_two_delimiters_is_refused() {
     fixture.run("COPY k.t FROM 't.txt'");
     assert_eq!(fixture.run("SELECT v FROM k.t WHERE k = 'a'"), "{\"v\": \"red|blue\"}\n");
 }
+
+#[test]
+fn exported_row_that_resembles_a_header_stays_a_row() {
+    let fixture = Fixture::new("(k text PRIMARY KEY, n int, v text)");
+    for values in ["'k', 'v'", "'K', null", "'v', 'k'", "'k', 'a'", "'a', 'v'"] {
+        for columns in ["", "(k, v)"] {
+            fixture.run(&format!("TRUNCATE k.t; INSERT INTO k.t (k, v) VALUES ({values})"));
+            let rows = fixture.run("SELECT * FROM k.t");
+            let (to, from) = ("TO 't.csv'", "FROM 't.csv'");
+            fixture
+                .run(&format!("COPY k.t {columns} {to}; TRUNCATE k.t; COPY k.t {columns} {from}"));
+            assert_eq!(fixture.run("SELECT * FROM k.t"), rows, "{values} {columns}");
+        }
+    }
+}
+
+#[test]
+fn first_line_with_some_names_is_a_row_only_if_a_value_shows_it() {
+    let fixture = Fixture::new("(k text PRIMARY KEY, n int, v text)");
+    for (columns, content) in
+        [("(k, v)", "k,value\na,b\n"), ("(k, v)", "code,v\na,b\n"), ("", "k,count,value\na,1,b\n")]
+    {
+        fixture.write("t.csv", content);
+        fixture.expect(&format!("COPY k.t {columns} FROM 't.csv'"), false, "HEADER = true");
+    }
+    assert_eq!(fixture.run("SELECT * FROM k.t"), "");
+    fixture.write("t.csv", "k,1,v\n");
+    fixture.run("COPY k.t FROM 't.csv'");
+    assert_eq!(fixture.run("COPY k.t TO STDOUT"), "k,1,v\n");
+}
+
+#[test]
+fn backslashes_are_read_as_their_writer_meant_them() {
+    let fixture = Fixture::new("(id int PRIMARY KEY, v text)");
+    let export = "COPY (SELECT v FROM k.t WHERE id IN (1, 2, 3, 4)) TO STDOUT \
+                  WITH FORMAT = 'RFC4180'; TRUNCATE k.t";
+    // As DSBulk 1.11 writes them. Each order of the lines leaves the dialect open for another while.
+    let mut lines = [r"1,C:\temp", r#"2,"C:\\temp, x""#, r#"3,"say \"hi\" \\""#, r"4,\\nas01"];
+    let values = [r"C:\temp", r#""C:\temp, x""#, r#""say ""hi"" \""#, r"\\nas01", ""].join("\r\n");
+    for _ in 0..lines.len() {
+        lines.rotate_left(1);
+        fixture.write("t.csv", lines.join("\n"));
+        fixture.run("COPY k.t FROM 't.csv'");
+        assert_eq!(fixture.run(export), values, "{lines:?}");
+    }
+    // Nothing shows whether these pairs are escapes.
+    for (content, option, values) in [
+        ("4,\\\\nas01\n", "FORMAT = 'RFC4180'", "\\\\nas01\r\n"),
+        ("1,a\\x\n2,\"a\\\\b,\"\n", "SOURCE = 'DSBULK'", "a\\x\r\n\"a\\b,\"\r\n"),
+    ] {
+        fixture.write("t.csv", content);
+        fixture.expect("COPY k.t FROM 't.csv'", false, option);
+        fixture.run(&copy("t.csv", option));
+        assert_eq!(fixture.run(export), values);
+    }
+}

@@ -167,7 +167,7 @@ impl ResultPrinter {
                 let style = ValueStyle::file();
                 for row in rows.iter() {
                     let types = self.columns.iter().map(|column| &column.ty);
-                    csv::Dialect::default().write_row(&mut text, types.zip(row), &style);
+                    csv::Dialect::default().write_row(&mut text, types.zip(row), &style, None);
                 }
                 session.sink.write_result(&text)
             }

@@ -50,12 +50,13 @@ impl Dialect {
         out.push_str(self.line_ending);
     }
 
-    /// Appends a row.
+    /// Appends a row. The field at `quoted` is put in quotes even if it needs none.
     pub(crate) fn write_row<'a>(
         &self,
         out: &mut String,
         cells: impl Iterator<Item = (&'a CqlType, Option<&'a [u8]>)>,
         style: &ValueStyle,
+        quoted: Option<usize>,
     ) {
         for (index, (ty, bytes)) in cells.enumerate() {
             if index > 0 {
@@ -71,7 +72,7 @@ impl Dialect {
                 out.insert(start, TEXT_MARK);
             }
             let looks_null = out[start..] == style.null;
-            self.quote_if_needed(out, start, looks_null);
+            self.quote_if_needed(out, start, looks_null || quoted == Some(index));
         }
         out.push_str(self.line_ending);
     }
@@ -154,7 +155,7 @@ mod tests {
     fn write(dialect: Dialect, null: &str, cells: &[(CqlType, Option<&[u8]>)]) -> String {
         let style = ValueStyle { null: null.to_owned(), ..ValueStyle::file() };
         let mut out = String::new();
-        dialect.write_row(&mut out, cells.iter().map(|(ty, bytes)| (ty, *bytes)), &style);
+        dialect.write_row(&mut out, cells.iter().map(|(ty, bytes)| (ty, *bytes)), &style, None);
         out
     }
 

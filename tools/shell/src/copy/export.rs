@@ -181,8 +181,7 @@ fn open_output(
     if needs_mark {
         start.push_str(BYTE_ORDER_MARK);
     }
-    let needs_header = dialect.marks_text || options.preserves_times();
-    if options.header.unwrap_or(needs_header) && options.format.is_delimited() {
+    if options.writes_header() {
         dialect.write_header(&mut start, columns.iter().map(|column| column.name.as_str()));
     }
     let mut out = TextOutput::new(file, options.encoding);

@@ -12,6 +12,9 @@ use super::csv::Dialect;
 use super::format::Format;
 use super::options::CopyOptions;
 use super::record;
+use super::source::SAMPLE_RECORDS;
+use super::source::fields::fold;
+use super::value::is_text;
 use crate::error::ShellError;
 use crate::execute::json_line;
 use crate::print::value::ValueStyle;
@@ -27,6 +30,7 @@ pub(super) struct RowFormatter {
     format: Format,
     dialect: Dialect,
     style: ValueStyle,
+    has_header: bool,
     /// The columns from this one on have write times and TTLs.
     first_time_column: usize,
     /// What is left of `MAXROWS`.
@@ -43,6 +47,7 @@ impl RowFormatter {
             format: options.format,
             dialect: options.dialect(path),
             style: options.syntax.style.clone(),
+            has_header: options.writes_header(),
             first_time_column,
             remaining: AtomicU64::new(options.rows_max),
         }
@@ -60,14 +65,18 @@ impl RowFormatter {
         let columns = rows.metadata.columns.as_deref().unwrap_or_default();
         let mut text = String::new();
         let mut binary = Vec::new();
-        for row in rows.iter().take(count as usize) {
+        let names: Vec<String> = columns.iter().map(|column| fold(&column.name)).collect();
+        for (index, row) in rows.iter().take(count as usize).enumerate() {
+            // Any page may become the start of the file, where an import looks for a header.
+            let is_examined = index < SAMPLE_RECORDS && !self.has_header;
+            let quoted = is_examined.then(|| find_name(columns, &names, &row)).flatten();
             if row.len() <= self.first_time_column {
-                self.format_row(columns, &row, &mut text, &mut binary)?;
+                self.format_row(columns, &row, quoted, &mut text, &mut binary)?;
                 continue;
             }
             let filled = self.without_null_times(columns, row);
             let row: Vec<_> = filled.iter().map(Option::as_deref).collect();
-            self.format_row(columns, &row, &mut text, &mut binary)?;
+            self.format_row(columns, &row, quoted, &mut text, &mut binary)?;
         }
         let bytes = if self.format == Format::Parquet { binary } else { text.into_bytes() };
         Ok(Records { count, bytes })
@@ -77,6 +86,7 @@ impl RowFormatter {
         &self,
         columns: &[ColumnSpec],
         row: &[Option<&[u8]>],
+        quoted: Option<usize>,
         text: &mut String,
         binary: &mut Vec<u8>,
     ) -> Result<(), ShellError> {
@@ -85,7 +95,7 @@ impl RowFormatter {
             Format::Json => json_line(text, columns, row)?,
             _ => {
                 let cells = columns.iter().map(|column| &column.ty).zip(row.iter().copied());
-                self.dialect.write_row(text, cells, &self.style);
+                self.dialect.write_row(text, cells, &self.style, quoted);
             }
         }
         Ok(())
@@ -112,4 +122,14 @@ impl RowFormatter {
         }
         filled
     }
+}
+
+/// Returns the position of the first of the folded `names` in a row that an import might take for a
+/// header, because it has only text. Quotes around that field mark the line as a row.
+fn find_name(columns: &[ColumnSpec], names: &[String], row: &[Option<&[u8]>]) -> Option<usize> {
+    if columns.iter().zip(row).any(|(column, value)| value.is_some() && !is_text(&column.ty)) {
+        return None;
+    }
+    let is_name = |value: &[u8]| names.contains(&fold(&String::from_utf8_lossy(value)));
+    row.iter().position(|value| value.is_some_and(is_name))
 }

@@ -108,8 +108,9 @@ const FORMATS: [Format; 6] = [
     Format::Spreadsheet,
     Format::Text,
 ];
-const PROGRAMS: [(&str, Program); 5] = [
+const PROGRAMS: [(&str, Program); 6] = [
     ("CQLSH", Program::Helenus),
+    ("DSBULK", Program::Dsbulk),
     ("DUCKDB", Program::DuckDb),
     ("HELENUS", Program::Helenus),
     ("PANDAS", Program::Pandas),
@@ -323,7 +324,7 @@ impl CopyOptions {
     pub(super) fn settle_format(&mut self) {
         self.format = match (self.format, self.syntax.program) {
             (Format::Detected, _) if self.escape.is_some() => Format::Csv,
-            (Format::Detected, Some(Program::Helenus)) => Format::Csv,
+            (Format::Detected, Some(Program::Helenus | Program::Dsbulk)) => Format::Csv,
             (Format::Detected, Some(_)) => Format::Rfc4180,
             (format, _) => format,
         };
@@ -395,6 +396,12 @@ impl CopyOptions {
 
     pub(super) fn preserves_times(&self) -> bool {
         self.preserved != Preserved::default()
+    }
+
+    /// Returns whether an export starts with the names of its columns.
+    pub(super) fn writes_header(&self) -> bool {
+        let is_needed = self.format == Format::Spreadsheet || self.preserves_times();
+        self.header.unwrap_or(is_needed) && self.format.is_delimited()
     }
 
     /// Returns the character that precedes a quote within a field.

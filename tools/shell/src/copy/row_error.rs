@@ -19,8 +19,8 @@ pub(super) enum RowError {
     TextAfterQuote,
     #[error(
         "a backslash has several readings. Specify FORMAT = 'RFC4180' if it is an ordinary \
-         character, FORMAT = 'CSV' if cqlsh or Helenus wrote the file, or FORMAT = 'TEXT' for the \
-         text format of PostgreSQL and MySQL"
+         character, FORMAT = 'CSV' if cqlsh or Helenus wrote the file, SOURCE = 'DSBULK' if DSBulk \
+         did, or FORMAT = 'TEXT' for the text format of PostgreSQL and MySQL"
     )]
     Backslash,
     #[error(

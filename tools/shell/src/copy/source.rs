@@ -22,6 +22,7 @@ use super::row_error::RowError;
 use crate::error::ShellError;
 use fields::Fields;
 use files::InputFile;
+pub(super) use header::SAMPLE_RECORDS;
 use input::Input;
 
 /// The records of one file.

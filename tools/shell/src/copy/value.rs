@@ -38,6 +38,7 @@ pub(super) enum Program {
     Postgres,
     Pandas,
     DuckDb,
+    Dsbulk,
 }
 
 /// The options that say how values are spelled.

@@ -1,13 +1,13 @@
 //! The records of a CSV file.
 //!
-//! Unless the options choose, the first record that has only one right reading decides whether the file
-//! doubles its quotes or escapes them with backslashes.
+//! Unless the options choose, the records show how the file escapes its quotes: each rules out the
+//! escapings in which it is invalid.
 
 use super::fields::{Fields, Meaning};
 use super::files::InputFile;
 use super::header::{Layout, find_layout};
 use super::input::Input;
-use super::split::{Escaping, Evidence, Flaw, SplitField, Splitter};
+use super::split::{Escaping, Flaw, Readings, SplitField, Splitter};
 use super::{Origin, Row, Source};
 use crate::copy::format::{Format, TEXT_MARK};
 use crate::copy::notes;
@@ -19,23 +19,17 @@ use crate::error::ShellError;
 /// How far ahead the escaping is sought in a pipe, which can be read only once.
 const LOOKAHEAD_BYTES: usize = 8 << 20;
 
-/// What is known about the escaping of a file.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Knowledge {
-    /// It has made no difference so far.
-    Unneeded,
-    Known(Escaping),
-    /// No record shows it.
-    Unknowable,
-}
-
 pub(super) struct CsvSource<'a> {
     input: Input<'a>,
     file: Option<&'a InputFile>,
     options: &'a CopyOptions,
     fields: &'a Fields,
     layout: Layout,
-    escaping: Knowledge,
+    /// The escapings that the file may have.
+    candidates: Vec<Escaping>,
+    has_looked_ahead: bool,
+    /// Whether the file is taken as cqlsh's only because nothing shows otherwise.
+    is_assumed: bool,
     /// Whether the current record has several readings.
     is_ambiguous: bool,
     /// Whether all fields are text, so that the header could be a row.
@@ -53,7 +47,7 @@ impl<'a> CsvSource<'a> {
         layout.splitter.length = 0;
         let escaping =
             Escaping::chosen_by(options).or(layout.has_text_marks.then_some(Escaping::Standard));
-        let escaping = escaping.map_or(Knowledge::Unneeded, Knowledge::Known);
+        let candidates = escaping.map_or(Escaping::DETECTED.into(), |chosen| vec![chosen]);
         let is_other_type = |column: &Option<Meaning>| match column {
             Some(Meaning::Field(index)) => !is_text(&fields.all[*index].ty),
             _ => false,
@@ -65,20 +59,23 @@ impl<'a> CsvSource<'a> {
             options,
             fields,
             layout,
-            escaping,
+            candidates,
+            has_looked_ahead: false,
+            is_assumed: false,
             is_ambiguous: false,
             has_only_text,
         })
     }
 
-    /// Looks for a record that shows the escaping.
-    fn look_ahead(&mut self) -> Result<Knowledge, ShellError> {
+    /// Narrows the candidates by the records that have not been read yet.
+    fn look_ahead(&mut self) -> Result<(), ShellError> {
+        self.has_looked_ahead = true;
         let mut splitter = self.layout.splitter.duplicate();
         let width = self.layout.columns.len();
-        let found = match self.file.filter(|file| file.can_reopen()) {
+        match self.file.filter(|file| file.can_reopen()) {
             Some(file) => {
                 let mut again = Input::from_file(file, self.options)?;
-                find_escaping(&mut again, &mut splitter, width)
+                narrow(&mut self.candidates, &mut again, &mut splitter, width);
             }
             None => {
                 while self.input.bytes().len() < LOOKAHEAD_BYTES && !self.input.is_complete {
@@ -90,13 +87,18 @@ impl<'a> CsvSource<'a> {
                 }
                 let mut decoded = self.options.clone();
                 decoded.encoding = None;
-                let rest = Input::new(String::new(), bytes, &decoded);
-                rest.ok().and_then(|mut rest| find_escaping(&mut rest, &mut splitter, width))
+                if let Ok(mut rest) = Input::new(String::new(), bytes, &decoded) {
+                    narrow(&mut self.candidates, &mut rest, &mut splitter, width);
+                }
             }
-        };
-        // By default, a file is cqlsh's.
-        let default = (!self.layout.is_foreign).then_some(Escaping::Escaped);
-        Ok(found.or(default).map_or(Knowledge::Unknowable, Knowledge::Known))
+        }
+        self.is_assumed = self.candidates.len() > 1
+            && self.candidates.contains(&Escaping::Escaped)
+            && !self.layout.is_foreign;
+        if self.is_assumed {
+            self.candidates = vec![Escaping::Escaped];
+        }
+        Ok(())
     }
 
     fn check_structure(&self) -> Result<(), RowError> {
@@ -149,7 +151,7 @@ impl<'a> CsvSource<'a> {
     fn converter(&self) -> Converter<'a> {
         let mut converter = Converter::new(&self.options.syntax);
         converter.has_decimal_commas = self.layout.has_decimal_commas;
-        if self.escaping == Knowledge::Known(Escaping::Escaped) {
+        if self.layout.splitter.escaping == Escaping::Escaped {
             converter.program.get_or_insert(Program::Helenus);
         }
         converter
@@ -166,16 +168,25 @@ impl<'a> CsvSource<'a> {
     }
 }
 
-fn find_escaping(input: &mut Input<'_>, splitter: &mut Splitter, width: usize) -> Option<Escaping> {
-    loop {
+fn narrow(
+    candidates: &mut Vec<Escaping>,
+    input: &mut Input<'_>,
+    splitter: &mut Splitter,
+    width: usize,
+) {
+    while candidates.len() > 1 {
+        let examined = input
+            .parse(|bytes, is_complete| splitter.examine(candidates, bytes, is_complete, width));
         // The import reports an error when it gets there.
-        let evidence =
-            input.parse(|bytes, is_complete| splitter.examine(bytes, is_complete, width));
-        if let Evidence::Only(escaping) = evidence.ok()?? {
-            return Some(escaping);
-        }
+        let Ok(Some(_)) = examined else { return };
         input.consume(splitter.length);
     }
+}
+
+/// Returns whether a field that was read as `text` by cqlsh's rules may be a name such as `\\host`.
+fn may_be_host(field: &SplitField, text: &str) -> bool {
+    let name = text.strip_prefix('\\').filter(|_| !field.is_quoted);
+    name.is_some_and(|name| name.starts_with(char::is_alphanumeric))
 }
 
 impl Source for CsvSource<'_> {
@@ -211,25 +222,22 @@ impl Source for CsvSource<'_> {
         let splitter = &mut self.layout.splitter;
         self.input.consume(std::mem::take(&mut splitter.length));
         self.is_ambiguous = false;
-        if let Knowledge::Known(escaping) = self.escaping {
+        if let [escaping] = self.candidates[..] {
             let read =
                 self.input.parse(|bytes, is_complete| splitter.read(escaping, bytes, is_complete));
             return Ok(read?.is_some());
         }
-        match self.input.parse(|bytes, is_complete| splitter.examine(bytes, is_complete, width))? {
-            None => return Ok(false),
-            Some(Evidence::None) => {}
-            Some(Evidence::Only(escaping)) => self.escaping = Knowledge::Known(escaping),
-            Some(Evidence::Ambiguous) if self.escaping == Knowledge::Unknowable => {
-                self.is_ambiguous = true;
-            }
-            Some(Evidence::Ambiguous) => {
-                self.escaping = self.look_ahead()?;
-                self.layout.splitter.length = 0;
-                return self.advance();
-            }
+        let candidates = &mut self.candidates;
+        let readings = self
+            .input
+            .parse(|bytes, is_complete| splitter.examine(candidates, bytes, is_complete, width))?;
+        self.is_ambiguous = readings == Some(Readings::Several);
+        if self.is_ambiguous && !self.has_looked_ahead {
+            self.look_ahead()?;
+            self.layout.splitter.length = 0;
+            return self.advance();
         }
-        Ok(true)
+        Ok(readings.is_some())
     }
 
     fn record(&self) -> (u64, &[u8]) {
@@ -249,7 +257,7 @@ impl Source for CsvSource<'_> {
         let all_text = self.input.text(splitter.all_text())?;
         let converter = self.converter();
         let null = self.options.syntax.style.null.as_str();
-        let is_escaped = self.escaping == Knowledge::Known(Escaping::Escaped);
+        let is_escaped = splitter.escaping == Escaping::Escaped;
         let quotes_nulls = self.quotes_nulls();
         let is_detected = self.options.format == Format::Detected && !has_text_marks;
         for (position, (split, column)) in splitter.fields.iter().zip(columns).enumerate() {
@@ -273,6 +281,9 @@ impl Source for CsvSource<'_> {
             }
             if text == "\\N" && !split.is_quoted && !is_escaped && is_detected {
                 return Err(RowError::NullMarker);
+            }
+            if self.is_assumed && may_be_host(split, text) {
+                return Err(RowError::Backslash);
             }
             let field = &self.fields.all[index];
             let text = text.strip_prefix(TEXT_MARK).filter(|_| *has_text_marks).unwrap_or(text);

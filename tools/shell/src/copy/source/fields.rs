@@ -42,7 +42,7 @@ pub(in crate::copy) struct Fields {
 }
 
 /// Removes what differs between `First Name`, `firstName` and `first_name`.
-fn fold(name: &str) -> String {
+pub(in crate::copy) fn fold(name: &str) -> String {
     let is_separator = |character: char| character.is_whitespace() || "_-\"".contains(character);
     name.to_lowercase().replace(is_separator, "")
 }

@@ -11,12 +11,12 @@ use crate::copy::error::{CopyUsageError, InputError};
 use crate::copy::format::{Format, TEXT_MARK};
 use crate::copy::notes;
 use crate::copy::options::CopyOptions;
-use crate::copy::value::{has_decimal_comma, is_text};
+use crate::copy::value::{Converter, has_decimal_comma, is_text};
 use crate::error::ShellError;
 
 const DELIMITERS: [u8; 4] = *b",;\t|";
 /// The number of records in which the header is expected.
-const SAMPLE_RECORDS: usize = 50;
+pub(in crate::copy) const SAMPLE_RECORDS: usize = 50;
 
 /// How the records of a file are laid out.
 pub(super) struct Layout {
@@ -41,7 +41,13 @@ struct Line {
     start: usize,
     end: usize,
     texts: Vec<String>,
-    is_all_quoted: bool,
+    is_quoted: Vec<bool>,
+}
+
+impl Line {
+    fn is_all_quoted(&self) -> bool {
+        !self.is_quoted.contains(&false)
+    }
 }
 
 /// The first records of a file, split at one delimiter.
@@ -93,7 +99,9 @@ pub(super) fn find_layout(
     for index in 0..candidates {
         for (number, sample) in samples.iter().enumerate() {
             let fit = sample.lines.get(index).map_or(Fit::None, |line| fit(line, fields));
-            if fit > best.0 && (is_expected || sample.may_have_header_at(index, fit)) {
+            let may_be_header =
+                || sample.may_have_header_at(index, fit) && !sample.is_row(index, options, fields);
+            if fit > best.0 && (is_expected || may_be_header()) {
                 best = (fit, number, index);
             }
         }
@@ -158,18 +166,25 @@ fn fit(line: &Line, fields: &Fields) -> Fit {
     }
 }
 
-/// Returns whether `line` has the names of several columns in their places, or a key's in other letters.
-fn is_partly_header(line: &Line, fields: &Fields) -> bool {
-    let pairs = line.texts.iter().zip(&fields.positional);
-    let mut named = pairs.filter_map(|(text, meaning)| match meaning {
-        Meaning::Field(index) if fields.resolve(text) == Some(*meaning) => Some((text, index)),
-        _ => None,
-    });
-    let is_key_title = |(text, index): (&String, &usize)| {
-        fields.keys.contains(index) && *text != fields.all[*index].name
+/// Returns whether `line`, read as a row, has a valid value of another type than text.
+fn has_typed_value(line: &Line, options: &CopyOptions, fields: &Fields) -> bool {
+    let converter = Converter::new(&options.syntax);
+    let is_value = |(text, meaning): (&String, &Meaning)| {
+        let Meaning::Field(index) = meaning else { return false };
+        let ty = &fields.all[*index].ty;
+        !is_text(ty)
+            && fields.resolve(text).is_none()
+            && converter.convert(ty, text, &mut Vec::new()).is_ok()
     };
     line.texts.len() == fields.positional.len()
-        && (named.clone().count() > 1 || named.any(is_key_title))
+        && line.texts.iter().zip(&fields.positional).any(is_value)
+}
+
+/// Returns whether `line` has the width of a row, and the name of a column in its place.
+fn is_partly_header(line: &Line, fields: &Fields) -> bool {
+    let is_name = |(text, meaning): (&String, &Meaning)| fields.resolve(text) == Some(*meaning);
+    line.texts.len() == fields.positional.len()
+        && line.texts.iter().zip(&fields.positional).any(is_name)
 }
 
 impl Sample {
@@ -190,8 +205,8 @@ impl Sample {
             }
             let texts = splitter.texts().map(|text| String::from_utf8_lossy(text).into_owned());
             let end = start + splitter.length;
-            let is_all_quoted = splitter.is_all_quoted();
-            lines.push(Line { start, end, texts: texts.collect(), is_all_quoted });
+            let is_quoted = splitter.fields.iter().map(|field| field.is_quoted).collect();
+            lines.push(Line { start, end, texts: texts.collect(), is_quoted });
             start = end + input.preamble_length(end);
         }
         let is_default = delimiter == options.default_delimiter(Path::new(&input.name));
@@ -225,6 +240,26 @@ impl Sample {
         }
     }
 
+    /// Returns whether the line at `index` is a row, although it has names of columns.
+    fn is_row(&self, index: usize, options: &CopyOptions, fields: &Fields) -> bool {
+        has_typed_value(&self.lines[index], options, fields) || self.is_marked_as_row(index, fields)
+    }
+
+    /// Returns whether the line at `index` has a name in quotes that nothing but its being a name
+    /// explains. That is how an export marks a row that resembles a header.
+    fn is_marked_as_row(&self, index: usize, fields: &Fields) -> bool {
+        let line = &self.lines[index];
+        let neighbor = self.lines.get(index + 1).filter(|_| line.texts.len() == 1);
+        let is_mark = |((text, is_quoted), meaning): ((&String, &bool), &Meaning)| {
+            *is_quoted
+                && matches!(meaning, Meaning::Field(index) if is_text(&fields.all[*index].ty))
+                && !text.contains(char::is_whitespace)
+                && fields.resolve(text).is_some()
+        };
+        !neighbor.unwrap_or(line).is_all_quoted()
+            && line.texts.iter().zip(&line.is_quoted).zip(&fields.positional).any(is_mark)
+    }
+
     /// Returns whether no line before the one at `index` looks like a row.
     fn has_title_above(&self, index: usize) -> bool {
         let width = self.lines[index].texts.len();
@@ -253,6 +288,7 @@ impl Sample {
         }
         if (options.header, options.skip_rows, has_announcement) == (None, 0, false)
             && self.lines.first().is_some_and(|line| is_partly_header(line, fields))
+            && !self.is_row(0, options, fields)
         {
             return Err(input.error(InputError::PartialHeader));
         }
@@ -299,7 +335,7 @@ impl Sample {
         let layout = self.into_layout(columns, input, options, fields);
         Ok(Layout {
             header,
-            has_quoted_header: line.is_all_quoted,
+            has_quoted_header: line.is_all_quoted(),
             has_text_marks: layout.has_text_marks || names.first().is_some_and(is_marked),
             is_foreign: layout.is_foreign || is_foreign,
             ..layout

@@ -3,12 +3,15 @@
 //! `csv-core` reads standard CSV. It honors an escape character only inside quotes, whereas cqlsh and
 //! PostgreSQL also write one outside, so those records are read here.
 
+use std::hash::{BuildHasher, Hash, Hasher};
 use std::ops::Range;
 
 use csv_core::{ReadFieldResult, ReaderBuilder, Terminator};
+use foldhash::quality::FixedState;
 
 use crate::copy::format::Format;
 use crate::copy::options::CopyOptions;
+use crate::copy::value::Program;
 
 /// If one reading of a record is right, another that is still open this far behind it is wrong.
 const OVERRUN_BYTES: usize = 1 << 20;
@@ -33,17 +36,24 @@ pub(super) enum Escaping {
     Standard,
     /// After the escape character, as in cqlsh.
     Escaped,
+    /// After the escape character, which is an ordinary character outside quotes, as in DSBulk.
+    EscapedInQuotes,
     /// After a backslash, which also spells control characters. There are no quotes.
     Text,
 }
 
 impl Escaping {
+    /// Those that a file's content can show.
+    pub(super) const DETECTED: [Escaping; 3] =
+        [Escaping::Standard, Escaping::Escaped, Escaping::EscapedInQuotes];
+
     /// Returns the escaping that the options ask for, if any.
     pub(super) fn chosen_by(options: &CopyOptions) -> Option<Escaping> {
         match options.format {
             Format::Detected => None,
             Format::Text => Some(Escaping::Text),
             _ if options.escape() == options.quote => Some(Escaping::Standard),
+            _ if options.syntax.program == Some(Program::Dsbulk) => Some(Escaping::EscapedInQuotes),
             _ => Some(Escaping::Escaped),
         }
     }
@@ -54,20 +64,17 @@ impl Escaping {
 pub(super) enum Flaw {
     /// An escape character before a letter that PostgreSQL escapes.
     ControlEscape,
-    /// An escape character before another ordinary character.
+    /// An escape character before another ordinary character, or a quote that lacks one.
     StrayEscape,
     TextAfterQuote,
     UnclosedQuote,
 }
 
-/// What a record says about the escaping of its file.
+/// How many meanings a record has under the escapings that its file may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Evidence {
-    /// Its readings are the same, or all wrong.
-    None,
-    Only(Escaping),
-    /// It has several readings.
-    Ambiguous,
+pub(super) enum Readings {
+    AtMostOne,
+    Several,
 }
 
 pub(super) struct SplitField {
@@ -94,6 +101,8 @@ pub(super) struct Splitter {
     /// The size of the record, with its line end.
     pub(super) length: usize,
     pub(super) flaw: Option<Flaw>,
+    /// The escaping with which the record was read.
+    pub(super) escaping: Escaping,
     has_doubled_quote: bool,
 }
 
@@ -113,6 +122,7 @@ impl Splitter {
             fields: Vec::new(),
             length: 0,
             flaw: None,
+            escaping: Escaping::Standard,
             has_doubled_quote: false,
         }
     }
@@ -150,10 +160,11 @@ impl Splitter {
     ) -> Option<()> {
         self.fields.clear();
         self.flaw = None;
+        self.escaping = escaping;
         self.has_doubled_quote = false;
         let length = match escaping {
             Escaping::Standard => self.read_standard(bytes),
-            Escaping::Escaped | Escaping::Text => self.read_escaped(escaping, bytes),
+            _ => self.read_escaped(escaping, bytes),
         };
         if length.is_none() {
             self.flaw = Some(Flaw::UnclosedQuote);
@@ -162,48 +173,65 @@ impl Splitter {
         (length.is_some() || is_complete).then_some(())
     }
 
-    /// Like [`Self::read`], for a file whose records have `width` fields, and whose escaping is not
-    /// known. Leaves the standard reading, unless only the other is right.
+    /// Like [`Self::read`], for a file whose records have `width` fields, and whose escaping is one of
+    /// the `candidates`. If the record is valid in some of them, removes the others.
     pub(super) fn examine(
         &mut self,
+        candidates: &mut Vec<Escaping>,
         bytes: &[u8],
         is_complete: bool,
         width: usize,
-    ) -> Option<Evidence> {
-        let has_ended = self.read(Escaping::Standard, bytes, is_complete).is_some();
+    ) -> Option<Readings> {
+        let mut have_all_ended = self.read(candidates[0], bytes, is_complete).is_some();
         if !self.has_doubled_quote && !self.has_escape(&bytes[..self.length]) {
-            return has_ended.then_some(Evidence::None);
+            return have_all_ended.then_some(Readings::AtMostOne);
         }
-        let is_right = |this: &Self| this.flaw.is_none() && this.fields.len() == width;
-        let standard_length = is_right(self).then_some(self.length);
-        // cqlsh writes a quote outside quotes, after a backslash. A standard writer does not.
-        let is_bare =
-            |(field, text): (&SplitField, &[u8])| !field.is_quoted && text.contains(&self.quote);
-        let has_bare_quote = self.fields.iter().zip(self.texts()).any(is_bare);
-        let has_other_ended = self.read(Escaping::Escaped, bytes, is_complete).is_some();
-        let escaped_length = is_right(self).then_some(self.length);
-        let right_length = standard_length.or(escaped_length);
-        let is_settled = right_length.is_some_and(|length| length + OVERRUN_BYTES < bytes.len());
-        if !(has_ended && has_other_ended || is_settled) {
+        let mut valid = Vec::new();
+        let (mut is_settled, mut has_bare_quote, mut may_be_text) = (false, false, false);
+        for &escaping in candidates.iter() {
+            if escaping != self.escaping {
+                have_all_ended &= self.read(escaping, bytes, is_complete).is_some();
+            }
+            if self.flaw.is_none() && self.fields.len() == width {
+                valid.push((escaping, self.hash_values()));
+                is_settled |= self.length + OVERRUN_BYTES < bytes.len();
+                has_bare_quote |= escaping == Escaping::Standard && self.has_bare_quote();
+            }
+            may_be_text |= escaping == Escaping::Escaped
+                && self.flaw == Some(Flaw::ControlEscape)
+                && (self.delimiter == b'\t' || self.null == b"\\N");
+        }
+        if !have_all_ended && !is_settled {
             return None;
         }
-        let may_be_text = self.flaw == Some(Flaw::ControlEscape)
-            && (self.delimiter == b'\t' || self.null == b"\\N");
-        let count_escapes = |bytes| memchr::memchr_iter(self.escape, bytes).count();
-        let markers = self.fields.iter().filter(|field| field.is_null_marker).count();
-        let escapes_only_markers =
-            count_escapes(&bytes[..self.length]) == markers * count_escapes(&self.null);
-        let evidence = match (standard_length, escaped_length) {
-            (None, Some(_)) => return Some(Evidence::Only(Escaping::Escaped)),
-            (Some(_), Some(_)) if has_bare_quote => return Some(Evidence::Only(Escaping::Escaped)),
-            (Some(_), Some(_)) if escapes_only_markers => Evidence::None,
-            (Some(_), Some(_)) => Evidence::Ambiguous,
-            (Some(_), None) if may_be_text => Evidence::Ambiguous,
-            (Some(_), None) => Evidence::Only(Escaping::Standard),
-            (None, None) => Evidence::None,
+        // cqlsh writes a quote outside quotes, after a backslash. A standard writer does not.
+        if has_bare_quote && valid.iter().any(|(escaping, _)| *escaping == Escaping::Escaped) {
+            valid.retain(|(escaping, _)| *escaping == Escaping::Escaped);
+        }
+        let Some(&(first, first_hash)) = valid.first() else {
+            self.read(candidates[0], bytes, true);
+            return Some(Readings::AtMostOne);
         };
-        self.read(Escaping::Standard, bytes, true);
-        Some(evidence)
+        self.read(first, bytes, true);
+        if may_be_text {
+            return Some(Readings::Several);
+        }
+        candidates.retain(|candidate| valid.iter().any(|(escaping, _)| escaping == candidate));
+        let are_equal = valid.iter().all(|(_, hash)| *hash == first_hash);
+        Some(if are_equal { Readings::AtMostOne } else { Readings::Several })
+    }
+
+    fn hash_values(&self) -> u64 {
+        let mut hasher = FixedState::default().build_hasher();
+        for (field, text) in self.fields.iter().zip(self.texts()) {
+            (!field.is_null_marker).then_some(text).hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+
+    fn has_bare_quote(&self) -> bool {
+        let mut fields = self.fields.iter().zip(self.texts());
+        fields.any(|(field, text)| !field.is_quoted && text.contains(&self.quote))
     }
 
     fn push_field(&mut self, field: SplitField) {
@@ -281,9 +309,10 @@ impl Splitter {
                 offset += bytes[offset..].iter().take_while(|byte| **byte == b' ').count();
             }
             let (raw_start, text_start) = (offset, written);
-            let is_quoted = escaping == Escaping::Escaped && *bytes.get(offset)? == self.quote;
+            let is_quoted = escaping != Escaping::Text && *bytes.get(offset)? == self.quote;
             offset += usize::from(is_quoted);
             let mut is_open = is_quoted;
+            let has_escapes = is_quoted || escaping != Escaping::EscapedInQuotes;
             // The offset after the last byte that was quoted or escaped.
             let mut literal_end = offset;
             let mut quoted_end = offset;
@@ -291,7 +320,7 @@ impl Splitter {
             let terminator = loop {
                 let mut byte = *bytes.get(offset)?;
                 offset += 1;
-                if byte == self.escape {
+                if byte == self.escape && has_escapes {
                     let escaped;
                     (byte, escaped) = self.unescape(escaping, *bytes.get(offset)?);
                     flaw = flaw.max(escaped);
@@ -303,6 +332,8 @@ impl Splitter {
                     continue;
                 } else if !is_open && (byte == self.delimiter || byte == self.line_end) {
                     break byte;
+                } else if !has_escapes && byte == self.quote {
+                    flaw = Some(Flaw::StrayEscape);
                 }
                 if written == self.text.len() {
                     self.grow(bytes);

@@ -59,7 +59,7 @@ pub(super) fn parse(
                 (first, second) => first.or(second),
             }
         }
-        Some(Program::Helenus) | None => read(SingleQuotes::Doubled),
+        Some(Program::Helenus | Program::Dsbulk) | None => read(SingleQuotes::Doubled),
     };
     result.map_err(|failure| match failure {
         Failure::Structure(problem) => problem.of(field, ty),
