@@ -12,8 +12,8 @@ impl Session {
     /// Until then, the previous version of your program can still open the directory. Afterwards it
     /// cannot, so call this once you will not roll back. A new directory needs no call.
     ///
-    /// A directory of release 0.9 opens only with `cluster.upgrade_all_at_once` in the
-    /// [`Config`](crate::Config), after which that release refuses it.
+    /// A directory of a release before 0.11, or one that 0.11 has not finalized, opens only with
+    /// `cluster.upgrade_all_at_once` in the [`Config`](crate::Config). That cannot be rolled back.
     ///
     /// # Errors
     ///

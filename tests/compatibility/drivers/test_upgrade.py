@@ -2,7 +2,7 @@
 
 The older binary is this one at an earlier feature level, unless PREVIOUS_BINARY names a real one.
 
-Also the all-at-once upgrade of three nodes of release 0.9.0, if LEGACY_BINARY names its binary.
+Also the all-at-once upgrade of three nodes of release 0.10.0, if LEGACY_BINARY names its binary.
 """
 
 import contextlib
@@ -28,11 +28,6 @@ ENABLE_CDC = "ALTER TABLE k.t WITH cdc = true"
 REPLICATION = "replication = {'class': 'SimpleStrategy', 'replication_factor': 3}"
 # The statements that each feature level introduces. None depends on another.
 NEW_STATEMENTS = {
-    4: [
-        "CREATE CUSTOM INDEX ON k.other (name) USING 'fulltext_index'",
-        "CREATE MATERIALIZED VIEW k.either AS SELECT * FROM k.other WHERE b IS NOT NULL AND (n = 1 OR n = 2) "
-        "PRIMARY KEY (b, a)",
-    ],
     5: [
         "ALTER TABLE k.other WITH allow_future_timestamps = true",
         "CREATE CUSTOM INDEX ON k.other (note) USING 'fulltext_index' WITH OPTIONS = {'ascii': 'true'}",
@@ -277,11 +272,14 @@ def test_rolling_upgrade_and_rollback(tmp_path, imitated_level):
         print(f"{len(load.acknowledged)} acknowledged writes, no failed request")
 
 
-needs_legacy = pytest.mark.skipif(not LEGACY_BINARY, reason="the upgrade suite builds release 0.9.0")
+needs_legacy = pytest.mark.skipif(not LEGACY_BINARY, reason="the upgrade suite builds release 0.10.0")
 
 
 @needs_legacy
-def test_upgrade_all_at_once(tmp_path):
+@pytest.mark.parametrize("is_unfinalized", [False, True])
+def test_upgrade_all_at_once(tmp_path, is_unfinalized):
+    """The old cluster runs release 0.10 or, if `is_unfinalized`, 0.11 at the level of 0.10."""
+    old_binary = PREVIOUS_BINARY if is_unfinalized else LEGACY_BINARY
     settings = [f"timeouts.{kind}_request_timeout=20s" for kind in ("read", "write")]
     nodes = Nodes(tmp_path, count=4, settings=settings)
     first, second, third, newcomer = nodes.members
@@ -322,10 +320,20 @@ def test_upgrade_all_at_once(tmp_path):
             session.execute("CREATE TABLE k.t (a int PRIMARY KEY, b int)")
             session.execute("CREATE TABLE k.counts (a int PRIMARY KEY, n counter)")
             session.execute("CREATE INDEX ON k.t (b) USING 'sai'")
+            session.execute("CREATE TABLE k.points (a int PRIMARY KEY, e vector<float, 2>)")
+            session.execute("CREATE INDEX ON k.points (e) USING 'sai'")
+            for point in range(POINTS):
+                session.execute(quorum(f"INSERT INTO k.points (a, e) VALUES ({point}, [{point}, 9])"))
         write(range(1, 21))
-        first.command("flush")
-        assert_refused(newcomer, BINARY, "the cluster still runs at feature level 2")
+        for member in members:
+            member.command("flush")
+        assert_refused(newcomer, BINARY, "the cluster still runs at feature level 3")
         assert len(describe(first)["members"]) == 3
+        if is_unfinalized:
+            for member in members:
+                assert member.stop() == 0
+                start(member, old_binary)
+                await_cluster()
 
         # The third node keeps running the old release, so the others wait and can return to it.
         for member in (first, second):
@@ -337,7 +345,7 @@ def test_upgrade_all_at_once(tmp_path):
             wait_for(lambda: f"needs these members: {third.address}:{nodes.internode_port} (" in member.log())
         for member in (first, second):
             member.kill()
-            start(member, LEGACY_BINARY)
+            start(member, old_binary)
         await_cluster()
 
         # These writes are left in commit logs, in Paxos state, and in hints for the third node.
@@ -348,7 +356,7 @@ def test_upgrade_all_at_once(tmp_path):
         for member in members:
             start(member, BINARY, all_at_once)
         await_cluster()
-        assert all(describe(member)["feature_level"] == 3 for member in members)
+        assert all(describe(member)["feature_level"] == 4 for member in members)
 
         session = nodes.session(third)
         local_keys = SimpleStatement("SELECT a FROM k.t", consistency_level=ConsistencyLevel.ONE)
@@ -357,11 +365,14 @@ def test_upgrade_all_at_once(tmp_path):
         assert session.execute(quorum("SELECT sum(n) FROM k.counts")).one() == (40,)
         assert {row.a for row in session.execute(quorum("SELECT a FROM k.t WHERE b = 7"))} == {7, -7}
         assert not session.execute(quorum("INSERT INTO k.t (a, b) VALUES (-40, 0) IF NOT EXISTS")).was_applied
+        for point in range(POINTS):
+            search = f"SELECT a FROM k.points ORDER BY e ANN OF [{point}, 9] LIMIT 1"
+            assert session.execute(quorum(search)).one() == (point,)
         session.execute("ALTER TABLE k.t WITH transactional_mode = 'full'")
         session.cluster.shutdown()
 
         assert third.stop() == 0
-        assert_refused(third, LEGACY_BINARY, "is at feature level 3, but this binary supports only")
+        assert_refused(third, LEGACY_BINARY, "is at feature level 4, but this binary supports only")
         start(third, BINARY)
         await_cluster()
         first.command("finalizeupgrade")

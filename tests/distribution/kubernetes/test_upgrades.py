@@ -7,18 +7,18 @@ from kube import VALUES, load_image, run, wait_until
 from load import Load
 
 
-def test_upgrade_from_0_10_0_and_rollback(release):
-    load_image("0.10.0")
+def test_upgrade_from_0_11_0_and_rollback(release):
+    load_image("0.11.0")
     chart = f"{os.environ['PREVIOUS_SOURCE']}/config/helm/helenus"
     script = r"--set=initScripts.roles\.cql=CREATE ROLE app;"
-    release.helm("install", chart, f"--set={VALUES},image.tag=0.10.0", script)
+    release.helm("install", chart, f"--set={VALUES},image.tag=0.11.0", script)
     release.wait_healthy()
     with Load(release):
         release.upgrade("--set=image.tag=test")
         release.wait_rolled_out()
         release.helm("rollback")
         release.wait_rolled_out()
-        assert "0.10.0" in release.admin(0, "--version")
+        assert "0.11.0" in release.admin(0, "--version")
         release.upgrade("--set=image.tag=test")
         release.wait_rolled_out()
         release.admin(0, "finalizeupgrade")

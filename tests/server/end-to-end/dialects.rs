@@ -2,7 +2,7 @@
 
 use cql_lite::wire::Response;
 use helenus_client::raw::RawClient;
-use helenus_launcher::{Node, TempDir, command, free_address, seeds_setting};
+use helenus_launcher::{Node, TempDir, free_address, seeds_setting};
 
 use crate::admin::helenus_ok;
 use crate::demo::wait_until;
@@ -42,26 +42,6 @@ fn cassandra_dialect_is_named_and_only_the_shell_may_explain() {
         assert_eq!(message.matches("Hint:").count(), 1, "{message}");
         assert!(message.contains("cql.dialect"), "{message}");
     }
-}
-
-#[test]
-fn new_filters_wait_for_their_feature_level() {
-    let (dir, address) = (TempDir::new(), free_address());
-    let mut older = command(dir.path(), address, &["cql.dialect=scylladb"]);
-    older.env("TEST_HELENUS_FEATURE_LEVEL", "3");
-    let mut node = Node::spawn_command(older, address);
-    node.wait_until_ready();
-    let mut client = RawClient::open_as(address, None);
-    create_table(&mut client);
-    let view = |filter: &str| {
-        format!("CREATE MATERIALIZED VIEW k.v AS SELECT * FROM k.t WHERE {filter} PRIMARY KEY (k)")
-    };
-    let query = "SELECT * FROM k.t WHERE v LIKE 'a_b' ALLOW FILTERING";
-    for statement in [&view("v LIKE 'a_b'"), &view("(v = 'a' OR k = 1)"), query] {
-        let message = error(&mut client, statement);
-        assert!(message.contains("needs feature level 4"), "{statement}: {message}");
-    }
-    client.run(&view("v IS NULL"));
 }
 
 #[test]

@@ -169,7 +169,8 @@ fn encrypted_data_directories_of_every_release_open() {
 #[test]
 fn embedded_databases_of_every_release_keep_their_single_copy() {
     for (dir, checks) in recordings("embedded.tar.gz") {
-        let settings: Vec<&str> = checks.settings.iter().map(String::as_str).collect();
+        let mut settings: Vec<&str> = checks.settings.iter().map(String::as_str).collect();
+        settings.push(ALL_AT_ONCE);
         let node = Node::start(dir.path(), &settings);
         for check in &checks.stored {
             check.run(&node).unwrap();
@@ -328,6 +329,21 @@ impl OldCluster {
 }
 
 #[test]
+fn directory_of_release_0_10_is_refused_untouched_without_the_setting() {
+    let (dir, checks) = extract(&releases_dir().join("0.10.0/embedded.tar.gz"));
+    let settings: Vec<&str> = checks.settings.iter().map(String::as_str).collect();
+    let data_files = || {
+        let mut files = read_files(&dir.path().join("data"));
+        files.retain(|path, _| !path.ends_with("LOCK"));
+        files
+    };
+    let before = data_files();
+    let (code, error) = Node::start_failing(dir.path(), &settings);
+    assert!(code == 1 && error.contains("is at feature level 3"), "{error}");
+    assert!(error.contains("cluster.upgrade_all_at_once") && data_files() == before, "{error}");
+}
+
+#[test]
 fn old_directory_is_untouched_until_every_member_is_there() {
     let cluster = OldCluster::extract();
     let before = cluster.files(0);
@@ -362,7 +378,7 @@ fn upgrade_continues_after_a_crash_between_the_commitments_of_its_members() {
 
     let before = cluster.files(0);
     let mut first = cluster.spawn(0, &[ALL_AT_ONCE]);
-    first.wait_for_log("This node can no longer return to release 0.9");
+    first.wait_for_log("This node can no longer return to the old release");
     assert!(cluster.files(0) == before);
     let mut second = cluster.spawn(1, &[ALL_AT_ONCE]);
     first.wait_until_ready();

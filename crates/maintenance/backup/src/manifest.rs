@@ -180,6 +180,12 @@ impl FileEntry {
 }
 
 impl Manifest {
+    /// Returns whether the backup's SSTables lack the current formats, and its cluster state the
+    /// required authenticator.
+    pub(crate) fn predates_level_4(&self) -> bool {
+        self.feature_level < 4
+    }
+
     /// Creates a manifest without keyspaces or nodes.
     pub fn new(name: &str, now_micros: i64, cluster: ClusterId, state: &ClusterState) -> Manifest {
         let written = state.written_level();

@@ -266,8 +266,7 @@ impl GossipService {
     /// Runs a shadow round against `seeds` for at most `timeout`. Returns `None` if the service has
     /// stopped.
     ///
-    /// The result includes the seed lists that empty seeds have reported. Release 0.9.0 reports
-    /// none.
+    /// The result includes the seed lists that empty seeds have reported.
     pub async fn shadow_round(
         &self,
         seeds: Vec<SocketAddr>,
@@ -389,8 +388,7 @@ fn new_state_machine(
     Gossiper::new(config, local, seeds, options.random.clone(), options.clock.monotonic())
 }
 
-/// Encodes a seed as a digest of a shadow ACK. Release 0.9.0 ignores those digests, but would
-/// reject a message with a new field.
+/// Encodes a seed as a digest of a shadow ACK.
 fn encode_seed(seed: &SocketAddr) -> GossipDigest {
     let (family, ip) = match seed.ip() {
         IpAddr::V4(ip) => (4, ip.to_ipv6_mapped()),

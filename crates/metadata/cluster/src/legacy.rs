@@ -79,7 +79,7 @@ pub enum UpgradeStage {
     /// The old release can still open its data directory.
     #[n(0)]
     Waiting,
-    /// Release 0.9 refuses its data directory.
+    /// Its data directory requires [`BASE_LEVEL`].
     #[n(1)]
     Committed,
     /// It knows that every member is committed, or its cluster was upgraded before it started.
@@ -93,7 +93,7 @@ pub struct GetUpgradeStatus;
 
 impl Rpc for GetUpgradeStatus {
     const VERB: Verb = Verb::UpgradeStatus;
-    // It is sent at any level. An older release rejects the verb, and so counts as missing.
+    // It is sent at any level. A node that rejects the verb counts as missing.
     const FEATURE_LEVEL: u32 = BASE_LEVEL;
     type Response = UpgradeStatus;
 }
@@ -116,4 +116,8 @@ pub struct UpgradeStatus {
     /// The members that must take part, at their last known addresses and without their tokens.
     #[cbor(n(4), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
     pub members: Vec<Member>,
+    /// The [`BASE_LEVEL`] of the node's release, to which `stage` refers. Release 0.11 omits it, and
+    /// reports that an upgrade to level 3 is complete.
+    #[n(5)]
+    pub level: Option<u32>,
 }

@@ -16,20 +16,6 @@ pub use helenus_internode::BASE_LEVEL;
 
 /// The highest feature level (disk and wire formats) that this build supports.
 pub const FEATURE_LEVEL: u32 = 5;
-/// The feature level from which coordinators request partial aggregates of decimals and expressions.
-pub const EXACT_AGGREGATES_LEVEL: u32 = 4;
-/// The feature level from which replicas compute the digests of scans.
-pub const SCAN_DIGEST_LEVEL: u32 = 4;
-/// The feature level from which the cluster records its [authentication](crate::authentication).
-pub const AUTHENTICATION_LEVEL: u32 = 4;
-/// The feature level from which SSTables have column blocks of the current format, store large values
-/// apart from their rows, and have a filter of their partition headers.
-pub const SSTABLE_FORMATS_LEVEL: u32 = 4;
-/// The feature level from which tables may have text indexes, and one ranked search covers several
-/// token ranges.
-pub const SEARCH_LEVEL: u32 = 4;
-/// The level from which a view can have `OR`, and a `LIKE` pattern wildcards anywhere.
-pub const FILTER_LEVEL: u32 = 4;
 /// The level from which the analyzers of text indexes fold accents.
 pub const FOLDING_LEVEL: u32 = 5;
 /// The level from which a backup has log tails and records what it lacks, and the nodes of a restore

@@ -231,7 +231,7 @@ pub struct MemberReport {
     /// The highest feature level that the running binary supports.
     #[cbor(n(4), default)]
     pub(super) feature_level: u32,
-    /// Whether it rejects writes until it is restarted. Release 0.9.0 does not report this.
+    /// Whether it rejects writes until it is restarted.
     #[n(5)]
     pub(super) is_drained: Option<bool>,
 }

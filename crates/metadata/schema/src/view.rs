@@ -143,12 +143,6 @@ impl View {
         relations.join(" AND ")
     }
 
-    /// Returns whether a node of release 0.10 can decode the view.
-    pub fn suits_older_peers(&self) -> bool {
-        use ViewOperator::{And, Or, Wildcards};
-        !self.restrictions.iter().any(|part| matches!(part.operator, Wildcards | Or | And))
-    }
-
     /// Returns the conditions that must all hold, or `None` if the postfix notation is malformed.
     fn conditions(&self) -> Option<Vec<BooleanExpression<&ViewRestriction>>> {
         let mut stack: Vec<(BooleanExpression<_>, usize)> = Vec::new();

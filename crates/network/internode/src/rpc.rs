@@ -11,7 +11,7 @@ use minicbor::{Decode, Encode};
 use super::verb::Verb;
 
 /// The lowest feature level at which this build runs: that of the previous release.
-pub const BASE_LEVEL: u32 = 3;
+pub const BASE_LEVEL: u32 = 4;
 
 /// A request between nodes. CONTRIBUTING.md has an example.
 ///

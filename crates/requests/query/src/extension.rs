@@ -10,7 +10,6 @@ use cql_lite::ast;
 use cql_lite::types::CqlType;
 use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
-use helenus_cluster::members::FILTER_LEVEL;
 use helenus_coordinator::config::TIMEOUT_MAX;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, ErrorKind, Result};
@@ -24,7 +23,6 @@ use crate::modify::ModifyPlan;
 use crate::prepared::{Extension, Plan, Prepared};
 use crate::rate_limit;
 use crate::request::Request;
-use crate::schema_change::require_level;
 use crate::services::Services;
 use crate::term::{Environment, Receiver, Term, TermCompiler};
 
@@ -53,9 +51,6 @@ impl Extension {
         let Request { services, options, .. } = *request;
         if let Some(warning) = self.warning {
             writer.warn(warning.to_owned());
-        }
-        if self.may_have_wildcards {
-            require_level(&services.metadata.state(), FILTER_LEVEL, "LIKE in this dialect")?;
         }
         if rate_limit::applies_to(&prepared.plan) {
             // A client without the permission must not use up the limit of others.

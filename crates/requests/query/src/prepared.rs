@@ -27,7 +27,6 @@ use super::modify::{
     ModifyPlan, check_batch, compile_attributes, prepare_delete, prepare_insert, prepare_update,
     previous_row_specs,
 };
-use super::restriction::Filter;
 use super::select::{self, SelectPlan};
 use super::term::{Markers, Term, TermCompiler};
 use super::transaction::{self, TransactionPlan};
@@ -490,9 +489,6 @@ impl<'a> Planner<'a> {
             }
             plan => plan?,
         };
-        if plan.restrictions.all_filters().any(Filter::is_like) {
-            self.signature.extension.get_or_insert_default().may_have_wildcards = true;
-        }
         Ok(Plan::Select(StripedArc::new(plan)))
     }
 
@@ -754,8 +750,6 @@ pub(crate) struct Extension {
     pub(crate) timeout: Option<Term>,
     /// The warning of every execution.
     pub(crate) warning: Option<&'static str>,
-    /// Whether replicas may be sent a `LIKE` pattern with wildcards anywhere.
-    pub(crate) may_have_wildcards: bool,
 }
 
 pub(crate) fn batch_member_timeout_error() -> Error {

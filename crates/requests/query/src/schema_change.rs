@@ -6,7 +6,7 @@ use std::time::Duration;
 use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
 use helenus_cluster::future_timestamps;
-use helenus_cluster::members::{FILTER_LEVEL, FOLDING_LEVEL, SEARCH_LEVEL};
+use helenus_cluster::members::FOLDING_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
@@ -50,16 +50,12 @@ fn check_feature_level(state: &ClusterState, plan: &DdlPlan) -> Result<()> {
     for change in &plan.changes {
         let helenus_schema::Change::PutTable(table) = change else { continue };
         for index in table.indexes.iter().filter(|index| index.word_analyzer().is_some()) {
-            require_level(state, SEARCH_LEVEL, "A text index")?;
             if index.options.contains_key(Index::ASCII_OPTION) {
                 require_level(state, FOLDING_LEVEL, "The option 'ascii' of a text index")?;
             }
         }
         if table.options.allows_future_timestamps() {
             require_level(state, future_timestamps::LEVEL, "allow_future_timestamps")?;
-        }
-        if table.view.as_ref().is_some_and(|view| !view.suits_older_peers()) {
-            require_level(state, FILTER_LEVEL, "A view with OR, or with this LIKE pattern,")?;
         }
     }
     Ok(())
@@ -82,7 +78,7 @@ fn upgrade_new_analyzers(state: &ClusterState, plan: &mut DdlPlan) {
 }
 
 /// Rejects `feature` while a node that lacks it may be a member.
-pub(crate) fn require_level(state: &ClusterState, level: u32, feature: &str) -> Result<()> {
+fn require_level(state: &ClusterState, level: u32, feature: &str) -> Result<()> {
     if state.feature_level < level {
         return Err(Error::invalid(format!(
             "{feature} needs feature level {level}; upgrade every node, and then run \

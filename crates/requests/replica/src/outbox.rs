@@ -518,8 +518,7 @@ fn entry_bytes(state: &ClusterState, mutation: &[u8]) -> usize {
         if generation(state, table).is_none() {
             continue;
         }
-        // Each table counts the whole mutation, as it does on a replica of release 0.9.0. Its
-        // further updates repeat only the header.
+        // Each table counts the whole mutation. Its further updates repeat only the header.
         bytes += if previous == Some(table) { parsed.header().len() } else { mutation.len() };
         bytes += ENTRY_OVERHEAD_BYTES;
         previous = Some(table);

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_internode::{OneWay, Rpc, Verb};
+use helenus_internode::{BASE_LEVEL, OneWay, Rpc, Verb};
 use helenus_platform::collections::SortedMap;
 use helenus_platform::cpu_shares::LevelId;
 use helenus_platform::memory::MemoryPool;
@@ -31,7 +31,7 @@ pub struct ClientLeft {
 
 impl Rpc for ClientLeft {
     const VERB: Verb = Verb::ClientLeft;
-    const FEATURE_LEVEL: u32 = 4;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
     type Response = OneWay;
 }
 

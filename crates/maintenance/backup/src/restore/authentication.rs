@@ -1,7 +1,6 @@
 //! Keeps a restore from opening the data of a cluster that required a login.
 
 use helenus_auth::config::Authenticator;
-use helenus_cluster::members::AUTHENTICATION_LEVEL;
 use helenus_cluster::state::ClusterState;
 
 use crate::context::BackupContext;
@@ -22,11 +21,9 @@ pub(super) fn check(
     }
     let required = source_authenticator(source)?;
     let mut weakest = context.authenticator;
-    if state.feature_level >= AUTHENTICATION_LEVEL {
-        for member in restore_members::survivors(state) {
-            if member.host_id != context.metadata.host_id() {
-                weakest = weakest.min(state.authentication.required_of(&member.host_id));
-            }
+    for member in restore_members::survivors(state) {
+        if member.host_id != context.metadata.host_id() {
+            weakest = weakest.min(state.authentication.required_of(&member.host_id));
         }
     }
     if weakest >= required {
@@ -49,7 +46,7 @@ fn source_authenticator(source: &RestoreSource) -> Result<Authenticator> {
             let known = weaker.into_iter().find(|weaker| weaker.to_string() == *name);
             known.unwrap_or(Authenticator::Password)
         }
-        (None, Some(base)) if manifest.feature_level >= AUTHENTICATION_LEVEL => {
+        (None, Some(base)) if !manifest.predates_level_4() => {
             base.state(&manifest.name)?.authentication.required
         }
         // An older backup does not say, but a cluster that requires a login has a role that can.

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use helenus_cluster::members::SSTABLE_FORMATS_LEVEL;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_jobs::task::Task;
@@ -197,7 +196,7 @@ impl FileLoader<'_> {
     fn needs_no_rewrite(&self, load: &TableLoad<'_>) -> bool {
         // Only a backup has checksums of whole files.
         self.source.id.name.is_some()
-            && self.source.manifest.feature_level >= SSTABLE_FORMATS_LEVEL
+            && !self.source.manifest.predates_level_4()
             && load.mapping.columns.iter().all(|(source, target)| source == target)
             && load.original.dropped.is_empty()
             && load.original.options.compression == load.target.options.compression

@@ -17,7 +17,7 @@ use helenus_gossip::HostId;
 use helenus_platform::collections::SortedMap;
 
 use crate::change::Change;
-use crate::members::{AUTHENTICATION_LEVEL, Members};
+use crate::members::Members;
 use crate::state::ClusterState;
 
 /// The part of the cluster state that concerns the authentication of clients.
@@ -92,8 +92,7 @@ pub fn initial_changes(host: HostId, authenticator: Authenticator) -> Vec<Change
 
 /// Returns the changes that the member `host` is due to make, given its configuration.
 pub(crate) fn plan(state: &ClusterState, host: HostId, config: &AuthConfig) -> Vec<Change> {
-    let is_available = state.feature_level >= AUTHENTICATION_LEVEL;
-    if !is_available || state.members.get(&host).is_none() || state.members.has_left(&host) {
+    if state.members.get(&host).is_none() || state.members.has_left(&host) {
         return Vec::new();
     }
     let current = &state.authentication;

@@ -5,13 +5,14 @@ use std::sync::atomic::AtomicU32;
 use minicbor::{Decode, Encode};
 
 use super::*;
+use crate::BASE_LEVEL;
 
 #[derive(Encode, Decode)]
 struct Halve(#[n(0)] u32);
 
 impl Rpc for Halve {
     const VERB: Verb = Verb::Aggregate;
-    const FEATURE_LEVEL: u32 = 4;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL + 1;
     type Response = u32;
 }
 
@@ -49,7 +50,7 @@ fn handler_receives_only_requests_that_decode() {
         let server = env.unbound_node(identity(2), Limits::default(), TestHandler::echo());
         server.internode.listen(address(2), verbs).await.unwrap();
         let client = env.node(1).await;
-        client.internode.set_feature_level_source(|| 4);
+        client.internode.set_feature_level_source(|| Halve::FEATURE_LEVEL);
 
         assert_eq!(call(&client, Halve(8)).await, Ok(4));
         assert_eq!(call(&client, Encoded::new(Halve(800))).await, Ok(400));
@@ -68,18 +69,21 @@ fn request_is_not_sent_below_its_feature_level() {
     fixture.run(async move {
         let client = env.node(1).await;
         let server = env.node(2).await;
-        let unsupported =
-            RequestError::Unsupported { verb: Halve::VERB, required_level: 4, cluster_level: 3 };
+        let unsupported = RequestError::Unsupported {
+            verb: Halve::VERB,
+            required_level: Halve::FEATURE_LEVEL,
+            cluster_level: BASE_LEVEL,
+        };
         assert_eq!(call(&client, Halve(8)).await, Err(unsupported.clone()));
 
-        let level = Arc::new(AtomicU32::new(3));
+        let level = Arc::new(AtomicU32::new(BASE_LEVEL));
         let source = level.clone();
         client.internode.set_feature_level_source(move || source.load(Ordering::SeqCst));
         assert_eq!(call(&client, Halve(8)).await, Err(unsupported.clone()));
         assert_eq!(client.internode.send(&target(2), Halve(8)), Err(unsupported));
         assert!(client.internode.connections().is_empty());
 
-        level.store(4, Ordering::SeqCst);
+        level.store(Halve::FEATURE_LEVEL, Ordering::SeqCst);
         // The server echoes the request, which is not a valid response.
         let result = call(&client, Halve(8)).await;
         assert!(matches!(result, Err(RequestError::MalformedResponse(_))), "{result:?}");
@@ -94,7 +98,7 @@ fn tokens_select_connections_and_keep_their_order() {
     fixture.run(async move {
         let limits = Limits { connections_per_peer: 4, ..Limits::default() };
         let client = env.unbound_node(identity(1), limits, TestHandler::echo());
-        client.internode.set_feature_level_source(|| 4);
+        client.internode.set_feature_level_source(|| Halve::FEATURE_LEVEL);
         let server = env.node(2).await;
         for number in 0..100 {
             let token = -i64::from(number % 10);
@@ -118,7 +122,7 @@ fn connections_to_a_peer_share_its_queue() {
     fixture.run(async move {
         let limits = Limits { connections_per_peer: 4, queue_bytes: 100_000, ..Limits::default() };
         let client = env.unbound_node(identity(1), limits, TestHandler::echo());
-        client.internode.set_feature_level_source(|| 4);
+        client.internode.set_feature_level_source(|| Halve::FEATURE_LEVEL);
         let _server = env.node(2).await;
         for token_count in [1, 4] {
             let mut accepted = 0;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::locator::ReplicaLocator;
-use helenus_cluster::members::SEARCH_LEVEL;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, ReplicaNode, Replicas};
 use helenus_platform::clock::Clock;
@@ -368,9 +367,7 @@ impl ReadPlanner {
         let options = PlanOptions { prefer_local, merge_ranges: !is_incomplete };
         let subreads = match (&command.selection, &command.partitions) {
             (RowSelection::Filter(filter), Partitions::Range { .. })
-                if filter.ranking().is_some()
-                    && !is_incomplete
-                    && state.feature_level >= SEARCH_LEVEL =>
+                if filter.ranking().is_some() && !is_incomplete =>
             {
                 self.plan_search(&placement, consistency, command, &**filter, prefer_local)?
             }

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use helenus_cluster::members::SCAN_DIGEST_LEVEL;
 use helenus_replica::read_message::{ReadKind, ReadRequest, ReadResponse};
 use helenus_request::context::RequestContext;
 use helenus_storage::model::KeyspaceId;
@@ -43,9 +42,6 @@ impl Coordinator {
         params: ReadParams<'_>,
     ) -> Option<(Read, DigestCheck)> {
         debug_assert!(matches!(command.selection, RowSelection::All), "a digest covers all rows");
-        if self.metadata.borrow_state().feature_level < SCAN_DIGEST_LEVEL {
-            return None;
-        }
         let (peers, placement_epoch) =
             self.read_planner.plan_digests(keyspace, params.consistency, command)?;
         let check = DigestCheck {

@@ -212,10 +212,6 @@ impl Filter {
         matches!(self.predicate, FilterPredicate::In(_))
     }
 
-    pub(crate) fn is_like(&self) -> bool {
-        matches!(self.predicate, FilterPredicate::Like(_))
-    }
-
     pub(super) fn is_not_contains(&self) -> bool {
         matches!(self.predicate, FilterPredicate::NotContains(..))
     }

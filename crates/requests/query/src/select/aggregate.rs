@@ -4,7 +4,6 @@ use cql_lite::ast;
 use cql_lite::types::functions::aggregates::{Accumulator, AggregateFunction};
 use cql_lite::types::key::encode_component;
 use cql_lite::types::{CqlType, cost};
-use helenus_cluster::members::EXACT_AGGREGATES_LEVEL;
 use helenus_platform::collections::{IndirectSort, SortedSet};
 use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
@@ -235,13 +234,7 @@ impl Aggregates {
         // Release 0.11 wraps around, and puts the groups of an alias in a hash table.
         let suits_0_11 = !self.inputs().any(Selector::has_checked_call)
             && !(self.groups_by_alias && self.grouping == Grouping::PrimaryKey);
-        // Release 0.10 keeps a running mean of decimals, rounds their long sums, has bugs in some
-        // functions, and cannot sort.
-        let suits_0_10 = self.grouping != Grouping::Top
-            && self.inputs().all(|input| matches!(input, Selector::Column { .. }))
-            && self.calls.iter().all(|call| call.function.returns != CqlType::Decimal);
-        (suits_0_11 || feature_level >= QUERY_LEVEL)
-            && (suits_0_10 || feature_level >= EXACT_AGGREGATES_LEVEL)
+        suits_0_11 || feature_level >= QUERY_LEVEL
     }
 
     /// Returns an empty accumulator for each aggregate.

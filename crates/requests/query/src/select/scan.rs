@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use helenus_cluster::members::SCAN_DIGEST_LEVEL;
 use helenus_cluster::speculative_retry::SpeculativeRetry;
 use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
@@ -144,8 +143,7 @@ impl RangeScan {
     ) -> Result<RangeScan> {
         let coordinator = &services.coordinator;
         let resume = template.resume.take();
-        let has_digests = services.metadata.borrow_state().feature_level >= SCAN_DIGEST_LEVEL;
-        template.digest_rows = has_digests.then_some(DIGEST_ROWS_MIN);
+        template.digest_rows = Some(DIGEST_ROWS_MIN);
         let top_limit = TopLimit {
             rows: template.groups_max,
             bytes: services.guardrails.limits.aggregate_size,

@@ -7,10 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use helenus_cluster::members::SEARCH_LEVEL;
 use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::ReadReplica;
-use helenus_internode::{Failure, Rpc, Verb, VerbRegistry};
+use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
 use helenus_platform::collections::SortedMap;
 use helenus_platform::pool::ClientId;
 use helenus_replica::storage_error;
@@ -49,7 +48,7 @@ pub struct TextStatisticsRequest {
 
 impl Rpc for TextStatisticsRequest {
     const VERB: Verb = Verb::TextStatistics;
-    const FEATURE_LEVEL: u32 = SEARCH_LEVEL;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
     type Response = TextStatistics;
 }
 

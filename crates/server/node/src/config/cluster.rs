@@ -67,9 +67,9 @@ config_section! {
         /// it above the time that a node needs to restart at another address.
         replace_delay: Duration = 10 * SECOND
             => key("cluster.replace_delay", Time(Duration::ZERO, HOUR)),
-        /// Lets the node upgrade a data directory of release 0.9, or one of 0.10 whose upgrade from
-        /// 0.9 was not finalized. It waits until every member has been started with this setting.
-        /// From then on, there is no way back to 0.9.
+        /// Lets the node upgrade a data directory of a release before 0.11, or one of 0.11 whose upgrade
+        /// was not finalized. It waits until every member has been started with this setting. From then
+        /// on, there is no way back to the old feature level.
         upgrade_all_at_once: bool = false => key("cluster.upgrade_all_at_once", Switch),
         /// Members that are permanently dead, and for which cluster.upgrade_all_at_once does not
         /// wait. Use the same list on every node.

@@ -120,9 +120,9 @@ pub enum OpenError {
     /// The directory is too old to be served, and the operator has not asked for its upgrade.
     #[error(
         "the data directory {dir} is at feature level {level}, which this release does not serve. \
-         Either run Helenus 0.10 and `helenus finalizeupgrade` first, or take a backup, stop every \
-         node, and start them all with cluster.upgrade_all_at_once = true (in an embedded \
-         database, set that field of its Config). That cannot be rolled back; see \
+         Either upgrade to Helenus 0.11 and run `helenus finalizeupgrade` there first, or take a \
+         backup, stop every node, and start them all with cluster.upgrade_all_at_once = true (in \
+         an embedded database, set that field of its Config). That cannot be rolled back; see \
          docs/operate/upgrade.md"
     )]
     LegacyLevel {

@@ -470,7 +470,7 @@ fn open_engine(
 
 /// Lets the engine write the formats of `feature_level`, which `IDENTITY` must already require.
 pub(super) fn enable_engine_formats(engine: &Engine, feature_level: u32) {
-    if feature_level >= helenus_cluster::members::SSTABLE_FORMATS_LEVEL {
+    if feature_level >= helenus_cluster::members::BASE_LEVEL {
         engine.enable_level_4_formats();
     }
 }

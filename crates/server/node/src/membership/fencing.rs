@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! FENCED  a line with `permanent` or `provisional`, then the reason that peers gave when they
-//!         fenced the node. Below feature level 4, only the reason
+//!         fenced the node. Releases before 0.11 wrote only the reason
 //! REJOIN  what the next start abandons, a space, and the address of a node through which it joins.
 //!         That is either the id of a cluster that this node initialized by mistake, or the host
 //!         id of a named node that has left its cluster while it owned no ranges
@@ -37,8 +37,6 @@ use crate::membership::addresses::Seeds;
 use crate::membership::service::peer_addresses;
 
 const FENCED_FILE: &str = "FENCED";
-/// The feature level from which [`FENCED_FILE`] starts with the kind of the fence.
-const FENCE_KIND_LEVEL: u32 = 4;
 const MARKER_BYTES_MAX: u64 = 4096;
 
 /// The content of [`FENCED_FILE`].
@@ -50,10 +48,7 @@ struct RecordedFence {
 }
 
 impl RecordedFence {
-    fn encode(&self, feature_level: u32) -> String {
-        if feature_level < FENCE_KIND_LEVEL {
-            return legacy::encode(self);
-        }
+    fn encode(&self) -> String {
         let kind = if self.is_provisional { "provisional" } else { "permanent" };
         format!("{kind}\n{}", self.reason)
     }
@@ -84,17 +79,12 @@ impl RecordedFence {
     }
 }
 
-/// [`FENCED_FILE`] as releases 0.9 and 0.10 write and read it.
+/// [`FENCED_FILE`] as releases 0.9 and 0.10 wrote it.
 mod legacy {
     use super::RecordedFence;
 
     /// Marks a provisional fence. These bytes are a frozen format, and not a message.
     const PROVISIONAL_SUFFIX: &str = ", and cannot start unless that operation is aborted";
-
-    pub(super) fn encode(fence: &RecordedFence) -> String {
-        let suffix = if fence.is_provisional { PROVISIONAL_SUFFIX } else { "" };
-        format!("{}{suffix}", fence.reason)
-    }
 
     pub(super) fn decode(marker: &str) -> RecordedFence {
         let reason = marker.strip_suffix(PROVISIONAL_SUFFIX);
@@ -154,7 +144,7 @@ pub fn record_fence(
         rejection.reason == Some(RejectReason::Fenced) && rejection.epoch != u64::MAX
     });
     let fence = RecordedFence { is_provisional, reason: reason.to_owned() };
-    let marker = fence.encode(metadata.state().feature_level);
+    let marker = fence.encode();
     if let Err(error) = write_marker(disk, dir, FENCED_FILE, &marker) {
         tracing::warn!(%error, "cannot write {FENCED_FILE}; the next start relies on the peers");
     }
@@ -380,16 +370,16 @@ mod tests {
     #[test]
     fn fence_files_are_pinned_at_each_level() {
         let old_suffix = "it left, and cannot start unless that operation is aborted";
-        for (level, marker, is_provisional, reason) in [
-            (3, "it left", false, "it left"),
-            (3, old_suffix, true, "it left"),
-            (4, "provisional\nit left", true, "it left"),
-            (4, "permanent\nit left", false, "it left"),
+        for (is_current, marker, is_provisional, reason) in [
+            (false, "it left", false, "it left"),
+            (false, old_suffix, true, "it left"),
+            (true, "provisional\nit left", true, "it left"),
+            (true, "permanent\nit left", false, "it left"),
             // The words of the reason decide nothing.
-            (4, &format!("permanent\n{old_suffix}"), false, old_suffix),
+            (true, &format!("permanent\n{old_suffix}"), false, old_suffix),
         ] {
             let fence = RecordedFence { is_provisional, reason: reason.to_owned() };
-            assert_eq!(fence.encode(level), marker);
+            assert_eq!(fence.encode() == marker, is_current);
             assert_eq!(RecordedFence::decode(marker), fence);
         }
     }

@@ -4,7 +4,7 @@ use helenus_cluster::authentication;
 use helenus_cluster::change::Change;
 use helenus_cluster::cluster_init::WaitReason;
 use helenus_cluster::identity::Identity;
-use helenus_cluster::members::{AUTHENTICATION_LEVEL, Member, MemberState};
+use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::Metadata;
 use helenus_gossip::HostId;
 use helenus_platform::Platform;
@@ -99,10 +99,7 @@ pub(crate) fn init_cluster(
     if config.create_single_copy {
         changes.push(Change::SingleCopy);
     }
-    if config.supported_level >= AUTHENTICATION_LEVEL {
-        let authenticator = config.auth.authenticator;
-        changes.extend(authentication::initial_changes(identity.host_id, authenticator));
-    }
+    changes.extend(authentication::initial_changes(identity.host_id, config.auth.authenticator));
     let member = local_member(config, &identity, addresses);
     let metadata = Metadata::create(
         platform.disk.clone(),

@@ -6,7 +6,7 @@
 //! Complete   the node opens its engine, and then raises the level in the metadata log
 //! ```
 //!
-//! No node therefore writes a new format while a member could still return to release 0.9.
+//! No node therefore writes a new format while a member could still return to the old level.
 //! docs/decisions/0026-all-at-once-upgrade.md covers the failures.
 
 use std::net::SocketAddr;
@@ -51,6 +51,7 @@ pub(crate) async fn await_upgrade(
         stage: UpgradeStage::Waiting,
         epoch: state.epoch,
         members: Vec::new(),
+        level: Some(BASE_LEVEL),
     };
     if state.feature_level >= BASE_LEVEL {
         local.stage = UpgradeStage::Complete;
@@ -84,7 +85,8 @@ pub(crate) async fn await_upgrade(
         }
         targets.remove(&messaging.addresses.internode);
         statuses = query(internode, targets).await;
-        statuses.retain(|status| status.cluster_id == local.cluster_id);
+        statuses
+            .retain(|status| status.cluster_id == local.cluster_id && status.level == local.level);
         local.members = required_members(&state, internode);
         statuses.push(local.clone());
 
@@ -101,7 +103,7 @@ pub(crate) async fn await_upgrade(
         if local.stage != UpgradeStage::Waiting && identity.required_level.level < BASE_LEVEL {
             identity.required_level = state.written_level();
             identity.store(disk, &config.data_dir).map_err(OpenError::Identity)?;
-            tracing::info!("the upgrade has begun, and release 0.9 no longer opens this directory");
+            tracing::info!("the upgrade has begun, and can no longer be rolled back");
         }
         *published.lock() = local.clone();
         if !missing.is_empty() && local.stage != UpgradeStage::Complete {
@@ -166,7 +168,7 @@ fn describe_wait(stage: UpgradeStage, missing: &[&Member]) -> String {
     let rollback = if stage == UpgradeStage::Waiting {
         "The old release can still be started on this node"
     } else {
-        "This node can no longer return to release 0.9"
+        "This node can no longer return to the old release"
     };
     format!(
         "the upgrade needs these members: {members}. Start them with this release and \
@@ -204,7 +206,14 @@ mod tests {
     fn status(number: u8, stage: UpgradeStage, epoch: u64, members: &[u8]) -> UpgradeStatus {
         let members = members.iter().copied().map(member).collect();
         let host_id = HostId([number; 16]);
-        UpgradeStatus { cluster_id: ClusterId([9; 16]), host_id, stage, epoch, members }
+        UpgradeStatus {
+            cluster_id: ClusterId([9; 16]),
+            host_id,
+            stage,
+            epoch,
+            members,
+            level: Some(BASE_LEVEL),
+        }
     }
 
     fn missing(statuses: &[UpgradeStatus], stage: UpgradeStage, dead: &[&str]) -> Vec<u8> {

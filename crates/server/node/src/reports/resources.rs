@@ -19,7 +19,7 @@ pub struct ResourceUsage {
     pub resident_bytes: Option<u64>,
     /// Free space on the file system of the data directory.
     pub disk_free_bytes: Option<u64>,
-    /// The parts of the memory. Release 0.9.0 does not report them.
+    /// The parts of the memory.
     #[serde(default)]
     pub memory: Option<MemoryUsage>,
 }

@@ -121,35 +121,6 @@ fn paxos_repair_records_ranges_before_the_finalization() {
     assert_eq!((bounds.lowest(), bounds.highest() > 0), (0, true));
 }
 
-/// An older binary would return a running mean where the coordinator expects a sum.
-#[test]
-fn peers_aggregate_decimals_only_after_the_finalization() {
-    let cluster = upgraded_cluster(48, 3, helenus_cluster::members::EXACT_AGGREGATES_LEVEL - 1);
-    cluster.await_all_up();
-    cluster.create_keyspace("sole", 1);
-    cluster.ddl("CREATE TABLE sole.t (k int PRIMARY KEY, d decimal)");
-    for k in 0..20 {
-        let insert = format!("INSERT INTO sole.t (k, d) VALUES ({k}, {k})");
-        cluster.execute(0, &insert, Consistency::One).unwrap();
-    }
-    let peer_steps = || {
-        let steps = |node| cluster.node(node).services().aggregate_metrics.steps.get();
-        steps(1) + steps(2)
-    };
-    let uses_peers = |aggregate: &str, expected: &str| {
-        let steps = peer_steps();
-        let cql = format!("SELECT CAST({aggregate} AS text) FROM sole.t");
-        let rows = cluster.execute(0, &cql, Consistency::One).unwrap();
-        assert_eq!(rows.iter().next().unwrap()[0], Some(expected.as_bytes()), "{cql}");
-        peer_steps() > steps
-    };
-    let cases = [("sum(k)", "190"), ("avg(d)", "9.5"), ("max(CAST(d AS varint))", "19")];
-    let run = || cases.map(|(aggregate, expected)| uses_peers(aggregate, expected));
-    assert_eq!(run(), [true, false, false]);
-    cluster.admin(0, FinalizeUpgrade).unwrap();
-    assert_eq!(run(), [true; 3]);
-}
-
 /// An older binary would wrap around, or compute other groups for an alias.
 #[test]
 fn peers_check_for_overflow_and_resolve_aliases_only_after_the_finalization() {

@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use helenus_admin::FinalizeUpgrade;
 use helenus_auth::config::Authenticator::{self, None as NoLogin, Password, Transitional};
 use helenus_client::{ConnectOptions, Connection};
 use helenus_cluster::health::Condition;
-use helenus_cluster::members::{AUTHENTICATION_LEVEL, FEATURE_LEVEL};
 use helenus_sim::SimCluster;
 
 use super::{cql_address, log_in, secured, start};
@@ -133,19 +131,17 @@ fn member_that_missed_the_rise_is_held_to_its_own_record() {
 
 #[test]
 fn open_connections_are_refused_once_a_stale_member_catches_up() {
-    let cluster = secured(64, 3, "p");
-    cluster.machines.iter().for_each(|machine| machine.binary_level.set(AUTHENTICATION_LEVEL - 1));
-    let mut cluster = start(cluster);
+    let mut cluster = start(secured(64, 3, "p"));
     for node in cluster.nodes() {
-        cluster.machines[node].binary_level.set(FEATURE_LEVEL);
+        restart_with(&mut cluster, node, NoLogin, true);
+    }
+    await_required(&cluster, NoLogin);
+    cluster.stop(2);
+    let old_image = cluster.disk(2).deep_copy(1);
+    for node in [2, 0, 1] {
         restart_with(&mut cluster, node, Password, false);
     }
     cluster.await_all_up();
-    cluster.stop(2);
-    let old_image = cluster.disk(2).deep_copy(1);
-    cluster.restart(2);
-    cluster.await_all_up();
-    cluster.admin(0, FinalizeUpgrade).unwrap();
     await_required(&cluster, Password);
 
     cluster.stop(2);
