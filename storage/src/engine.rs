@@ -149,8 +149,6 @@ pub(crate) struct EngineInner {
     files: Arc<FileCache>,
     pub(crate) memory: Arc<MemtablePool>,
     pub(crate) purge_clock: TrustedClock,
-    /// See [`Engine::enable_level_4_formats`].
-    writes_level_4_formats: AtomicBool,
     /// See [`EngineInner::record_missing_properties`].
     has_checked_properties: AtomicBool,
     pub(crate) metrics: Metrics,
@@ -235,7 +233,6 @@ impl EngineInner {
         };
         WriterOptions {
             layout,
-            uses_level_4_formats: self.writes_level_4_formats.load(Ordering::Relaxed),
             compression: options.compression,
             compression_level: options.compression_level,
             compress_ratio_min: options.compress_ratio_min,

@@ -3,7 +3,6 @@
 //! ```text
 //! memtable   the index of a memtable, built on first use
 //! file       the index file of an SSTable; `builder` writes it
-//! legacy     the reader of the index files of release 0.9.0
 //! postings   the rows of one memtable or SSTable that match a lookup, in key order
 //! search     the intersection of several lookups across all sources
 //! scope      the rows of each source that a ranked search considers
@@ -18,7 +17,6 @@
 mod block_starts;
 mod builder;
 mod file;
-mod legacy;
 mod memtable;
 mod options;
 mod postings;
@@ -37,7 +35,7 @@ pub use options::{
 pub use text::{TextRanking, TextStatistics};
 
 pub(crate) use builder::{IndexBuilder, create_directory};
-pub(crate) use file::{DIRECTORY_NAME, IndexFile, IndexVersion};
+pub(crate) use file::{DIRECTORY_NAME, IndexFile};
 pub(crate) use memtable::MemtableIndexes;
 pub(crate) use proposals::Proposals;
 pub(crate) use scope::{Estimate, Scope};

@@ -69,7 +69,7 @@ pub use format::sizes::PartitionSizes;
 pub(crate) use format::sketch::PartitionHash;
 pub use format::sketch::{PackedSketch, RowSketch};
 pub use format::stats::SsTableStats;
-pub(crate) use isolated::{Bundle, IsolatedValue};
+pub(crate) use isolated::IsolatedValue;
 pub(crate) use large_rows::ReadReservation;
 pub(crate) use metadata::{PinnedMetadata, Probe};
 pub use options::{BLOCK_BYTES, BLOOM_FP_CHANCE, WriterOptions};

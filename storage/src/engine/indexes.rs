@@ -6,7 +6,6 @@
 //! to the table for as long as the manifest lists its SSTable.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_platform::collections::SortedMap;
@@ -15,8 +14,8 @@ use helenus_platform::disk::Disk;
 use super::{Engine, EngineInner, JobStep, Table, TableView};
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::{
-    DIRECTORY_NAME, IndexBuilder, IndexFile, IndexId, IndexOptions, IndexVersion, ReadAccess,
-    SPILL_SUFFIX, Suspend, TextStatistics, text_statistics,
+    DIRECTORY_NAME, IndexBuilder, IndexFile, IndexId, IndexOptions, ReadAccess, SPILL_SUFFIX,
+    Suspend, TextStatistics, text_statistics,
 };
 use crate::model::{SsTableId, TableId};
 use crate::read::{BlockList, Budget, SourceAccess};
@@ -91,7 +90,7 @@ pub(super) fn open_index_files(
         };
         match base.map(attach) {
             Some(Ok(())) => continue,
-            // The file contains a dropped index, which is not a fault.
+            // The file is outdated, which is not a fault.
             Some(Err(error)) if error.kind() == ErrorKind::Invalid => {}
             Some(Err(error)) if error.kind() == ErrorKind::TooManyOpenFiles => return Err(error),
             Some(Err(error)) => discarded.push(error),
@@ -119,12 +118,7 @@ impl EngineInner {
     fn start_index_build(&self, table: &Table, base: Arc<SsTable>) -> Result<IndexBuilder> {
         let disk = &self.manifest.directory().disk;
         let indexes = table.view.load().indexes.clone();
-        let version = self.index_version(&indexes);
-        IndexBuilder::new(disk, base, indexes, version, self.options.index_segment_bytes)
-    }
-
-    fn index_version(&self, indexes: &[IndexOptions]) -> IndexVersion {
-        IndexVersion::of(indexes, self.writes_level_4_formats.load(Ordering::Relaxed))
+        IndexBuilder::new(disk, base, indexes, self.options.index_segment_bytes)
     }
 
     /// Advances a build, and attaches its file once it is complete.
@@ -206,13 +200,8 @@ impl IndexBuildJob {
     pub(super) fn claim_next(inner: &EngineInner) -> Option<IndexBuildJob> {
         for (table, entry) in inner.tables.listed(&inner.worklists.index_build) {
             let view = table.view.load();
-            // Graphs are replaced once the cluster allows it.
-            let wants_lists = inner.index_version(&view.indexes) == IndexVersion::Ranked;
-            let has_graphs = |file: Arc<IndexFile>| file.version != IndexVersion::Ranked;
             let is_due = |base: &&Arc<SsTable>| {
-                let is_outdated = !is_up_to_date(base, &view.indexes)
-                    || wants_lists && base.index_file().is_some_and(has_graphs);
-                is_outdated && !table.corruption.contains(base.id())
+                !is_up_to_date(base, &view.indexes) && !table.corruption.contains(base.id())
             };
             let state = &mut table.compactions().index_build;
             if state.retry_at > Some(inner.clock.monotonic()) {

@@ -1,7 +1,5 @@
 //! Which format a table's SSTables have, and how well they compress.
 
-use std::sync::atomic::Ordering;
-
 use super::Engine;
 use crate::BlockLayout;
 use crate::model::TableId;
@@ -27,19 +25,6 @@ pub struct CompressionStats {
 }
 
 impl Engine {
-    /// Lets the engine write the formats of feature level 4 until it closes. Release 0.10 cannot read
-    /// them. See [`WriterOptions::uses_level_4_formats`].
-    pub fn enable_level_4_formats(&self) {
-        if self.inner.writes_level_4_formats.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        for table in self.inner.tables.load().values() {
-            if table.view.load().indexes.iter().any(|index| index.kind.is_ranked()) {
-                self.inner.worklists.request_index_build(table.id);
-            }
-        }
-    }
-
     /// Returns the file names of a table's readable SSTables that do not have the format that a
     /// compaction would write now.
     pub fn sstables_to_upgrade(&self, table: TableId) -> Vec<String> {
@@ -80,7 +65,7 @@ fn is_outdated(file: &SsTable, options: &WriterOptions) -> bool {
     let has_large_row = file.stats().largest_row_bytes >= options.block_bytes as u64;
     let has_other_layout = match options.layout {
         BlockLayout::Rows => file.is_columnar(),
-        _ => options.may_write_columns() && !file.has_column_kinds(),
+        _ => !file.has_column_kinds(),
     };
-    has_other_layout || options.uses_level_4_formats && has_large_row && !file.splits_large_values()
+    has_other_layout || !file.has_filter_pages() || has_large_row && !file.splits_large_values()
 }

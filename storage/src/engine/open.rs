@@ -117,7 +117,6 @@ impl Engine {
             compacting_bytes: Arc::default(),
             options,
             purge_clock,
-            writes_level_4_formats: false.into(),
             has_checked_properties: false.into(),
             clock,
             log,

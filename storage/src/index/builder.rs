@@ -17,7 +17,7 @@ use super::options::{IndexKind, IndexOptions};
 use super::row_set::WORD_ROWS;
 use super::spill::Spill;
 use super::text::TextSet;
-use super::vector::{ListBuilder, VectorGraph, decode_vector, write_pages};
+use super::vector::{ListBuilder, decode_vector};
 use crate::error::{Error, Result};
 use crate::model::{
     Cell, ColumnId, Deletion, PartitionBound, PartitionHeader, PartitionKey, PositionRange,
@@ -31,8 +31,6 @@ use crate::worklist::Worklists;
 
 /// Lookups read isolated terms and keys, so blocks are smaller than those of a table.
 const BLOCK_BYTES: usize = 4 << 10;
-/// Work units charged for inserting a vector into a graph.
-const GRAPH_INSERT_UNITS: u64 = 256;
 /// While rows are read, the vectors of inverted files take this fraction of a build's memory.
 const HELD_VECTORS_DIVISOR: usize = 4;
 
@@ -83,8 +81,6 @@ struct KeyEncoder {
 enum Entries {
     /// All terms concatenated, and the start offset, end offset and row id of each.
     Terms(Vec<u8>, Vec<(u32, u32, u32)>),
-    /// The graph, its dimension, and the row id of each node.
-    Graph(Box<VectorGraph>, usize, Vec<u32>),
     /// The dimension and the current row's vector, which is bound for an inverted file.
     Vector(usize, Vec<f32>),
     Texts(Box<TextSet>),
@@ -105,16 +101,6 @@ impl Entries {
                 entries.push((bytes.len() as u32, (bytes.len() + term.len()) as u32, row_id));
                 bytes.extend_from_slice(term);
             }
-            Entries::Graph(graph, dimension, row_ids) => {
-                let mut vector = Vec::new();
-                if row_ids.last() == Some(&row_id) || !decode_vector(term, *dimension, &mut vector)
-                {
-                    return false;
-                }
-                graph.insert(&vector);
-                row_ids.push(row_id);
-                budget.spend(GRAPH_INSERT_UNITS);
-            }
             Entries::Vector(dimension, vector) => return decode_vector(term, *dimension, vector),
             Entries::Texts(set) => {
                 set.add_term(term);
@@ -127,7 +113,6 @@ impl Entries {
     fn heap_bytes(&self) -> usize {
         match self {
             Entries::Terms(bytes, entries) => bytes.len() + size_of_val(entries.as_slice()),
-            Entries::Graph(graph, ..) => graph.heap_bytes(),
             Entries::Vector(..) => 0,
             Entries::Texts(set) => set.heap_bytes(),
         }
@@ -139,13 +124,7 @@ impl SegmentBuilder {
         let entries = indexes.iter().map(|index| match index.kind {
             IndexKind::Partitions | IndexKind::Rows => Entries::Terms(Vec::new(), Vec::new()),
             IndexKind::Text => Entries::Texts(Box::default()),
-            IndexKind::Vectors { dimension, .. } if version == IndexVersion::Ranked => {
-                Entries::Vector(dimension, Vec::new())
-            }
-            IndexKind::Vectors { dimension, similarity } => {
-                let graph = Box::new(VectorGraph::new(dimension, similarity));
-                Entries::Graph(graph, dimension, Vec::new())
-            }
+            IndexKind::Vectors { dimension, .. } => Entries::Vector(dimension, Vec::new()),
         });
         SegmentBuilder {
             is_ranked: version == IndexVersion::Ranked,
@@ -161,7 +140,7 @@ impl SegmentBuilder {
     }
 
     /// Writes what follows the key blocks, and returns the catalog entry.
-    fn finish(mut self, segment: usize, writer: &mut SsTableWriter) -> Result<Vec<u8>> {
+    fn finish(mut self, writer: &mut SsTableWriter) -> Result<Vec<u8>> {
         let dense_rows = self.is_ranked.then_some(self.key_count);
         if dense_rows.is_some() {
             write_rows(writer, Summary::PartitionStarts, &self.partition_starts, dense_rows)?;
@@ -179,19 +158,13 @@ impl SegmentBuilder {
                         write_value(writer, &term_position(ordinal, term), &postings)?;
                     }
                 }
-                Entries::Graph(..) | Entries::Vector(..) => {}
+                Entries::Vector(..) => {}
             }
         }
         if dense_rows.is_some() {
             self.write_summaries(writer)?;
         }
         writer.end_partition()?;
-        for (ordinal, entries) in self.entries.iter().enumerate() {
-            let Entries::Graph(graph, _, row_ids) = entries else { continue };
-            let id = PagesId { segment, ordinal };
-            let root = write_pages(graph, row_ids, |n, page| write_page(writer, id, n, page))?;
-            write_page(writer, id, ROOT_PAGE, &root)?;
-        }
         let mut entry = Vec::new();
         if let Some(rows) = dense_rows {
             entry.put_u32_be(rows);
@@ -212,7 +185,7 @@ impl SegmentBuilder {
                     totals.put_varint(set.length);
                     write_value(writer, &Summary::Totals(ordinal).position(), &totals)?;
                 }
-                Entries::Graph(..) | Entries::Vector(..) => {}
+                Entries::Vector(..) => {}
             }
         }
         Ok(())
@@ -230,9 +203,9 @@ impl IndexBuilder {
         disk: &Arc<dyn Disk>,
         base: Arc<SsTable>,
         indexes: Arc<[IndexOptions]>,
-        version: IndexVersion,
         bytes_max: usize,
     ) -> Result<IndexBuilder> {
+        let version = IndexVersion::of(indexes.iter());
         let dir = base.path().with_file_name(DIRECTORY_NAME);
         create_directory(disk.as_ref(), &dir)?;
         let options = WriterOptions {
@@ -245,9 +218,7 @@ impl IndexBuilder {
         };
         let mut vectors = Vec::new();
         for (ordinal, index) in indexes.iter().enumerate().rev() {
-            if let IndexKind::Vectors { dimension, similarity } = index.kind
-                && version == IndexVersion::Ranked
-            {
+            if let IndexKind::Vectors { dimension, similarity } = index.kind {
                 vectors.push((ordinal, dimension, similarity));
             }
         }
@@ -302,7 +273,7 @@ impl IndexBuilder {
         }
         while let (Some((ordinal, lists)), Some(writer)) = (self.lists.last_mut(), &mut self.writer)
         {
-            let id = PagesId::of_lists(*ordinal);
+            let id = PagesId(*ordinal);
             let write = &mut |number, page: &[u8]| write_page(writer, id, number, page);
             let Some(root) = lists.step(cache, write, budget)? else { return Ok(None) };
             write_page(writer, id, ROOT_PAGE, &root)?;
@@ -400,7 +371,7 @@ impl IndexBuilder {
             segment.write_key_block(writer)?;
         }
         self.first_row_id += segment.key_count.next_multiple_of(WORD_ROWS);
-        let entry = segment.finish(self.catalog.len(), writer)?;
+        let entry = segment.finish(writer)?;
         self.catalog.push(entry);
         Ok(())
     }

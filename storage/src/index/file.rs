@@ -14,8 +14,7 @@ use helenus_platform::codec::{Put, Reader};
 use roaring::RoaringBitmap;
 
 use super::block_starts::{BLOCK_KEYS, BlockStarts, read_key};
-use super::legacy::{self, SegmentGraph};
-use super::options::{IndexId, IndexKind, IndexOptions, truncate_term};
+use super::options::{IndexId, IndexOptions, truncate_term};
 use super::row_set::{RowIds, RowSet, WORD_ROWS};
 use super::search::{ReadAccess, Suspend};
 use crate::error::{Error, Result};
@@ -29,24 +28,19 @@ pub(crate) const DIRECTORY_NAME: &str = "index";
 
 /// The layout of an index file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum IndexVersion {
-    /// The layout of release 0.9.0. Its graphs and block starts are held in memory.
-    Resident = 1,
-    /// Graphs and block starts are read through the block cache.
-    Paged = 2,
-    /// For a table with a vector or text index, since feature level 4. Vectors are in one inverted
-    /// file instead of a graph per segment, and each segment has [summaries](Summary).
+pub(super) enum IndexVersion {
+    /// For a table whose indexes have only terms.
+    Terms = 2,
+    /// For a table with a vector or text index. Each segment has [summaries](Summary), and vectors
+    /// are in one inverted file.
     Ranked = 3,
 }
 
 impl IndexVersion {
-    /// Returns the layout in which to write `indexes`.
-    pub(crate) fn of(indexes: &[IndexOptions], uses_level_4_formats: bool) -> IndexVersion {
-        // A text index exists only from level 4 on, which the engine may not have been told yet.
-        let needs_ranked = |index: &IndexOptions| {
-            index.kind == IndexKind::Text || index.kind.is_ranked() && uses_level_4_formats
-        };
-        if indexes.iter().any(needs_ranked) { IndexVersion::Ranked } else { IndexVersion::Paged }
+    /// Returns the layout of a file with `indexes`.
+    pub(super) fn of<'a>(indexes: impl IntoIterator<Item = &'a IndexOptions>) -> IndexVersion {
+        let is_ranked = indexes.into_iter().any(|index| index.kind.is_ranked());
+        if is_ranked { IndexVersion::Ranked } else { IndexVersion::Terms }
     }
 }
 
@@ -101,28 +95,20 @@ const KEYS: u16 = 0;
 pub(super) const BLOCK_STARTS: u32 = u32::MAX;
 pub(super) const ROOT_PAGE: u32 = u32::MAX;
 
-/// Identifies the pages of a vector index within their file.
+/// Identifies the pages of a vector index within their file, by the ordinal of the index.
 #[derive(Clone, Copy)]
-pub(super) struct PagesId {
-    pub(super) segment: usize,
-    pub(super) ordinal: usize,
-}
+pub(super) struct PagesId(pub(super) usize);
 
 impl PagesId {
-    /// Returns the id of an inverted file, which follows all segments.
-    pub(super) fn of_lists(ordinal: usize) -> PagesId {
-        PagesId { segment: CATALOG as usize - 1, ordinal }
-    }
-
     pub(super) fn page_key(self, page: u32) -> [u8; 7] {
-        let [ordinal_high, ordinal_low] = (self.ordinal as u16).to_be_bytes();
+        let [ordinal_high, ordinal_low] = (self.0 as u16).to_be_bytes();
         let [a, b, c, d] = page.to_be_bytes();
         [1, ordinal_high, ordinal_low, a, b, c, d]
     }
 
-    /// Returns the partition whose static row holds a page.
+    /// Returns the partition whose static row holds a page. It follows all segments.
     pub(super) fn page_partition(self, page: u32) -> PartitionKey {
-        PartitionKey { token: Token(self.segment as i64), key: Slice::copy(&self.page_key(page)) }
+        PartitionKey { token: Token(CATALOG - 1), key: Slice::copy(&self.page_key(page)) }
     }
 }
 
@@ -134,7 +120,6 @@ pub(super) fn key_block_position(block: u32) -> Vec<u8> {
     [&KEYS.to_be_bytes()[..], &block.to_be_bytes()].concat()
 }
 
-/// Returns the position of a term, or of a numbered chunk of a vector graph.
 pub(super) fn term_position(ordinal: usize, term: &[u8]) -> Vec<u8> {
     [&(ordinal as u16 + 1).to_be_bytes(), term].concat()
 }
@@ -200,7 +185,6 @@ pub(crate) struct IndexFile {
     pub(crate) sstable: Arc<SsTable>,
     /// The indexes in the file, in ascending order. An index's *ordinal* is its offset here.
     pub(crate) ids: Vec<IndexId>,
-    pub(crate) version: IndexVersion,
     pub(super) segments: Vec<Segment>,
     /// The first error in reading the file. It is then ignored until it has been rebuilt.
     failure: OnceLock<Error>,
@@ -215,13 +199,10 @@ pub(super) struct Segment {
     pub(super) last_token: Token,
     /// Only known in a [ranked](IndexVersion::Ranked) file.
     pub(super) row_count: Option<u32>,
-    /// This and `graphs` are only present in a [resident](IndexVersion::Resident) file.
-    pub(super) block_starts: Option<BlockStarts>,
-    pub(super) graphs: Vec<SegmentGraph>,
 }
 
 impl Segment {
-    /// Decodes the catalog entry of a segment of a file that is not resident.
+    /// Decodes the catalog entry of a segment.
     fn decode(entry: &[u8], version: IndexVersion) -> Result<Segment> {
         let mut reader = Reader::new(entry);
         let row_count = (version == IndexVersion::Ranked).then(|| reader.u32_be()).transpose()?;
@@ -233,15 +214,15 @@ impl Segment {
         if last_token < first_key.partition.token {
             return Err(Error::corrupt("index segment ends before its first key"));
         }
-        Ok(Segment { first_key, last_token, row_count, block_starts: None, graphs: Vec::new() })
+        Ok(Segment { first_key, last_token, row_count })
     }
 }
 
 impl IndexFile {
-    /// Loads the catalog, which has one key per segment. Of a [resident](IndexVersion::Resident)
-    /// file, also loads the block starts and the vector graphs. Blocks on disk I/O.
+    /// Loads the catalog, which has one key per segment. Blocks on disk I/O.
     ///
-    /// Fails if the file contains an index other than `indexes`, since it cannot be decoded.
+    /// Fails as [invalid](crate::ErrorKind::Invalid) if the file only needs to be rebuilt: it contains
+    /// an index other than `indexes`, or has the layout of an earlier release.
     pub(crate) fn open(
         sstable: Arc<SsTable>,
         indexes: &[IndexOptions],
@@ -250,12 +231,7 @@ impl IndexFile {
         let mut catalog = read_values(&sstable, CATALOG, &PositionRange::full())?.into_iter();
         let header = catalog.next().unwrap_or_default();
         let mut reader = Reader::new(&header);
-        let version = match reader.u8()? {
-            1 => IndexVersion::Resident,
-            2 => IndexVersion::Paged,
-            3 => IndexVersion::Ranked,
-            _ => return Err(reader.error("index file of a known version").into()),
-        };
+        let stored_version = reader.u8()?;
         let mut ids = Vec::new();
         while !reader.is_empty() {
             ids.push(IndexId(reader.u64_be()?));
@@ -263,22 +239,22 @@ impl IndexFile {
         if !ids.iter().all(|id| indexes.iter().any(|index| index.id == *id)) {
             return Err(Error::invalid("index file contains a dropped index"));
         }
-        let mut segments = Vec::new();
-        for (number, entry) in (0..).zip(catalog) {
-            segments.push(match version {
-                IndexVersion::Paged | IndexVersion::Ranked => Segment::decode(&entry, version)?,
-                IndexVersion::Resident => {
-                    legacy::read_segment(&sstable, number, entry, &ids, indexes)?
-                }
-            });
+        let version = IndexVersion::of(indexes.iter().filter(|index| ids.contains(&index.id)));
+        if (1..version as u8).contains(&stored_version) {
+            return Err(Error::invalid("index file has an outdated layout"));
         }
+        if stored_version != version as u8 {
+            return Err(Error::corrupt("index file has an unknown version"));
+        }
+        let segments = catalog.map(|entry| Segment::decode(&entry, version));
+        let segments = segments.collect::<Result<Vec<_>>>()?;
         // A search allocates a bit per row, and each has at least a byte in a key block.
         let rows: u64 =
             segments.iter().filter_map(|segment| segment.row_count).map(u64::from).sum();
         if rows > sstable.stats().uncompressed_bytes {
             return Err(Error::corrupt("index file has fewer keys than its catalog states"));
         }
-        Ok(IndexFile { sstable, ids, version, segments, failure: OnceLock::new(), worklists })
+        Ok(IndexFile { sstable, ids, segments, failure: OnceLock::new(), worklists })
     }
 
     /// Returns the ordinal of an index, unless the file lacks it or has failed.
@@ -368,21 +344,13 @@ impl IndexFile {
 
     /// Returns the memory held outside the block cache, in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
-        let segment_bytes = |segment: &Segment| {
-            let starts = segment.block_starts.as_ref().map_or(0, |starts| starts.0.len());
-            let graphs: usize = segment.graphs.iter().map(SegmentGraph::heap_bytes).sum();
-            segment.first_key.heap_bytes() + starts + graphs
-        };
-        self.sstable.heap_bytes() + self.segments.iter().map(segment_bytes).sum::<usize>()
+        let keys = self.segments.iter().map(|segment| segment.first_key.heap_bytes());
+        self.sstable.heap_bytes() + keys.sum::<usize>()
     }
 }
 
 /// Reads the values in a range of one partition. Blocks on disk I/O.
-pub(super) fn read_values(
-    sstable: &Arc<SsTable>,
-    token: i64,
-    range: &PositionRange,
-) -> Result<Vec<Slice>> {
+fn read_values(sstable: &Arc<SsTable>, token: i64, range: &PositionRange) -> Result<Vec<Slice>> {
     let mut cursor = sstable.cursor();
     let blocks = BlockingAccess::new(None);
     let mut read = || {
@@ -512,11 +480,9 @@ impl KeyReader {
         access: &mut ReadAccess<'_>,
         search: impl FnOnce(&BlockStarts) -> Result<T>,
     ) -> Result<T, Suspend> {
-        let resident = self.file.segments.get(segment).and_then(|s| s.block_starts.as_ref());
-        let starts = match (resident, &mut self.block_starts) {
-            (Some(starts), _) => starts,
-            (None, Some((number, starts))) if *number == segment => &*starts,
-            (None, slot) => {
+        let starts = match &mut self.block_starts {
+            Some((number, starts)) if *number == segment => &*starts,
+            slot => {
                 let range = key_block_position(BLOCK_STARTS)..term_position(0, &[]);
                 let read = |blocks: &dyn BlockAccess| {
                     first_value(&mut self.cursor, blocks, segment, range)

@@ -12,8 +12,7 @@ use roaring::RoaringBitmap;
 
 use super::block_starts::BlockStarts;
 use super::file::{
-    self, IndexFile, IndexVersion, KeyReader, Summary, UNBUCKETED_TERMS_MAX, read_postings,
-    term_position,
+    self, IndexFile, KeyReader, Summary, UNBUCKETED_TERMS_MAX, read_postings, term_position,
 };
 use super::memtable::{MemtableIndex, SHARDS, TermEntry, shard_of};
 use super::options::{IndexKind, IndexOptions, TERM_BYTES_MAX, truncate_term};
@@ -146,21 +145,18 @@ impl TermReader {
     }
 
     /// Adds the rows of all terms to `rows`. After many terms of a range, it reads buckets, which add
-    /// some other rows too. Returns `false` if that is due, but the file is too old to have them.
+    /// some other rows too.
     pub(super) fn collect(
         &mut self,
         segment: usize,
         query: &TermQuery,
         rows: &mut RowSet,
         access: &mut ReadAccess<'_>,
-    ) -> Result<bool, Suspend> {
+    ) -> Result<(), Suspend> {
         let file = self.file.clone();
         let may_read_buckets = query.ranges.len() == 1 && query.infix.is_empty();
         let is_long = |terms| may_read_buckets && terms > UNBUCKETED_TERMS_MAX;
         while !self.is_complete() {
-            if is_long(self.terms) && file.version != IndexVersion::Ranked {
-                return Ok(false);
-            }
             let bytes = access.read_index(&file, |blocks| {
                 let Some((position, value)) = self.next(blocks, segment)? else { return Ok(0) };
                 let bytes = value.len();
@@ -180,7 +176,7 @@ impl TermReader {
                 }
                 query.add_term(&position, value, rows)?;
                 self.terms += 1;
-                if is_long(self.terms) && file.version == IndexVersion::Ranked {
+                if is_long(self.terms) {
                     let start = Summary::Bucket(self.ordinal, file::term_of(&position)).position();
                     let end = Summary::Present(self.ordinal + 1).position();
                     self.ranges = vec![PositionRange::new(start.into(), end.into())];
@@ -192,7 +188,7 @@ impl TermReader {
             access.budget.spend(bytes as u64 / 256);
             access.advance()?;
         }
-        Ok(true)
+        Ok(())
     }
 }
 
@@ -463,7 +459,7 @@ impl FilePostings {
                         reader: TermReader::new(&file, self.ordinal, query),
                         terms: 0,
                         last_resolved: None,
-                        is_skipping: segment.block_starts.is_some(),
+                        is_skipping: false,
                     })
                 }
             };

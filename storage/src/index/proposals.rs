@@ -2,20 +2,16 @@
 
 use std::collections::BinaryHeap;
 
-use super::file::IndexVersion;
-use super::legacy;
 use super::memtable::RankedValues;
 use super::options::IndexOptions;
 use super::row_set::RowSet;
 use super::scope::Scope;
 use super::search::{ReadAccess, Suspend};
 use super::text::{TextRanking, TextScan};
-use super::vector::{GraphSearch, ListSearch, Neighbor, keep_nearest};
+use super::vector::{ListSearch, Neighbor, keep_nearest};
 use crate::model::Slice;
 use crate::read::{RankBy, RowKey};
 
-/// Work units charged per result of a search of a resident graph.
-const RESULT_UNITS: u64 = 32;
 /// The postings or vectors of a memtable that are scored for one work unit.
 const SCORED_PER_UNIT: usize = 16;
 
@@ -27,7 +23,6 @@ pub(crate) struct Proposals {
     searched_memtables: usize,
     searched_segments: usize,
     /// The suspended search of the next memtable or segment.
-    graph: Option<Box<GraphSearch>>,
     text: Option<Box<TextSearch>>,
     /// The search of all inverted files, and the file of the scope that each of them is.
     lists: Option<(Box<ListSearch>, Vec<usize>)>,
@@ -119,8 +114,7 @@ impl Proposals {
     pub(crate) fn heap_bytes(&self) -> usize {
         let text = self.text.as_ref().map_or(0, |search| search.heap_bytes());
         let lists = self.lists.as_ref().map_or(0, |(search, _)| search.heap_bytes());
-        let graph = self.graph.as_ref().map_or(0, |search| search.heap_bytes());
-        text + lists + graph + size_of_val(self.results.as_slice()) + self.key_bytes
+        text + lists + size_of_val(self.results.as_slice()) + self.key_bytes
     }
 
     /// Returns the rows, and the best approximate score of any other row of `scope`, if one has a
@@ -143,7 +137,6 @@ impl Proposals {
             let to_row = |row_id| Proposal::Row { file: part.file, segment: part.number, row_id };
             self.merge(found.into_iter().map(|(score, row_id)| (score, to_row(row_id))));
             self.searched_segments += 1;
-            self.graph = None;
             self.text = None;
             access.advance()?;
         }
@@ -218,17 +211,13 @@ impl Proposals {
         order: &RankBy,
         access: &mut ReadAccess<'_>,
     ) -> Result<Vec<(f32, u32)>, Suspend> {
-        if let Some(search) = &mut self.graph {
-            return search.run(access);
-        }
         let part = &scope.segments[self.searched_segments];
         let file = &scope.files[part.file].file;
-        let rows = part.hull();
-        if rows.is_empty() {
+        if part.is_empty() {
             return Ok(Vec::new());
         }
-        match (order, file.version) {
-            (RankBy::Text(ranking), _) => {
+        match order {
+            RankBy::Text(ranking) => {
                 let ordinal = file.expect_ordinal(index.id)?;
                 let new_search = || TextSearch { rows: scope.rows(part), ..TextSearch::default() };
                 let search = self.text.get_or_insert_with(|| Box::new(new_search()));
@@ -245,7 +234,7 @@ impl Proposals {
                 }
                 Ok(search.results())
             }
-            (RankBy::Vector(query), IndexVersion::Ranked) => {
+            RankBy::Vector(query) => {
                 let new_search = || (Box::new(ListSearch::new(self.count)), Vec::new());
                 let (search, files) = self.lists.get_or_insert_with(new_search);
                 if files.last() != Some(&part.file) {
@@ -253,17 +242,6 @@ impl Proposals {
                     files.push(part.file);
                 }
                 Ok(Vec::new())
-            }
-            (RankBy::Vector(query), IndexVersion::Paged) => {
-                let search =
-                    GraphSearch::start(file, part.number, index, query, self.count, rows, access)?;
-                self.graph.insert(Box::new(search)).run(access)
-            }
-            (RankBy::Vector(query), IndexVersion::Resident) => {
-                let segment = &file.segments[part.number];
-                let found = legacy::search(segment, index.id, query, self.count, rows);
-                access.budget.spend(RESULT_UNITS * found.len() as u64);
-                Ok(found)
             }
         }
     }

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::block_starts::BLOCK_KEYS;
-use super::file::{self, IndexFile, IndexVersion, KeyReader, Summary};
+use super::file::{self, IndexFile, KeyReader, Summary};
 use super::memtable::{KeyHashes, MemtableIndex, SHARDS, column_bit, hash_key};
 use super::options::{IndexKind, IndexOptions};
 use super::postings::{TermQuery, TermReader};
@@ -142,9 +142,8 @@ impl Scope {
         let mut segments = Vec::new();
         for sstable in view.sstables_for(partitions) {
             let file = sstable.index_file().filter(|file| file.ordinal(index.id).is_some())?;
-            let keys_max = sstable.stats().rows + sstable.stats().partitions;
             for (number, segment) in file.segments.iter().enumerate() {
-                let capacity = segment.row_count.unwrap_or(keys_max.min(u32::MAX.into()) as u32);
+                let capacity = segment.row_count?;
                 let file = files.len();
                 segments.push(SegmentScope { file, number, capacity, ..SegmentScope::default() });
             }
@@ -249,7 +248,7 @@ impl Scope {
             segment.ranges.push(rows.start..rows.end.min(segment.capacity));
             return Ok(false);
         }
-        if self.queries.is_empty() || segment.ranges.iter().all(Range::is_empty) {
+        if self.queries.is_empty() || segment.is_empty() {
             return Ok(true);
         }
         let file = keys.file.clone();
@@ -266,9 +265,8 @@ impl Scope {
             access.budget.spend(u64::from(*capacity) / 4096);
             access.read_index(&file, |blocks| file.summary_rows(blocks, *number, summary))
         };
-        let has_summaries = file.version == IndexVersion::Ranked;
         let Some(query) = self.queries.get(sets.evaluated) else {
-            if !has_summaries || !self.has_several_sources {
+            if !self.has_several_sources {
                 return Ok(true);
             }
             let ranked = summary(Summary::Present(file.expect_ordinal(index.id)?), access)?;
@@ -282,8 +280,8 @@ impl Scope {
         let (terms, matches) = sets.next.get_or_insert_with(|| {
             (TermReader::new(&file, ordinal.unwrap_or(0), query), RowSet::empty(*capacity))
         });
-        let is_known = ordinal.is_some() && terms.collect(*number, query, matches, access)?;
-        if is_known {
+        if ordinal.is_some() {
+            terms.collect(*number, query, matches, access)?;
             matches.combine(&in_range(), |matches, in_range| matches & in_range);
         } else {
             *matches = in_range();
@@ -292,7 +290,7 @@ impl Scope {
         let is_cell = query.index.extractor.column().is_some();
         let mut rows = matches.clone();
         let mut present = None;
-        match ordinal.filter(|_| has_summaries) {
+        match ordinal {
             Some(_) if query.index.kind == IndexKind::Partitions => {
                 rows.extend_to(&summary(Summary::PartitionStarts, access)?);
             }
@@ -301,7 +299,7 @@ impl Scope {
             }
             _ => {}
         }
-        if has_summaries && is_cell && self.has_several_sources {
+        if is_cell && self.has_several_sources {
             sets.cell_matches.combine(matches, |earlier, matches| earlier | matches);
         }
         self.match_counts[sets.evaluated] += rows.len();
@@ -331,9 +329,7 @@ impl Scope {
             let first = counts.tokens.map_or(first_key.partition.token, |(first, _)| first);
             counts.tokens = Some((first, *last_token));
         }
-        // Only a file with summaries tells its cell matches.
-        let has_all_matches = memtable_matches.len() <= MEMTABLE_MATCHES_MAX
-            && self.files.iter().all(|keys| keys.file.version == IndexVersion::Ranked);
+        let has_all_matches = memtable_matches.len() <= MEMTABLE_MATCHES_MAX;
         let matches = self.match_counts.iter().min().map_or(1, |matches| (*matches).max(1));
         let mut is_replaced = vec![false; files.len()];
         let mut is_orphaned = vec![false; files.len()];
@@ -413,11 +409,8 @@ impl Scope {
         let mut ranked = rows.min(matches.filter(|_| self.is_filtering()).unwrap_or(rows));
         for segment in &self.segments {
             let in_range: u64 = segment.ranges.iter().map(|range| range.len() as u64).sum();
-            let file = &self.files[segment.file].file;
-            // The capacity of an older file counts all of its segments.
-            let shares = if file.version == IndexVersion::Ranked { 1 } else { file.segments.len() };
-            rows += in_range / shares as u64;
-            ranked += self.admitted(segment).map_or(in_range / shares as u64, RowSet::len);
+            rows += in_range;
+            ranked += self.admitted(segment).map_or(in_range, RowSet::len);
         }
         let may_miss_rows = self.is_filtering() && self.has_several_sources;
         let sets = self.segments.iter().filter_map(|segment| segment.sets.as_deref());
@@ -430,8 +423,7 @@ impl Scope {
     }
 
     fn admitted<'s>(&self, segment: &'s SegmentScope) -> Option<&'s RowSet> {
-        let has_summaries = self.files[segment.file].file.version == IndexVersion::Ranked;
-        Some(&segment.sets.as_ref().filter(|_| has_summaries && self.is_filtering())?.admitted)
+        Some(&segment.sets.as_ref().filter(|_| self.is_filtering())?.admitted)
     }
 
     /// Returns the rows to rank in a segment, or `None` for all.
@@ -474,11 +466,9 @@ impl Scope {
 }
 
 impl SegmentScope {
-    /// Returns the smallest range of row ids that covers the token ranges.
-    pub(super) fn hull(&self) -> Range<u32> {
-        let mut ranges = self.ranges.iter().filter(|range| !range.is_empty());
-        let first = ranges.next().cloned().unwrap_or(0..0);
-        first.start..ranges.next_back().map_or(first.end, |last| last.end)
+    /// Returns whether no row is in the token ranges.
+    pub(super) fn is_empty(&self) -> bool {
+        self.ranges.iter().all(Range::is_empty)
     }
 }
 

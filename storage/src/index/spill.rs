@@ -16,7 +16,7 @@ use crate::sstable::{
 
 /// Ends the name of a directory that holds a temporary file.
 pub(crate) const SPILL_SUFFIX: &str = ".spill";
-const PAGES: PagesId = PagesId { segment: 0, ordinal: 0 };
+const PAGES: PagesId = PagesId(0);
 
 /// The first pages stay in memory. The others go to a temporary SSTable, which gives them checksums
 /// and encryption. Dropping the spill deletes it.

@@ -4,25 +4,18 @@
 //! rescore them with [`Similarity::score`]. Everything here is deterministic and uses no threads.
 //!
 //! [`ListBuilder`] writes the vectors of an SSTable, and [`ListSearch`] reads them through the block
-//! cache. `graph`, `beam` and `search` are the index of release 0.10, which is written until feature
-//! level 4: [`write_pages`] stores a [`VectorGraph`], and [`GraphSearch`] reads it.
+//! cache.
 
-mod beam;
 mod clustering;
-mod graph;
 mod lists;
 mod pages;
 mod quantized;
-mod search;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use clustering::ListBuilder;
-pub(crate) use graph::VectorGraph;
 pub(crate) use lists::ListSearch;
-pub(crate) use pages::write_pages;
 pub(crate) use quantized::{Neighbor, VectorSet, keep_nearest};
-pub(crate) use search::GraphSearch;
 
 use super::options::Similarity;
 

@@ -165,8 +165,6 @@ pub(super) enum Content {
     Largest(LargestPartitions),
     ColumnSizes(ColumnSizes),
     Dictionary(Arc<Dictionary>),
-    /// The values of a [`Bundle`](super::Bundle), which exists only in the cache.
-    Bundle(Box<[Option<Slice>]>),
 }
 
 /// Memory overhead per block: the struct, reference counts and cache entry.
@@ -315,8 +313,7 @@ impl Block {
             | Content::Head(_)
             | Content::ColumnSizes(_)
             | Content::Sizes(_)
-            | Content::Largest(_)
-            | Content::Bundle(_) => BlockClass::Data,
+            | Content::Largest(_) => BlockClass::Data,
         }
     }
 
@@ -333,10 +330,6 @@ impl Block {
             Content::Summary(summary) => summary.heap_bytes(),
             Content::Sizes(sizes) => sizes.heap_bytes(),
             Content::Largest(largest) => largest.heap_bytes(),
-            Content::Bundle(values) => {
-                size_of_val(&**values)
-                    + values.iter().flatten().map(Slice::block_len).sum::<usize>()
-            }
         };
         content + BLOCK_OVERHEAD_BYTES
     }

@@ -31,7 +31,7 @@ type Key = (u64, u64);
 
 /// Expected block size, used to presize the cache's hash tables.
 const TYPICAL_BLOCK_BYTES: u64 = 4 << 10;
-/// Shards have at least half this capacity, so that a large block or a whole filter fits in one.
+/// Shards have at least half this capacity, so that a large block or a header filter fits in one.
 const SHARD_BYTES: u64 = 32 << 20;
 const SHARDS_MAX: u64 = 64;
 /// Scans stop adding blocks at this occupancy. The margin covers unevenly filled shards.
@@ -365,16 +365,8 @@ impl BlockCache {
     }
 
     /// Returns whether the cache is far from having to evict.
-    pub(super) fn has_free_space(&self) -> bool {
+    fn has_free_space(&self) -> bool {
         self.is_below(SCAN_FILL_PERCENT)
-    }
-
-    /// Replaces the data blocks `parts` with an entry that holds their contents.
-    pub(super) fn combine(&self, parts: &[BlockRef], block_ref: BlockRef, block: Arc<Block>) {
-        for part in parts {
-            self.blocks.remove(&part.cache_key());
-        }
-        self.insert(block_ref, block);
     }
 
     fn is_below(&self, percent: u64) -> bool {

@@ -65,7 +65,7 @@ impl ColumnWriter {
     /// Returns `None` if the file is to have only row blocks.
     pub(super) fn new(options: &WriterOptions) -> Result<Option<Box<ColumnWriter>>> {
         let WriterOptions { compression, compression_level, compress_ratio_min, .. } = *options;
-        if !options.may_write_columns() {
+        if options.layout == BlockLayout::Rows {
             return Ok(None);
         }
         let mut text = TextCompressor::new(options.chosen_compression(), compress_ratio_min)?;

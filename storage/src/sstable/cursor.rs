@@ -16,7 +16,7 @@ use super::block_cursor::BlockCursor;
 use super::excerpt::Excerpt;
 use super::format::composite::{partition_bytes_estimate, put_bound, put_partition};
 use super::format::data_block::DataBlock;
-use super::metadata::{LoadWholeFilter, PinnedMetadata, Probe};
+use super::metadata::{PinnedMetadata, Probe};
 use super::slice_read::{SliceReader, SliceStep};
 use super::table::SsTable;
 use crate::model::position::BEFORE;
@@ -191,7 +191,7 @@ impl SsTableCursor {
     ) -> Result<Option<PartitionHeader>, ReadStop> {
         if self.probe == Probe::Unknown {
             let BlockCursor { table, metadata, .. } = &mut self.block_cursor;
-            let probe = metadata.probe(table, access, key.token, LoadWholeFilter::Amortized)?;
+            let probe = metadata.probe(table, access, key.token)?;
             self.probe = if probe == Probe::Absent { Probe::Absent } else { Probe::Maybe };
         }
         if self.is_filtered_out() {

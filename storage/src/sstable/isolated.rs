@@ -5,28 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::access::{BlockAccess, ReadStop};
-use super::block::{Block, BlockRef, Content};
+use super::block::{Block, BlockRef};
 use super::table::SsTable;
 use crate::error::Result;
 use crate::model::{Entry, RowRef};
-
-/// A bundle may lack one in this many of its values.
-const BUNDLE_GAP_DIVISOR: usize = 8;
-
-/// The values of consecutive isolated blocks, cached as one entry.
-///
-/// A lookup in the cache waits for memory several times. A reader of hundreds of cached values
-/// needs only a few lookups once they are bundled.
-pub(crate) struct Bundle(Arc<Block>);
-
-impl Bundle {
-    /// Returns a value, or `None` if it must be read from its own block.
-    #[inline]
-    pub(crate) fn value(&self, index: usize) -> Option<&[u8]> {
-        let Content::Bundle(values) = &self.0.content else { return None };
-        values.get(index)?.as_deref()
-    }
-}
 
 fn unpack_range(bounds: u64) -> Range<usize> {
     (bounds >> 32) as usize..bounds as u32 as usize
@@ -73,44 +55,6 @@ impl SsTable {
             block.isolated_value.store(bounds, Ordering::Relaxed);
         }
         Ok(IsolatedValue { block, range: unpack_range(bounds) })
-    }
-
-    /// Returns the bundle whose first block is at `first_offset`, if it is cached.
-    pub(crate) fn cached_bundle(&self, first_offset: u64) -> Option<Bundle> {
-        self.metadata.cache.get(self.bundle_ref(first_offset)).map(Bundle)
-    }
-
-    /// Bundles the blocks at `locations` if nearly all have been read, and the cache has free space.
-    /// A full cache must be able to evict them one by one. Does no I/O.
-    pub(crate) fn try_bundle(&self, locations: &[(u64, u32)]) {
-        let cache = &self.metadata.cache;
-        let Some((first_offset, _)) = locations.first().filter(|_| cache.has_free_space()) else {
-            return;
-        };
-        let mut parts = Vec::new();
-        let mut values = Vec::new();
-        for (offset, stored_len) in locations {
-            let block_ref = self.block_ref(*offset, *stored_len);
-            let value = cache.peek(block_ref).and_then(|block| {
-                let range = unpack_range(block.isolated_value.load(Ordering::Relaxed));
-                let content = block.data().ok().filter(|_| range.end > 0)?.content();
-                Some(content.subslice(range))
-            });
-            parts.extend(value.is_some().then_some(block_ref));
-            values.push(value);
-            if values.len() - parts.len() > locations.len() / BUNDLE_GAP_DIVISOR {
-                return;
-            }
-        }
-        let bundle = Block::new(Content::Bundle(values.into()));
-        if bundle.heap_bytes() as u64 <= cache.entry_bytes_max() {
-            cache.combine(&parts, self.bundle_ref(*first_offset), bundle);
-        }
-    }
-
-    /// No block starts one byte after another.
-    fn bundle_ref(&self, first_offset: u64) -> BlockRef {
-        self.block_ref(first_offset.saturating_add(1), 0)
     }
 
     fn find_value(&self, block: &Block, block_ref: BlockRef, key: &[u8]) -> Result<Range<usize>> {

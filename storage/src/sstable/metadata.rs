@@ -2,9 +2,7 @@
 //! statistics. All of it is held by the block cache. Readers pin what they use, unless it is
 //! [resident](super::resident).
 //!
-//! Files of release 0.9.0 have a *whole filter* instead of filter pages. It has one checksum, so it
-//! can only be read in full. Requests do without a large one until that has cost about as much as
-//! reading it, and always if it does not fit in the cache.
+//! Files of release 0.9.0 have one whole filter instead of filter pages. Reads do without it.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,7 +24,7 @@ use super::table::SsTable;
 use crate::error::Result;
 use crate::model::{PartitionKey, PartitionLabel, Token};
 
-/// The bytes of a whole filter that cost about as much to read as one lookup without the filter.
+/// The bytes of a header filter that cost about as much to read as one lookup without the filter.
 const UNFILTERED_LOOKUP_BYTES: u32 = 16 << 10;
 
 /// Locates the sections that every point read needs, and identifies the file to its cache.
@@ -36,12 +34,11 @@ pub(super) struct CachedMetadata {
     file_bytes: u64,
     summary: BlockRef,
     pub(super) resident: OnceLock<ResidentBlocks>,
-    whole_filter: Option<BlockRef>,
     header_filter: Option<BlockRef>,
     pub(super) dictionary: Option<BlockRef>,
     /// The length of the section `column_sizes`, if there is one.
     column_sizes_len: Option<u32>,
-    /// Lookups that did without the whole filter since it was last requested.
+    /// Lookups that did without the header filter since it was last requested.
     unfiltered_lookups: AtomicU32,
 }
 
@@ -53,10 +50,7 @@ impl CachedMetadata {
     ) -> Result<CachedMetadata, CodecError> {
         let handle = cache.new_handle();
         let find = |role| find_section(sections, handle, role);
-        let (summary, whole_filter) = match find(BlockRole::Summary) {
-            Some(summary) => (Some(summary), None),
-            None => (find(BlockRole::TopIndex), find(BlockRole::WholeFilter)),
-        };
+        let summary = find(BlockRole::Summary).or_else(|| find(BlockRole::TopIndex));
         let error = CodecError { offset: 0, expected: "missing required section" };
         let summary = summary.ok_or(error)?;
         let file_bytes = sections.last().map_or(0, Section::end);
@@ -66,7 +60,6 @@ impl CachedMetadata {
             file_bytes,
             summary,
             resident: OnceLock::new(),
-            whole_filter,
             header_filter: find(BlockRole::HeaderFilter),
             dictionary: find(BlockRole::Dictionary),
             column_sizes_len: find(BlockRole::ColumnSizes).map(|section| section.stored_len),
@@ -78,7 +71,7 @@ impl CachedMetadata {
         self.summary.table
     }
 
-    /// Records a lookup without the uncached whole `filter`, unless it is time to read it.
+    /// Records a lookup without the uncached header `filter`, unless it is time to read it.
     fn is_worth_reading(&self, filter: BlockRef) -> bool {
         if u64::from(filter.stored_len) > self.cache.entry_bytes_max() {
             return false;
@@ -124,21 +117,12 @@ impl Probe {
     }
 }
 
-/// When a probe reads a large whole filter that is not cached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LoadWholeFilter {
-    Never,
-    /// Once enough lookups have done without it.
-    Amortized,
-    Always,
-}
-
 /// The summary and the most recent filter page of one SSTable. A call that is retried after a
 /// missing block finds them here, so it makes progress with any cache size.
 #[derive(Default)]
 pub(crate) struct PinnedMetadata {
     summary: Option<Arc<Block>>,
-    /// A filter page or the whole filter, and its file offset.
+    /// A filter page, and its file offset.
     filter: Option<(u64, Arc<Block>)>,
 }
 
@@ -174,11 +158,10 @@ impl PinnedMetadata {
         access: &dyn BlockAccess,
         token: Token,
     ) -> Probe {
-        self.probe(table, access, token, LoadWholeFilter::Never).unwrap_or(Probe::Unknown)
+        self.probe(table, access, token).unwrap_or(Probe::Unknown)
     }
 
-    /// Returns whether `table` may contain `key`, and loads a filter of any size to find out. Keys
-    /// in ascending order load each filter page once.
+    /// Returns whether `table` may contain `key`. Keys in ascending order load each filter page once.
     pub(crate) fn may_contain(
         &mut self,
         table: &SsTable,
@@ -188,7 +171,7 @@ impl PinnedMetadata {
         if !table.spans(key) {
             return Ok(false);
         }
-        let probe = self.probe(table, access, key.token, LoadWholeFilter::Always);
+        let probe = self.probe(table, access, key.token);
         Ok(probe.map_err(|stop| stop.into_error(table))? != Probe::Absent)
     }
 
@@ -198,11 +181,10 @@ impl PinnedMetadata {
         table: &SsTable,
         access: &dyn BlockAccess,
         token: Token,
-        load: LoadWholeFilter,
     ) -> Result<Probe, ReadStop> {
         match table.resident_filter(token) {
             Some(bits) => Ok(Probe::from_filter(bits.may_contain(token))),
-            None => self.probe_through_cache(table, access, token, load),
+            None => self.probe_through_cache(table, access, token),
         }
     }
 
@@ -212,26 +194,16 @@ impl PinnedMetadata {
         table: &SsTable,
         access: &dyn BlockAccess,
         token: Token,
-        load: LoadWholeFilter,
     ) -> Result<Probe, ReadStop> {
-        let mut slot = None;
-        let block_ref = match table.metadata.whole_filter {
-            Some(filter) => filter,
-            None => {
-                let Some((number, page)) = self.summary(table, access)?.page(token) else {
-                    return Ok(Probe::Maybe);
-                };
-                let resident = table.metadata.resident.get();
-                slot = resident.and_then(|resident| resident.filter_pages.get(number));
-                table.page_ref(page)
-            }
+        let Some((number, page)) = self.summary(table, access)?.page(token) else {
+            return Ok(Probe::Maybe);
         };
+        let slot = table.metadata.resident.get().and_then(|blocks| blocks.filter_pages.get(number));
+        let block_ref = table.page_ref(page);
         let block = match &mut self.filter {
             Some((offset, block)) if *offset == block_ref.offset => &*block,
             other => {
-                let Some(block) = load_filter(table, access, block_ref, load)? else {
-                    return Ok(Probe::Unknown);
-                };
+                let block = access.block(table, block_ref)?;
                 if let Some(slot) = slot
                     && let Some(bits) = block.filter().ok().and_then(|page| page.page_bits())
                     && table.metadata.cache.make_resident(block_ref, &block)
@@ -257,20 +229,16 @@ fn load_summary(table: &SsTable, access: &dyn BlockAccess) -> Result<Arc<Block>,
     Ok(block)
 }
 
-/// Returns a filter page or a whole filter, or `None` if the lookup should do without it.
-#[inline]
-fn load_filter(
+/// Returns a header filter, or `None` if the lookup should do without it. It can only be read whole,
+/// so a large one is read once the lookups without it have cost about as much.
+fn load_header_filter(
     table: &SsTable,
     access: &dyn BlockAccess,
     block: BlockRef,
-    load: LoadWholeFilter,
 ) -> Result<Option<Arc<Block>>, ReadStop> {
-    if block.stored_len > UNFILTERED_LOOKUP_BYTES && load != LoadWholeFilter::Always {
+    if block.stored_len > UNFILTERED_LOOKUP_BYTES {
         let cached = table.metadata.cache.get(block);
-        if cached.is_some()
-            || load == LoadWholeFilter::Never
-            || !table.metadata.is_worth_reading(block)
-        {
+        if cached.is_some() || !table.metadata.is_worth_reading(block) {
             return Ok(cached);
         }
     }
@@ -310,7 +278,7 @@ impl SsTable {
             return Ok(false);
         }
         let Some(section) = self.metadata.header_filter else { return Ok(true) };
-        let Some(block) = load_filter(self, access, section, LoadWholeFilter::Amortized)? else {
+        let Some(block) = load_header_filter(self, access, section)? else {
             return Ok(true);
         };
         let filter = block.filter().map_err(|error| self.block_error(section, error))?;

@@ -20,10 +20,6 @@ pub struct WriterOptions {
     pub table: TableId,
     /// The layout of the data blocks.
     pub layout: BlockLayout,
-    /// Whether the file may have column blocks, store large values apart from their rows, and give the
-    /// partitions with a deletion or a static row a filter of their own. Release 0.10 cannot read the
-    /// first two.
-    pub uses_level_4_formats: bool,
     /// A Zstandard dictionary for column blocks, from a file with the same options. Without one,
     /// the writer trains its own.
     pub dictionary: Option<Arc<[u8]>>,
@@ -70,7 +66,6 @@ impl WriterOptions {
         WriterOptions {
             table,
             layout: BlockLayout::Rows,
-            uses_level_4_formats: false,
             dictionary: None,
             compression: Compression::Lz4,
             compression_level: ZSTD_LEVEL_DEFAULT,
@@ -89,10 +84,6 @@ impl WriterOptions {
             sync_bytes: SYNC_BYTES,
             cached_bytes_max: u64::MAX,
         }
-    }
-
-    pub(crate) fn may_write_columns(&self) -> bool {
-        self.layout != BlockLayout::Rows && self.uses_level_4_formats
     }
 
     /// Returns the codec and its level, unless they are the default. Every schema that is dumped from

@@ -14,7 +14,7 @@ use super::block::{Block, BlockRef, BlockRole};
 use super::block_cursor::BlockCursor;
 use super::format::composite::put_partition;
 use super::format::data_block::{DataBlock, Runs};
-use super::metadata::{LoadWholeFilter, PinnedMetadata, Probe};
+use super::metadata::{PinnedMetadata, Probe};
 use super::table::SsTable;
 use crate::model::memory::prefetch_slice;
 use crate::model::{Deletion, PartitionKeyRef, RowKeyRef, RowVersions, Token};
@@ -148,7 +148,7 @@ impl RowFinder {
         if !stats.spans_token(token) || (!spans_position && stats.partition_deletions == 0) {
             return Ok(false);
         }
-        Ok(metadata.probe(table, access, token, LoadWholeFilter::Amortized)? != Probe::Absent)
+        Ok(metadata.probe(table, access, token)? != Probe::Absent)
     }
 
     /// Moves to the block for `position` in `partition`, which must not precede the previous one.

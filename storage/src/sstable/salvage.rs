@@ -48,7 +48,6 @@ pub fn salvage(disk: &Arc<dyn Disk>, path: &Path, dir: &Path) -> Result<Salvaged
     let id = SsTableId(original.id().0.map(|byte| !byte));
     let options = WriterOptions {
         layout: if original.is_columnar() { BlockLayout::Adaptive } else { BlockLayout::Rows },
-        uses_level_4_formats: original.has_column_kinds(),
         ..WriterOptions::new(original.header().table)
     };
     let mut writer = SsTableWriter::create(disk, dir, id, options)?;

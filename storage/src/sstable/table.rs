@@ -227,8 +227,8 @@ impl SsTable {
         self.columns
     }
 
-    /// Returns whether the file has a row that made its writer look for
-    /// [large values](super::WriterOptions::uses_level_4_formats). Release 0.10 cannot read it then.
+    /// Returns whether the file has a row that made its writer look for large values, to store them
+    /// apart from their rows.
     pub(crate) fn splits_large_values(&self) -> bool {
         self.properties.section(LARGE_VALUES).is_some()
     }

@@ -185,9 +185,7 @@ impl SsTableWriter {
             output,
             summary: Summary::default(),
             filter: FilterBuilder::new(options.bloom_fp_chance),
-            header_filter: options
-                .uses_level_4_formats
-                .then(|| FilterBuilder::new(HEADER_FP_CHANCE)),
+            header_filter: Some(FilterBuilder::new(HEADER_FP_CHANCE)),
             header_count: 0,
             collector: StatsCollector::default(),
             rows_before: 0,
@@ -514,7 +512,7 @@ impl SsTableWriter {
 
     /// See [`SplitWriter::append`].
     fn append_split_block(&mut self) -> Result<Option<(u64, u32)>> {
-        if !std::mem::take(&mut self.has_large_row) || !self.options.uses_level_4_formats {
+        if !std::mem::take(&mut self.has_large_row) {
             return Ok(None);
         }
         let splitter = match &mut self.splitter {

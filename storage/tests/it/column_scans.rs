@@ -345,7 +345,6 @@ impl Twins {
                 ..small_options()
             };
             let mut db = TestDb::new(seed, options, &[(WIDE, table_options(None))]);
-            db.uses_level_4_formats = true;
             db.disk.set_cache_miss_probability((seed % 11) as f64 / 10.0);
             db.open().unwrap();
             db

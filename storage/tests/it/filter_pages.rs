@@ -103,10 +103,13 @@ fn compaction_replaces_a_whole_filter_with_pages() {
         sstable_paths(&db).iter().map(|path| open(path).has_filter_pages()).collect()
     };
     assert_eq!(formats(), [false]);
+    assert_eq!(db.engine().sstables_to_upgrade(TABLE).len(), 1);
+    assert!(exists(&db, 10).unwrap() && !exists(&db, 11).unwrap());
     flush(&db, 0..10, 1, false);
     assert!(formats().contains(&true));
     db.compact().unwrap();
     assert_eq!(formats(), [true]);
+    assert_eq!(db.engine().sstables_to_upgrade(TABLE).len(), 0);
 }
 
 #[test]
@@ -141,9 +144,10 @@ fn purge_reads_cold_filters_once_and_does_not_cache_them() {
         let operations = db.disk.io_ops() - operations;
         assert!(operations < 200, "{operations} disk operations for 1,000 tombstones");
         assert_eq!(db.engine().block_cache().used_bytes(), 0);
-        // Only the tombstones at even tokens shadow anything.
+        // Only the tombstones at even tokens shadow anything, which takes filter pages to tell.
         let tombstones = db.engine().statistics().table_stats(TABLE).unwrap().tombstones;
-        assert!((500..503).contains(&tombstones), "{tombstones}");
+        let expected = if has_filter_pages { 500..503 } else { 1000..1001 };
+        assert!(expected.contains(&tombstones), "{tombstones}");
         assert!(!exists(&db, 10).unwrap());
     }
 }

@@ -55,8 +55,6 @@ pub(crate) struct TestDb {
     pub(crate) ring: Option<RingBoundaries>,
     /// Applied by `open`.
     pub(crate) keyring: Option<Arc<Keyring>>,
-    /// Applied by `open`.
-    pub(crate) uses_level_4_formats: bool,
     pub(crate) engine: Option<Engine>,
 }
 
@@ -102,7 +100,6 @@ impl TestDb {
             tables,
             ring: None,
             keyring: None,
-            uses_level_4_formats: seed % 4 != 3,
             engine: None,
         }
     }
@@ -117,9 +114,6 @@ impl TestDb {
         let (clock, random) = (self.clock.clone(), self.random.clone());
         let options = self.options.clone();
         self.engine = Some(Engine::open(options, disk, clock, random, &self.tables)?);
-        if self.uses_level_4_formats {
-            self.engine().enable_level_4_formats();
-        }
         self.engine().compactions().set_ring_boundaries(self.ring.clone());
         Ok(())
     }

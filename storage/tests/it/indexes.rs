@@ -127,15 +127,17 @@ fn index_files(db: &TestDb) -> Vec<(PathBuf, u64)> {
 fn search_reads_only_rows_in_the_intersection() {
     // It holds the rows of `load`.
     let db = open_recorded(vec![NUMBER.index(), GROUP.index()], legacy::TERMS);
-    assert_intersection(&db);
-    db.engine().rebuild_indexes(WIDE).unwrap();
+    let (filter, expected) = intersection();
+    assert_eq!(row_numbers(filter.apply(query(&db, &filter))), expected);
+    let scanned = db.engine().metrics().index_sstables_scanned.get();
+    assert!(scanned > 0, "the recorded index files have an outdated layout");
     db.run_jobs(JobKind::IndexBuild).unwrap();
     assert_intersection(&db);
     db.compact().unwrap();
     assert_intersection(&db);
     let sstables = db.engine().index_status(WIDE, NUMBER.id()).unwrap().sstables;
     assert_eq!(index_files(&db).len(), sstables);
-    assert_eq!(db.engine().metrics().index_sstables_scanned.get(), 0);
+    assert_eq!(db.engine().metrics().index_sstables_scanned.get(), scanned);
 }
 
 /// Returns a table of `rows` rows in one index segment or memtable, in which each group has 20.
@@ -301,8 +303,9 @@ fn vector_search_returns_nearest_live_matching_rows() {
     let similarity = Similarity::Euclidean;
     let kind = IndexKind::Vectors { dimension: 3, similarity };
     let indexes = vec![IndexOptions { kind, ..VECTOR.index() }, NUMBER.index(), GROUP.index()];
-    // It holds the rows of `load` and the vectors of timestamp 2, so searches combine both layouts.
+    // It holds the rows of `load` and the vectors of timestamp 2.
     let mut db = open_recorded(indexes, legacy::TERMS_AND_VECTORS);
+    db.run_jobs(JobKind::IndexBuild).unwrap();
     let random = SeededRandom::new(1);
     let random_vector = || [(); 3].map(|()| random.below(10_000) as f32 / 10_000.0);
     let mut model: SortedMap<u32, [f32; 3]> = SortedMap::new();

@@ -17,11 +17,10 @@ const IMAGE: ColumnId = ColumnId(3);
 const THUMBNAIL_BYTES: u64 = 20 << 10;
 const IMAGE_BYTES: u64 = 1 << 20;
 
-fn open(uses_level_4_formats: bool) -> TestDb {
+fn open() -> TestDb {
     let options = Options { block_bytes: BLOCK_BYTES, ..Options::new("/data/engine") };
     let options = Options { segment_bytes: 4 << 20, log_starts_small: true, ..options };
     let mut db = TestDb::new(1, options, &[(TABLE, TableOptions::default())]);
-    db.uses_level_4_formats = uses_level_4_formats;
     db.open().unwrap();
     db
 }
@@ -52,7 +51,7 @@ fn loaded_bytes(db: &TestDb, column: ColumnId) -> u64 {
 
 #[test]
 fn read_loads_only_the_values_that_it_selects() {
-    let db = open(true);
+    let db = open();
     insert(&db, 1);
     let expected = read(db.engine(), &partition_read_command(&db, 0), Paging::NONE).unwrap();
     db.flush().unwrap();
@@ -74,30 +73,14 @@ fn unselected_values_are_not_charged_in_any_source() {
             db.engine().read(&command, &mut Cursor::new(&command), &mut collector, &mut budget);
         matches!(status.unwrap(), ReadStatus::Done) && !budget.is_exhausted()
     };
-    for uses_level_4_formats in [false, true] {
-        let db = open(uses_level_4_formats);
-        insert(&db, 2);
-        assert!(fits_small_budget(&db));
-        db.flush().unwrap();
-        assert!(fits_small_budget(&db));
-        insert(&db, 1);
-        assert!(fits_small_budget(&db));
-    }
-}
-
-#[test]
-fn earlier_files_are_upgraded_once() {
-    let db = open(false);
-    insert(&db, 1);
-    db.flush().unwrap();
+    let db = open();
     insert(&db, 2);
+    assert!(fits_small_budget(&db));
     db.flush().unwrap();
-    db.compact().unwrap();
-    assert_eq!(db.engine().sstables_to_upgrade(TABLE).len(), 0);
-    assert!(loaded_bytes(&db, NAME) > IMAGE_BYTES);
-
-    db.engine().enable_level_4_formats();
-    assert_eq!(db.engine().sstables_to_upgrade(TABLE).len(), 1);
+    assert!(fits_small_budget(&db));
+    insert(&db, 1);
+    assert!(fits_small_budget(&db));
+    db.flush().unwrap();
     db.compact().unwrap();
     assert_eq!(db.engine().sstables_to_upgrade(TABLE).len(), 0);
 }

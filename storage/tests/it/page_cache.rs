@@ -45,10 +45,12 @@ fn open_with_format(splits_blocks: bool, configure: impl FnOnce(&mut Options)) -
     configure(&mut options);
     let table = TableOptions { compression: Compression::None, ..TableOptions::default() };
     let mut db = TestDb::new(1, options, &[(TABLE, table)]);
-    db.uses_level_4_formats = splits_blocks;
     db.open().unwrap();
     let mut row = RowBuilder::new();
-    row.cell(Cell::live(ColumnId(1), 1, &[7; ROW_BYTES as usize]));
+    let columns = if splits_blocks { 1 } else { 8 };
+    for column in 1..=columns {
+        row.cell(Cell::live(ColumnId(column), 1, &vec![7; ROW_BYTES as usize / columns as usize]));
+    }
     let row = row.finish().unwrap();
     for token in 0..ROWS {
         let mut mutation = MutationBuilder::new(KEYSPACE, key(token).as_ref());

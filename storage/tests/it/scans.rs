@@ -51,19 +51,20 @@ fn scans_over_many_sources_match_model() {
 
 #[test]
 fn scans_do_not_evict_the_blocks_of_point_reads() {
-    check_hot_set_survives_scans(false, 16);
+    check_hot_set_survives_scans(12, 16);
     // A split block takes two entries of the cache.
-    check_hot_set_survives_scans(true, 8);
+    check_hot_set_survives_scans(1, 8);
 }
 
-fn check_hot_set_survives_scans(uses_level_4_formats: bool, hot_keys: u8) {
+fn check_hot_set_survives_scans(columns: u32, hot_keys: u8) {
     let mut db = TestDb::new(1, small_options(), &[(TABLE, TableOptions::default())]);
-    db.uses_level_4_formats = uses_level_4_formats;
     db.open().unwrap();
     // One block per partition, and several times the cache in total.
     for n in 0..KEYS as u8 {
         let mut row = RowBuilder::new();
-        row.cell(Cell::live(ColumnId(1), 1, &[n; 600]));
+        for column in 1..=columns {
+            row.cell(Cell::live(ColumnId(column), 1, &vec![n; 600 / columns as usize]));
+        }
         let row = row.finish().unwrap();
         let write = mutation(n, |mutation| {
             mutation.table(TABLE).row(&position::row(&[]), &row);

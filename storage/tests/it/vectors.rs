@@ -1,4 +1,4 @@
-//! Vector indexes of both layouts: their results, memory, reads and corruption.
+//! Vector indexes: their results, memory, reads and corruption.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::path::PathBuf;
@@ -18,7 +18,6 @@ use crate::harness::{KEYSPACE, TestDb, small_options};
 use crate::legacy;
 use crate::ops::WIDE;
 
-/// Enough for a search of most rows to follow links instead of scanning.
 const ROWS: u32 = 2400;
 const LIMIT: usize = 10;
 const NUMBER: Target = Target::Column(3);
@@ -69,8 +68,7 @@ impl Fixture {
         let kind = IndexKind::Vectors { dimension, similarity };
         let indexes = vec![IndexOptions { kind, ..VECTOR.index() }, NUMBER.index()];
         let table = TableOptions { indexes, ..TableOptions::default() };
-        let mut db = TestDb::new(1, options, &[(WIDE, table)]);
-        db.uses_level_4_formats = false;
+        let db = TestDb::new(1, options, &[(WIDE, table)]);
         db.disk.set_cache_miss_probability(1.0);
         Fixture { db, similarity, vectors }
     }
@@ -99,21 +97,6 @@ impl Fixture {
         }
         db.flush().unwrap();
         Fixture { db, similarity, vectors }
-    }
-
-    /// Finalizes the upgrade, which replaces the graphs with an inverted file.
-    fn with_lists(mut self) -> Fixture {
-        self.db.uses_level_4_formats = true;
-        let built = self.db.engine().metrics().index_files_built.get();
-        self.db.engine().enable_level_4_formats();
-        self.db.run_jobs(JobKind::IndexBuild).unwrap();
-        assert_eq!(self.db.engine().metrics().index_files_built.get(), built + 1);
-        self
-    }
-
-    fn rebuild_paged(&self) {
-        self.db.engine().rebuild_indexes(WIDE).unwrap();
-        self.db.run_jobs(JobKind::IndexBuild).unwrap();
     }
 
     fn command(&self, query: &[f32], scope: Scope) -> ReadCommand {
@@ -175,7 +158,7 @@ impl Fixture {
 }
 
 #[test]
-fn both_layouts_return_the_same_rows_without_a_cache() {
+fn recorded_table_is_searched_before_and_after_its_index_is_rebuilt() {
     // Vectors of 40 dimensions are quantized.
     for (recording, dimension, similarity) in [
         (legacy::COSINE_40, 40, Similarity::Cosine),
@@ -196,25 +179,22 @@ fn both_layouts_return_the_same_rows_without_a_cache() {
         let search_all = |fixture: &Fixture, paging| -> Vec<Vec<u32>> {
             queries.iter().map(|(query, scope)| fixture.search(query, *scope, paging)).collect()
         };
-        let resident = search_all(&fixture, Paging::NONE);
-        let counts = queries.iter().zip(&resident);
-        let counts =
-            counts.map(|((query, scope), rows)| fixture.count_correct(query, *scope, rows));
-        assert!(counts.sum::<usize>() * 100 >= 97 * LIMIT * queries.len());
-
-        // A file of release 0.9.0 stays in service until it is rewritten.
-        fixture.db.crash_and_reopen();
-        assert!(fixture.heap_bytes() > 150 * u64::from(ROWS));
-        fixture.rebuild_paged();
-        fixture.db.crash_and_reopen();
-        assert!(fixture.heap_bytes() < 2000, "{}", fixture.heap_bytes());
-        assert_eq!(search_all(&fixture, Paging::NONE), resident);
-        fixture.db.disk.set_cache_miss_probability(0.5);
-        assert_eq!(search_all(&fixture, SMALL_STEPS), resident);
-
+        let count_correct = |found: &[Vec<u32>]| -> usize {
+            let results = queries.iter().zip(found);
+            results.map(|((query, scope), rows)| fixture.count_correct(query, *scope, rows)).sum()
+        };
         let engine = fixture.db.engine();
-        // Only the selective filter is evaluated without the graph.
-        assert_eq!(engine.metrics().vector_searches_exhaustive.get(), 2 * 4);
+        assert_eq!(count_correct(&search_all(&fixture, Paging::NONE)), LIMIT * queries.len());
+        assert_eq!(engine.metrics().vector_searches_exhaustive.get(), queries.len() as u64);
+
+        fixture.db.run_jobs(JobKind::IndexBuild).unwrap();
+        assert!(fixture.heap_bytes() < 2000, "{}", fixture.heap_bytes());
+        let found = search_all(&fixture, Paging::NONE);
+        assert!(count_correct(&found) * 100 >= 97 * LIMIT * queries.len());
+        fixture.db.disk.set_cache_miss_probability(0.5);
+        assert_eq!(search_all(&fixture, SMALL_STEPS), found);
+        assert_eq!(engine.metrics().vector_searches_exhaustive.get(), queries.len() as u64);
+        assert_eq!(engine.metrics().index_files_corrupt.get(), 0);
         engine.integrity().verify(WIDE).unwrap();
         fixture.db.run_jobs(JobKind::Verification).unwrap();
         assert_eq!(engine.integrity().corrupt_index_files(WIDE), Vec::<String>::new());
@@ -232,12 +212,7 @@ fn duplicates_and_rows_without_a_score_or_vector_are_handled() {
             _ => {}
         }
     }
-    let graphs = || Fixture::new(vectors.clone(), Similarity::Cosine);
-    search_duplicates(&graphs());
-    search_duplicates(&graphs().with_lists());
-}
-
-fn search_duplicates(fixture: &Fixture) {
+    let fixture = Fixture::new(vectors, Similarity::Cosine);
     for query in [vec![1.0; 4], vector(ROWS, 4)] {
         for scope in
             [Scope::All, Scope::Tokens(300, ROWS), Scope::Tokens(20, 30), Scope::Numbers(5)]
@@ -249,8 +224,7 @@ fn search_duplicates(fixture: &Fixture) {
 }
 
 #[test]
-fn opening_and_searching_read_a_small_part_of_the_graph() {
-    // Points of a plane have few neighbors, so even a small graph is much larger than a search.
+fn opening_reads_little_of_the_index_and_a_repeated_search_nothing() {
     let point = |seed| [vector(seed, 2), vec![0.0; 30]].concat();
     let mut costs = Vec::new();
     for rows in [100, ROWS] {
@@ -267,11 +241,7 @@ fn opening_and_searching_read_a_small_part_of_the_graph() {
         let engine = fixture.db.engine();
         let query = point(ROWS);
         fixture.search(&query, Scope::All, Paging::NONE);
-        let cached_bytes = engine.block_cache().used_bytes();
         let fetched = engine.metrics().blocks_fetched.get();
-        // In the order of the rows, the nodes that it visits would be spread over all pages.
-        let graph_bytes = u64::from(ROWS) * (140 + 4 * 32);
-        assert!(cached_bytes < graph_bytes * 3 / 4, "{cached_bytes}");
         fixture.search(&query, Scope::All, Paging::NONE);
         assert_eq!(engine.metrics().blocks_fetched.get(), fetched);
     }
@@ -285,7 +255,8 @@ fn inverted_file_built_in_little_memory_serves_every_filter_without_a_scan() {
         // The terms need several segments, and the vectors a temporary file and several passes.
         fixture.db.options.index_segment_bytes = 64 << 10;
         fixture.db.crash_and_reopen();
-        let fixture = fixture.with_lists();
+        fixture.db.engine().rebuild_indexes(WIDE).unwrap();
+        fixture.db.run_jobs(JobKind::IndexBuild).unwrap();
         fixture.index_file();
         assert!(
             !fixture.db.files().iter().any(|(path, _)| path.to_str().unwrap().contains("spill"))
@@ -308,7 +279,7 @@ fn with_search_memory(bytes: usize) -> Fixture {
     let mut fixture = Fixture::new(vectors(ROWS, 8), Similarity::Cosine);
     fixture.db.options.search_memory_bytes_min = bytes;
     fixture.db.crash_and_reopen();
-    fixture.with_lists()
+    fixture
 }
 
 #[test]
@@ -365,7 +336,7 @@ fn long_keys_count_towards_the_memory_limit() {
 
 #[test]
 fn equal_scores_are_resolved_in_key_order() {
-    let fixture = Fixture::new(vec![Some(vector(0, 8)); 40], Similarity::Cosine).with_lists();
+    let fixture = Fixture::new(vec![Some(vector(0, 8)); 40], Similarity::Cosine);
     for paging in [Paging::NONE, SMALL_STEPS] {
         let found = fixture.search(&vector(1, 8), Scope::Tokens(5, 40), paging);
         assert_eq!(found, Vec::from_iter(5..15));
@@ -373,37 +344,8 @@ fn equal_scores_are_resolved_in_key_order() {
 }
 
 #[test]
-fn bundled_pages_give_the_same_rows() {
-    let mut fixture = Fixture::new(vectors(ROWS, 384), Similarity::Cosine);
-    let search = |fixture: &Fixture, number: u32| {
-        fixture.search(&vector(ROWS + number, 384), Scope::All, Paging::NONE)
-    };
-    let expected: Vec<_> = (0..60).map(|number| search(&fixture, number)).collect();
-    fixture.db.options.block_cache_bytes = 32 << 20;
-    fixture.db.close().unwrap();
-    fixture.db.open().unwrap();
-    let engine = fixture.db.engine();
-    let mut entry_counts = Vec::new();
-    let mut fetched = Vec::new();
-    for _ in 0..2 {
-        for (number, expected) in (0..).zip(&expected) {
-            assert_eq!(search(&fixture, number), *expected);
-            entry_counts.push(engine.block_cache().block_count());
-        }
-        fetched.push(engine.metrics().blocks_fetched.get());
-    }
-    assert!(!entry_counts.is_sorted(), "no pages were bundled");
-    assert_eq!(fetched[0], fetched[1]);
-}
-
-#[test]
 fn corrupt_page_loses_no_neighbor_and_is_rebuilt() {
-    let graphs = || Fixture::new(vectors(ROWS, 4), Similarity::Euclidean);
-    corrupt_and_search(&graphs());
-    corrupt_and_search(&graphs().with_lists());
-}
-
-fn corrupt_and_search(fixture: &Fixture) {
+    let fixture = Fixture::new(vectors(ROWS, 4), Similarity::Euclidean);
     let query = vector(ROWS, 4);
     for (failures, scope) in (1..).zip([Scope::All, Scope::Tokens(700, 900), Scope::Numbers(60)]) {
         // Key blocks and terms precede the pages. The root and the catalog follow them.

@@ -217,7 +217,7 @@ impl ListSearch {
         rows: Option<RowSet>,
         access: &mut ReadAccess<'_>,
     ) -> Result<(), Suspend> {
-        let id = PagesId::of_lists(file.expect_ordinal(index.id)?);
+        let id = PagesId(file.expect_ordinal(index.id)?);
         let lists = access.read_index(file, |blocks| {
             Ok(Lists::decode(file, id, &file.root(blocks, id)?, index)?)
         })?;

@@ -7,12 +7,6 @@
 //!
 //! Cosine vectors are normalized and compared by Euclidean distance, which is invariant under that
 //! subtraction. The inner product is not, so its reference vector is zero.
-//!
-//! ```text
-//! set       = count:u32le (0:u8 exact | 1:u8 quantized)
-//! exact     = component:f32be * dimension * count
-//! quantized = reference:f32be * dimension, scale:f32be * count, code:i8 * dimension * count
-//! ```
 
 use std::collections::BinaryHeap;
 
@@ -26,7 +20,6 @@ const SAMPLE_VECTORS: usize = 256;
 const SAMPLE_PROBES: u32 = 16;
 const SAMPLE_NEIGHBORS: usize = 10;
 const CODE_MAX: f32 = 127.0;
-const CACHE_LINE_BYTES: usize = 64;
 
 /// A node and its distance from a target, ordered by distance and then by node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -324,33 +317,6 @@ impl VectorSet {
         }
     }
 
-    /// Loads the codes of `nodes` in one pass, so that their cache misses overlap.
-    pub(super) fn prefetch(&self, nodes: &[u32]) {
-        if self.is_quantized() {
-            let mut sum = 0;
-            for node in nodes {
-                let lines = self.row(&self.codes, *node).iter().step_by(CACHE_LINE_BYTES);
-                sum ^= lines.fold(self.factors[*node as usize].squares as i8, |a, b| a ^ b);
-            }
-            std::hint::black_box(sum);
-        }
-    }
-
-    pub(super) fn has_score(&self, node: u32) -> bool {
-        match self.factors.get(node as usize) {
-            Some(factors) => !factors.scale.is_nan(),
-            None => is_finite(self.row(&self.components, node)),
-        }
-    }
-
-    pub(super) fn are_equal(&self, a: u32, b: u32) -> bool {
-        if !self.is_quantized() {
-            return self.row(&self.components, a) == self.row(&self.components, b);
-        }
-        self.factors[a as usize] == self.factors[b as usize]
-            && self.row(&self.codes, a) == self.row(&self.codes, b)
-    }
-
     /// Returns the number of bytes that [`VectorSet::encode_vector`] appends.
     pub(super) fn vector_bytes(&self) -> usize {
         if self.is_quantized() {
@@ -466,41 +432,6 @@ impl VectorSet {
             _ => return Err(reader.error("vector representation")),
         };
         Ok(VectorSet { reference, ..VectorSet::new(dimension, similarity) })
-    }
-
-    #[cfg(test)]
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u32_le(self.len as u32);
-        out.put_u8(self.is_quantized().into());
-        let scales = self.factors.iter().map(|factors| &factors.scale);
-        self.components
-            .iter()
-            .chain(&self.reference)
-            .chain(scales)
-            .for_each(|x| out.put_f32_be(*x));
-        out.extend(self.codes.iter().map(|code| *code as u8));
-    }
-
-    pub(super) fn decode(
-        reader: &mut Reader<'_>,
-        dimension: usize,
-        similarity: Similarity,
-    ) -> Result<VectorSet, CodecError> {
-        let mut set = VectorSet::new(dimension, similarity);
-        set.len = reader.u32_le()? as usize;
-        let components = set.len.saturating_mul(dimension);
-        match reader.u8()? {
-            0 => set.components = read_floats(reader, components)?,
-            1 if dimension > EXACT_DIMENSION_MAX => {
-                set.reference = read_floats(reader, dimension)?;
-                let scales = read_floats(reader, set.len)?;
-                set.codes = reader.bytes(components)?.iter().map(|code| *code as i8).collect();
-                let rows = scales.into_iter().zip(set.codes.chunks_exact(dimension));
-                set.factors = rows.map(|(scale, codes)| Factors::new(scale, codes)).collect();
-            }
-            _ => return Err(reader.error("vector representation")),
-        }
-        Ok(set)
     }
 }
 

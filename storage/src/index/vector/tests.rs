@@ -1,4 +1,4 @@
-//! Recall, range and encoding tests of the vector graph.
+//! The recall and the scores of a quantized set of vectors.
 
 use std::ops::Range;
 
@@ -6,10 +6,9 @@ use helenus_platform::collections::SortedSet;
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::Similarity::{self, Cosine, DotProduct, Euclidean};
-use super::{VectorGraph, decode_vector};
+use super::{VectorSet, decode_vector};
 
 const SIMILARITIES: [Similarity; 3] = [Cosine, DotProduct, Euclidean];
-/// Large enough that a search over most of the nodes uses the graph rather than a scan.
 const NODES: u32 = 3000;
 const QUERIES: u32 = 30;
 
@@ -24,17 +23,17 @@ fn clustered(seed: u64, count: u32, dimension: usize) -> Vec<Vec<f32>> {
     (0..count).map(vector).collect()
 }
 
-fn build(vectors: &[Vec<f32>], similarity: Similarity) -> VectorGraph {
-    let mut graph = VectorGraph::new(vectors[0].len(), similarity);
+fn build(vectors: &[Vec<f32>], similarity: Similarity) -> VectorSet {
+    let mut set = VectorSet::new(vectors[0].len(), similarity);
     for (node, vector) in (0..).zip(vectors) {
-        assert_eq!(graph.insert(vector), node);
+        assert_eq!(set.push(vector), node);
     }
-    graph
+    set
 }
 
 /// Searches and checks the number, order, range and uniqueness of the results.
-fn search(graph: &VectorGraph, query: &[f32], count: usize, nodes: Range<u32>) -> Vec<(f32, u32)> {
-    let results = graph.search(query, count, nodes.clone());
+fn search(set: &VectorSet, query: &[f32], count: usize, nodes: Range<u32>) -> Vec<(f32, u32)> {
+    let results = set.scan(query, count, nodes.clone());
     assert_eq!(results.len(), count.min(nodes.len()));
     assert!(results.iter().all(|(score, node)| !score.is_nan() && nodes.contains(node)));
     assert!(results.is_sorted_by(|a, b| a.0 >= b.0));
@@ -45,13 +44,9 @@ fn search(graph: &VectorGraph, query: &[f32], count: usize, nodes: Range<u32>) -
     results
 }
 
-/// Requires 20 results to contain 97% of the true top 10, for the whole graph and for ranges.
-fn assert_recall(
-    vectors: &[Vec<f32>],
-    queries: &[Vec<f32>],
-    similarity: Similarity,
-) -> VectorGraph {
-    let graph = build(vectors, similarity);
+/// Requires 20 results to contain 97% of the true top 10, for the whole set and for ranges.
+fn assert_recall(vectors: &[Vec<f32>], queries: &[Vec<f32>], similarity: Similarity) -> VectorSet {
+    let set = build(vectors, similarity);
     let len = vectors.len() as u32;
     for nodes in [0..len, len / 6..len - 100, 700..800] {
         let mut found = 0;
@@ -61,13 +56,13 @@ fn assert_recall(
             scores.sort_by(|a, b| b.total_cmp(a));
             // Rounding errors order tied scores arbitrarily.
             let tenth = scores[9] - scores[9].abs() * 1e-6;
-            let results = search(&graph, query, 20, nodes.clone());
+            let results = search(&set, query, 20, nodes.clone());
             found += results.iter().filter(|(_, node)| exact(*node) >= tenth).take(10).count();
         }
         let recall = found as f64 / (10 * queries.len()) as f64;
         assert!(recall >= 0.97, "{similarity:?} {} {nodes:?}: {recall}", vectors[0].len());
     }
-    graph
+    set
 }
 
 #[test]
@@ -97,9 +92,9 @@ fn recall_and_scores_match_brute_force() {
         for dimension in [1, 2, 16, 50] {
             let vectors = clustered(1, NODES, dimension);
             let queries = clustered(2, QUERIES, dimension);
-            let graph = assert_recall(&vectors, &queries, similarity);
-            assert_eq!(graph.vectors.is_quantized(), dimension == 50);
-            for (score, node) in search(&graph, &queries[0], 20, 0..NODES) {
+            let set = assert_recall(&vectors, &queries, similarity);
+            assert_eq!(set.is_quantized(), dimension == 50);
+            for (score, node) in search(&set, &queries[0], 20, 0..NODES) {
                 let exact = similarity.score(&queries[0], &vectors[node as usize]);
                 assert!((score - exact).abs() <= 0.02 * exact.abs(), "{score} {exact}");
             }
@@ -119,8 +114,8 @@ fn large_offsets_preserve_recall() {
             vectors.iter().zip(offsets.iter().cycle()).map(shift).collect::<Vec<Vec<f32>>>()
         });
         vectors[0].fill(0.0);
-        let graph = assert_recall(&vectors, &queries, Euclidean);
-        assert_eq!(graph.vectors.is_quantized(), dimension == 40 && offsets[0] == offsets[1]);
+        let set = assert_recall(&vectors, &queries, Euclidean);
+        assert_eq!(set.is_quantized(), dimension == 40 && offsets[0] == offsets[1]);
     }
 }
 
@@ -148,11 +143,11 @@ fn undefined_scores_sort_last() {
             for (vector, value) in vectors.iter_mut().step_by(60).zip(special.iter().cycle()) {
                 vector.fill(*value);
             }
-            let graph = build(&vectors, similarity);
+            let set = build(&vectors, similarity);
             for query in special.map(|value| vec![value; dimension]).iter().chain([&Vec::new()]) {
-                search(&graph, query, 10, 0..2000);
+                search(&set, query, 10, 0..2000);
             }
-            let results = search(&graph, &vectors[1], usize::MAX, 0..2000);
+            let results = search(&set, &vectors[1], usize::MAX, 0..2000);
             let undefined = |node| results.contains(&(f32::NEG_INFINITY, node));
             assert!(undefined(0) && undefined(60) && undefined(360) && !undefined(1));
             assert_eq!((undefined(120), undefined(480)), (similarity == Cosine, undefined(120)));
@@ -161,69 +156,10 @@ fn undefined_scores_sort_last() {
 }
 
 #[test]
-fn results_are_complete_without_links_and_at_range_limits() {
-    assert_eq!(VectorGraph::new(2, Cosine).search(&[1.0, 1.0], 5, 0..9), []);
-    let graph = build(&vec![vec![0.0; 2]; 2000], Cosine);
-    for (count, nodes) in [(10, 0..2000), (0, 0..2000), (10, 5..5), (10, 1995..2000)] {
-        search(&graph, &[1.0, 1.0], count, nodes);
-    }
-    assert_eq!(graph.search(&[1.0, 1.0], 10, 1998..u32::MAX).len(), 2);
-    assert_eq!(graph.vectors.scan(&[1.0, 1.0], 10, [7, 2000].into_iter()).len(), 1);
-}
-
-#[test]
 fn largest_dimension_is_quantized() {
     let vectors = clustered(1, 260, 8192);
-    let mut set = super::VectorSet::new(8192, Cosine);
+    let mut set = VectorSet::new(8192, Cosine);
     vectors.iter().for_each(|vector| _ = set.push(vector));
     assert!(set.heap_bytes() < 3 * 8192 * set.len());
     assert_eq!(set.scan(&vectors[258], 1, 0..260), [(1.0, 258)]);
-}
-
-fn encode(graph: &VectorGraph) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    graph.encode(&mut bytes);
-    bytes
-}
-
-#[test]
-fn encoding_is_deterministic_and_round_trips() {
-    assert_eq!(
-        VectorGraph::decode(&encode(&VectorGraph::new(2, Cosine)), 2, Cosine).unwrap().len(),
-        0
-    );
-    for dimension in [3, 40] {
-        let mut vectors = clustered(1, 2000, dimension);
-        vectors.extend_from_within(..10);
-        let graph = build(&vectors, Cosine);
-        let bytes = encode(&graph);
-        assert!(bytes == encode(&build(&vectors, Cosine)));
-        let decoded = VectorGraph::decode(&bytes, dimension, Cosine).unwrap();
-        assert!(bytes == encode(&decoded));
-        assert!(decoded.heap_bytes() <= graph.heap_bytes());
-        for query in &vectors[..20] {
-            assert_eq!(search(&decoded, query, 10, 0..2010), search(&graph, query, 10, 0..2010));
-        }
-    }
-}
-
-#[test]
-fn truncated_input_is_rejected_and_corrupt_input_does_not_panic() {
-    let random = SeededRandom::new(3);
-    for dimension in [2, 33] {
-        let mut vectors = clustered(1, 1700, dimension);
-        vectors.extend_from_within(..10);
-        let bytes = encode(&build(&vectors, Euclidean));
-        let decode = |bytes: &[u8]| VectorGraph::decode(bytes, dimension, Euclidean);
-        assert!(decode(&[&bytes[..], &[0]].concat()).is_err());
-        let ends = (0..8).chain(bytes.len() - 60..bytes.len());
-        for offset in ends.chain((0..bytes.len()).step_by(bytes.len() / 100)) {
-            assert!(decode(&bytes[..offset]).is_err());
-            let mut corrupt = bytes.clone();
-            corrupt[offset] ^= 1 + random.below(255) as u8;
-            if let Ok(graph) = decode(&corrupt) {
-                assert_eq!(graph.search(&vectors[0], 10, 0..1710).len(), 10);
-            }
-        }
-    }
 }

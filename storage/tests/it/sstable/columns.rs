@@ -57,8 +57,7 @@ fn write_adaptive(
     options: WriterOptions,
     partitions: &[ModelPartition],
 ) -> Arc<SsTable> {
-    let options =
-        WriterOptions { layout: BlockLayout::Adaptive, uses_level_4_formats: true, ..options };
+    let options = WriterOptions { layout: BlockLayout::Adaptive, ..options };
     let table = write(disk, 1, options, partitions, &BlockCache::new(1 << 20));
     let items = scan(&table).unwrap().into_iter().map(|(_, items)| items);
     assert!(items.eq(partitions.iter().map(|partition| partition.items.clone())));
@@ -109,13 +108,8 @@ fn only_the_default_and_zstd_train_a_dictionary() {
         (Compression::Zstd, 1 << 20, true),
     ] {
         let disk = memory_disk();
-        let options = WriterOptions {
-            compression,
-            block_bytes,
-            layout: BlockLayout::Columns,
-            uses_level_4_formats: true,
-            ..options()
-        };
+        let options =
+            WriterOptions { compression, block_bytes, layout: BlockLayout::Columns, ..options() };
         let table = write(&disk, 1, options, &partitions, &BlockCache::new(0));
         let has_dictionary =
             regions(&*disk, table.path()).iter().any(|region| region.name == "dictionary");

@@ -119,7 +119,6 @@ fn small_sstable(is_columnar: bool) -> (Arc<dyn Disk>, PathBuf) {
     options.has_filter_pages = is_columnar;
     if is_columnar {
         options.layout = BlockLayout::Columns;
-        options.uses_level_4_formats = true;
     }
     let table = write(&disk, 1, options, &partitions, &BlockCache::new(0));
     (disk, table.path().to_owned())
@@ -200,12 +199,7 @@ fn swapped_blocks_are_detected() {
 fn corrupt_part_of_a_split_block_is_located_and_loses_only_its_block() {
     let disk = memory_disk();
     let partitions: Vec<_> = (0..3).map(|n| numbered_rows(key(n, b"key"), 1, 150)).collect();
-    let options = WriterOptions {
-        block_bytes: 64,
-        compression: Compression::None,
-        uses_level_4_formats: true,
-        ..options()
-    };
+    let options = WriterOptions { block_bytes: 64, compression: Compression::None, ..options() };
     let table = write(&disk, 1, options, &partitions, &BlockCache::new(0));
     let path = table.path();
     let regions = regions(&*disk, path);

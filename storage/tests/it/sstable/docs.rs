@@ -139,7 +139,6 @@ fn column_block_matches_dump() {
         .extend([(10, 20.5), (20, 20.6), (30, 20.6), (40, 20.8), (50, 21.1)].map(reading));
     let mut options = options();
     options.layout = BlockLayout::Columns;
-    options.uses_level_4_formats = true;
     let disk = memory_disk();
     let table = write(&disk, 0x11, options, &[partition], &BlockCache::new(0));
     let mut written = vec![0; table.file_bytes() as usize - 0x60];

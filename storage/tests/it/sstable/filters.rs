@@ -116,16 +116,13 @@ fn filters_and_indexes_outlast_data_blocks() {
 }
 
 #[test]
-fn whole_filter_is_read_once_if_it_fits_and_otherwise_never() {
+fn reads_do_without_a_whole_filter() {
     let (_, disk) = cold_disk();
-    let path = write_keys(&disk, false, KEYS, &BlockCache::new(0)).path().to_owned();
-    for (cache_bytes, expected_reads) in [(1 << 20, 1), (32 << 10, 0)] {
-        let cache = BlockCache::new(cache_bytes);
-        let table = SsTable::open(&*disk, &path, &cache).unwrap();
-        let reads = (0..200).flat_map(|token| look_up(&table, &cache, token * 101));
-        assert_eq!(reads.filter(|block| block.stored_len > 32 << 10).count(), expected_reads);
-        assert_eq!(table.may_contain(&key(1, b"key")), expected_reads == 0);
-    }
+    let cache = BlockCache::new(1 << 20);
+    let table = write_keys(&disk, false, KEYS, &cache);
+    let mut reads = (0..200).flat_map(|token| look_up(&table, &cache, token * 101));
+    assert!(reads.all(|block| block.stored_len < 32 << 10));
+    assert!(table.may_contain(&key(1, b"key")));
 }
 
 #[test]

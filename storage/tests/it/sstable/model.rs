@@ -55,7 +55,6 @@ fn check(seed: u64) {
     options.has_filter_pages = seed.is_multiple_of(2);
     options.layout =
         [BlockLayout::Rows, BlockLayout::Adaptive, BlockLayout::Columns][seed as usize % 3];
-    options.uses_level_4_formats = seed % 5 < 4;
     let disk = memory_disk();
     let table = write(&disk, 1, options, &partitions, &BlockCache::new(0));
     table.verify().unwrap();

@@ -265,7 +265,6 @@ fn scan_reads_the_whole_of_a_block_that_a_lookup_has_pinned() {
     let partitions: Vec<_> = (0..8).map(|n| numbered_rows(key(n, b"key"), 700, 40)).collect();
     let mut options = options();
     options.layout = BlockLayout::Columns;
-    options.uses_level_4_formats = true;
     let cache = BlockCache::new(0);
     let table = write(&disk, 1, options, &partitions, &cache);
     let access = PinningAccess::new(&cache);

@@ -54,10 +54,7 @@ fn engine(block_layout: BlockLayout) -> Engine {
     };
     let clock = Arc::new(ManualClock::new(NOW * 1_000_000));
     let random = Arc::new(SeededRandom::new(1));
-    let engine =
-        Engine::open(options, Arc::new(MemoryDisk::new()), clock, random, &tables).unwrap();
-    engine.enable_level_4_formats();
-    engine
+    Engine::open(options, Arc::new(MemoryDisk::new()), clock, random, &tables).unwrap()
 }
 
 /// Returns the [`SummarySink`] summary of each table.

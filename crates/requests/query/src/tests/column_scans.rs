@@ -135,7 +135,6 @@ fn results_do_not_depend_on_the_layout() {
     let random = SeededRandom::new(1);
     let nodes = [BlockLayout::Rows, BlockLayout::Columns].map(|block_layout| {
         let node = TestNode::with_engine(Options { block_layout, ..Options::new("/engine") });
-        node.services.replica.engine().enable_level_4_formats();
         node.create_keyspace();
         let compression = "{'class': 'LZ4Compressor', 'chunk_length_in_kb': 2}";
         node.run(&format!("{TABLE} WITH compression = {compression}")).unwrap();

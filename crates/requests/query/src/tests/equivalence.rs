@@ -38,7 +38,6 @@ impl Tables {
         let is_columnar = seed.is_multiple_of(2);
         let block_layout = if is_columnar { BlockLayout::Columns } else { BlockLayout::Rows };
         let node = TestNode::with_engine(Options { block_layout, ..Options::new("/engine") });
-        node.services.replica.engine().enable_level_4_formats();
         node.create_keyspace();
         let [a, b] = [(); 2].map(|()| pick(&random, &["ASC", "DESC"]));
         let mut index_sets = vec![&[][..]];

@@ -17,7 +17,6 @@ fn node(statements: &[&str]) -> TestNode {
     let node =
         TestNode::with_engine(Options { index_segment_bytes: 6 << 10, ..Options::new("/e") });
     node.create_keyspace();
-    node.services.replica.engine().enable_level_4_formats();
     for statement in [TABLE].iter().chain(statements) {
         node.run(statement).unwrap();
     }

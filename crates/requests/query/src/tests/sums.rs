@@ -35,7 +35,6 @@ fn overflow_in_an_argument_fails_on_rows_and_on_batches() {
     let options = Options { block_layout: BlockLayout::Columns, ..Options::new("/engine") };
     let node = TestNode::with_engine(options);
     let engine = node.services.replica.engine();
-    engine.enable_level_4_formats();
     node.create_keyspace();
     node.run("CREATE TABLE t (k int, c int, p int, q int, f float, d decimal, PRIMARY KEY (k, c))")
         .unwrap();

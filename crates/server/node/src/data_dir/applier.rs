@@ -111,7 +111,6 @@ impl Applier for EngineApplier {
         if let Some(keyring) = keyring {
             self.install_keys(keyring, new_state)?;
         }
-        super::store::enable_engine_formats(&self.engine, new_state.feature_level);
         let mut other_changes = changes.iter().filter(|change| !truncates_existing(change));
         other_changes.try_for_each(|change| self.apply_change(old_state, new_state, change))?;
         if !changes.is_empty() {

@@ -426,7 +426,6 @@ fn open_engine(
     // Replay flushes if the memtables fill up.
     let open = || Engine::open(options, disk, clock, random, &tables);
     let engine = crate::data_dir::reserve::for_flush(open).map_err(engine_error)?;
-    enable_engine_formats(&engine, state.feature_level);
     deferred.withhold_all(&engine, &state).map_err(engine_error)?;
     for (table, epoch) in metadata.state().truncations() {
         // Skip tables that have since been dropped.
@@ -466,13 +465,6 @@ fn open_engine(
         );
     }
     Ok(engine)
-}
-
-/// Lets the engine write the formats of `feature_level`, which `IDENTITY` must already require.
-pub(super) fn enable_engine_formats(engine: &Engine, feature_level: u32) {
-    if feature_level >= helenus_cluster::members::BASE_LEVEL {
-        engine.enable_level_4_formats();
-    }
 }
 
 /// Returns the size of a commit log segment and the limit of the whole log, fitted to their disk.
