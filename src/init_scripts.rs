@@ -15,7 +15,6 @@ use helenus_node::Node;
 use helenus_node::config::Config;
 use helenus_node::data_dir::open::INIT_PROGRESS_FILE;
 use helenus_platform::channel;
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::MemoryNetwork;
 use helenus_shell::ShellError;
@@ -145,7 +144,7 @@ fn list_scripts(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, InitScriptE
             tracing::warn!(file = %path.display(), "ignoring init script: not a .cql file")
         }
     }
-    scripts.sort_indirect();
+    scripts.sort();
     Ok(scripts)
 }
 

@@ -1,5 +1,6 @@
 //! `helenus inspect`: decodes the files of a data directory. Read-only.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,7 +9,6 @@ use helenus_backup::keys::DirectoryKeys;
 use helenus_node::config::EncryptionConfig;
 use helenus_node::data_dir::encryption::with_keyring;
 use helenus_node::data_dir::snapshots::{SnapshotError, inspect_snapshot};
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, RealDisk};
 use helenus_platform::encryption::{KeyError, KeyId, WrappedKey};
 use helenus_platform::random::{Random, RealRandom};
@@ -108,7 +108,7 @@ fn open_disk(
     let config = EncryptionConfig { key_file, ..EncryptionConfig::default() };
     let disk = with_keyring(Arc::new(RealDisk::new()), random.clone(), &config)?;
     let Some(keyring) = disk.keyring() else { return Ok(disk) };
-    let mut dirs = SortedSet::new();
+    let mut dirs = BTreeSet::new();
     for file in files {
         dirs.extend(std::path::absolute(file)?.ancestors().skip(1).map(Path::to_owned));
     }

@@ -3,7 +3,7 @@
 //! Nodes evict at different times. Without a quarantine, a peer that still has the state would keep
 //! reintroducing it to those that have evicted it.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
 
 use crate::id::{Generation, HostId};
 
@@ -18,13 +18,13 @@ struct QuarantineEntry {
 /// Holds at most `capacity` entries. When full, the entry that expires first is dropped.
 #[derive(Debug)]
 pub(crate) struct Quarantine {
-    entries: SortedMap<HostId, QuarantineEntry>,
+    entries: BTreeMap<HostId, QuarantineEntry>,
     capacity: usize,
 }
 
 impl Quarantine {
     pub(crate) fn new(capacity: usize) -> Self {
-        Quarantine { entries: SortedMap::new(), capacity }
+        Quarantine { entries: BTreeMap::new(), capacity }
     }
 
     pub(crate) fn len(&self) -> usize {

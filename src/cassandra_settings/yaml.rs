@@ -1,6 +1,7 @@
 //! Flattens YAML. It reads the parser's events, because Cassandra accepts repeated keys.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use saphyr_parser::{Event, Parser, ScanError};
 
 /// The keys that lead to a scalar, and its text. Sequences and merges (`<<`) add no key.
@@ -10,13 +11,13 @@ pub(super) type Scalar = (Vec<String>, String);
 pub(super) fn scalars(text: &str) -> Result<Vec<Scalar>, ScanError> {
     let events = Parser::new_from_str(text).map(|result| result.map(|(event, _)| event));
     let events: Vec<Event<'_>> = events.collect::<Result<_, _>>()?;
-    let mut reader = Reader { events: events.into_iter(), anchors: SortedMap::new() };
+    let mut reader = Reader { events: events.into_iter(), anchors: BTreeMap::new() };
     Ok(reader.sequence())
 }
 
 struct Reader<'a> {
     events: std::vec::IntoIter<Event<'a>>,
-    anchors: SortedMap<usize, Vec<Scalar>>,
+    anchors: BTreeMap<usize, Vec<Scalar>>,
 }
 
 impl Reader<'_> {

@@ -3,17 +3,17 @@
 //! A node advertises the ports of its configuration, so it must know them when it starts. Each
 //! listener stays open from the choice of its port, so that no other process can take the port.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::net::{Listener, Network, Stream, TokioNetwork};
 use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
 
 /// The real network, on which binding a reserved address returns the listener that reserves it.
 #[derive(Default)]
-pub(crate) struct BoundPorts(Mutex<SortedMap<SocketAddr, Box<dyn Listener>>>);
+pub(crate) struct BoundPorts(Mutex<BTreeMap<SocketAddr, Box<dyn Listener>>>);
 
 impl BoundPorts {
     /// Listens on `address` and returns the port, which the operating system chooses if it is 0.

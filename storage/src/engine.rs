@@ -61,12 +61,12 @@ mod verify;
 mod withhold;
 mod write;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::Disk;
 use helenus_platform::io_budget::IoBudget;
 use helenus_platform::signal::Signal;
@@ -212,7 +212,7 @@ impl EngineInner {
     }
 
     /// Persists the gaps left by recycled segments, so that recovery does not report them as lost.
-    pub(crate) fn commit_gaps(&self, positions: SortedSet<LogPosition>) -> Result<()> {
+    pub(crate) fn commit_gaps(&self, positions: BTreeSet<LogPosition>) -> Result<()> {
         if self.manifest.state().log_gaps == positions {
             return Ok(());
         }

@@ -13,13 +13,13 @@
 //! the end of the log), `replay` (reading records), `retention` (segment retention), `reader`
 //! (reading for the archive), `handle` (what other crates may do), `inspect` (text dump).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
@@ -323,7 +323,7 @@ impl CommitLog {
     pub fn recycle(
         &self,
         is_flushed: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
-        persist_gaps: &dyn Fn(SortedSet<LogPosition>) -> Result<()>,
+        persist_gaps: &dyn Fn(BTreeSet<LogPosition>) -> Result<()>,
     ) -> Result<usize> {
         let _recycling_guard = self.recycle_lock.lock();
         let mut segments = self.sealed_segments.recyclable(self.durable().0, is_flushed);
@@ -356,7 +356,7 @@ impl CommitLog {
     /// Returns the base positions of removed segments whose successor is still live. Pass these as
     /// [`LogOptions::gaps`] on the next start.
     #[must_use]
-    pub fn gaps(&self) -> SortedSet<LogPosition> {
+    pub fn gaps(&self) -> BTreeSet<LogPosition> {
         self.gaps_without(&[])
     }
 
@@ -369,8 +369,8 @@ impl CommitLog {
         links
     }
 
-    fn gaps_without(&self, removed: &[SealedSegment]) -> SortedSet<LogPosition> {
-        let mut links = SortedMap::from_iter(self.predecessor_links());
+    fn gaps_without(&self, removed: &[SealedSegment]) -> BTreeSet<LogPosition> {
+        let mut links = BTreeMap::from_iter(self.predecessor_links());
         links.retain(|base, _| !removed.iter().any(|sealed| sealed.base == *base));
         let missing = links.values().flatten().filter(|base| !links.contains_key(base));
         missing.map(|base| LogPosition(*base)).collect()

@@ -1,9 +1,9 @@
 //! The tables that background work must look at, so that its cost does not grow with idle tables.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
@@ -64,7 +64,7 @@ pub(crate) struct Worklist {
 #[derive(Default)]
 struct State {
     /// The sequence number of each table's last insertion.
-    tables: SortedMap<TableId, u64>,
+    tables: BTreeMap<TableId, u64>,
     last_sequence: u64,
 }
 

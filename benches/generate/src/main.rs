@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_platform::clock::RealClock;
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::disk::{Disk, MemoryDisk, RealDisk};
 use helenus_platform::random::RealRandom;
 use helenus_storage::model::{
@@ -82,7 +81,7 @@ fn add_file(
 ) -> Result<()> {
     let with_token = |key: u32| (murmur3_token(&key.to_be_bytes()), key);
     let mut keys: Vec<_> = keys.into_iter().map(with_token).collect();
-    keys.sort_indirect();
+    keys.sort();
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     let id = ingest.begin_file()?;
     let mut writer = SsTableWriter::create(&disk, Path::new("/"), id, options.clone())?;

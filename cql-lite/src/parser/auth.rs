@@ -1,6 +1,6 @@
 //! Roles, users, identities and permissions.
 
-use helenus_platform::collections::SortedSet;
+use std::collections::BTreeSet;
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
@@ -29,7 +29,7 @@ impl Parser<'_> {
             return Ok(Vec::new());
         }
         let position = self.position();
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         let options = self.and_separated(|parser| {
             let position = parser.position();
             let option = parser.role_option()?;

@@ -1,6 +1,6 @@
 //! INSERT, UPDATE, DELETE, BATCH and TRUNCATE.
 
-use helenus_platform::collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
@@ -127,8 +127,8 @@ impl Parser<'_> {
     /// Parses the assignments after SET. A column that is set as a whole may have no other
     /// operation, and a field may be set only once.
     fn assignments(&mut self) -> ParseResult<Vec<Assignment>> {
-        let mut assigned_columns = SortedMap::new();
-        let mut fields = SortedSet::new();
+        let mut assigned_columns = BTreeMap::new();
+        let mut fields = BTreeSet::new();
         self.comma_separated(|parser| {
             let assignment = parser.assignment()?;
             let sets_whole_column = matches!(assignment.operation, AssignmentOperation::Set(_));

@@ -1,6 +1,6 @@
 //! Properties in WITH clauses.
 
-use helenus_platform::collections::SortedSet;
+use std::collections::BTreeSet;
 
 use super::cursor::{BRACES, ParseResult, Parser};
 use crate::ast::{
@@ -10,7 +10,7 @@ use crate::ast::{
 use crate::lexer::{Keyword, Symbol};
 
 /// The names of the properties seen so far.
-type SeenNames = SortedSet<String>;
+type SeenNames = BTreeSet<String>;
 
 impl Parser<'_> {
     /// `name = value AND …`

@@ -1,6 +1,6 @@
 //! Service levels. None of their words is a keyword, so all remain valid names.
 
-use helenus_platform::collections::SortedSet;
+use std::collections::BTreeSet;
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{RoleName, ServiceLevelOption, ServiceLevelStatement, Statement};
@@ -92,7 +92,7 @@ impl Parser<'_> {
 
     fn level_options(&mut self) -> ParseResult<Vec<ServiceLevelOption>> {
         self.expect(Keyword::With)?;
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         self.and_separated(|parser| {
             let name = parser.identifier()?;
             parser.check_unique_name(&name, &mut seen)?;

@@ -4,8 +4,6 @@
 
 use std::sync::Arc;
 
-use helenus_platform::collections::IndirectSort;
-
 use crate::types::legacy::{ComponentType, LegacyKind, LegacyType};
 use crate::types::text::{hex, parse_hex};
 use crate::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
@@ -208,7 +206,7 @@ impl<'a> Parser<'a> {
         })?;
         // Cassandra prints the aliases in the order of a Java `HashMap`.
         let buckets = (entries.len() * 4).div_ceil(3).next_power_of_two().max(16);
-        entries.sort_indirect_by_key(|(alias, ..)| usize::from(*alias) % buckets);
+        entries.sort_by_key(|(alias, ..)| usize::from(*alias) % buckets);
         let mut aliases = Vec::new();
         let mut declarations = Vec::new();
         for (alias, component, class) in entries {

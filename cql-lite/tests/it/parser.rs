@@ -10,7 +10,6 @@ mod tree;
 
 use cql_lite::ast::{Literal, LiteralKind, Position, Statement};
 use cql_lite::parser::parse_with_markers;
-use helenus_platform::collections::IndirectSort;
 
 /// Returns the indexes of the bind markers anywhere in the tree, in ascending order.
 fn marker_indexes(statement: &Statement) -> Vec<usize> {
@@ -18,7 +17,7 @@ fn marker_indexes(statement: &Statement) -> Vec<usize> {
     let markers = tree.split("BindMarker { index: ").skip(1);
     let mut indexes: Vec<usize> =
         markers.map(|fields| fields.split_once(',').unwrap().0.parse().unwrap()).collect();
-    indexes.sort_indirect();
+    indexes.sort();
     indexes
 }
 

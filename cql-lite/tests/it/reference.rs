@@ -1,6 +1,7 @@
 //! Checks that docs/reference/cql is complete. tests/distribution/site executes each `cql` block there.
 #![expect(clippy::disallowed_methods, reason = "reads the source tree, not the database's files")]
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +9,6 @@ use std::path::{Path, PathBuf};
 use cql_lite::ast::{IfClause, InsertSource, NativeType, Permissions, Relation, Select, Statement};
 use cql_lite::lexer::{Keyword, KeywordClass};
 use cql_lite::parser::split_statements;
-use helenus_platform::collections::SortedSet;
 
 /// The enums of the syntax tree that tell kinds of statements and clauses apart. Each of their
 /// variants needs an example.
@@ -89,7 +89,7 @@ fn declared_variants(source: &str, name: &str) -> Vec<String> {
 
 /// The variants that the examples use, in the form `Statement::Select`.
 #[derive(Default)]
-struct Coverage(SortedSet<String>);
+struct Coverage(BTreeSet<String>);
 
 impl Coverage {
     fn add<T: Debug>(&mut self, value: &T) {
@@ -187,7 +187,7 @@ fn every_kind_of_statement_has_an_example() {
 
     let mut source = read_files("cql-lite/src/ast");
     source += &fs::read_to_string(repository_path("cql-lite/src/ast.rs")).unwrap();
-    let mut declared = SortedSet::new();
+    let mut declared = BTreeSet::new();
     for name in KINDS {
         declared.extend(declared_variants(&source, name));
     }
@@ -218,7 +218,7 @@ fn every_function_has_an_example() {
     // `toJson` is another spelling of `to_json`.
     let normalize = |name: &str| name.to_lowercase().replace('_', "");
     let page = fs::read_to_string(repository_path("docs/reference/cql/functions.md")).unwrap();
-    let mut called = SortedSet::new();
+    let mut called = BTreeSet::new();
     for example in examples(&page) {
         for (offset, _) in example.match_indices('(') {
             called.extend(words(&example[..offset]).last().map(normalize));
@@ -234,7 +234,7 @@ fn every_function_has_an_example() {
 #[test]
 fn every_type_has_an_example() {
     let page = fs::read_to_string(repository_path("docs/reference/cql/types.md")).unwrap();
-    let mut used = SortedSet::new();
+    let mut used = BTreeSet::new();
     for example in examples(&page) {
         if example.starts_with("CREATE TABLE") {
             used.extend(words(example));

@@ -2,7 +2,7 @@
 //! partitions, and an observer that knows which nodes are actually alive.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,6 @@ use helenus_gossip::{
     ClusterId, Config, Counters, Event, Generation, Gossiper, HostId, LocalNode, Message, StateKey,
     Status, Value,
 };
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::{Random, SeededRandom};
 
 pub(crate) const SECOND: u64 = 1_000_000;
@@ -130,7 +129,7 @@ pub(crate) struct Simulation {
     queue: BinaryHeap<Reverse<ScheduledEvent>>,
     sequence: u64,
     machines: Vec<Machine>,
-    by_host: SortedMap<HostId, usize>,
+    by_host: BTreeMap<HostId, usize>,
     partitions: Vec<(std::ops::Range<usize>, std::ops::Range<usize>)>,
     random: SeededRandom,
     undetected_crashes: Vec<UndetectedCrash>,

@@ -1,11 +1,11 @@
 //! Property test: under any loss, duplication, delay and reordering, versions never regress,
 //! replicated states have no gaps, and all nodes converge once the faults stop.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helenus_gossip::state::encode_u64;
 use helenus_gossip::{Config, Generation, GossipDigest, Gossiper, Message, StateKey, Value};
-use helenus_platform::collections::SortedMap;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
@@ -43,7 +43,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Each node's application states in its current generation, with their versions.
-type PublishedStates = Vec<SortedMap<StateKey, (u64, Value)>>;
+type PublishedStates = Vec<BTreeMap<StateKey, (u64, Value)>>;
 
 struct Fixture {
     config: Config,
@@ -53,7 +53,7 @@ struct Fixture {
     in_flight: Vec<(usize, usize, Message)>,
     published: PublishedStates,
     /// Each node's digest of each other node at the last check.
-    last_digests: SortedMap<(usize, usize), GossipDigest>,
+    last_digests: BTreeMap<(usize, usize), GossipDigest>,
     next_value: u64,
 }
 
@@ -71,8 +71,8 @@ impl Fixture {
             now,
             nodes,
             in_flight: Vec::new(),
-            published: vec![SortedMap::new(); NODES],
-            last_digests: SortedMap::new(),
+            published: vec![BTreeMap::new(); NODES],
+            last_digests: BTreeMap::new(),
             next_value: 0,
         }
     }
@@ -167,7 +167,7 @@ impl Fixture {
     /// Runs fault-free rounds until all nodes converge.
     fn heal(&mut self) {
         self.in_flight.clear();
-        let mut propagated = SortedMap::new();
+        let mut propagated = BTreeMap::new();
         for round in 0..60 {
             self.now += self.config.interval;
             for node in 0..NODES {

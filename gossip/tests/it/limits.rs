@@ -1,12 +1,12 @@
 //! Limits on nodes, message sizes, responses, events and outputs.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helenus_gossip::state::{KEYS_MAX, VALUE_BYTES_MAX};
 use helenus_gossip::{
     Body, Config, DigestWindow, Event, Generation, GossipDigest, HostId, Message, StateKey, Value,
 };
-use helenus_platform::collections::SortedSet;
 
 use crate::cluster::{CLUSTER, GENERATION, TestCluster, address, host, local, normal_node};
 
@@ -91,7 +91,7 @@ fn fabricated_digests_use_no_table_space() {
     assert!(encoded.len() <= cluster.config.message_bytes_max);
     let Body::Ack { requests, .. } = ack.body else { panic!("{ack:?}") };
     assert!(requests.len() > 500, "{}", requests.len());
-    assert_eq!(requests.iter().map(|d| d.host).collect::<SortedSet<_>>().len(), requests.len());
+    assert_eq!(requests.iter().map(|d| d.host).collect::<BTreeSet<_>>().len(), requests.len());
     assert_eq!(cluster.node(0).table_and_quarantine_sizes(), (1, 0));
 }
 

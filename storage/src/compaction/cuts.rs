@@ -4,9 +4,8 @@
 //! little data the grid is coarsened, and with less the output is not cut. Cuts do not affect
 //! levels, because a piece is as dense as the data that it was cut from.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-
-use helenus_platform::collections::SortedSet;
 
 use super::expiry::DataBounds;
 use super::overlaps::max_depth;
@@ -43,7 +42,7 @@ impl RingBoundaries {
     /// Creates the boundaries of a ring whose future tokens are each the last one of a shard, out of
     /// `grid_shards` equal shards. That number is rounded down to a power of two.
     pub fn new(tokens: impl IntoIterator<Item = Token>, grid_shards: u32) -> RingBoundaries {
-        let mut range_ends = SortedSet::from_iter(tokens);
+        let mut range_ends = BTreeSet::from_iter(tokens);
         range_ends.insert(Token(i64::MAX));
         let grid_shards = prev_power_of_two(f64::from(grid_shards)).max(2);
         RingBoundaries { range_ends: range_ends.into_iter().collect(), grid_shards }
@@ -118,7 +117,7 @@ impl RingBoundaries {
         files: &[Arc<SsTable>],
         ranges_max: u64,
     ) -> Result<Option<f64>> {
-        let mut occupied = SortedSet::new();
+        let mut occupied = BTreeSet::new();
         let mut lowest = Token(i64::MAX);
         let mut highest = Token(i64::MIN);
         for file in files {

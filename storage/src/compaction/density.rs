@@ -1,6 +1,6 @@
 //! SSTable density: file size divided by the fraction of the token ring that the file covers.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
 
 use super::overlaps::overlapping_groups;
 use super::strategy::Candidate;
@@ -12,7 +12,7 @@ const RUN_SKEW_MAX: f64 = 2.0;
 
 /// Returns the density of each candidate's run, or its own if that is very different.
 pub(super) fn run_densities(candidates: &[Candidate]) -> Vec<f64> {
-    let mut runs = SortedMap::new();
+    let mut runs = BTreeMap::new();
     for candidate in candidates {
         let (bytes, fraction) = runs.entry(candidate.log_interval).or_insert((0.0, 0.0));
         *bytes += candidate.file_bytes as f64;

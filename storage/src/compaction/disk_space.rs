@@ -6,8 +6,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use helenus_platform::collections::IndirectSort;
-
 use super::expiry::DataBounds;
 use super::overlaps::IntervalTree;
 use super::planner::find_sstables;
@@ -80,7 +78,7 @@ pub(super) fn select_fitting(
     mut files: Vec<(SsTableId, u64, DataBounds)>,
     available: u64,
 ) -> Vec<SsTableId> {
-    files.sort_indirect_by_key(|(_, bytes, _)| *bytes);
+    files.sort_by_key(|(_, bytes, _)| *bytes);
     if files.iter().fold(0, |total_bytes: u64, (_, bytes, _)| total_bytes.saturating_add(*bytes))
         <= available
     {

@@ -9,7 +9,7 @@
 //! tombstones that hide a live value. It also takes in the remains of earlier rewrites, so that
 //! they do not accumulate.
 
-use helenus_platform::collections::{IndirectSort, SortedMap};
+use std::collections::BTreeMap;
 
 use crate::model::{SsTableId, Token};
 use crate::sstable::SsTable;
@@ -106,12 +106,12 @@ pub(super) fn droppable_sstables(
     live: &[DataBounds],
 ) -> Vec<SsTableId> {
     let mut expired = expired.to_vec();
-    expired.sort_indirect_by_key(|file| file.timestamp_max);
+    expired.sort_by_key(|file| file.timestamp_max);
     let mut live = live.to_vec();
-    live.sort_indirect_by_key(|bounds| bounds.timestamp_min);
+    live.sort_by_key(|bounds| bounds.timestamp_min);
     let mut live = live.into_iter().peekable();
     // The first and last tokens of disjoint ranges, in which live data is no newer than `file`.
-    let mut blocked = SortedMap::new();
+    let mut blocked = BTreeMap::new();
     let mut droppable = Vec::new();
     for file in expired {
         while let Some(older) = live.next_if(|other| other.timestamp_min <= file.timestamp_max) {
@@ -130,7 +130,7 @@ pub(super) fn droppable_sstables(
 }
 
 fn last_overlapping(
-    disjoint: &SortedMap<Token, Token>,
+    disjoint: &BTreeMap<Token, Token>,
     (first, last): (Token, Token),
 ) -> Option<(Token, Token)> {
     let (start, end) = disjoint.range(..=last).next_back()?;
@@ -149,7 +149,7 @@ pub(super) fn rewrite_inputs(
 ) -> Vec<SsTableId> {
     let is_older = |file: &&Expiry| file.id != due.id && file.timestamp_max <= due.timestamp_max;
     let mut older: Vec<&Expiry> = files.iter().filter(is_older).collect();
-    older.sort_indirect_by_key(|file| (file.file_bytes, file.id));
+    older.sort_by_key(|file| (file.file_bytes, file.id));
     let mut inputs = vec![due.id];
     let mut input_bytes = due.file_bytes;
     let mut expired_bytes = due.expired_bytes();

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::io_budget::Work;
 
 use super::expiry::{DataBounds, shadowed_timestamp_max};
@@ -72,7 +71,7 @@ impl CompactionJob {
         let full_plans_before = compactions.full_plans;
         let PlannedCompaction { mut plan, inputs, space_error } =
             CompactionPlanner::new(shared, table).next(compactions)?;
-        plan.inputs.sort_indirect();
+        plan.inputs.sort();
         debug_assert!(!plan.inputs.is_empty(), "a compaction has inputs");
         debug_assert!(
             inputs.iter().map(|file| file.id()).eq(plan.inputs.iter().copied()),

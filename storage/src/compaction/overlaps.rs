@@ -1,6 +1,6 @@
 //! Overlap sets: selection of SSTables to merge by token range overlap.
 
-use helenus_platform::collections::SortedSet;
+use std::collections::BTreeSet;
 
 use super::strategy::Candidate;
 use crate::model::Token;
@@ -102,7 +102,7 @@ pub(super) fn oldest_within_depth(mut files: Vec<&Candidate>, depth: usize) -> V
     let mut starts: Vec<Token> = files.iter().map(|file| file.token_min).collect();
     starts.sort_unstable();
     let mut depths = vec![0; starts.len()];
-    let mut full = SortedSet::new();
+    let mut full = BTreeSet::new();
     let mut selected = Vec::new();
     for file in files {
         let first = starts.partition_point(|start| *start < file.token_min);

@@ -1,12 +1,11 @@
 //! Selection of a table's next compaction.
 
 use std::cell::{LazyCell, OnceCell};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-use helenus_platform::collections::{IndirectSort, SortedSet};
 
 use super::disk_space::select_fitting;
 use super::expiry::{
@@ -133,7 +132,7 @@ impl<'a> CompactionPlanner<'a> {
             else {
                 break rejected_plan.or_else(|| self.cleanup_blocked_on_space(&available))?;
             };
-            let planned_inputs: SortedSet<SsTableId> = plan.inputs.iter().copied().collect();
+            let planned_inputs: BTreeSet<SsTableId> = plan.inputs.iter().copied().collect();
             limit_row_versions(&mut plan, &available, self.engine);
             let fit_result = self.engine.trim_plan_to_fit(self.table, &mut plan, &available);
             let has_running_compactions = !compactions.running.is_empty();
@@ -141,7 +140,7 @@ impl<'a> CompactionPlanner<'a> {
             match (fit_result, requested) {
                 (Ok(()), requested) => {
                     if let Some(requested) = requested {
-                        let kept = SortedSet::from_iter(&plan.inputs);
+                        let kept = BTreeSet::from_iter(&plan.inputs);
                         requested.exclude(|id| planned_inputs.contains(&id) && !kept.contains(&id));
                     }
                     break (plan, None);
@@ -168,7 +167,7 @@ impl<'a> CompactionPlanner<'a> {
         let Some(state) = state.tables.get(&self.table.id) else { return Vec::new() };
         let mut files = files.to_vec();
         files.retain(|file| state.needs_cleanup(file.id()));
-        files.sort_indirect_by_key(|file| file.file_bytes());
+        files.sort_by_key(|file| file.file_bytes());
         files
     }
 
@@ -619,7 +618,7 @@ pub(super) fn find_sstables<'f>(
     files: &[&'f Arc<SsTable>],
     ids: &[SsTableId],
 ) -> impl Iterator<Item = &'f Arc<SsTable>> {
-    let ids: SortedSet<SsTableId> = ids.iter().copied().collect();
+    let ids: BTreeSet<SsTableId> = ids.iter().copied().collect();
     ids.into_iter().filter_map(move |id| {
         let index = files.binary_search_by_key(&id, |file| file.id()).ok()?;
         Some(files[index])
@@ -686,7 +685,7 @@ fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>], engine: &En
     if deepest.is_none_or(|(_, bytes)| bytes <= bytes_max) {
         return;
     }
-    let selected = SortedSet::from_iter(select_fitting(files, bytes_max));
+    let selected = BTreeSet::from_iter(select_fitting(files, bytes_max));
     // None are selected if no two overlap, and then no row has several versions.
     if selected.is_empty() || selected.len() == plan.inputs.len() {
         return;

@@ -10,8 +10,7 @@
 //!   compaction that may contain the partition, including unreadable ones.
 
 use std::cell::RefCell;
-
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
 
 use super::expiry::has_live_data;
 use crate::engine::{Table, TableView};
@@ -76,7 +75,7 @@ impl PurgePolicy {
 #[derive(Default)]
 pub(crate) struct OverlapFilters {
     /// By cache handle: the file's last token, and its filter unless that is unreadable.
-    files: RefCell<SortedMap<u64, (Token, Option<PinnedMetadata>)>>,
+    files: RefCell<BTreeMap<u64, (Token, Option<PinnedMetadata>)>>,
 }
 
 impl OverlapFilters {

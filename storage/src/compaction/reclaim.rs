@@ -7,8 +7,6 @@
 //! SSTables are merged when the ratio of duplicate to unique bytes exceeds a threshold. Workloads
 //! without overwrites have no duplicates and incur no extra compaction.
 
-use helenus_platform::collections::IndirectSort;
-
 use super::overlaps::{IntervalTree, overlap_count};
 use super::strategy::Candidate;
 use crate::sstable::RowSketch;
@@ -57,7 +55,7 @@ fn groups(candidates: &[Candidate]) -> impl Iterator<Item = (&Candidate, Vec<&Ca
     let tree = IntervalTree::new(ranges.into_iter());
     candidates.iter().step_by(step).map(move |pivot| {
         let mut members: Vec<usize> = tree.overlapping(pivot.tokens()).collect();
-        members.sort_indirect();
+        members.sort();
         (pivot, members.into_iter().map(|index| &candidates[index]).collect())
     })
 }

@@ -6,7 +6,7 @@
 //! deleted separately. Flushed SSTables span the whole ring and would join all groups into one; if
 //! they are a small fraction of the data, they are first split at shard boundaries.
 
-use helenus_platform::collections::SortedSet;
+use std::collections::BTreeSet;
 
 use super::overlaps::overlapping_groups;
 use super::shards::shard_for_token;
@@ -24,7 +24,7 @@ pub(crate) enum CompactionScope {
     /// SSTables that intersect the token range `(start, end]`, which wraps around the ring if `end
     /// <= start`. A range that starts at the minimum token includes it.
     Tokens(Token, Token),
-    Files(SortedSet<SsTableId>),
+    Files(BTreeSet<SsTableId>),
 }
 
 impl CompactionScope {
@@ -53,9 +53,9 @@ pub(crate) struct CompactionRequest {
     /// Reason assigned to the request's plans.
     reason: Reason,
     /// SSTables still to be merged; `None` until the first `refresh`.
-    remaining: Option<SortedSet<SsTableId>>,
+    remaining: Option<BTreeSet<SsTableId>>,
     /// Subset of `remaining` produced by splitting.
-    split_outputs: SortedSet<SsTableId>,
+    split_outputs: BTreeSet<SsTableId>,
 }
 
 impl CompactionRequest {
@@ -64,7 +64,7 @@ impl CompactionRequest {
             scope,
             reason: Reason::Manual,
             remaining: None,
-            split_outputs: SortedSet::new(),
+            split_outputs: BTreeSet::new(),
         }
     }
 
@@ -75,7 +75,7 @@ impl CompactionRequest {
             Reason::Manual,
             "an operator's request is never completed in part"
         );
-        let files: SortedSet<SsTableId> = plan.inputs.iter().copied().collect();
+        let files: BTreeSet<SsTableId> = plan.inputs.iter().copied().collect();
         let request = CompactionRequest::new(CompactionScope::Files(files.clone()));
         CompactionRequest { reason: plan.reason, remaining: Some(files), ..request }
     }
@@ -104,12 +104,12 @@ impl CompactionRequest {
     }
 
     /// Resolves the inputs on the first call, and forgets inputs that no longer exist.
-    pub(crate) fn refresh(&mut self, available: &[Candidate], busy: &SortedSet<SsTableId>) {
+    pub(crate) fn refresh(&mut self, available: &[Candidate], busy: &BTreeSet<SsTableId>) {
         let scope = &self.scope;
         let remaining = self.remaining.get_or_insert_with(|| {
             available.iter().filter(|file| scope.includes(file)).map(|file| file.id).collect()
         });
-        let available: SortedSet<SsTableId> = available.iter().map(|file| file.id).collect();
+        let available: BTreeSet<SsTableId> = available.iter().map(|file| file.id).collect();
         remaining.retain(|id| busy.contains(id) || available.contains(id));
     }
 
@@ -164,7 +164,7 @@ impl CompactionRequest {
 
     /// Returns whether all inputs have been merged.
     pub(crate) fn is_done(&self) -> bool {
-        self.remaining.as_ref().is_some_and(SortedSet::is_empty)
+        self.remaining.as_ref().is_some_and(BTreeSet::is_empty)
     }
 
     /// Records the completion and outputs of one of the request's plans.
@@ -218,7 +218,7 @@ mod tests {
         scope: CompactionScope,
     ) -> (Vec<(usize, Reason)>, u64) {
         let mut request = CompactionRequest::new(scope);
-        let busy = SortedSet::new();
+        let busy = BTreeSet::new();
         let mut plans = Vec::new();
         let mut peak_bytes = 0;
         let mut next_id = 100;
@@ -294,11 +294,11 @@ mod tests {
         let mut files = [quarters(0, 8), quarters(10, 8)].concat();
         let mut request = CompactionRequest::new(CompactionScope::All);
         assert!(!request.has_started());
-        request.refresh(&files, &SortedSet::new());
+        request.refresh(&files, &BTreeSet::new());
         files.clear();
         request.refresh(&files, &[SsTableId([3; 16])].into());
         assert!(request.has_started() && !request.is_done());
-        request.refresh(&files, &SortedSet::new());
+        request.refresh(&files, &BTreeSet::new());
         assert!(request.is_done());
     }
 }

@@ -4,7 +4,7 @@
 //! old or late row in such a file keeps every later tombstone of the partition. Reading that file
 //! shows which of those tombstones hide a live value.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
 
 use super::expiry::has_live_data;
 use super::purge::{OverlapFilters, PurgePolicy};
@@ -34,7 +34,7 @@ pub(crate) struct ShadowedData<'a> {
     /// Whether `partition` may have data that cannot be read.
     is_unknown: bool,
     /// Cursors of earlier partitions, whose blocks may hold the next one.
-    idle: SortedMap<SsTableId, MergeSource>,
+    idle: BTreeMap<SsTableId, MergeSource>,
 }
 
 struct OlderSource {
@@ -72,7 +72,7 @@ impl<'a> ShadowedData<'a> {
             partition: None,
             sources: Vec::new(),
             is_unknown: false,
-            idle: SortedMap::new(),
+            idle: BTreeMap::new(),
         }
     }
 

@@ -10,7 +10,7 @@
 //! closed window is rewritten only if the others add a quarter to it or delete rows, and the same
 //! rule applies among those. A window thus has a logarithmic number of runs, and usually one or two.
 
-use helenus_platform::collections::{IndirectSort, SortedMap};
+use std::collections::BTreeMap;
 
 use super::overlaps::{oldest_within_depth, overlapping_groups};
 use super::strategy::{Candidate, Plan, Reason, Strategy};
@@ -58,8 +58,8 @@ impl TimeWindowStrategy {
     }
 
     /// Groups the candidates by window, and returns the index of the first active window.
-    fn windows(&self, candidates: &[Candidate], now: i64) -> (SortedMap<i64, Vec<Candidate>>, i64) {
-        let mut windows: SortedMap<i64, Vec<Candidate>> = SortedMap::new();
+    fn windows(&self, candidates: &[Candidate], now: i64) -> (BTreeMap<i64, Vec<Candidate>>, i64) {
+        let mut windows: BTreeMap<i64, Vec<Candidate>> = BTreeMap::new();
         for candidate in candidates {
             let window = self.window(candidate.timestamp_max);
             windows.entry(window).or_default().push(candidate.clone());
@@ -95,7 +95,7 @@ impl TimeWindowStrategy {
             groups.extend(overlapping_groups(others));
         }
         let mut files: Vec<&Candidate> = files.iter().filter(|file| !is_cut(file)).collect();
-        files.sort_indirect_by_key(|file| (file.file_bytes, file.id));
+        files.sort_by_key(|file| (file.file_bytes, file.id));
         while let [_, .., largest] = files[..] {
             if is_worth_merging(largest.file_bytes, &files[..files.len() - 1]) {
                 files.truncate(self.options.files_max.max(2));
@@ -116,7 +116,7 @@ fn is_worth_merging(run_bytes: u64, others: &[&Candidate]) -> bool {
 
 /// Returns the size of the largest set of files that do not overlap, and the other files.
 fn remove_largest_run(mut files: Vec<&Candidate>) -> (u64, Vec<&Candidate>) {
-    files.sort_indirect_by_key(|file| (file.token_max, file.id));
+    files.sort_by_key(|file| (file.token_max, file.id));
     let count_before =
         |file: &Candidate| files.partition_point(|other| other.token_max < file.token_min);
     // Element `n` is the size of the largest run among the first `n` files.

@@ -1,13 +1,12 @@
 //! Decides when each table is considered for compaction.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::io_budget::IoBudget;
 use parking_lot::Mutex;
 
@@ -41,7 +40,7 @@ pub(crate) struct CompactionScheduler {
 /// Times are on the monotonic clock.
 #[derive(Default)]
 struct State {
-    postponed_until: SortedMap<TableId, Duration>,
+    postponed_until: BTreeMap<TableId, Duration>,
     last_full_scan: Option<Duration>,
 }
 

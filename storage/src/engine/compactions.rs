@@ -1,10 +1,10 @@
 //! Operator controls for requesting, monitoring and stopping compactions.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::io_budget::Work;
 
 use super::EngineInner;
@@ -120,10 +120,10 @@ impl Compactions<'_> {
     ///
     /// Fails without compacting anything if a name does not match a live SSTable.
     pub fn compact_files(self, files: &[String]) -> Result<Vec<TableId>> {
-        let mut by_table = SortedMap::<TableId, _>::new();
+        let mut by_table = BTreeMap::<TableId, _>::new();
         for file in files {
             let (table, id) = self.inner.tables.find_sstable(file)?;
-            by_table.entry(table.id).or_insert_with(SortedSet::new).insert(id);
+            by_table.entry(table.id).or_insert_with(BTreeSet::new).insert(id);
         }
         let tables = by_table.keys().copied().collect();
         for (table, files) in by_table {
@@ -142,7 +142,7 @@ impl Compactions<'_> {
 
     /// Returns each table's aborted compaction counts, so that a waiting caller can detect
     /// failures.
-    pub fn aborted(self) -> SortedMap<TableId, AbortedCompactions> {
+    pub fn aborted(self) -> BTreeMap<TableId, AbortedCompactions> {
         let tables = self.inner.tables.load();
         tables.values().map(|table| (table.id, table.compactions().aborted)).collect()
     }
@@ -182,7 +182,7 @@ impl Compactions<'_> {
                 });
             }
         }
-        running.sort_indirect_by_key(|entry| entry.id);
+        running.sort_by_key(|entry| entry.id);
         running
     }
 

@@ -10,10 +10,10 @@
 //! To recover, either restore the file from a backup and reopen the directory, or quarantine it
 //! (see `quarantine`).
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
 use crate::compaction::{DataBounds, intersects};
@@ -91,7 +91,7 @@ impl CorruptSsTable {
 /// The first error detected in each of a table's open SSTables.
 #[derive(Default)]
 pub(crate) struct CorruptionTracker {
-    errors: Mutex<SortedMap<SsTableId, (ErrorKind, String)>>,
+    errors: Mutex<BTreeMap<SsTableId, (ErrorKind, String)>>,
 }
 
 impl CorruptionTracker {

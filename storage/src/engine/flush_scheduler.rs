@@ -1,12 +1,12 @@
 //! Decides which table to flush next, and tracks running and failed flushes.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
@@ -49,9 +49,9 @@ pub(super) struct FlushScheduler {
 #[derive(Default)]
 struct State {
     /// The running flushes of each table that has any.
-    running: SortedMap<TableId, RunningFlushes>,
+    running: BTreeMap<TableId, RunningFlushes>,
     /// The tables whose last flush failed.
-    failures: SortedMap<TableId, Failure>,
+    failures: BTreeMap<TableId, Failure>,
 }
 
 #[derive(Clone)]
@@ -312,13 +312,13 @@ impl FlushScheduler {
         if (total_bytes as f64) < self.active_bytes_max {
             return None;
         }
-        candidates.sort_indirect_by_key(|(bytes, table)| Reverse((*bytes, table.id)));
+        candidates.sort_by_key(|(bytes, table)| Reverse((*bytes, table.id)));
         let ((largest_bytes, largest), others) = candidates.split_first()?;
         if *largest_bytes < largest_waiting_bytes / 2 {
             // The pressure comes from a table whose turn follows its running flush.
             return None;
         }
-        for (bytes, table) in others.iter().take(tables.len() / TABLES_PER_EXTRA_FLUSH) {
+        for (bytes, table) in others.iter().take(tables.size() / TABLES_PER_EXTRA_FLUSH) {
             if *bytes >= largest_bytes / 2 {
                 table.request_flush();
             }

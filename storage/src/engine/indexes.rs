@@ -5,10 +5,10 @@
 //! indexes, streamed and restored files, and builds that a crash interrupted. An index file belongs
 //! to the table for as long as the manifest lists its SSTable.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 
 use super::{Engine, EngineInner, JobStep, Table, TableView};
@@ -55,7 +55,7 @@ impl IndexStatus {
 #[derive(Default)]
 pub(crate) struct IndexBuildState {
     /// The SSTables that jobs have claimed, and the bytes of each that are indexed.
-    running: SortedMap<SsTableId, u64>,
+    running: BTreeMap<SsTableId, u64>,
     /// Monotonic time before which no build starts.
     retry_at: Option<Duration>,
 }
@@ -75,7 +75,7 @@ pub(super) fn open_index_files(
     if !disk.exists(&dir).map_err(io_error)? {
         return Ok(discarded);
     }
-    let bases: SortedMap<_, _> = view.sstables().iter().map(|base| (base.id(), base)).collect();
+    let bases: BTreeMap<_, _> = view.sstables().iter().map(|base| (base.id(), base)).collect();
     for entry in disk.list(&dir).map_err(io_error)? {
         let path = dir.join(&entry.name);
         let base = parse_file_name(&entry.name).and_then(|id| bases.get(&id).copied());

@@ -11,12 +11,12 @@
 //! | Cleanup of an ingested range | [`Ingest::commit`] adds nothing |
 //! | Compaction | Purges no tombstone of the table, since one may shadow the staged data |
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::File;
 use helenus_platform::encryption::active_key;
 use parking_lot::Mutex;
@@ -86,7 +86,7 @@ pub struct Ingest {
     incoming: Option<IncomingFile>,
     /// Monotonic.
     next_sync_at: Duration,
-    unsynced_dirs: SortedSet<PathBuf>,
+    unsynced_dirs: BTreeSet<PathBuf>,
     /// See [`Ingest::mark_as_repair`].
     is_repair: bool,
 }
@@ -119,7 +119,7 @@ impl Engine {
             staged: Vec::new(),
             incoming: None,
             next_sync_at: Duration::ZERO,
-            unsynced_dirs: SortedSet::new(),
+            unsynced_dirs: BTreeSet::new(),
             is_repair: false,
         })
     }
@@ -313,7 +313,7 @@ impl Ingest {
         &mut self,
         path: &Path,
         spans: &[TableSpan],
-        columns: &SortedMap<ColumnId, ColumnId>,
+        columns: &BTreeMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<u64> {
         let file =
@@ -357,7 +357,7 @@ impl Ingest {
         &mut self,
         memtable: Memtable,
         spans: &[TableSpan],
-        columns: &SortedMap<ColumnId, ColumnId>,
+        columns: &BTreeMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<u64> {
         let sources = PinnedSources { memtables: vec![Arc::new(memtable)], sstables: Vec::new() };

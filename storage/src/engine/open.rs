@@ -14,11 +14,11 @@
 //! 6. Replay the log into memtables, skipping data that was flushed, truncated or dropped
 //!    (`replay`).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, Entry};
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
@@ -80,9 +80,9 @@ impl Engine {
         });
         let files = files.clone();
         let compactions = CompactionScheduler::new(clock.clone(), worklists.clone());
-        let mut tables = Tables::new();
+        let mut tables = Tables::default();
         let mut discarded_index_files = Vec::new();
-        let mut orphans = SortedMap::new();
+        let mut orphans = BTreeMap::new();
         let state = manifest.state();
         for (id, keyspace, table_options) in listed_tables {
             let opened = open_files(manifest.directory(), &state, id, &cache, &mut orphans);
@@ -99,7 +99,7 @@ impl Engine {
                 open_index_files(disk.as_ref(), &dir, &table.view.load(), &cache, &worklists)?;
             metrics.index_files_corrupt.add(discarded.len() as u64);
             discarded_index_files.extend(discarded.into_iter().map(|e| e.in_table(table.name())));
-            tables.insert(id, table);
+            tables.insert_mut(id, table);
             worklists.reevaluate(id);
             worklists.corrupt.insert(id);
         }
@@ -161,7 +161,7 @@ impl Engine {
         };
         let cache = BlockCache::for_one_pass();
         for table in state.tables.keys() {
-            let files = open_files(&directory, &state, *table, &cache, &mut SortedMap::new());
+            let files = open_files(&directory, &state, *table, &cache, &mut BTreeMap::new());
             keep_newer_format(files.map(drop))?;
         }
         for name in list_names(&directory, log_dir).unwrap_or_default() {
@@ -222,7 +222,7 @@ fn drop_unlisted_tables(
 ) -> Result<()> {
     let state = manifest.state();
     let position = state.last_position();
-    let listed_ids: SortedSet<TableId> = listed_tables.iter().map(|(id, ..)| *id).collect();
+    let listed_ids: BTreeSet<TableId> = listed_tables.iter().map(|(id, ..)| *id).collect();
     let unlisted_ids = state.tables.keys().filter(|id| !listed_ids.contains(id));
     let edits: Vec<Edit> =
         unlisted_ids.map(|&table| Edit::Table(table, TableEdit::Drop(position))).collect();
@@ -238,7 +238,7 @@ fn open_files(
     state: &ManifestState,
     table: TableId,
     cache: &BlockCache,
-    orphans: &mut SortedMap<TableId, Vec<String>>,
+    orphans: &mut BTreeMap<TableId, Vec<String>>,
 ) -> Result<(OpenedSsTables, Vec<Error>)> {
     let Some(table_state) = state.tables.get(&table).filter(|table| !table.sstables.is_empty())
     else {
@@ -252,7 +252,7 @@ fn open_files(
             mounted";
         return Err(Error::corrupt(message).at_file(&dir, None));
     }
-    let entries: Vec<(String, Option<u64>)> = if table_state.sstables.len() <= LENGTH_CHECKS_MAX {
+    let entries: Vec<(String, Option<u64>)> = if table_state.sstables.size() <= LENGTH_CHECKS_MAX {
         list_dir(directory, &dir)?.into_iter().map(|entry| (entry.name, Some(entry.len))).collect()
     } else {
         list_names(directory, &dir)?.into_iter().map(|name| (name, None)).collect()
@@ -313,7 +313,7 @@ fn remove_garbage(
     manifest: &Manifest,
     metrics: &Metrics,
     tables: &Tables,
-    mut known_orphans: SortedMap<TableId, Vec<String>>,
+    mut known_orphans: BTreeMap<TableId, Vec<String>>,
 ) -> Result<()> {
     let state = manifest.state();
     let directory = manifest.directory();

@@ -4,10 +4,9 @@
 //! must be ingested together: one may hold data that a tombstone in another shadows, and that
 //! tombstone may have been purged by the time of a second attempt.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encryption::active_key;
 use minicbor::{Decode, Encode};
 
@@ -138,7 +137,7 @@ impl Engine {
         // The memtables sort first, so that their memory is released soonest.
         let memtables = view.memtables().cloned().collect();
         let mut windows =
-            SortedMap::from([(None, PinnedSources { memtables, sstables: Vec::new() })]);
+            BTreeMap::from([(None, PinnedSources { memtables, sstables: Vec::new() })]);
         let strategy = CompactionPlanner::new(&self.inner, &table).strategy();
         let mut copies = Vec::new();
         for file in files {

@@ -5,9 +5,9 @@
 //! reads them instead of the outputs. They only contribute to digests, and can be released at any
 //! time: the scan then reads the outputs.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use helenus_platform::collections::{SortedMap, SortedSet};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::late_writes::{recent_until, to_timestamp};
@@ -30,7 +30,7 @@ struct KeptInputs {
 
 /// The kept inputs of a table's SSTables.
 #[derive(Default)]
-pub(crate) struct RecentInputs(Mutex<SortedMap<SsTableId, Arc<KeptInputs>>>);
+pub(crate) struct RecentInputs(Mutex<BTreeMap<SsTableId, Arc<KeptInputs>>>);
 
 impl RecentInputs {
     /// Returns files that hold all data of `files` from the timestamp `since` onwards, apart from
@@ -41,7 +41,7 @@ impl RecentInputs {
 
     fn select(&self, files: &[Arc<SsTable>], since: i64) -> KeptInputs {
         let kept = self.0.lock();
-        let mut selected = SortedMap::new();
+        let mut selected = BTreeMap::new();
         let mut omitted_max = i64::MIN;
         for file in files {
             let mut candidates = std::slice::from_ref(file);
@@ -102,7 +102,7 @@ impl EngineInner {
         }
         let mut kept = table.recent_inputs.0.lock();
         let files = kept.values().chain([&recent]).flat_map(|inputs| &inputs.files);
-        let ids: SortedSet<SsTableId> = files.map(|file| file.id()).collect();
+        let ids: BTreeSet<SsTableId> = files.map(|file| file.id()).collect();
         if ids.len() <= table.view.load().sstables().len() + EXTRA_FILES_MAX {
             kept.extend(outputs.iter().map(|output| (output.id(), recent.clone())));
         }

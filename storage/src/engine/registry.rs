@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
-use helenus_platform::collections::PersistentMap;
 use parking_lot::{Mutex, MutexGuard};
+use rpds::RedBlackTreeMapSync;
 
 use super::table::Table;
 use crate::error::{Error, ErrorKind, ErrorLocation, Result, table_not_found};
@@ -13,7 +13,7 @@ use crate::model::{SsTableId, TableId};
 use crate::sstable::parse_file_name;
 use crate::worklist::{Worklist, WorklistEntry};
 
-pub(super) type Tables = PersistentMap<TableId, Arc<Table>>;
+pub(super) type Tables = RedBlackTreeMapSync<TableId, Arc<Table>>;
 
 /// A copy-on-write map of an engine's tables.
 pub(crate) struct TableRegistry {
@@ -64,9 +64,9 @@ impl TableRegistry {
     pub(super) fn set(&self, _: &MutexGuard<'_, ()>, id: TableId, table: Option<Arc<Table>>) {
         let mut tables = Tables::clone(&self.load());
         match table {
-            Some(table) => tables.insert(id, table),
-            None => tables.remove(&id),
-        };
+            Some(table) => tables.insert_mut(id, table),
+            None => _ = tables.remove_mut(&id),
+        }
         self.tables.store(Arc::new(tables));
     }
 

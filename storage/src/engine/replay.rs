@@ -15,7 +15,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::fork_join::SteppedJob;
 use parking_lot::Mutex;
 
@@ -112,7 +111,7 @@ pub(super) fn replay(
     if let Some((_, error)) = progress.failure.take() {
         return Err(error);
     }
-    progress.skipped_errors.sort_indirect_by_key(|(index, _)| *index);
+    progress.skipped_errors.sort_by_key(|(index, _)| *index);
     skipped.extend(progress.skipped_errors.drain(..).map(|(_, error)| error));
     Ok(skipped)
 }

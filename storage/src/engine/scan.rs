@@ -4,9 +4,9 @@
 //! moves to the current one. It sees every write that was applied before it started, and one
 //! snapshot of each partition. An export is short, and scans pinned sources instead.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use helenus_platform::collections::SortedMap;
 use minicbor::{Decode, Encode};
 
 use super::sstable_set::SsTableSet;
@@ -108,7 +108,7 @@ pub(super) enum ScanInput {
     Pinned(Arc<Table>, PinnedSources),
     /// Sources that belong to no table, with the new id of each column to keep and their own
     /// dropped columns.
-    Foreign(PinnedSources, SortedMap<ColumnId, ColumnId>, DroppedColumns),
+    Foreign(PinnedSources, BTreeMap<ColumnId, ColumnId>, DroppedColumns),
 }
 
 /// Some of a table's sources. They stay readable after a flush or compaction has replaced them, and
@@ -140,7 +140,7 @@ struct RowFilter {
     options: ScanOptions,
     dropped_columns: DroppedColumns,
     /// For an import, the new id of each column to keep.
-    columns: Option<SortedMap<ColumnId, ColumnId>>,
+    columns: Option<BTreeMap<ColumnId, ColumnId>>,
     scratch: Vec<u8>,
 }
 
@@ -487,7 +487,7 @@ impl RowFilter {
 }
 
 /// Returns the row with new column ids, and without the columns that have none.
-fn renumber_columns(row: RowRef<'_>, columns: &SortedMap<ColumnId, ColumnId>) -> Result<Vec<u8>> {
+fn renumber_columns(row: RowRef<'_>, columns: &BTreeMap<ColumnId, ColumnId>) -> Result<Vec<u8>> {
     let mut builder = RowBuilder::new();
     if let Some(liveness) = row.liveness() {
         builder.liveness(liveness);

@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::disk::Disk;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -82,7 +81,7 @@ impl EngineInner {
         for (id, dir) in targets {
             tables.push((self.tables.get(*id)?, dir.clone()));
         }
-        tables.sort_indirect_by_key(|(table, _)| table.id);
+        tables.sort_by_key(|(table, _)| table.id);
         tables.dedup_by_key(|(table, _)| table.id);
         // Lock in id order, so that concurrent snapshots cannot deadlock.
         let change_guards: Vec<_> = tables.iter().map(|(table, _)| table.lock_view()).collect();

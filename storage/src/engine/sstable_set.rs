@@ -4,11 +4,11 @@
 //! latest small files, the *recent* ones, outside the index, and merges them without looking at the
 //! others. The index is rebuilt when they are numerous or large enough to pay for that.
 
+use std::collections::BTreeSet;
 use std::iter::Chain;
 use std::slice::Iter;
 use std::sync::{Arc, OnceLock};
 
-use helenus_platform::collections::{IndirectSort, SortedSet};
 use helenus_platform::stripe::{LocalArc, StripedArc};
 
 use crate::compaction::{DataBounds, overlap_count};
@@ -127,7 +127,7 @@ impl SsTableSet {
     pub(crate) fn local(&self, file: &Arc<SsTable>) -> LocalArc<SsTable> {
         let files = self.indexed.striped.get_or_init(|| {
             let mut files = self.indexed.files.clone();
-            files.sort_indirect_by_key(|file| file.handle());
+            files.sort_by_key(|file| file.handle());
             files.into_iter().map(|file| (file.handle(), file.into())).collect()
         });
         match files.binary_search_by_key(&file.handle(), |(handle, _)| *handle) {
@@ -150,7 +150,7 @@ impl SsTableSet {
     }
 
     pub(super) fn replace(&self, removed: &[SsTableId], added: &[Arc<SsTable>]) -> SsTableSet {
-        let removed: SortedSet<SsTableId> = removed.iter().copied().collect();
+        let removed: BTreeSet<SsTableId> = removed.iter().copied().collect();
         let is_retained = |file: &&Arc<SsTable>| !removed.contains(&file.id());
         let recent: Vec<_> = self.recent.iter().filter(is_retained).chain(added).cloned().collect();
         let files = &self.indexed.files;
@@ -197,7 +197,7 @@ impl ReadOrder {
         with_headers.retain(|file| file.stats().has_partition_headers());
         let mut by_position = files.to_vec();
         by_position.retain(|file| file.entry_position(reversed).is_some());
-        by_position.sort_indirect_by(|a, b| {
+        by_position.sort_by(|a, b| {
             let order = a.entry_position(reversed).cmp(&b.entry_position(reversed));
             if reversed { order.reverse() } else { order }
         });
@@ -209,7 +209,7 @@ fn bucket_starts(ranges: &[(Token, Token)]) -> Vec<Token> {
     let entries_max = INDEX_ENTRIES_MIN.max(INDEX_ENTRIES_PER_FILE * ranges.len());
     let step = overlap_count(ranges) / entries_max + 1;
     let mut starts: Vec<Token> = ranges.iter().map(|(first, _)| *first).collect();
-    starts.sort_indirect();
+    starts.sort();
     starts.into_iter().step_by(step).collect()
 }
 
@@ -219,7 +219,7 @@ fn bucket_index(bucket_starts: &[Token], token: Token) -> usize {
 }
 
 fn sorted_by_id(mut files: Vec<Arc<SsTable>>) -> Vec<Arc<SsTable>> {
-    files.sort_indirect_by_key(|file| file.id());
+    files.sort_by_key(|file| file.id());
     debug_assert!(
         files.is_sorted_by(|file, next| file.id() < next.id()),
         "a read sees each SSTable once"

@@ -1,8 +1,7 @@
 //! Per-table stats.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-
-use helenus_platform::collections::SortedMap;
 
 use super::{EngineInner, Table, TableLatencies};
 use crate::compaction::{CompactionPlanner, candidate};
@@ -184,8 +183,8 @@ impl Statistics<'_> {
     /// Returns the largest partitions of each SSTable with their uncompressed sizes in bytes, summed
     /// across SSTables. The sums include overwritten rows and omit parts below 1 MiB. Blocks on
     /// disk I/O, and omits the SSTables that turn out to be corrupt.
-    pub fn large_partitions(self, table: TableId) -> SortedMap<PartitionLabel, u64> {
-        let mut sizes = SortedMap::<_, u64>::new();
+    pub fn large_partitions(self, table: TableId) -> BTreeMap<PartitionLabel, u64> {
+        let mut sizes = BTreeMap::<_, u64>::new();
         let Ok(table) = self.inner.tables.get(table) else { return sizes };
         for sstable in table.view.load_full().sstables() {
             let largest = sstable.largest_partitions().map_err(|error| table.report_error(error));

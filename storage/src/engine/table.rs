@@ -1,12 +1,11 @@
 //! Per-table state: the memtables and SSTables visible to readers, and the locks for changing them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::stripe::StripedArc;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -175,7 +174,7 @@ pub(crate) struct Table {
 #[derive(Default)]
 pub(crate) struct CompactionState {
     /// Inputs of running compactions.
-    pub(crate) compacting_sstables: SortedSet<SsTableId>,
+    pub(crate) compacting_sstables: BTreeSet<SsTableId>,
     /// Progress of running compactions.
     pub(crate) running: Vec<Arc<CompactionProgress>>,
     /// Unfinished compaction requests. The first is in progress.
@@ -190,10 +189,10 @@ pub(crate) struct CompactionState {
     pub(crate) last_expired_check: Option<Duration>,
     /// Outputs of tombstone compactions, with the purgeable ratios they retained because of
     /// overlapping files: on average over their ranges, and in all of them.
-    pub(crate) last_purgeable_ratios: SortedMap<SsTableId, (f64, f64)>,
+    pub(crate) last_purgeable_ratios: BTreeMap<SsTableId, (f64, f64)>,
     /// SSTables excluded from compaction until this monotonic time, because merging them would
     /// produce an oversized row.
-    pub(crate) excluded_until: SortedMap<SsTableId, Duration>,
+    pub(crate) excluded_until: BTreeMap<SsTableId, Duration>,
     pub(crate) aborted: AbortedCompactions,
 }
 
@@ -414,7 +413,7 @@ impl Table {
 
 fn sorted_indexes(options: &TableOptions) -> Arc<[IndexOptions]> {
     let mut indexes = options.indexes.clone();
-    indexes.sort_indirect_by_key(|index| index.id);
+    indexes.sort_by_key(|index| index.id);
     indexes.dedup();
     indexes.into()
 }

@@ -5,13 +5,12 @@
 //! From then on each write adds its terms before it returns, while queries *backfill* the rows that
 //! were written earlier. Entries are never removed.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::stretch;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
@@ -52,7 +51,7 @@ pub(super) struct MemtableIndex {
     options: IndexOptions,
     /// The first key that has not been backfilled, or `None` once all have been.
     backfill_from: Mutex<Option<RowKey>>,
-    pub(super) shards: [Mutex<SortedSet<TermEntry>>; SHARDS],
+    pub(super) shards: [Mutex<BTreeSet<TermEntry>>; SHARDS],
     /// Takes the place of `shards` in a vector or text index.
     ranked: Option<RwLock<RankedRows>>,
 }

@@ -5,8 +5,6 @@
 
 use std::sync::Arc;
 
-use helenus_platform::collections::IndirectSort;
-
 use super::file::IndexFile;
 use super::options::IndexKind;
 use super::postings::{Postings, TermQuery};
@@ -160,7 +158,7 @@ impl IndexSearch {
             unions.push(Union { query, sources, last_target: None });
         }
         // A single term is cheapest, and may rule out every row before a range is evaluated.
-        unions.sort_indirect_by_key(|union| !union.query.is_single_term());
+        unions.sort_by_key(|union| !union.query.is_single_term());
         for union in unions.iter_mut().skip(1) {
             union.query.is_follower = true;
         }

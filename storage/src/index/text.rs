@@ -8,7 +8,6 @@
 use std::collections::HashMap;
 
 use helenus_platform::codec::{Put, Reader};
-use helenus_platform::collections::IndirectSort;
 use minicbor::{Decode, Encode};
 
 use super::options::truncate_term;
@@ -170,7 +169,7 @@ impl TextSet {
     /// Returns the terms, ascending.
     pub(super) fn terms(&self) -> Vec<&[u8]> {
         let mut terms: Vec<&[u8]> = self.numbers.keys().map(|term| &**term).collect();
-        terms.sort_indirect();
+        terms.sort();
         terms
     }
 }

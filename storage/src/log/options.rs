@@ -1,8 +1,7 @@
 //! Commit log configuration.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
-
-use helenus_platform::collections::SortedSet;
 
 use crate::error::{Error, Result};
 use crate::model::LogPosition;
@@ -110,7 +109,7 @@ pub struct LogOptions {
     pub durable_position: LogPosition,
     /// Base positions of recycled segments, as reported by `CommitLog::recycle`. Any other segment
     /// missing between two live ones has been lost. `None` disables this check.
-    pub gaps: Option<SortedSet<LogPosition>>,
+    pub gaps: Option<BTreeSet<LogPosition>>,
 }
 
 impl Default for LogOptions {

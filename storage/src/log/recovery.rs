@@ -23,9 +23,8 @@
 //! encrypts nothing: step 3 writes the same ciphertext again, and a seal has no records.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-
-use helenus_platform::collections::SortedSet;
 
 use super::chain::{
     GroupScan, find_bit_flip, first_torn_group, open_segment, read_segment, scan_groups,
@@ -93,7 +92,7 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
     let mut skipped = SkippedErrors { is_allowed: options.skip_corrupt, errors: Vec::new() };
     let mut scanned = Vec::new();
     let mut bytes = Vec::new();
-    let mut unreadable = SortedSet::new();
+    let mut unreadable = BTreeSet::new();
     let mut next_base = options.min_position.0;
     for base in store.scan()? {
         match open_segment(store, base) {
@@ -172,10 +171,10 @@ fn find_lost_segments(
     store: &SegmentStore,
     options: &LogOptions,
     scanned: &[ScannedSegment],
-    unreadable: &SortedSet<u64>,
+    unreadable: &BTreeSet<u64>,
 ) -> Vec<Error> {
     let Some(gaps) = &options.gaps else { return Vec::new() };
-    let present: SortedSet<u64> = scanned.iter().map(|scanned| scanned.segment.base()).collect();
+    let present: BTreeSet<u64> = scanned.iter().map(|scanned| scanned.segment.base()).collect();
     let predecessors = scanned.iter().filter_map(|scanned| scanned.segment.previous());
     let is_lost = |base: &u64| {
         !present.contains(base) && !unreadable.contains(base) && !gaps.contains(&LogPosition(*base))

@@ -1,9 +1,9 @@
 //! Segment retention: tracks each table's dirty log interval per segment.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
 use super::segment::Segment;
@@ -12,7 +12,7 @@ use crate::model::{LogPosition, TableId};
 const REPORTED_TABLES_MAX: usize = 64;
 
 /// For each table, the interval from the start of its first record to the end of its last.
-pub(crate) type DirtyIntervals = SortedMap<TableId, (u64, u64)>;
+pub(crate) type DirtyIntervals = BTreeMap<TableId, (u64, u64)>;
 
 /// Extends the dirty intervals of `tables` to include a record at `start..end`.
 pub(crate) fn mark_dirty(dirty: &mut DirtyIntervals, tables: &[TableId], start: u64, end: u64) {
@@ -66,7 +66,7 @@ impl SealedSegments {
     pub(crate) fn remove(&self, base: u64) {
         debug_assert!(
             self.0.lock().iter().any(|sealed| sealed.base == base
-                && sealed.dirty.as_ref().is_some_and(SortedMap::is_empty)),
+                && sealed.dirty.as_ref().is_some_and(BTreeMap::is_empty)),
             "a segment is removed only after it is replayed and flushed"
         );
         self.0.lock().retain(|sealed| sealed.base != base);
@@ -95,7 +95,7 @@ impl SealedSegments {
             }
             if let Some(sealed) = self.0.lock().get(index)
                 && sealed.end <= durable
-                && sealed.dirty.as_ref().is_some_and(SortedMap::is_empty)
+                && sealed.dirty.as_ref().is_some_and(BTreeMap::is_empty)
             {
                 recyclable.push(sealed.clone());
             }

@@ -11,12 +11,12 @@
 //! file that may hold plaintext is deleted instead of being reused.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, File};
 use helenus_platform::encryption::{FileCipher, KeyId, active_key, new_cipher};
 use helenus_platform::random::Random;
@@ -105,9 +105,9 @@ pub(crate) struct SegmentStore {
     clock: Arc<dyn Clock>,
     spares_max: usize,
     /// File names of the spares available for reuse.
-    spares: Mutex<SortedSet<String>>,
+    spares: Mutex<BTreeSet<String>>,
     /// The segments whose removal is not durable yet, and the spares that they became.
-    unsynced_retirements: Mutex<SortedMap<u64, Option<String>>>,
+    unsynced_retirements: Mutex<BTreeMap<u64, Option<String>>>,
 }
 
 impl SegmentStore {
@@ -118,7 +118,7 @@ impl SegmentStore {
         clock: Arc<dyn Clock>,
         spares_max: usize,
     ) -> Self {
-        let spares = Mutex::new(SortedSet::new());
+        let spares = Mutex::new(BTreeSet::new());
         let unsynced_retirements = Mutex::default();
         let dir = dir.to_path_buf();
         SegmentStore { disk, dir, random, clock, spares_max, spares, unsynced_retirements }
@@ -148,7 +148,7 @@ impl SegmentStore {
             let result = self.disk.sync_dir(&self.dir);
             result.map_err(io_error("syncing the commit log's directory", &self.dir))?;
         }
-        bases.sort_indirect();
+        bases.sort();
         Ok(bases)
     }
 

@@ -36,11 +36,11 @@
 //! Worked example, kind 7 for table 3 and positions 0 to 300: `07 03 00 ac 02`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::{SortedMap, SortedSet};
 
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
 use crate::sstable::SsTableProperties;
@@ -57,7 +57,7 @@ pub(crate) struct LateTombstones {
 
 /// The lowest timestamp that arrived after a repair start, in seconds since the Unix epoch, in an
 /// inclusive token range (see `engine::late_writes`).
-pub(crate) type LateWrites = SortedMap<(i64, (Token, Token)), i64>;
+pub(crate) type LateWrites = BTreeMap<(i64, (Token, Token)), i64>;
 
 /// An advance of the wall clock that may be a jump (see `engine::clock`). Times are in seconds since
 /// the Unix epoch, and are 0 if they do not apply.
@@ -94,7 +94,7 @@ pub(crate) enum Edit {
     LogCreated,
     LogDurable(LogPosition),
     LogClosed(Vec<String>),
-    LogGaps(SortedSet<LogPosition>),
+    LogGaps(BTreeSet<LogPosition>),
     /// Ignored if the SSTable is no longer live.
     SsTableProperties(Arc<SsTableProperties>),
     Table(TableId, TableEdit),
@@ -514,7 +514,7 @@ mod tests {
             Edit::LogCreated,
             Edit::LogDurable(position),
             Edit::LogClosed(vec!["segment-1.log".to_owned(), String::new()]),
-            Edit::LogGaps(SortedSet::from([LogPosition(0), position])),
+            Edit::LogGaps(BTreeSet::from([LogPosition(0), position])),
             Edit::Table(table, TableEdit::SsTableTokens(id, (Token(i64::MIN), Token(7)))),
             Edit::Table(table, TableEdit::Quarantine(id)),
             Edit::Table(

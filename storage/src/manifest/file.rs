@@ -280,7 +280,7 @@ pub(super) fn load_active_manifest(directory: &Directory) -> Result<LoadedManife
         parser.start = end;
     }
     let ManifestParser { state, salt, applied, .. } = parser;
-    let sstables: usize = state.tables.values().map(|table| table.sstables.len()).sum();
+    let sstables: usize = state.tables.values().map(|table| table.sstables.size()).sum();
     let is_worth_continuing = sstables >= CONTINUED_SSTABLES_MIN
         && applied.count <= sstables * CONTINUED_EDITS_PER_SSTABLE_MAX;
     let continuation = (is_worth_continuing && applied.end == durable).then_some(durable);

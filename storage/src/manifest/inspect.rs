@@ -72,7 +72,7 @@ fn print_tables(state: &ManifestState, print_line: &mut dyn FnMut(&str)) {
             "table {} of keyspace {}: {} SSTables, {bytes} bytes",
             id.0,
             table.keyspace.0,
-            table.sstables.len()
+            table.sstables.size()
         ));
         for id in &table.quarantined {
             print_line(&format!("  quarantined SSTable {id}"));

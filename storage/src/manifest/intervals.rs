@@ -4,13 +4,13 @@
 //! before `end`. A memtable owns the records appended between its creation and its switch, so a
 //! table's intervals tile the log and almost always coalesce into one.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
 
 use crate::model::LogPosition;
 
 /// Disjoint intervals. Adjacent ones are coalesced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct IntervalSet(SortedMap<LogPosition, LogPosition>);
+pub(crate) struct IntervalSet(BTreeMap<LogPosition, LogPosition>);
 
 impl IntervalSet {
     /// Adds an interval. Empty intervals are ignored.

@@ -1,8 +1,9 @@
 //! The manifest's state: the result of applying all edits.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use helenus_platform::collections::{PersistentMap, SortedSet};
+use rpds::RedBlackTreeMapSync;
 
 use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites, PendingCleanup, TableEdit};
 use super::intervals::IntervalSet;
@@ -27,11 +28,11 @@ pub(crate) struct ManifestState {
     /// The commit log's files at the last clean shutdown. Cleared on open.
     pub(crate) log_files: Vec<String>,
     /// Base positions of recycled segments that live segments may still name as their predecessor.
-    pub(crate) log_gaps: SortedSet<LogPosition>,
+    pub(crate) log_gaps: BTreeSet<LogPosition>,
     /// Live tables.
-    pub(crate) tables: PersistentMap<TableId, Arc<TableState>>,
+    pub(crate) tables: RedBlackTreeMapSync<TableId, Arc<TableState>>,
     /// Dropped tables, with the log position of the drop.
-    pub(crate) dropped: PersistentMap<TableId, LogPosition>,
+    pub(crate) dropped: RedBlackTreeMapSync<TableId, LogPosition>,
 }
 
 /// The metadata of a live table.
@@ -44,9 +45,9 @@ pub(crate) struct TableState {
     /// Log intervals that replay must not apply again.
     pub(crate) flushed_intervals: IntervalSet,
     /// Live SSTables.
-    pub(crate) sstables: PersistentMap<SsTableId, SsTableState>,
+    pub(crate) sstables: RedBlackTreeMapSync<SsTableId, SsTableState>,
     /// Corrupt SSTables that were removed from the table.
-    pub(crate) quarantined: SortedSet<SsTableId>,
+    pub(crate) quarantined: BTreeSet<SsTableId>,
     /// Cleanups whose data may still be in SSTables or the log, oldest first.
     pub(crate) cleanups: Vec<PendingCleanup>,
     pub(crate) late_tombstones: LateTombstones,
@@ -69,7 +70,9 @@ impl TableState {
                 self.flushed_intervals.insert(LogPosition(0), *position);
                 self.incomplete = TokenRanges::default();
                 for id in sstables {
-                    self.sstables.remove(id).ok_or("truncation of an unknown SSTable")?;
+                    if !self.sstables.remove_mut(id) {
+                        return Err("truncation of an unknown SSTable");
+                    }
                 }
             }
             TableEdit::Cleanup(cleanup) => self.cleanups.push(cleanup.clone()),
@@ -87,12 +90,15 @@ impl TableState {
             TableEdit::IncompleteRanges(tokens) => self.incomplete = TokenRanges::new(tokens),
             &TableEdit::AddSsTable { id, file_bytes } => {
                 let sstable = SsTableState { file_bytes, tokens: None, properties: None };
-                if self.sstables.insert(id, sstable).is_some() {
+                if self.sstables.contains_key(&id) {
                     return Err("SSTable added twice");
                 }
+                self.sstables.insert_mut(id, sstable);
             }
             TableEdit::RemoveSsTable(id) => {
-                self.sstables.remove(id).ok_or("removal of an unknown SSTable")?;
+                if !self.sstables.remove_mut(id) {
+                    return Err("removal of an unknown SSTable");
+                }
             }
             TableEdit::SsTableTokens(id, tokens) => {
                 let sstable = self.sstables.get_mut(id);
@@ -101,7 +107,7 @@ impl TableState {
             // A manifest snapshot has no `AddSsTable` edit for a quarantined SSTable, so it may be
             // absent.
             TableEdit::Quarantine(id) => {
-                self.sstables.remove(id);
+                self.sstables.remove_mut(id);
                 self.quarantined.insert(*id);
             }
             TableEdit::FlushedInterval(start, end) => self.flushed_intervals.insert(*start, *end),
@@ -170,19 +176,19 @@ impl ManifestState {
                     created_at: *position,
                     truncated_at: LogPosition(0),
                     flushed_intervals: IntervalSet::default(),
-                    sstables: PersistentMap::new(),
-                    quarantined: SortedSet::new(),
+                    sstables: RedBlackTreeMapSync::default(),
+                    quarantined: BTreeSet::new(),
                     cleanups: Vec::new(),
                     late_tombstones: LateTombstones::default(),
                     late_writes: LateWrites::new(),
                     purge_horizon: None,
                     incomplete: TokenRanges::default(),
                 };
-                self.tables.insert(*table, Arc::new(state));
+                self.tables.insert_mut(*table, Arc::new(state));
             }
             Edit::Table(table, TableEdit::Drop(position)) => {
-                self.tables.remove(table);
-                self.dropped.insert(*table, *position);
+                self.tables.remove_mut(table);
+                self.dropped.insert_mut(*table, *position);
             }
             Edit::Table(table, TableEdit::RepairStarted(_)) if self.dropped.contains_key(table) => {
             }
@@ -365,7 +371,7 @@ mod tests {
             Edit::LogCreated,
             Edit::LogDurable(LogPosition(4711)),
             Edit::LogClosed(vec!["segment".to_owned()]),
-            Edit::LogGaps(SortedSet::from([LogPosition(3)])),
+            Edit::LogGaps(BTreeSet::from([LogPosition(3)])),
             create(),
             Edit::Table(TABLE, TableEdit::PurgeHorizon(88)),
             add(1),

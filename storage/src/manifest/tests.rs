@@ -44,7 +44,7 @@ fn edits_survive_reopen_and_old_manifests_are_deleted() {
     let disk = MemoryDisk::new();
     for table in 1..=5 {
         let manifest = open(&disk).unwrap();
-        assert_eq!(manifest.state().tables.len() as u32, table - 1);
+        assert_eq!(manifest.state().tables.size() as u32, table - 1);
         manifest.commit(&[create(table)]).unwrap();
     }
     assert_eq!(file_names(&disk), ["CURRENT", "FORMAT", "LOCK", "manifest-0000000005"]);
@@ -112,7 +112,7 @@ fn manifest_is_read_in_parts() {
 #[test]
 fn sstable_ids_are_never_reused() {
     let disk = MemoryDisk::new();
-    let mut seen = helenus_platform::collections::SortedSet::new();
+    let mut seen = std::collections::BTreeSet::new();
     for _ in 0..3 {
         let manifest = open(&disk).unwrap();
         for _ in 0..ID_RESERVATION_BATCH + 3 {
@@ -140,7 +140,7 @@ fn long_manifest_rolls_over() {
     }
     assert!(!file_names(&disk).contains(&"manifest-0000000001".to_owned()));
     drop(manifest);
-    assert_eq!(open(&disk).unwrap().state().tables.len(), 1);
+    assert_eq!(open(&disk).unwrap().state().tables.size(), 1);
 }
 
 #[test]
@@ -159,13 +159,13 @@ fn rollover_survives_a_descriptor_shortage_at_every_step() {
         let is_committed = manifest.commit(&[create(2)]).is_ok();
         let image = disk.deep_copy(2);
         image.power_loss(Default::default());
-        assert_eq!(open(&image).state().tables.len(), 1 + usize::from(is_committed), "{opens}");
+        assert_eq!(open(&image).state().tables.size(), 1 + usize::from(is_committed), "{opens}");
 
         disk.set_descriptors_exhausted(false);
         manifest.commit(&[create(3)]).unwrap();
         assert!(opens < 8 || manifest.writer.lock().file.number == 2, "there was no rollover");
         disk.power_loss(Default::default());
-        assert_eq!(open(&disk).state().tables.len(), 2 + usize::from(is_committed), "{opens}");
+        assert_eq!(open(&disk).state().tables.size(), 2 + usize::from(is_committed), "{opens}");
     }
 }
 
@@ -248,7 +248,7 @@ fn torn_tail_is_dropped_and_confirmed_frames_are_kept() {
     // The last confirmation is 17 bytes. Truncating it loses no edits.
     file.set_len(len - 5).unwrap();
     drop(file);
-    assert_eq!(open(&disk).unwrap().state().tables.len(), 2);
+    assert_eq!(open(&disk).unwrap().state().tables.size(), 2);
 }
 
 #[test]
@@ -269,7 +269,7 @@ fn truncated_manifest_is_rejected_with_file_name() {
         assert!(error.to_string().contains("manifest-0000000001"), "{truncated_len}: {error}");
     }
     disk.open_write(&path).unwrap().set_len(len).unwrap();
-    assert_eq!(open(&disk).unwrap().state().tables.len(), 3);
+    assert_eq!(open(&disk).unwrap().state().tables.size(), 3);
 }
 
 #[test]

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use helenus_platform::collections::IndirectSort;
-
 use crate::model::ColumnId;
 
 const LINEAR_SEARCH_MAX: usize = 8;
@@ -49,7 +47,7 @@ struct PathBoundaries {
 
 impl ElementSet {
     fn new(mut ranges: Vec<ElementRange>) -> ElementSet {
-        ranges.sort_indirect_by(|a, b| (a.column, &a.first).cmp(&(b.column, &b.first)));
+        ranges.sort_by(|a, b| (a.column, &a.first).cmp(&(b.column, &b.first)));
         let mut columns = Vec::new();
         for ranges in ranges.chunk_by_mut(|a, b| a.column == b.column) {
             let mut boundaries = PathBoundaries { column: ranges[0].column, paths: Vec::new() };
@@ -85,7 +83,7 @@ impl ColumnSet {
     /// Creates a set from columns in any order.
     pub fn new(columns: impl IntoIterator<Item = ColumnId>) -> ColumnSet {
         let mut columns: Vec<ColumnId> = columns.into_iter().collect();
-        columns.sort_indirect();
+        columns.sort();
         columns.dedup();
         ColumnSet::Some(columns.into(), ElementSet::default())
     }

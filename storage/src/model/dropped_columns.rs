@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use helenus_platform::collections::IndirectSort;
-
 use crate::model::{ColumnId, Entry};
 
 /// The latest drop of one column.
@@ -28,7 +26,7 @@ impl DroppedColumns {
     /// Collects at most one drop per column, in any order.
     pub fn new(drops: impl IntoIterator<Item = ColumnDrop>) -> DroppedColumns {
         let mut drops: Vec<ColumnDrop> = drops.into_iter().collect();
-        drops.sort_indirect_by_key(|drop| drop.column);
+        drops.sort_by_key(|drop| drop.column);
         DroppedColumns((!drops.is_empty()).then(|| drops.into()))
     }
 

@@ -3,7 +3,6 @@
 
 use std::cmp::Ordering;
 
-use helenus_platform::collections::IndirectSort;
 use minicbor::{Decode, Encode};
 
 use crate::error::{Error, Result};
@@ -121,7 +120,7 @@ impl TableSpan {
     pub fn normalize(spans: impl IntoIterator<Item = TableSpan>) -> Vec<TableSpan> {
         let mut spans: Vec<TableSpan> =
             spans.into_iter().filter(|span| span.start < span.end).collect();
-        spans.sort_indirect();
+        spans.sort();
         spans.dedup_by(|next, previous| {
             let is_joined = next.start <= previous.end;
             if is_joined && next.end > previous.end {

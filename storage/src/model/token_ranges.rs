@@ -3,8 +3,6 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use helenus_platform::collections::IndirectSort;
-
 use super::{TableSpan, Token};
 
 /// A set of tokens, as inclusive `(first, last)` ranges that are sorted and neither overlap nor
@@ -121,7 +119,7 @@ fn from_unsorted(mut ranges: Vec<(Token, Token)>) -> TokenRanges {
         // This does not allocate.
         return TokenRanges::default();
     }
-    ranges.sort_indirect();
+    ranges.sort();
     ranges.dedup_by(|(first, last), (_, merged_last)| {
         let is_connected = first.0 <= merged_last.0.saturating_add(1);
         if is_connected {

@@ -6,9 +6,9 @@
 //! not usable, those are read instead. That takes the memory of an ordinary index query, whereas
 //! proposals need a few bits per row, which a search reserves whenever it is suspended.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::memory::{MemoryPermit, MemoryPool};
 use helenus_platform::stretch;
 
@@ -54,7 +54,7 @@ pub(super) struct RankedSearch {
     /// The rows to read in the next round whatever their rank.
     orphans: Vec<RowKey>,
     /// The rows that earlier rounds have read, and their heap bytes.
-    visited: SortedSet<RowKey>,
+    visited: BTreeSet<RowKey>,
     visited_bytes: usize,
     memory: Option<MemoryPermit>,
     /// The newest log position of any row read, including those that were rejected.
@@ -133,7 +133,7 @@ impl RankedSearch {
             count_max: PROPOSALS_MAX,
             may_miss_rows: false,
             orphans: Vec::new(),
-            visited: SortedSet::new(),
+            visited: BTreeSet::new(),
             visited_bytes: 0,
             memory: None,
             newest_log_position: LogPosition::START,
@@ -211,7 +211,7 @@ impl RankedSearch {
         self.may_miss_rows = false;
         self.best.rows.clear();
         self.orphans = Vec::new();
-        (self.visited, self.visited_bytes) = (SortedSet::new(), 0);
+        (self.visited, self.visited_bytes) = (BTreeSet::new(), 0);
         self.memory = None;
         if matches!(self.best.query.order, RankBy::Vector(_)) {
             metrics.vector_searches_exhaustive.add(1);

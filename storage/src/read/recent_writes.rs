@@ -3,9 +3,8 @@
 //! A conditional update must supersede the data that it read. Live rows do not show whether it
 //! does, because a tombstone can shadow it too.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 
 use crate::error::Result;
 use crate::model::{Deletion, Entry, PartitionHeader, RowRef, TableUpdateRef};
@@ -24,9 +23,9 @@ pub struct RecentWrites {
     since: i64,
     partition_deletion: Deletion,
     static_row: Option<Vec<u8>>,
-    rows: SortedMap<Vec<u8>, Vec<u8>>,
+    rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The range deletion from each position onwards.
-    markers: SortedMap<Vec<u8>, Deletion>,
+    markers: BTreeMap<Vec<u8>, Deletion>,
     /// The newest timestamp of the items beyond [`ITEMS_MAX`], which conflict with every update.
     overflow: i64,
 }
@@ -38,8 +37,8 @@ impl RecentWrites {
             since,
             partition_deletion: Deletion::NONE,
             static_row: None,
-            rows: SortedMap::new(),
-            markers: SortedMap::new(),
+            rows: BTreeMap::new(),
+            markers: BTreeMap::new(),
             overflow: NO_TIMESTAMP,
         }
     }
@@ -120,13 +119,13 @@ impl RecentWrites {
             }
         }
         let mut ranges = update.range_tombstones().collect::<Result<Vec<_>>>()?;
-        ranges.sort_indirect_by_key(|(start, ..)| *start);
+        ranges.sort_by_key(|(start, ..)| *start);
         // Many ranges may cover the same rows.
         let mut visited_to: &[u8] = &[];
         for (start, end, _) in ranges {
             let start = start.max(visited_to);
             visited_to = visited_to.max(end);
-            let from_start = self.rows.range::<[u8]>((Bound::Included(start), Bound::Unbounded));
+            let from_start = self.rows.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
             for (_, stored) in from_start.take_while(|(position, _)| position.as_slice() < end) {
                 newest = newest.max(newest_live_timestamp(RowRef::parse(stored)?)?);
             }
@@ -135,7 +134,8 @@ impl RecentWrites {
     }
 
     fn covering_deletion(&self, position: &[u8]) -> Deletion {
-        let mut markers = self.markers.range::<[u8]>((Bound::Unbounded, Bound::Included(position)));
+        let mut markers =
+            self.markers.range::<[u8], _>((Bound::Unbounded, Bound::Included(position)));
         let range_deletion = markers.next_back().map_or(Deletion::NONE, |(_, deletion)| *deletion);
         range_deletion.newer(self.partition_deletion)
     }
@@ -143,10 +143,10 @@ impl RecentWrites {
 
 /// Returns the newest timestamp in `stored` and `covering` that competes with a part of `written`.
 fn row_conflict(written: RowRef<'_>, stored: Option<&[u8]>, covering: Deletion) -> Result<i64> {
-    let mut live_cells = SortedSet::new();
-    let mut live_columns = SortedSet::new();
-    let mut deleted_cells = SortedSet::new();
-    let mut deleted_columns = SortedSet::new();
+    let mut live_cells = BTreeSet::new();
+    let mut live_columns = BTreeSet::new();
+    let mut deleted_cells = BTreeSet::new();
+    let mut deleted_columns = BTreeSet::new();
     for entry in written.entries() {
         match entry? {
             Entry::Cell(cell) if cell.is_tombstone() => {

@@ -7,8 +7,6 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use helenus_platform::collections::IndirectSort;
-
 use super::command::{PageRequest, PagingPosition};
 use super::reader::{PageItem, PageReader};
 use crate::error::Result;
@@ -148,7 +146,7 @@ impl RowList {
         }
         let to_key = |((_, partition), position)| RowKey { partition, position };
         let mut rows: Vec<RowKey> = rows.into_iter().map(to_key).collect();
-        rows.sort_indirect();
+        rows.sort();
         rows.dedup();
         let end =
             end.map(|((_, key), progress)| PagingPosition { key, progress, partition_rows: 0 });

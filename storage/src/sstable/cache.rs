@@ -6,11 +6,11 @@
 //! grow by the size of its filters and indexes, which a node with little data then never pays for.
 
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::counter::Counter;
 use helenus_platform::memory::MemoryPool;
 use parking_lot::Mutex;
@@ -90,7 +90,7 @@ impl CacheUsage {
 /// SSTables whose blocks are no longer needed, but may still be cached.
 #[derive(Default)]
 struct RemovedTables {
-    handles: SortedSet<u64>,
+    handles: BTreeSet<u64>,
     /// An estimate of the most that their blocks can occupy.
     bytes: u64,
 }
@@ -104,7 +104,7 @@ pub struct BlockCache {
     hits: Counter,
     misses: Counter,
     /// By SSTable handle. This lock is never held while a shard is accessed.
-    metadata_usage: Mutex<SortedMap<u64, CacheUsage>>,
+    metadata_usage: Mutex<BTreeMap<u64, CacheUsage>>,
     /// The sum of `metadata_usage`.
     metadata_bytes: Arc<AtomicU64>,
     /// Up to this many `metadata_bytes`, none of them are evicted.

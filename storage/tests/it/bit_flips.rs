@@ -1,10 +1,10 @@
 //! A bit flip anywhere in any file yields either correct results or an error that names the file.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::{Durability, ErrorKind, Result};
@@ -30,7 +30,7 @@ fn populated_directory(is_closed: bool) -> Script {
     script
 }
 
-type Rows = (SortedSet<u32>, SortedSet<u32>);
+type Rows = (BTreeSet<u32>, BTreeSet<u32>);
 
 fn open_and_read_rows(db: &mut TestDb) -> Result<Rows> {
     db.open()?;
@@ -63,7 +63,7 @@ fn bit_flip_is_reported_or_harmless() {
         let script = populated_directory(is_closed);
         let files: Vec<(PathBuf, u64)> =
             script.db.files().into_iter().filter(|(_, len)| *len > 0).collect();
-        let extensions: SortedSet<_> = files.iter().map(|(path, _)| path.extension()).collect();
+        let extensions: BTreeSet<_> = files.iter().map(|(path, _)| path.extension()).collect();
         assert!(extensions.len() >= 3, "too few kinds of files: {files:?}");
         let expected = open_and_read_rows(&mut clone_db(&script.db, 0)).unwrap();
         let random = SeededRandom::new(99);

@@ -5,10 +5,10 @@
 //! event, and each record must be applied to both tables or neither.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, FaultyDisk};
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, Liveness, LogPosition, MutationBuilder, PartitionBound, RowBuilder,
@@ -58,7 +58,7 @@ pub(crate) struct Script {
 }
 
 /// Row numbers present in each of the two tables.
-type Rows = (SortedSet<u32>, SortedSet<u32>);
+type Rows = (BTreeSet<u32>, BTreeSet<u32>);
 
 impl Script {
     pub(crate) fn new(
@@ -358,7 +358,7 @@ impl Script {
 
     /// Returns the expected rows after the first `count` events.
     fn state_after(&self, count: usize) -> Rows {
-        let (mut first, mut second) = (SortedSet::new(), SortedSet::new());
+        let (mut first, mut second) = (BTreeSet::new(), BTreeSet::new());
         for (event, _) in &self.events[..count] {
             match event {
                 Event::Put(number) => {
@@ -381,10 +381,10 @@ impl Script {
 }
 
 /// Returns the numbers of all rows of a table, checking each row's key and value.
-pub(crate) fn row_numbers(db: &TestDb, table: TableId) -> Result<SortedSet<u32>> {
+pub(crate) fn row_numbers(db: &TestDb, table: TableId) -> Result<BTreeSet<u32>> {
     let (start, end) = (PartitionBound::Min, PartitionBound::Max);
     let command = ReadCommand::new(table, Partitions::Range { start, end }, db.now());
-    let mut rows = SortedSet::new();
+    let mut rows = BTreeSet::new();
     for partition in read(db.engine(), &command, Paging::NONE)? {
         for (position, row) in partition.rows {
             let number = u32::from(position[1]) << 8 | u32::from(position[2]);

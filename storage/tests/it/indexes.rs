@@ -2,9 +2,9 @@
 //! bitmaps, corrupt files and vector search.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::index::{IndexKind, IndexOptions, Similarity};
@@ -308,7 +308,7 @@ fn vector_search_returns_nearest_live_matching_rows() {
     db.run_jobs(JobKind::IndexBuild).unwrap();
     let random = SeededRandom::new(1);
     let random_vector = || [(); 3].map(|()| random.below(10_000) as f32 / 10_000.0);
-    let mut model: SortedMap<u32, [f32; 3]> = SortedMap::new();
+    let mut model: BTreeMap<u32, [f32; 3]> = BTreeMap::new();
     for (timestamp, step) in [(2, 2), (3, 6), (4, 10)] {
         db.flush().unwrap();
         for row in (0..ROWS).step_by(step) {

@@ -1,10 +1,10 @@
 //! Export, ingest and import: validation, crashes, and races with other table operations.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::PowerLossOptions;
 use helenus_storage::model::{
     Cell, ColumnDrop, ColumnId, Deletion, DroppedColumns, PartitionHeader, RowBuilder, TableId,
@@ -332,8 +332,7 @@ fn import_renumbers_columns_and_keeps_only_its_spans() {
     write(&expected, TABLE, 0, &[(7, 11, b"b"), (8, 10, b"a")]);
     db.flush().unwrap();
     let path = sstable_paths(&db).remove(0);
-    let columns =
-        SortedMap::from([(1, 8), (2, 7), (4, 4)].map(|(a, b)| (ColumnId(a), ColumnId(b))));
+    let columns = BTreeMap::from([(1, 8), (2, 7), (4, 4)].map(|(a, b)| (ColumnId(a), ColumnId(b))));
     let dropped =
         DroppedColumns::new([ColumnDrop { column: ColumnId(4), timestamp: 5, is_readded: true }]);
     let mut ingest = db.engine().begin_ingest(TABLE).unwrap();

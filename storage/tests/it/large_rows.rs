@@ -1,7 +1,8 @@
 //! Reads and compactions of rows that are too large to hold one from every SSTable.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{
     Cell, ColumnId, Entry, PartitionBound, PartitionKey, RowBuilder, RowRef,
@@ -52,7 +53,7 @@ fn scans_and_compactions_of_many_sstables_match_a_model() {
     for seed in 0..4 {
         let random = SeededRandom::new(seed);
         let db = open(seed);
-        let mut model: SortedMap<(PartitionKey, u32), usize> = SortedMap::new();
+        let mut model: BTreeMap<(PartitionKey, u32), usize> = BTreeMap::new();
         // The size of a value identifies its write.
         for timestamp in 1..=64 {
             let partition = random.below(12) as u8;

@@ -4,11 +4,11 @@
 //! and closes, kills and restarts the log until a scheduled disk fault stops it. The oracle checks
 //! each replay against the guarantees given before it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::clock::{Clock as _, ManualClock};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, FaultyDisk};
 use helenus_platform::random::{Random as _, SeededRandom};
 use helenus_storage::JobStep;
@@ -53,7 +53,7 @@ struct AppendedRecord {
 #[derive(Default)]
 pub(crate) struct Oracle {
     /// Every accepted record, by start position.
-    records: SortedMap<LogPosition, AppendedRecord>,
+    records: BTreeMap<LogPosition, AppendedRecord>,
     /// Records that end at or before this position must survive a power loss.
     durable: LogPosition,
     /// Records that end at or before this position must survive `kill -9`.
@@ -82,7 +82,7 @@ impl Oracle {
             CrashKind::Kill => self.written.max(self.durable),
         };
         let mut last_end = LogPosition::START;
-        let mut replayed_starts = SortedSet::new();
+        let mut replayed_starts = BTreeSet::new();
         for record in replayed {
             if record.start < last_end {
                 return Err(format!("a record at {:?} came after {last_end:?}", record.start));

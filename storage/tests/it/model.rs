@@ -6,8 +6,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_storage::model::counter::{CounterId, Shard};
 use helenus_storage::model::{PartitionKey, RowKeyRef};
 
@@ -34,11 +34,11 @@ struct Row {
     deletion: i64,
     /// Timestamp, expiring, expiry, TTL.
     liveness: Option<(i64, bool, i64, Reverse<u32>)>,
-    cells: SortedMap<(u32, Option<Vec<u8>>), ModelCell>,
-    column_deletions: SortedMap<u32, i64>,
+    cells: BTreeMap<(u32, Option<Vec<u8>>), ModelCell>,
+    column_deletions: BTreeMap<u32, i64>,
     /// Clock and count, by column and host.
-    shards: SortedMap<(u32, u8), (i64, i64)>,
-    deleted_counters: SortedSet<u32>,
+    shards: BTreeMap<(u32, u8), (i64, i64)>,
+    deleted_counters: BTreeSet<u32>,
 }
 
 impl Default for Row {
@@ -46,10 +46,10 @@ impl Default for Row {
         Row {
             deletion: NO_DELETION,
             liveness: None,
-            cells: SortedMap::new(),
-            column_deletions: SortedMap::new(),
-            shards: SortedMap::new(),
-            deleted_counters: SortedSet::new(),
+            cells: BTreeMap::new(),
+            column_deletions: BTreeMap::new(),
+            shards: BTreeMap::new(),
+            deleted_counters: BTreeSet::new(),
         }
     }
 }
@@ -58,7 +58,7 @@ impl Default for Row {
 struct Partition {
     deletion: i64,
     static_row: Row,
-    rows: SortedMap<Vec<u8>, Row>,
+    rows: BTreeMap<Vec<u8>, Row>,
     /// Start, end (excluded), timestamp.
     ranges: Vec<(Vec<u8>, Vec<u8>, i64)>,
 }
@@ -66,7 +66,7 @@ struct Partition {
 /// The model of one table.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Model {
-    partitions: SortedMap<PartitionKey, Partition>,
+    partitions: BTreeMap<PartitionKey, Partition>,
 }
 
 /// Parameters of a read of one partition.
@@ -115,7 +115,7 @@ impl Model {
         let partition = self.partitions.entry(key.clone()).or_insert_with(|| Partition {
             deletion: NO_DELETION,
             static_row: Row::default(),
-            rows: SortedMap::new(),
+            rows: BTreeMap::new(),
             ranges: Vec::new(),
         });
         let Partition { deletion, static_row, rows, ranges } = partition;

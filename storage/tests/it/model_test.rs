@@ -8,10 +8,10 @@
 //! s grace period.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{RowKeyRef, RowRef, TableId};
@@ -35,8 +35,8 @@ const CLOCK_LAG_MAX_SECONDS: i64 = 100;
 /// An engine, its model and the in-flight jobs.
 pub(crate) struct ModelHarness {
     pub(crate) db: TestDb,
-    models: SortedMap<TableId, Model>,
-    jobs: SortedMap<JobKind, Job>,
+    models: BTreeMap<TableId, Model>,
+    jobs: BTreeMap<JobKind, Job>,
     max_wall_micros: i64,
     /// Whether to compare all data after every compaction.
     checks_compactions: bool,
@@ -54,7 +54,7 @@ impl LookupKeys for ListedKeys<'_> {
 }
 
 /// Engine metrics, summed across restarts.
-pub(crate) type MetricTotals = SortedMap<&'static str, u64>;
+pub(crate) type MetricTotals = BTreeMap<&'static str, u64>;
 
 impl ModelHarness {
     fn new(seed: u64, fault: Option<InjectedFault>) -> ModelHarness {
@@ -112,7 +112,7 @@ impl ModelHarness {
         db.open().unwrap();
         let models = tables.iter().map(|(table, _)| (*table, Model::default())).collect();
         let max_wall_micros = db.wall_micros();
-        let (jobs, totals) = (SortedMap::new(), MetricTotals::new());
+        let (jobs, totals) = (BTreeMap::new(), MetricTotals::new());
         ModelHarness {
             db,
             models,
@@ -280,7 +280,7 @@ impl ModelHarness {
         let model = &self.models[&op.table];
         let command = read_command(&op, model, self.db.now());
         let partitions = expected(&op, model, self.db.now());
-        let mut live = SortedMap::new();
+        let mut live = BTreeMap::new();
         for partition in &partitions {
             for (position, row) in &partition.rows {
                 live.insert(RowKeyRef { partition: partition.key.as_ref(), position }, row);

@@ -2,9 +2,9 @@
 //! can be restored.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, PowerLossOptions};
 use helenus_storage::model::{
     Cell, ColumnId, LogPosition, MutationBuilder, PartitionBound, RowBuilder, TableId, TableSpan,
@@ -45,7 +45,7 @@ fn put(db: &TestDb, n: u8) -> LogPosition {
     db.write(&[&row(TABLE_A, n), &row(TABLE_B, n)]).unwrap()
 }
 
-fn rows(db: &TestDb, table: TableId) -> SortedSet<u8> {
+fn rows(db: &TestDb, table: TableId) -> BTreeSet<u8> {
     let (start, end) = (PartitionBound::Min, PartitionBound::Max);
     let command = ReadCommand::new(table, Partitions::Range { start, end }, db.now());
     let partitions = read(db.engine(), &command, Paging::NONE).unwrap();
@@ -113,7 +113,7 @@ fn snapshot_contains_only_earlier_writes() {
     for table in [TABLE_A, TABLE_B] {
         assert_eq!(rows(&restored, table), (0..40).collect(), "{table:?}");
     }
-    assert_eq!(rows(&restored, IDLE_TABLE), SortedSet::new());
+    assert_eq!(rows(&restored, IDLE_TABLE), BTreeSet::new());
     // The restored engine is independent of the original's log positions.
     put(&restored, 77);
     restored.crash_and_reopen();
@@ -199,5 +199,5 @@ fn drained_engine_rejects_writes_but_flushes_and_reads() {
     db.engine().flush(None).unwrap();
     db.run_jobs(JobKind::Flush).unwrap();
     assert!(db.engine().is_flushed(None, LogPosition(u64::MAX)));
-    assert_eq!(rows(&db, TABLE_A), SortedSet::from([1]));
+    assert_eq!(rows(&db, TABLE_A), BTreeSet::from([1]));
 }

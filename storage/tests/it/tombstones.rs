@@ -1,9 +1,9 @@
 //! Reads of deleted data: what counts as a tombstone, and what a read skips.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{
     Cell, CellKind, ColumnId, ColumnSet, Deletion, Liveness, PositionRange, RowBuilder, Slice,
@@ -151,7 +151,7 @@ fn skipping_preserves_rows_and_pages() {
         let layered = open();
         let compacted = open();
         // The newest timestamp of each row, and whether it is a deletion, which wins a tie.
-        let mut model = SortedMap::new();
+        let mut model = BTreeMap::new();
         for step in 0..16 {
             let timestamp = 2 * step + random.below(6) as i64;
             let kind = random.below(20);

@@ -1,12 +1,12 @@
 //! Writes issued before a truncation do not reappear after it.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use helenus_platform::clock::RealClock;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::FaultyDisk;
 use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{
@@ -40,7 +40,7 @@ fn write(db: &TestDb, mutations: &[&[u8]], as_of: u64) {
 }
 
 /// Returns each row's key number and `as_of` value.
-fn rows(engine: &Engine, table: TableId) -> SortedSet<(u8, u64)> {
+fn rows(engine: &Engine, table: TableId) -> BTreeSet<(u8, u64)> {
     let all_partitions = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     let partitions =
         read(engine, &ReadCommand::new(table, all_partitions, 1), Paging::NONE).unwrap();
@@ -62,7 +62,7 @@ fn writes_older_than_truncation_are_skipped_per_table() {
     }
     write(&db, &[&mutation(&[TABLE_A], 4, 6)], 6);
     let (expected_a, expected_b) =
-        (SortedSet::from([(2, 7), (3, 7)]), SortedSet::from([(1, 6), (2, 7)]));
+        (BTreeSet::from([(2, 7), (3, 7)]), BTreeSet::from([(1, 6), (2, 7)]));
     assert_eq!(
         (rows(db.engine(), TABLE_A), rows(db.engine(), TABLE_B)),
         (expected_a.clone(), expected_b.clone())

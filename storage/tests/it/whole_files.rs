@@ -1,10 +1,10 @@
 //! SSTables that are cut at ring boundaries, exported whole and unlinked by cleanup.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, PowerLossOptions};
 use helenus_platform::murmur3;
 use helenus_platform::random::{Random, SeededRandom};
@@ -250,8 +250,8 @@ fn time_windows_survive_cutting_streaming_repair_and_cleanup() {
         let days = |file: Arc<SsTable>| {
             (file.stats().min_timestamp / DAY_MICROS, file.stats().max_timestamp / DAY_MICROS)
         };
-        let days: SortedSet<_> = sstables(&db).into_iter().map(days).collect();
-        assert_eq!(days, SortedSet::from([(0, 0), (1, 1), (2, 2), (3, 3)]));
+        let days: BTreeSet<_> = sstables(&db).into_iter().map(days).collect();
+        assert_eq!(days, BTreeSet::from([(0, 0), (1, 1), (2, 2), (3, 3)]));
     }
 }
 

@@ -1,6 +1,7 @@
 //! The `hostile` and `growing` scenarios: eight connections send expensive statements while
 //! another client reads.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -10,7 +11,6 @@ use std::time::Duration;
 use bytes::BytesMut;
 use cql_lite::wire::{Query, QueryOptions, Request};
 use helenus_client::raw::encode_v4;
-use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
 use crate::hostile_statements::{HostileStatements, Mix, TABLES, list};
@@ -30,9 +30,9 @@ const PIPELINE_BYTES_MAX: usize = 64 << 10;
 #[derive(Default)]
 struct Attack {
     is_over: AtomicBool,
-    sockets: Mutex<SortedMap<u64, Arc<TcpStream>>>,
+    sockets: Mutex<BTreeMap<u64, Arc<TcpStream>>>,
     /// The number of responses by kind of statement and outcome.
-    outcomes: Mutex<SortedMap<(&'static str, &'static str), u64>>,
+    outcomes: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
 }
 
 impl Attack {

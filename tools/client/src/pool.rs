@@ -1,5 +1,6 @@
 //! A connection pool that fails over between nodes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,6 @@ use cql_lite::wire::{
     QueryOptions, Request, Response, ResultBody, Rows, StatementSource, ValuesBuilder, WireError,
 };
 use helenus_platform::BoxError;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use parking_lot::Mutex;
 
@@ -115,7 +115,7 @@ struct PooledConnection {
     node: usize,
     endpoint: Arc<Endpoint>,
     connection: Connection,
-    prepared: SortedMap<String, Prepared>,
+    prepared: BTreeMap<String, Prepared>,
 }
 
 impl Pool {
@@ -241,7 +241,7 @@ impl Pool {
         {
             return Err(PoolError::OldProtocol(version));
         }
-        Ok(PooledConnection { node, endpoint, connection, prepared: SortedMap::new() })
+        Ok(PooledConnection { node, endpoint, connection, prepared: BTreeMap::new() })
     }
 
     /// Ends an operation, whose `outcome` is `None` after a timeout.

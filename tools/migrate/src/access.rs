@@ -3,10 +3,11 @@
 //! Levels are read with `LIST`, because their tables differ between releases of ScyllaDB. They are
 //! attached by `--finish`: the roles exist by then, and a level's timeout cannot fail the copy.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::ErrorKind;
 use helenus_client::terminal::outln;
-use helenus_platform::collections::{SortedMap, SortedSet};
 
 use super::schema::SchemaPlan;
 use super::session::Session;
@@ -27,16 +28,16 @@ const DRIVER_LEVEL: &str = "driver";
 /// The service levels of one cluster.
 struct ServiceLevels {
     /// The options of each level that are set, as `name = value`.
-    options: SortedMap<String, Vec<String>>,
+    options: BTreeMap<String, Vec<String>>,
     /// The level of each role that has one.
-    attached: SortedMap<String, String>,
+    attached: BTreeMap<String, String>,
 }
 
 impl ServiceLevels {
     async fn load(session: &Session) -> Result<Self> {
         let columns = ["service_level", "timeout", "workload_type", "shares"];
         let rows = session.query_columns("LIST ALL SERVICE LEVELS", columns).await?;
-        let mut options = SortedMap::new();
+        let mut options = BTreeMap::new();
         for [name, timeout, workload_type, shares] in rows {
             let mut set = Vec::new();
             if !timeout.is_empty() {
@@ -59,7 +60,7 @@ impl ServiceLevels {
 }
 
 /// Returns the names of a cluster's roles, or `None` if it does not reveal them.
-async fn roles(session: &Session) -> Result<Option<SortedSet<String>>> {
+async fn roles(session: &Session) -> Result<Option<BTreeSet<String>>> {
     for query in ROLE_QUERIES {
         match session.query_text::<1>(query).await {
             Ok(rows) if !rows.is_empty() => return Ok(Some(rows.into_iter().flatten().collect())),

@@ -3,11 +3,12 @@
 //! Nothing depends on `release_version`, which is 3.0.8 in every release of ScyllaDB. Only
 //! [`SYSTEM_KEYSPACES`] and the views behind indexes are left out without a message.
 
+use std::collections::BTreeSet;
+
 use cql_lite::ast::Statement;
 use cql_lite::parser::parse_statements;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::ErrorKind;
-use helenus_platform::collections::SortedSet;
 use helenus_query::ddl;
 
 use super::session::Session;
@@ -86,7 +87,7 @@ pub(super) async fn describe(session: &Session, keyspace: &str) -> Result<Vec<Ob
     }
 }
 
-pub(super) async fn user_keyspaces(session: &Session) -> Result<SortedSet<String>> {
+pub(super) async fn user_keyspaces(session: &Session) -> Result<BTreeSet<String>> {
     let rows = session.query_text::<1>("SELECT keyspace_name FROM system_schema.keyspaces").await?;
     Ok(rows.into_iter().flatten().filter(|name| !SYSTEM_KEYSPACES.contains(&&**name)).collect())
 }

@@ -3,12 +3,12 @@
 //! The file is JSON and is replaced atomically. It may lag behind the copy, which then repeats some
 //! pages, but it is never ahead.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cql_lite::types::text::{hex, parse_hex};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, DiskLock, RealDisk};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -36,16 +36,16 @@ struct Entry {
     truncation: Option<String>,
     /// The scan to which the paging states belong.
     statement: String,
-    completed_ranges: SortedSet<u16>,
+    completed_ranges: BTreeSet<u16>,
     /// The hexadecimal paging states of the ranges in progress.
-    paging_states: SortedMap<u16, String>,
+    paging_states: BTreeMap<u16, String>,
 }
 
 /// An open checkpoint file, locked against other runs.
 pub(super) struct Checkpoint {
     path: PathBuf,
     /// Entries by [`Layout::label`].
-    entries: Mutex<SortedMap<String, Entry>>,
+    entries: Mutex<BTreeMap<String, Entry>>,
     /// The monotonic time of the last periodic save.
     saved_at: Mutex<Duration>,
     is_resumed: bool,
@@ -58,10 +58,10 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-fn read_entries(path: &Path) -> Result<SortedMap<String, Entry>> {
+fn read_entries(path: &Path) -> Result<BTreeMap<String, Entry>> {
     let failure = |error| MigrateError::ReadCheckpoint(path.to_owned(), error);
     if !RealDisk.exists(path).map_err(failure)? {
-        return Ok(SortedMap::new());
+        return Ok(BTreeMap::new());
     }
     let bytes = RealDisk.read_file(path, u64::MAX).map_err(failure)?;
     serde_json::from_slice(&bytes).map_err(|error| failure(error.into()))

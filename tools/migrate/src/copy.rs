@@ -12,7 +12,6 @@ use cql_lite::wire::{BoundValue, Consistency, QueryOptions};
 use helenus_client::terminal::errln;
 use helenus_client::{BoundStatement, Call, bind};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::runtime::Runtime;
 use helenus_schema::MAX_TTL_SECONDS;
 
@@ -168,7 +167,7 @@ fn idempotent_writes<'a>(
         }
         let mut cells: Vec<&Cell> =
             record.cells.iter().filter(|cell| !layout.is_reconciled(cell.slot)).collect();
-        cells.sort_indirect_by_key(|cell| (cell.timestamp, cell.expiry));
+        cells.sort_by_key(|cell| (cell.timestamp, cell.expiry));
         for group in cells.chunk_by(has_same_times).flat_map(split_by_size) {
             statements.push(bind_update(layout, record, group, page.now)?);
             bytes += group.iter().map(cell_bytes).sum::<usize>();

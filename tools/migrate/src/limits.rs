@@ -1,12 +1,12 @@
 //! Finds the rows that Helenus can store and a Cassandra target cannot, before any is copied.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
 use helenus_client::terminal::outln;
 use helenus_config::parse_size;
-use helenus_platform::collections::SortedMap;
 use helenus_schema::{Column, Index, IndexClass, IndexTarget, Table};
 
 use super::copy::BATCH_BYTES_MAX;
@@ -29,7 +29,7 @@ const REQUEST_SETTINGS: [&str; 3] =
     ["max_mutation_size", "native_transport_max_frame_size", "native_transport_max_message_size"];
 
 /// The settings of the target's node, by their names in cassandra.yaml.
-struct Settings(SortedMap<String, String>);
+struct Settings(BTreeMap<String, String>);
 
 impl Settings {
     async fn load(target: &Session) -> Result<Self> {

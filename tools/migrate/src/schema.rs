@@ -1,6 +1,7 @@
 //! Schema migration. The source's `DESCRIBE` output runs through the DDL planner of a node, which
 //! decides what is supported and yields the table definitions.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::parser::parse_statements;
@@ -8,7 +9,6 @@ use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{Consistency, ErrorKind};
 use helenus_client::terminal::outln;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::SeededRandom;
 use helenus_query::ddl::{self, DdlContext};
 use helenus_request::dialect::Dialect;
@@ -39,13 +39,13 @@ const PLANNED_KINDS: [&str; 3] = ["type", "table", VIEW_KIND];
 struct Planner<'a> {
     schema: Schema,
     dialect: Dialect,
-    datacenters: &'a SortedMap<String, usize>,
+    datacenters: &'a BTreeMap<String, usize>,
     /// Whether the last script asks for encryption, which the schema does not record.
     requires_encryption: bool,
 }
 
 impl<'a> Planner<'a> {
-    fn new(datacenters: &'a SortedMap<String, usize>) -> Self {
+    fn new(datacenters: &'a BTreeMap<String, usize>) -> Self {
         Planner {
             schema: Schema::new(),
             dialect: Dialect::Helenus,
@@ -55,7 +55,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Starts with an empty keyspace, so that its contents are checked whatever its replication.
-    fn with_keyspace(name: &str, datacenters: &'a SortedMap<String, usize>) -> Result<Self> {
+    fn with_keyspace(name: &str, datacenters: &'a BTreeMap<String, usize>) -> Result<Self> {
         let mut planner = Planner::new(datacenters);
         let replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
         let name = maybe_quote(name);
@@ -181,20 +181,20 @@ impl SchemaPlan {
         if is_to_cassandra {
             check_way_back(sessions).await?;
         }
-        let mut datacenters = SortedMap::from([(datacenter, 1)]);
+        let mut datacenters = BTreeMap::from([(datacenter, 1)]);
         for [name] in target.query_text("SELECT data_center FROM system.peers").await? {
             *datacenters.entry(name).or_default() += 1;
         }
 
         // An empty set selects the whole keyspace.
-        let mut selection: SortedMap<String, SortedSet<&str>> = SortedMap::new();
+        let mut selection: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
         for (keyspace, table) in options.names.iter().filter_map(|name| name.split_once('.')) {
             selection.entry(keyspace.to_owned()).or_default().insert(table);
         }
         let keyspaces = user_keyspaces(source).await?;
         let whole = options.names.iter().filter(|name| !name.contains('.'));
         let whole = whole.chain(keyspaces.iter().filter(|_| options.names.is_empty()));
-        selection.extend(whole.map(|name| (name.clone(), SortedSet::new())));
+        selection.extend(whole.map(|name| (name.clone(), BTreeSet::new())));
 
         let target_dialect = target.dialect().await?;
         let does_like_differ =
@@ -227,9 +227,9 @@ impl SchemaPlan {
         &mut self,
         sessions: &Sessions,
         options: &MigrateOptions,
-        datacenters: &SortedMap<String, usize>,
+        datacenters: &BTreeMap<String, usize>,
         keyspace: &str,
-        tables: &SortedSet<&str>,
+        tables: &BTreeSet<&str>,
     ) -> Result<()> {
         let catalog = Catalog::load(&sessions.source, keyspace, &options.names).await?;
         if catalog.is_alternator(keyspace) {
@@ -288,7 +288,7 @@ impl SchemaPlan {
         options: &MigrateOptions,
         planner: &mut Planner<'_>,
         keyspace: &str,
-        tables: &SortedSet<&str>,
+        tables: &BTreeSet<&str>,
         mut objects: Vec<Object>,
     ) -> Result<()> {
         let datacenters = planner.datacenters;

@@ -1,5 +1,6 @@
 //! The requests to one cluster, and their retries.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use cql_lite::wire::{
 use helenus_client::terminal::{ConnectionArgs, Host, errln};
 use helenus_client::{Call, Pool, PoolError, PoolOptions, RangeScanner};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::Runtime;
 use helenus_request::dialect::Dialect;
 
@@ -169,7 +169,7 @@ impl Session {
     }
 
     /// Returns the node's record of the last `TRUNCATE` of each table, by table id.
-    pub(super) async fn truncations(&self) -> Result<SortedMap<String, String>> {
+    pub(super) async fn truncations(&self) -> Result<BTreeMap<String, String>> {
         let query = "SELECT toJson(truncated_at) FROM system.local";
         let [json] = self.query_text(query).await?.pop().unwrap_or_default();
         let records: Option<_> = serde_json::from_str(&json).map_err(MigrateError::Truncations)?;

@@ -6,7 +6,6 @@
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::names::maybe_quote;
 use helenus_advice::builtins::{FUNCTIONS, MASKS, TYPES};
-use helenus_platform::collections::IndirectSort;
 use helenus_schema::TableOptions;
 
 use super::backslash;
@@ -417,7 +416,7 @@ impl CompletionContext<'_> {
             ("", _) => {
                 let mut first_words: Vec<_> =
                     STATEMENT_KEYWORDS.into_iter().chain(COMMANDS).collect();
-                first_words.sort_indirect();
+                first_words.sort();
                 keywords(first_words)
             }
             ("EXPLAIN", _) => keywords(["BEGIN", "DELETE", "INSERT INTO", "SELECT", "UPDATE"]),

@@ -1,10 +1,11 @@
 //! Formats the results of DESCRIBE statements as cqlsh does.
 
+use std::collections::BTreeMap;
+
 use cql_lite::ast::Statement;
 use cql_lite::types::serialization::{list_elements, map_entries};
 use cql_lite::types::text::cast_text;
 use cql_lite::wire::Rows;
-use helenus_platform::collections::SortedMap;
 
 use super::default_options::omit_default_options;
 use super::error::ShellError;
@@ -99,7 +100,7 @@ impl Page {
 
     /// Lists object names grouped by keyspace.
     fn format_by_keyspace(&self, keyspace: Option<&str>, terminal_width: usize) -> String {
-        let mut lists: SortedMap<String, Vec<String>> = SortedMap::new();
+        let mut lists: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (keyspace_name, name) in
             self.column_values("keyspace_name").zip(self.column_values("name"))
         {

@@ -1,9 +1,10 @@
 //! A client-side schema cache for completion, header colors and suggestions.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::types::{CqlType, Value, decode};
 use cql_lite::wire::Rows;
 use helenus_advice::{Catalog, Names};
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_schema::ColumnKind;
 
 use super::error::ShellError;
@@ -26,14 +27,14 @@ pub(super) struct Column {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Keyspace {
     /// Tables and views with their columns: primary key first, then the rest by name.
-    pub(super) tables: SortedMap<String, Vec<Column>>,
+    pub(super) tables: BTreeMap<String, Vec<Column>>,
     /// The names of the materialized views.
-    pub(super) views: SortedSet<String>,
+    pub(super) views: BTreeSet<String>,
     /// The names of the compact tables with clustering columns, whose rows may have only a prefix
     /// of the clustering values.
-    pub(super) dense_tables: SortedSet<String>,
+    pub(super) dense_tables: BTreeSet<String>,
     /// The names of the user-defined types.
-    pub(super) types: SortedSet<String>,
+    pub(super) types: BTreeSet<String>,
     /// The names of the secondary indexes.
     pub(super) indexes: Vec<String>,
 }
@@ -60,7 +61,7 @@ impl Keyspace {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Schema {
     /// Keyspaces by name.
-    pub(super) keyspaces: SortedMap<String, Keyspace>,
+    pub(super) keyspaces: BTreeMap<String, Keyspace>,
     /// The roles that the session may list. Loaded only in an interactive session.
     pub(super) roles: Vec<String>,
 }
@@ -102,7 +103,7 @@ impl Schema {
         }
         for keyspace in schema.keyspaces.values_mut() {
             for columns in keyspace.tables.values_mut() {
-                columns.sort_indirect_by(|a, b| {
+                columns.sort_by(|a, b| {
                     (a.kind, a.position, &a.name).cmp(&(b.kind, b.position, &b.name))
                 });
             }

@@ -3,12 +3,11 @@
 //! Unlike a [task](crate::task), an activity has typed details, and cannot be cancelled. One task
 //! can have thousands of them, such as the streams of a bootstrap.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use parking_lot::Mutex;
 
 /// How far an activity has come.
@@ -53,16 +52,16 @@ pub struct ActivityLog<T> {
 
 struct Entries<T> {
     last_id: u64,
-    running: SortedMap<u64, Activity<T>>,
+    running: BTreeMap<u64, Activity<T>>,
     /// By kind and state, oldest first.
-    finished: SortedMap<(&'static str, ActivityState), VecDeque<Activity<T>>>,
+    finished: BTreeMap<(&'static str, ActivityState), VecDeque<Activity<T>>>,
 }
 
 impl<T: Clone> ActivityLog<T> {
     /// Creates a log that keeps `finished_max` activities of each kind and final state, so that
     /// frequent successes do not evict a failure.
     pub fn new(clock: Arc<dyn Clock>, finished_max: usize) -> Arc<ActivityLog<T>> {
-        let entries = Entries { last_id: 0, running: SortedMap::new(), finished: SortedMap::new() };
+        let entries = Entries { last_id: 0, running: BTreeMap::new(), finished: BTreeMap::new() };
         Arc::new(ActivityLog { clock, finished_max, entries: Mutex::new(entries) })
     }
 
@@ -94,7 +93,7 @@ impl<T: Clone> ActivityLog<T> {
             activity.elapsed = self.clock.monotonic().saturating_sub(activity.started_monotonic);
         }
         activities.extend(entries.finished.values().flatten().cloned());
-        activities.sort_indirect_by_key(|activity| activity.id);
+        activities.sort_by_key(|activity| activity.id);
         activities
     }
 }

@@ -1,9 +1,9 @@
 //! Work that this node does for a coordinator, and that outlasts a request.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -18,7 +18,7 @@ pub struct PolledJobs<K, T> {
     registry: Arc<TaskRegistry>,
     supervisor: Supervisor,
     running_max: usize,
-    jobs: Mutex<SortedMap<K, PolledJob<T>>>,
+    jobs: Mutex<BTreeMap<K, PolledJob<T>>>,
 }
 
 struct PolledJob<T> {
@@ -95,7 +95,7 @@ impl<K: Ord, T: Clone + Send + Sync + 'static> PolledJobs<K, T> {
         let now = self.registry.clock.monotonic();
         let mut jobs = self.jobs.lock();
         let removed =
-            jobs.take_where(|key, job| is_obsolete(key, now.saturating_sub(job.polled_at)));
+            jobs.extract_if(.., |key, job| is_obsolete(key, now.saturating_sub(job.polled_at)));
         for (_, job) in removed {
             job.task.cancel();
         }

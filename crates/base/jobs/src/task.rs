@@ -3,6 +3,7 @@
 //! The code that does the work holds a [`Task`]. Operators observe and cancel it through the node's
 //! [`TaskRegistry`]. Tasks are kept in memory only.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -11,7 +12,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -110,7 +110,7 @@ impl TaskStatus {
 }
 
 /// Numbers of tasks by kind and state.
-pub type TaskCounts = SortedMap<(&'static str, TaskState), u64>;
+pub type TaskCounts = BTreeMap<(&'static str, TaskState), u64>;
 
 /// The running and recently finished tasks of a node.
 pub struct TaskRegistry {
@@ -120,7 +120,7 @@ pub struct TaskRegistry {
 
 #[derive(Default)]
 struct RegistryState {
-    entries: SortedMap<TaskId, Arc<Entry>>,
+    entries: BTreeMap<TaskId, Arc<Entry>>,
     last_id: u64,
     evicted: TaskCounts,
     is_shut_down: bool,
@@ -210,7 +210,7 @@ impl RegistryState {
                 Some((progress.finished_at?, *id, progress.status.state))
             })
             .collect();
-        finished.sort_indirect();
+        finished.sort();
         for (_, id, state) in finished.into_iter().rev().skip(FINISHED_PER_KIND_MAX) {
             self.entries.remove(&id);
             *self.evicted.entry((kind, state)).or_default() += 1;

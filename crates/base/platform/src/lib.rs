@@ -1,7 +1,7 @@
 //! Platform abstractions: traits for clock, randomness, tasks, disk and network, each with a real
 //! and a simulated implementation. Also the primitives that all layers share: channels, signals,
 //! striped state, memory permits, work budgets, the budget for background I/O, bounds-checked byte
-//! codecs, ordered collections, histograms, the derived encoding of metadata and encryption at rest.
+//! codecs, histograms, the derived encoding of metadata and encryption at rest.
 //!
 //! The simulated runtime and network, the faulty disk and fault injection require the `simulation`
 //! feature. The in-memory disk and network are always available.
@@ -15,7 +15,6 @@ pub mod channel;
 pub mod checksum;
 pub mod clock;
 pub mod codec;
-pub mod collections;
 pub mod counter;
 pub mod cpu;
 pub mod cpu_shares;

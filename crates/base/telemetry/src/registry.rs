@@ -4,9 +4,9 @@
 //! `_total`, by which the exporter tells them from gauges. Registering a name again with different
 //! labels adds a series to its family.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
 use crate::metric::{Counter, Gauge, LatencyHistogram};
@@ -35,7 +35,7 @@ pub(crate) struct Family {
 /// The metric families of a node, by name.
 #[derive(Default)]
 pub struct Registry {
-    pub(crate) families: Mutex<SortedMap<&'static str, Family>>,
+    pub(crate) families: Mutex<BTreeMap<&'static str, Family>>,
 }
 
 impl std::fmt::Debug for Registry {

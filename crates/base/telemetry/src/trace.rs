@@ -10,14 +10,13 @@ mod span;
 mod tests;
 
 use std::borrow::Cow;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use parking_lot::Mutex;
 
@@ -46,7 +45,7 @@ pub struct TracedRequest {
     /// A description of the request.
     pub description: &'static str,
     /// The statement, consistency level and other request parameters.
-    pub parameters: SortedMap<String, String>,
+    pub parameters: BTreeMap<String, String>,
     /// The client's address.
     pub client: IpAddr,
 }

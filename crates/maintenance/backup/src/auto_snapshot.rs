@@ -7,11 +7,11 @@
 //! epoch of the truncation that began it.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::disk::Disk;
 use helenus_storage::model::KeyspaceId;
 use minicbor::{Decode, Encode};
@@ -44,7 +44,7 @@ pub(crate) struct AutoSnapshot {
     pub(crate) removal: Removal,
     /// The size of each table's SSTables, by table id.
     #[n(3)]
-    bytes: SortedMap<u32, u64>,
+    bytes: BTreeMap<u32, u64>,
 }
 
 impl AutoSnapshot {
@@ -76,7 +76,7 @@ pub(crate) fn list_local(
             tags.push((time_and_name.to_owned(), entry.name.clone()));
         }
     }
-    tags.sort_indirect();
+    tags.sort();
     let mut snapshots = Vec::new();
     for (_, tag) in tags.into_iter().rev() {
         let dir = root.join(&tag);
@@ -124,7 +124,7 @@ fn describe(tag: String, manifest: Manifest, name: Option<&str>) -> Option<AutoS
             return None;
         }
     }
-    let mut bytes = SortedMap::new();
+    let mut bytes = BTreeMap::new();
     for table in manifest.nodes.iter().flat_map(|node| &node.tables) {
         let size = table.files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum));
         bytes.insert(table.id, size);
@@ -154,8 +154,8 @@ impl<'a> Candidate<'a> {
         newest: &'a HeldSnapshot,
         table: Option<&'a Generation>,
     ) -> Candidate<'a> {
-        let tables: SortedSet<&Generation> = match table {
-            Some(table) => SortedSet::from([table]),
+        let tables: BTreeSet<&Generation> = match table {
+            Some(table) => BTreeSet::from([table]),
             None => newest.snapshot.removal.tables.iter().collect(),
         };
         let mut copies = Vec::new();
@@ -165,7 +165,7 @@ impl<'a> Candidate<'a> {
         }
         // A node has several snapshots of a generation after a failed proposal, or after a crash
         // that made it apply the change again. The last one may then be empty.
-        copies.sort_indirect_by_key(|(copy, table)| {
+        copies.sort_by_key(|(copy, table)| {
             let has_data = copy.snapshot.table_bytes(table) > 0;
             (copy.host, table.id, Reverse((has_data, recency(copy))))
         });
@@ -202,7 +202,7 @@ impl<'a> Candidate<'a> {
             || self.copies.iter().any(|(copy, _)| copy.snapshot.tag == tag)
     }
 
-    pub(crate) fn hosts(&self) -> SortedSet<HostId> {
+    pub(crate) fn hosts(&self) -> BTreeSet<HostId> {
         self.copies.iter().map(|(copy, _)| copy.host).collect()
     }
 
@@ -215,12 +215,12 @@ impl<'a> Candidate<'a> {
     /// Returns what to restore, starting with the snapshot that defines the tables.
     pub(crate) fn parts(&self) -> Vec<SnapshotPart> {
         let first = (self.newest.host, &self.newest.snapshot.tag);
-        let mut tables = SortedMap::from([(first, Vec::new())]);
+        let mut tables = BTreeMap::from([(first, Vec::new())]);
         for (copy, table) in &self.copies {
             tables.entry((copy.host, &copy.snapshot.tag)).or_default().push(table.id);
         }
         let mut parts: Vec<_> = tables.into_iter().collect();
-        parts.sort_indirect_by_key(|(snapshot, _)| *snapshot != first);
+        parts.sort_by_key(|(snapshot, _)| *snapshot != first);
         let part = |((host, tag), ids): ((HostId, &String), Vec<u32>)| SnapshotPart {
             host,
             tag: tag.clone(),
@@ -242,9 +242,9 @@ pub(crate) fn candidates<'a>(
     table: Option<&str>,
 ) -> Vec<Candidate<'a>> {
     let mut newest_first: Vec<&HeldSnapshot> = held.iter().collect();
-    newest_first.sort_indirect_by_key(|held| Reverse(recency(held)));
-    let mut seen_keyspaces = SortedSet::new();
-    let mut seen_tables = SortedSet::new();
+    newest_first.sort_by_key(|held| Reverse(recency(held)));
+    let mut seen_keyspaces = BTreeSet::new();
+    let mut seen_tables = BTreeSet::new();
     let mut candidates = Vec::new();
     for newest in newest_first {
         let removal = &newest.snapshot.removal;
@@ -279,7 +279,7 @@ mod tests {
             keyspace_id: 1000,
             tables: vec![Generation { name: "t".into(), id: 1000, truncated_at }],
         };
-        let bytes = SortedMap::from([(1000, bytes)]);
+        let bytes = BTreeMap::from([(1000, bytes)]);
         let snapshot = AutoSnapshot { tag: tag.into(), created_at_micros: 0, removal, bytes };
         HeldSnapshot { host: HostId::from_u128(host), snapshot }
     }

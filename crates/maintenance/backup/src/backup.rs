@@ -13,6 +13,7 @@ mod purpose;
 mod transactions;
 pub(crate) mod upload;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_consensus::BallotCut;
 use helenus_internode::Ping;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::runtime::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -188,7 +188,7 @@ impl Attempt<'_, '_> {
         let snapshots_started_monotonic = context.clock.monotonic();
         let mut state = context.metadata.state();
         let has_tails = has_log_tails(context, &state);
-        let mut transactions = Transactions { context, unfinished: SortedSet::new(), task };
+        let mut transactions = Transactions { context, unfinished: BTreeSet::new(), task };
         if !has_tails {
             // The snapshots must have all of a transaction that is too old to be replayed.
             transactions.finish(&state, &self.plan(&state)?, Duration::ZERO, self.lease).await?;

@@ -5,6 +5,7 @@
 //! task ends every load of this node that is no longer running. That one rule covers success,
 //! failure, cancellation and a crash.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
@@ -12,7 +13,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_cluster::view_build::{BuildChange, BulkLoad};
 use helenus_platform::backoff::{Backoff, retry_delay};
-use helenus_platform::collections::SortedSet;
 use helenus_platform::signal::{Signal, wait_for};
 use parking_lot::Mutex;
 
@@ -25,7 +25,7 @@ const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(2));
 /// The loads that this process is running.
 #[derive(Default)]
 pub(crate) struct BulkLoads {
-    running: Mutex<SortedSet<u64>>,
+    running: Mutex<BTreeSet<u64>>,
     ended: Signal,
 }
 
@@ -79,7 +79,7 @@ impl LoadGuard<'_> {
         // A replica that learns of a later view has applied the load before it.
         let state = metadata.state();
         let mappings = self.load.tables.iter().flat_map(|table| state.schema.views_of(table));
-        let names: SortedSet<&String> = mappings.map(|mapping| &mapping.view.keyspace).collect();
+        let names: BTreeSet<&String> = mappings.map(|mapping| &mapping.view.keyspace).collect();
         if !names.is_empty() {
             let keyspaces = state.user_keyspaces().filter(|found| names.contains(&found.name));
             let hosts = restore_members::replicas(&state, keyspaces.map(|keyspace| &**keyspace))?;

@@ -8,8 +8,9 @@
 
 pub(crate) mod newest;
 
+use std::collections::BTreeMap;
+
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::TableId;
 
 use crate::archive::timeline::{Detail, Timeline, format_exact_time};
@@ -58,7 +59,7 @@ impl<'a> Backups<'a> {
         if names.is_empty() {
             return Err(BackupError::NoBackup(url.to_owned()));
         }
-        let mut by_cluster = SortedMap::<&str, Vec<String>>::new();
+        let mut by_cluster = BTreeMap::<&str, Vec<String>>::new();
         for name in names {
             by_cluster.entry(cluster_of(name)).or_default().push(name.clone());
         }

@@ -11,6 +11,7 @@
 //! restore/progress/<key>/<source>-<target>   this node has loaded a table
 //! ```
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,6 @@ use std::time::Duration;
 use async_lock::MutexGuard;
 use helenus_config::units::{DAY, HOUR};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, File};
 use parking_lot::Mutex;
 
@@ -95,7 +95,7 @@ impl Downloads {
 
     /// Returns the objects for writing, once no other restore is downloading. Deletes all but those
     /// with the `wanted` keys. Another restore that misses one reads it from the repository.
-    pub(crate) async fn hold(&self, wanted: &SortedSet<&str>) -> Result<HeldObjects<'_>> {
+    pub(crate) async fn hold(&self, wanted: &BTreeSet<&str>) -> Result<HeldObjects<'_>> {
         let guard = self.objects_lock.lock().await;
         self.touch();
         for path in self.files.list(OBJECTS).await?.keys() {
@@ -140,8 +140,8 @@ impl Downloads {
     }
 
     /// Returns the `flags` of the restores that have begun to load here, and not finished.
-    pub(crate) async fn unfinished(&self) -> Result<SortedSet<String>> {
-        let mut restores = SortedSet::new();
+    pub(crate) async fn unfinished(&self) -> Result<BTreeSet<String>> {
+        let mut restores = BTreeSet::new();
         for key in self.files.list(PROGRESS).await?.keys() {
             // The restore may have finished since the listing.
             if key.ends_with(LOADING)

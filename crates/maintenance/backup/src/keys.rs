@@ -4,10 +4,10 @@
 //! `keys/<data key>.keys` holds all data keys of a cluster, and is named after the newest. Every
 //! rotation adds a key, so a node can tell the objects that its own supersedes from newer ones.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{KeyError, KeyId, Keyring, WrappedKey, existing_cipher};
 use helenus_platform::random::Random;
@@ -70,9 +70,9 @@ pub(crate) async fn rewrap(disk: &dyn Disk, store: &dyn Store) -> Result<bool> {
 /// The data keys in a repository or snapshot.
 #[derive(Default)]
 pub(crate) struct StoredKeys {
-    imported: SortedSet<KeyId>,
+    imported: BTreeSet<KeyId>,
     /// The keys that no configured master key unwraps, each with the one that does.
-    locked: SortedMap<KeyId, KeyId>,
+    locked: BTreeMap<KeyId, KeyId>,
 }
 
 impl StoredKeys {

@@ -13,13 +13,13 @@
 //! overlooked it meanwhile: a reader then fails on a missing object, and a backup finds out in
 //! [`Lease::commit`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use crate::context::{BackupContext, check_cancelled, micros};
@@ -58,8 +58,8 @@ struct Record {
 }
 
 /// Returns all leases of the repository, by key.
-async fn read_records(store: &dyn Store) -> Result<SortedMap<String, Record>> {
-    let mut records = SortedMap::new();
+async fn read_records(store: &dyn Store) -> Result<BTreeMap<String, Record>> {
+    let mut records = BTreeMap::new();
     for key in store.list(DIR).await?.into_keys() {
         if !key.ends_with(".json") {
             continue;
@@ -113,7 +113,7 @@ pub(crate) struct Lease<'a> {
     /// Whether the lease was taken again since it last waited for prunes.
     was_retaken: bool,
     /// The leases of the prunes that this one waits for, by key.
-    prunes: SortedMap<String, Record>,
+    prunes: BTreeMap<String, Record>,
     /// Monotonic.
     prunes_changed_at: Duration,
 }
@@ -132,7 +132,7 @@ impl<'a> Lease<'a> {
             renewed_at_micros: clock.wall_micros(),
             renewed_at_monotonic: clock.monotonic(),
             was_retaken: false,
-            prunes: SortedMap::new(),
+            prunes: BTreeMap::new(),
             prunes_changed_at: clock.monotonic(),
             clock,
         };
@@ -211,8 +211,8 @@ impl<'a> Lease<'a> {
         Ok(records.into_values().map(|record| record.holder).collect())
     }
 
-    async fn other_records(&self, now_micros: i64) -> Result<SortedMap<String, Record>> {
-        let mut records = SortedMap::new();
+    async fn other_records(&self, now_micros: i64) -> Result<BTreeMap<String, Record>> {
+        let mut records = BTreeMap::new();
         for (key, record) in read_records(self.store).await? {
             if key == self.key {
                 continue;

@@ -13,6 +13,7 @@ mod archive_base;
 pub(crate) mod removal;
 mod v2;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
 use std::sync::Arc;
 
@@ -28,7 +29,6 @@ use helenus_cluster::table_set::TableSet;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::CodecError;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::disk::Disk;
 use helenus_platform::encoding;
 use helenus_schema::{Change, Keyspace, KeyspaceDefinition, Schema, Table};
@@ -68,7 +68,7 @@ pub struct Manifest {
     pub(crate) required_release: Option<String>,
     pub(crate) cluster_id: String,
     pub(crate) ring_epoch: u64,
-    pub(crate) keyspaces: SortedMap<String, KeyspaceEntry>,
+    pub(crate) keyspaces: BTreeMap<String, KeyspaceEntry>,
     /// The encoded changes that create the roles, in hex. Snapshots have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) roles: Vec<String>,
@@ -116,7 +116,7 @@ pub struct NodeEntry {
     data_center: String,
     /// The inclusive token ranges that the node replicated, by keyspace. Its other data is stale.
     #[n(2)]
-    pub(crate) ranges: SortedMap<String, Vec<(i64, i64)>>,
+    pub(crate) ranges: BTreeMap<String, Vec<(i64, i64)>>,
     /// The node's tables.
     #[n(3)]
     pub tables: Vec<TableEntry>,
@@ -337,7 +337,7 @@ impl Manifest {
             }
             changes.extend(absent::exclude_tables(definitions, excluded));
         }
-        let mut names = SortedSet::new();
+        let mut names = BTreeSet::new();
         for change in &changes {
             if let Change::PutTable(table) = change
                 && !names.insert((&table.keyspace, &table.name))
@@ -372,7 +372,7 @@ impl Manifest {
 
     /// Checks that, for every token of `tables`, the nodes intersect every write quorum.
     pub(crate) fn check_coverage(&self, tables: &[Arc<Table>], remedy: &str) -> Result<()> {
-        let mut gaps = SortedMap::new();
+        let mut gaps = BTreeMap::new();
         for table in tables {
             if let Some(gap) = self.coverage_gap(table) {
                 gaps.entry(&table.keyspace).or_insert(gap);
@@ -526,7 +526,7 @@ fn required_replicas(placement: &Placement) -> Vec<RequiredReplicas> {
 }
 
 /// Returns whether `hosts` intersect every write quorum of every range.
-pub(crate) fn has_required_replicas(placement: &Placement, hosts: &SortedSet<HostId>) -> bool {
+pub(crate) fn has_required_replicas(placement: &Placement, hosts: &BTreeSet<HostId>) -> bool {
     let required = required_replicas(placement);
     placement.ranges().iter().all(|range| {
         let mut replicas = placement.resolve_nodes(&range.replicas.natural);
@@ -552,8 +552,8 @@ pub(crate) fn from_stored(ranges: &[(i64, i64)]) -> TokenRanges {
 /// Returns the smallest number of sets that contain any one token.
 fn minimum_depth(sets: impl Iterator<Item = TokenRanges>) -> usize {
     let (mut starts, mut ends): (Vec<i64>, Vec<i64>) = sets.flat_map(|set| to_stored(&set)).unzip();
-    starts.sort_indirect();
-    ends.sort_indirect();
+    starts.sort();
+    ends.sort();
     let depth = |token: i64| {
         starts.partition_point(|start| *start <= token) - ends.partition_point(|end| *end < token)
     };
@@ -565,7 +565,7 @@ fn minimum_depth(sets: impl Iterator<Item = TokenRanges>) -> usize {
 impl NodeEntry {
     /// Describes what `host` replicates of `tables` in `state`, without any files.
     pub fn new(state: &ClusterState, host: HostId, tables: &[Arc<Table>]) -> NodeEntry {
-        let mut replicated = SortedMap::new();
+        let mut replicated = BTreeMap::new();
         for keyspace in tables.iter().filter_map(|table| state.schema.keyspace(&table.keyspace)) {
             replicated.entry(keyspace.name.clone()).or_insert_with(|| {
                 to_stored(&Placement::new(state, keyspace, &host).natural_ranges(&host))

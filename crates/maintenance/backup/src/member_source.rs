@@ -1,8 +1,8 @@
 //! A restore source that consists of snapshots in the members' data directories.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use helenus_platform::collections::SortedSet;
 use helenus_storage::model::{TableId, TokenRanges};
 
 use crate::context::BackupContext;
@@ -102,7 +102,7 @@ fn merge(manifests: Vec<Manifest>) -> Result<Manifest> {
 /// Checks that every table has a definition, and that no replica counts twice.
 fn check_tables(manifest: &Manifest) -> Result<()> {
     let schema = manifest.schema()?;
-    let mut copies = SortedSet::new();
+    let mut copies = BTreeSet::new();
     for node in &manifest.nodes {
         for table in &node.tables {
             let is_defined = schema.table_by_id(TableId(table.id)).is_some();

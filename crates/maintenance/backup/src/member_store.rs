@@ -2,6 +2,7 @@
 //! serves them to other nodes. A key is `<host id>/<tag>/<path in the snapshot>`. The handler also
 //! serves the [`downloads`] of a restore.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
@@ -16,7 +17,6 @@ use helenus_internode::{BASE_LEVEL, Failure, RequestError, Rpc, Verb, VerbRegist
 use helenus_platform::BoxError;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_platform::encoding;
 use helenus_platform::runtime::BoxFuture;
@@ -200,7 +200,7 @@ pub(crate) struct MemberStore {
     local: LocalSnapshots,
     cluster: ClusterContext,
     /// The members that hold data, by the text of their host id.
-    members: SortedMap<String, Arc<Member>>,
+    members: BTreeMap<String, Arc<Member>>,
 }
 
 impl MemberStore {

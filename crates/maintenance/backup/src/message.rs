@@ -1,9 +1,10 @@
 //! The steps that the coordinator of a backup or restore sends to nodes (docs/format/backup.md).
 
+use std::collections::BTreeMap;
+
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding;
 use minicbor::{Decode, Encode};
 
@@ -83,7 +84,7 @@ pub(crate) enum StepOutput {
         /// The size of the mutations up to the moment in those that are intact, by table id. From
         /// feature level 3.
         #[n(2)]
-        archived_bytes: Option<SortedMap<u32, u64>>,
+        archived_bytes: Option<BTreeMap<u32, u64>>,
     },
     #[n(4)]
     Loaded {
@@ -171,7 +172,7 @@ pub(crate) struct SnapshotStep {
 }
 
 /// The latest request time that a log tail has, by keyspace id. Other keyspaces have no limit.
-pub(crate) type KeyspaceBounds = SortedMap<u32, i64>;
+pub(crate) type KeyspaceBounds = BTreeMap<u32, i64>;
 
 /// A snapshot that a node holds, and where its log tail ends.
 #[derive(Clone, Debug, Encode, Decode)]
@@ -277,7 +278,7 @@ pub(crate) struct RestorePoint {
     pub(crate) epoch: u64,
     /// The last round of each host.
     #[n(2)]
-    pub(crate) last_rounds: SortedMap<String, i64>,
+    pub(crate) last_rounds: BTreeMap<String, i64>,
     /// The keys of the chunks that proved to be corrupt.
     #[n(3)]
     pub(crate) excluded: Vec<String>,
@@ -316,10 +317,10 @@ pub(crate) struct MeasureStep {
     pub(crate) source: SourceId,
     /// The ids of the source's tables, each with the size of its mutations in the archive.
     #[n(1)]
-    pub(crate) tables: SortedMap<u32, u64>,
+    pub(crate) tables: BTreeMap<u32, u64>,
     /// The inclusive token ranges that the node would load, by the source's keyspace.
     #[n(2)]
-    pub(crate) ranges: SortedMap<String, Vec<(i64, i64)>>,
+    pub(crate) ranges: BTreeMap<String, Vec<(i64, i64)>>,
 }
 
 /// One node's copy of a table, of which a file is missing or corrupt.

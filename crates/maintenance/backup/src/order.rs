@@ -4,7 +4,7 @@
 //! the future leaves an empty *marker* beside its manifest. So the order is still known once that
 //! date has arrived.
 
-use helenus_platform::collections::{IndirectSort, SortedMap};
+use std::collections::BTreeMap;
 
 use crate::error::Result;
 use crate::store::Store;
@@ -19,13 +19,13 @@ pub(crate) struct Listing {
     /// The names of all backups, oldest first.
     pub(crate) names: Vec<String>,
     /// For each backup with a marker, the first that is known to be later.
-    successors: SortedMap<String, String>,
+    successors: BTreeMap<String, String>,
 }
 
 impl Listing {
     pub(crate) async fn read(store: &dyn Store) -> Result<Listing> {
         let mut names = Vec::new();
-        let mut successors = SortedMap::new();
+        let mut successors = BTreeMap::new();
         for key in store.list(BACKUPS).await?.into_keys() {
             let Some((_, file)) = key.rsplit_once('/') else { continue };
             if let Some(name) = file.strip_suffix(".json") {
@@ -34,7 +34,7 @@ impl Listing {
                 successors.entry(name.to_owned()).or_insert(successor.to_owned());
             }
         }
-        names.sort_indirect_by_key(|name| match successors.get(name) {
+        names.sort_by_key(|name| match successors.get(name) {
             Some(successor) => (successor.clone(), false, name.clone()),
             None => (name.clone(), true, String::new()),
         });

@@ -5,9 +5,10 @@
 
 mod unfinished;
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::io_budget::Work;
 use helenus_schema::Table;
 use helenus_storage::Ingest;
@@ -78,7 +79,7 @@ pub(crate) async fn stage(
     let Some(log) = &source.log else { return Ok(0) };
     task.set_activity("replaying the commit log archive");
     let unfinished = find_unfinished(source, log, task).await?;
-    let mut buffers = SortedMap::new();
+    let mut buffers = BTreeMap::new();
     for (index, TableLoad { original, .. }) in tables.iter().enumerate() {
         let buffer = TableBuffer {
             index,
@@ -213,7 +214,7 @@ pub(crate) async fn verify(
     source: &RestoreSource,
     reader: &mut ObjectReader<'_>,
     chunk: &Chunk,
-    table_bytes: &mut SortedMap<u32, u64>,
+    table_bytes: &mut BTreeMap<u32, u64>,
 ) -> Result<()> {
     let mut bytes = Vec::new();
     let collect = |_, piece: &[u8]| {

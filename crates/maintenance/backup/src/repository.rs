@@ -7,11 +7,12 @@
 //! leases/<id>.json                  running operations
 //! ```
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::types::text::print_timestamp_iso;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::ClusterId;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_storage::Downtime;
 use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
@@ -108,7 +109,7 @@ pub struct ListedWindow {
 }
 
 /// The names of tables, by the first and last moment of their window.
-type TablesByWindow = SortedMap<(String, String), Vec<String>>;
+type TablesByWindow = BTreeMap<(String, String), Vec<String>>;
 
 fn listed_windows(windows: TablesByWindow) -> Vec<ListedWindow> {
     let listed = |((from, until), tables)| ListedWindow { tables, from, until };
@@ -123,7 +124,7 @@ impl From<&Manifest> for ListedBackup {
             name: manifest.name.clone(),
             created_at: manifest.created_at(),
             nodes: manifest.nodes.len(),
-            tables: tables.map(|table| table.id).collect::<SortedSet<_>>().len(),
+            tables: tables.map(|table| table.id).collect::<BTreeSet<_>>().len(),
             files: manifest.files().count(),
             bytes: manifest.files().fold(0, |sum, file| sum.saturating_add(file.bytes)),
             missing_tables: manifest.missing_tables().map(AbsentTable::qualified_name).collect(),
@@ -178,7 +179,7 @@ pub fn restorable_windows(backups: &[ListedBackup]) -> Vec<(&str, &str)> {
 
 /// Returns the merged windows of single tables that reach beyond the [`restorable_windows`].
 pub fn table_windows(backups: &[ListedBackup]) -> Vec<ListedWindow> {
-    let mut by_table = SortedMap::<&str, Vec<(&str, &str)>>::new();
+    let mut by_table = BTreeMap::<&str, Vec<(&str, &str)>>::new();
     for window in backups.iter().flat_map(|backup| &backup.table_windows) {
         for table in &window.tables {
             add_window(by_table.entry(table).or_default(), &window.from, &window.until);
@@ -296,7 +297,7 @@ pub(crate) async fn load(store: &dyn Store, name: &str) -> Result<Manifest> {
 
 pub(crate) async fn list(store: &dyn Store) -> Result<Vec<ListedBackup>> {
     let mut backups = Vec::new();
-    let mut timelines = SortedMap::new();
+    let mut timelines = BTreeMap::new();
     for name in names(store).await? {
         backups.push(match describe(store, &name, &mut timelines).await {
             Ok(backup) => backup,
@@ -313,7 +314,7 @@ pub(crate) async fn list(store: &dyn Store) -> Result<Vec<ListedBackup>> {
 async fn describe(
     store: &dyn Store,
     name: &str,
-    timelines: &mut SortedMap<String, Timeline>,
+    timelines: &mut BTreeMap<String, Timeline>,
 ) -> Result<ListedBackup> {
     let manifest = load(store, name).await?;
     let mut backup = ListedBackup::from(&manifest);
@@ -374,7 +375,7 @@ struct KeptBackups {
     /// Those without rows, which are not in `count` and displace only each other.
     empty_count: usize,
     /// How many of them do not contain a table that existed at their time.
-    absences: SortedMap<TableId, usize>,
+    absences: BTreeMap<TableId, usize>,
 }
 
 impl KeptBackups {

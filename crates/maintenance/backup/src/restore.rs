@@ -4,6 +4,7 @@
 mod authentication;
 pub(crate) mod load;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::crc32;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
@@ -187,8 +187,8 @@ async fn archive_recent_writes(
 
 /// Returns the changes that restore the permissions on the tables that `changes` recreate.
 fn retained_grants(state: &ClusterState, changes: &[helenus_schema::Change]) -> Vec<Change> {
-    let mut dropped = SortedSet::new();
-    let mut recreated = SortedSet::new();
+    let mut dropped = BTreeSet::new();
+    let mut recreated = BTreeSet::new();
     for change in changes {
         if let helenus_schema::Change::DropTable { keyspace, name, .. } = change {
             dropped.insert(Resource::Table(keyspace.clone(), name.clone()));
@@ -651,7 +651,7 @@ impl Restore<'_> {
         &mut self,
         state: &ClusterState,
         plan: &RestorePlan,
-        archived_bytes: &SortedMap<u32, u64>,
+        archived_bytes: &BTreeMap<u32, u64>,
     ) -> Result<()> {
         if self.options.skip_space_check {
             return Ok(());
@@ -667,7 +667,7 @@ impl Restore<'_> {
         &mut self,
         state: &ClusterState,
         plan: &RestorePlan,
-    ) -> Result<(Vec<CorruptCopy>, SortedMap<u32, u64>)> {
+    ) -> Result<(Vec<CorruptCopy>, BTreeMap<u32, u64>)> {
         if !self.options.partial {
             let remedy = "A snapshot holds the data of one node: pass the snapshots of the other \
                           nodes too, or accept missing rows with --partial. `helenus backup` saves \
@@ -676,7 +676,7 @@ impl Restore<'_> {
         }
         let members = self.members(state, plan)?;
         self.id.resumption = self.plan_resumption(state, plan, &members);
-        self.check_space(state, plan, &SortedMap::new()).await?;
+        self.check_space(state, plan, &BTreeMap::new()).await?;
         let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
         let mut empty_tables = Vec::new();
         if !self.options.force && !self.options.replace {
@@ -696,9 +696,9 @@ impl Restore<'_> {
         };
         let results = steps::run(self.runner, &members, step, self.lease.as_mut(), self.task);
         let outputs = results.await?.require_all()?;
-        let mut corrupt = SortedMap::new();
+        let mut corrupt = BTreeMap::new();
         let mut lost = Vec::new();
-        let mut archived = SortedMap::<u32, u64>::new();
+        let mut archived = BTreeMap::<u32, u64>::new();
         for output in outputs {
             let StepOutput::Verified { corrupt: copies, lost_chunks, archived_bytes } = output
             else {

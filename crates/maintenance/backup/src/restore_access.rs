@@ -3,11 +3,11 @@
 //! Permissions belong to names, and any role with `CREATE` can take the name of a dropped keyspace
 //! or table. So only an object with the source's id is trusted with its grants and masks.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 use helenus_auth::{Permission, PermissionSet, Resource, Roles};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::{Column, ColumnMask, Keyspace, Schema, Table};
 
 use crate::manifest::absent::list_names;
@@ -38,13 +38,13 @@ impl Origin {
 
 /// The keyspaces and tables that receive rows but are not the source's own, each with whether any of
 /// those rows have a masked column.
-pub(crate) type ForeignTargets = SortedMap<Resource, bool>;
+pub(crate) type ForeignTargets = BTreeMap<Resource, bool>;
 
 /// Names the roles that can read through a grant on one of the `foreign` resources, or drop its masks
 /// for other readers, and those resources. Returns `None` if there are none, except superusers.
 pub(crate) fn describe_readers(roles: &Roles, foreign: &ForeignTargets) -> Option<String> {
-    let mut readers = SortedSet::new();
-    let mut granted = SortedSet::new();
+    let mut readers = BTreeSet::new();
+    let mut granted = BTreeSet::new();
     for role in roles.iter() {
         let privileges = roles.privileges(role.id).filter(|found| !found.is_superuser());
         let Some(privileges) = privileges else { continue };

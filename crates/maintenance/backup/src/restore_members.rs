@@ -1,12 +1,12 @@
 //! Selects the members that a restore needs. Design decision 0017 has the argument.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use helenus_cluster::members::Member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 use helenus_schema::Keyspace;
 
 use crate::context::participants;
@@ -24,8 +24,8 @@ pub(crate) fn survivors(state: &ClusterState) -> Vec<Arc<Member>> {
 pub(crate) fn replicas<'a>(
     state: &ClusterState,
     keyspaces: impl Iterator<Item = &'a Keyspace>,
-) -> Result<SortedSet<HostId>> {
-    let mut hosts = SortedSet::new();
+) -> Result<BTreeSet<HostId>> {
+    let mut hosts = BTreeSet::new();
     for keyspace in keyspaces {
         let placement = Placement::new(state, keyspace, &HostId::NIL);
         for range in placement.ranges() {

@@ -1,13 +1,13 @@
 //! Maps the schema of a backup onto the cluster's: what must be created, and whether what exists is
 //! compatible.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::{CqlType, UdtType};
 use helenus_auth::Resource;
 use helenus_cluster::ring::{STRATEGY_PACKAGE, Strategy};
 use helenus_cluster::state::ClusterState;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use helenus_schema::{
     Change, Column, Index, Keyspace, KeyspaceKind, KeyspaceOptions, Schema, Table, ViewMapping,
@@ -81,7 +81,7 @@ pub(crate) struct TableMapping {
 }
 
 impl TableMapping {
-    pub(crate) fn column_ids(&self) -> SortedMap<ColumnId, ColumnId> {
+    pub(crate) fn column_ids(&self) -> BTreeMap<ColumnId, ColumnId> {
         self.columns.iter().map(|(from, to)| (ColumnId(*from), ColumnId(*to))).collect()
     }
 }
@@ -95,7 +95,7 @@ pub(crate) struct RestorePlan {
     pub(crate) targets: Vec<Arc<Table>>,
     pub(crate) mappings: Vec<TableMapping>,
     /// The target keyspaces, which may not exist yet, by their names in the source.
-    pub(crate) keyspaces: SortedMap<String, Keyspace>,
+    pub(crate) keyspaces: BTreeMap<String, Keyspace>,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -295,7 +295,7 @@ impl Planner<'_> {
 
     /// Returns replication options with no factor above the number of nodes, which would make
     /// quorums unreachable. A single copy satisfies any quorum, so it keeps the source's options.
-    fn replication(&mut self, source: &Keyspace, name: &str) -> Result<SortedMap<String, String>> {
+    fn replication(&mut self, source: &Keyspace, name: &str) -> Result<BTreeMap<String, String>> {
         let data_centers = self.state.ring.data_centers();
         let mut options = source.options.replication.clone();
         let strategy = match self.options.replication_factor {
@@ -308,7 +308,7 @@ impl Planner<'_> {
                     ));
                 }
                 let class = format!("{STRATEGY_PACKAGE}NetworkTopologyStrategy");
-                options = SortedMap::from([("class".to_owned(), class)]);
+                options = BTreeMap::from([("class".to_owned(), class)]);
                 let factors = data_centers.keys().map(|name| ((*name).to_owned(), factor));
                 Strategy::NetworkTopology { factors: factors.collect() }
             }
@@ -367,7 +367,7 @@ impl Planner<'_> {
         }
         let name = source.name.clone();
         let udt = Arc::new(UdtType { keyspace: keyspace.name.clone(), name, fields });
-        keyspace.types.insert(udt.name.clone(), udt.clone());
+        keyspace.types.insert_mut(udt.name.clone(), udt.clone());
         self.plan.changes.push(Change::PutType(udt.clone()));
         Ok(udt)
     }
@@ -438,7 +438,7 @@ impl Planner<'_> {
 
     fn drop_table(&mut self, name: &str, id: TableId, keyspace: &mut Keyspace) {
         let name = name.to_owned();
-        keyspace.tables.remove(&name);
+        keyspace.tables.remove_mut(&name);
         self.plan.changes.push(Change::DropTable { keyspace: keyspace.name.clone(), name, id });
     }
 
@@ -484,7 +484,7 @@ impl Planner<'_> {
         view.uuid = self.random.uuid_v4();
         self.next_table_id += 1;
         let view = Arc::new(view);
-        keyspace.tables.insert(name.clone(), view.clone());
+        keyspace.tables.insert_mut(name.clone(), view.clone());
         self.plan.changes.push(Change::PutTable(view));
     }
 
@@ -548,7 +548,7 @@ impl Planner<'_> {
         self.plan.warnings.extend(masks.apply(&mut target));
         let target = Arc::new(target);
         if keyspace.tables.get(name) != Some(&target) {
-            keyspace.tables.insert(name.to_owned(), target.clone());
+            keyspace.tables.insert_mut(name.to_owned(), target.clone());
             self.plan.changes.push(Change::PutTable(target.clone()));
         }
         self.plan.mappings.push(TableMapping { source: source.id.0, target: target.id.0, columns });
@@ -577,7 +577,7 @@ impl Planner<'_> {
 /// Returns the view of `source` as one of `base`, or `None` unless that table has the same columns
 /// as the view's original base table.
 fn rebase_view(source: &ViewMapping, base: &Table) -> Option<Table> {
-    let columns = |table: &Table| -> SortedMap<ColumnId, String> {
+    let columns = |table: &Table| -> BTreeMap<ColumnId, String> {
         table.columns().map(|column| (column.id, column.name.clone())).collect()
     };
     if columns(base) != columns(&source.base) {

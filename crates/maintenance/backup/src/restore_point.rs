@@ -1,5 +1,6 @@
 //! Selects what a restore to a moment reads: a backup, the metadata at that moment, and chunks.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,6 @@ use helenus_cluster::feature_level::{RequiredLevel, describe_release};
 use helenus_cluster::state::ClusterState;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::Crc32;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
 
@@ -49,7 +49,7 @@ pub(crate) async fn open(
             return Err(BackupError::UnknownBackup { url: url.to_owned(), name: name.to_owned() });
         }
     }
-    let clusters: SortedSet<&str> = names.iter().map(|name| cluster_of(name)).collect();
+    let clusters: BTreeSet<&str> = names.iter().map(|name| cluster_of(name)).collect();
     let cluster =
         &choice::cluster_for_moment(context, url, &*store, &names, options, at_micros).await?;
     let mut timeline = Timeline::load(&*store, cluster, excluded, Detail::Chunks).await?;
@@ -197,10 +197,10 @@ fn unrestorable_reason(at_micros: i64, windows: &[Window]) -> String {
         return reason.to_owned();
     }
     let mut windows: Vec<_> = windows.iter().filter(|window| window.format().is_some()).collect();
-    windows.sort_indirect_by_key(|window| window.last);
+    windows.sort_by_key(|window| window.last);
     let before = windows.iter().rfind(|window| window.last < at_micros);
     let before = before.and_then(|window| window.format()).map(|(_, last)| last);
-    windows.sort_indirect_by_key(|window| window.first);
+    windows.sort_by_key(|window| window.first);
     let after = windows.iter().find(|window| window.first > at_micros);
     let after = after.and_then(|window| window.format()).map(|(first, _)| first);
     match (before, after) {
@@ -233,7 +233,7 @@ impl RestorePoint {
             }
             epoch = event.epoch;
         }
-        let mut last_rounds = SortedMap::new();
+        let mut last_rounds = BTreeMap::new();
         for (host, rounds) in &timeline.rounds {
             if let Some(round) = rounds.last() {
                 last_rounds.insert(host.clone(), round.until);

@@ -5,12 +5,12 @@
 //! last backup that contains the object. So no state is kept beside the manifests. A backup that
 //! failed, or that skipped a node or a table, leaves its share to the next one.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use helenus_config::units::DAY;
 use helenus_platform::checksum::crc32;
-use helenus_platform::collections::SortedMap;
 
 use crate::context::{BackupContext, micros};
 use crate::error::Result;
@@ -25,7 +25,7 @@ const BLOCK_BYTES: u64 = 64 << 10;
 /// The verification that is due in one node's part of a backup.
 pub(crate) struct Rotation {
     /// The start of the last backup that contains each of the node's objects, by key.
-    backed_up_at: SortedMap<String, i64>,
+    backed_up_at: BTreeMap<String, i64>,
     until_micros: i64,
 }
 
@@ -36,7 +36,7 @@ impl Rotation {
         let cluster = context.metadata.cluster_id();
         let tag = cluster_tag(cluster);
         let host = context.metadata.host_id().to_string();
-        let mut backed_up_at = SortedMap::new();
+        let mut backed_up_at = BTreeMap::new();
         for name in repository::names(store).await?.iter().rev() {
             if cluster_of(name) != tag || repository::is_in_future(name, now_micros, cluster) {
                 continue;

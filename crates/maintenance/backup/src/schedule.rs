@@ -5,6 +5,7 @@
 //! that member. It also takes an extra backup for a table whose restorable window has closed, or
 //! that the latest backup lacks, once that table has its quorums.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,6 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
@@ -346,8 +346,7 @@ fn has_all_nodes(context: &BackupContext, manifest: &Manifest) -> bool {
 /// Returns the tables of which too few replicas are up for a backup.
 fn tables_without_quorums(context: &BackupContext) -> TableSet {
     let state = context.metadata.state();
-    let live: SortedSet<HostId> =
-        state.members.hosts().filter(|host| context.is_up(host)).collect();
+    let live: BTreeSet<HostId> = state.members.hosts().filter(|host| context.is_up(host)).collect();
     let mut placements = SharedPlacements::new(&state, HostId::NIL);
     let mut tables = TableSet::default();
     for keyspace in state.user_keyspaces() {

@@ -3,9 +3,9 @@
 //! They are never merged automatically: an application that saw an empty database may have written
 //! its defaults. The operator can load them under another name.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::Disk;
 
 use crate::manifest::Manifest;
@@ -36,7 +36,7 @@ pub fn describe_saved_rows(disk: &dyn Disk, data_dir: &Path) -> Vec<String> {
         // A snapshot has no manifest until it is complete.
         let Ok(manifest) = Manifest::load_snapshot(disk, &dir) else { continue };
         let tables = manifest.nodes.iter().flat_map(|node| &node.tables);
-        let keyspaces: SortedSet<&str> = tables.map(|table| table.keyspace.as_str()).collect();
+        let keyspaces: BTreeSet<&str> = tables.map(|table| table.keyspace.as_str()).collect();
         let command = |keyspace: &str| {
             // A keyspace's name has at most 48 characters.
             format!(

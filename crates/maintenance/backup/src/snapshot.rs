@@ -3,6 +3,7 @@
 
 mod tail;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
@@ -163,7 +163,7 @@ async fn link_files(
 
 /// The snapshots that await their upload, by the id of their backup's attempt.
 #[derive(Clone, Default)]
-pub(crate) struct HeldSnapshots(Arc<Mutex<SortedMap<u64, Snapshot>>>);
+pub(crate) struct HeldSnapshots(Arc<Mutex<BTreeMap<u64, Snapshot>>>);
 
 impl HeldSnapshots {
     /// Begins a log tail, takes a snapshot, and holds both.

@@ -1,6 +1,7 @@
 //! The source of a restore: either a backup or a set of snapshots.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +11,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::sstable::{BlockCache, Header, SsTable};
@@ -44,7 +44,7 @@ pub(crate) struct RestoreSource {
 
 /// The members that hold the objects of a source.
 struct Holders {
-    by_key: SortedMap<String, HostId>,
+    by_key: BTreeMap<String, HostId>,
     members: MemberStore,
     local_host: HostId,
     local_dir: PathBuf,
@@ -147,7 +147,7 @@ impl RestoreSource {
         }
         // This evens out the shares. Below feature level 5, other nodes expect the manifest's order.
         if self.id.resumption.is_some() {
-            files.sort_indirect_by_key(|file| (Reverse(file.entry.bytes), file.entry.path.clone()));
+            files.sort_by_key(|file| (Reverse(file.entry.bytes), file.entry.path.clone()));
         }
         Share {
             files: files.into_iter().skip(index).step_by(count.max(1)).collect(),
@@ -158,7 +158,7 @@ impl RestoreSource {
     /// Reads from now on from the members that have downloaded the objects, if any have.
     pub(crate) fn read_from_holders(&mut self, context: &BackupContext) {
         let Some(Resumption { holders, tables, .. }) = &self.id.resumption else { return };
-        let mut by_key = SortedMap::new();
+        let mut by_key = BTreeMap::new();
         for (index, holder) in holders.iter().enumerate() {
             let objects = self.share(tables, (index, holders.len())).objects();
             by_key.extend(objects.into_iter().map(|(key, _)| (key.to_owned(), *holder)));

@@ -3,6 +3,7 @@
 //! A node stores the copies of all backed-up replicas of its ranges until compaction merges them.
 //! The estimate assumes that a file's data is spread evenly over its tokens.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_cluster::members::Member;
@@ -11,7 +12,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_config::units::format_rounded_size;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::{TableId, TokenRanges};
 
 use crate::context::BackupContext;
@@ -30,11 +30,11 @@ pub(crate) fn plan_steps(
     members: Vec<Arc<Member>>,
     source: &SourceId,
     plan: &RestorePlan,
-    archived_bytes: &SortedMap<u32, u64>,
+    archived_bytes: &BTreeMap<u32, u64>,
 ) -> Vec<(Arc<Member>, MeasureStep)> {
     let ids = plan.sources.iter().map(|table| table.id.0);
     let tables = ids.map(|id| (id, archived_bytes.get(&id).copied().unwrap_or(0))).collect();
-    let step = MeasureStep { source: source.clone(), tables, ranges: SortedMap::new() };
+    let step = MeasureStep { source: source.clone(), tables, ranges: BTreeMap::new() };
     let mut steps: Vec<_> = members.into_iter().map(|member| (member, step.clone())).collect();
     for (name, keyspace) in &plan.keyspaces {
         let placement = Placement::new(state, keyspace, &HostId::NIL);

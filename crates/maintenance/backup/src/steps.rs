@@ -4,6 +4,7 @@
 //! each response carries that task's status. Steps are idempotent: a node that has restarted simply
 //! begins again. A node cancels a step that is no longer polled.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,7 +19,6 @@ use helenus_jobs::task::{Task, TaskStatus};
 use helenus_jobs::{Job, Next, PolledJobs, Retry};
 use helenus_platform::BoxError;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
 
@@ -149,7 +149,7 @@ impl fmt::Display for NodeFailure {
 
 /// Returns a line for each distinct error, after the nodes that had it.
 pub(crate) fn describe_failures(failures: &[NodeFailure]) -> String {
-    let mut nodes_by_error = SortedMap::<&str, Vec<String>>::new();
+    let mut nodes_by_error = BTreeMap::<&str, Vec<String>>::new();
     for NodeFailure { member, error, .. } in failures {
         nodes_by_error.entry(error).or_default().push(member.internode_address.to_string());
     }
@@ -262,7 +262,7 @@ struct StepDriver<'a> {
     id: u64,
     is_aborted: AtomicBool,
     /// The latest status of each node, by address.
-    statuses: Mutex<SortedMap<String, StepProgress>>,
+    statuses: Mutex<BTreeMap<String, StepProgress>>,
 }
 
 /// Runs `step_for(index)` on each member and waits for all of them, renewing `lease` meanwhile.

@@ -4,6 +4,7 @@
 mod cloud;
 mod directory;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +12,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::BoxFuture;
 
 pub(crate) use directory::DirectoryStore;
@@ -68,8 +68,8 @@ pub(crate) trait Store: Send + Sync {
 
 impl dyn Store + '_ {
     /// Returns the key and size of every object below `dir`, at any depth.
-    pub(crate) async fn list(&self, dir: &str) -> Result<SortedMap<String, u64>> {
-        let mut objects = SortedMap::new();
+    pub(crate) async fn list(&self, dir: &str) -> Result<BTreeMap<String, u64>> {
+        let mut objects = BTreeMap::new();
         let mut visit = |key: String, bytes: u64| {
             objects.insert(key, bytes);
         };

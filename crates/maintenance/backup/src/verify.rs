@@ -1,11 +1,11 @@
 //! Opens the coordinator's source on each node, and verifies it.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::Crc32;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::io_budget::Work;
 use helenus_storage::model::{LogPosition, TableId};
 
@@ -142,7 +142,7 @@ struct Damage<'a> {
     files: Vec<(SourceFile<'a>, BackupError)>,
     chunks: Vec<(&'a Chunk, BackupError)>,
     /// The size of the mutations up to the moment in the other chunks, by table id.
-    archived_bytes: SortedMap<u32, u64>,
+    archived_bytes: BTreeMap<u32, u64>,
 }
 
 /// Reads and checks `share`, and keeps its intact objects in `held`.

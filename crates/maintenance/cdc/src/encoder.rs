@@ -1,5 +1,6 @@
 //! Converts a mutation of a base table to rows of its change log (docs/build/cdc.md).
 
+use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,7 +10,6 @@ use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, order, partition_key};
 use helenus_cluster::state::ClusterState;
 use helenus_platform::codec::Put;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_replica::outbox::OutboxEntry;
 use helenus_schema::cdc::{CdcRole, ChangeColumns, LogColumn};
 use helenus_schema::{Column, Table};
@@ -65,7 +65,7 @@ pub(crate) struct LogSchema {
     /// The generation before any truncation. Entries of an older one belong to an earlier log.
     pub(crate) first_generation: u64,
     id_key: [u8; 16],
-    columns: SortedMap<ColumnId, ColumnMapping>,
+    columns: BTreeMap<ColumnId, ColumnMapping>,
 }
 
 impl LogSchema {
@@ -369,7 +369,7 @@ fn split_row<'a>(
     // `None` stands for the row's liveness. The sort is stable, which keeps the column order.
     let mut items: SmallVec<_, 8> = inserted.map(|group| (group, None)).into_iter().collect();
     items.extend(entries.iter().map(|entry| (group(entry), Some(*entry))));
-    items.sort_indirect_by_key(|(group, _)| *group);
+    items.sort_by_key(|(group, _)| *group);
     for items in items.chunk_by(|a, b| a.0 == b.0) {
         let Some(((timestamp, lifetime), first)) = items.first().copied() else {
             debug_assert!(false, "a chunk is never empty");
@@ -436,7 +436,7 @@ fn push_shards(map: &mut CollectionBuffer, cell: &Cell<'_>) -> Result<()> {
         (id.to_be_bytes(), shard)
     };
     let mut shards: Vec<_> = counter::shards(cell.value)?.map(with_id).collect();
-    shards.sort_indirect_by(|a, b| order::compare(&CqlType::Uuid, &a.0, &b.0));
+    shards.sort_by(|a, b| order::compare(&CqlType::Uuid, &a.0, &b.0));
     for (id, shard) in shards {
         let mut tuple = CollectionBuffer::default();
         tuple.push(&[&shard.clock.to_be_bytes(), &shard.count.to_be_bytes()]);

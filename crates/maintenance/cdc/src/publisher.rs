@@ -4,7 +4,7 @@
 //! *defer* it, and publish it only if no peer reports having done so. An entry is deleted only after
 //! its change is in the log at QUORUM, so timing affects duplicates but never completeness.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,6 @@ use futures_util::future::try_join_all;
 use helenus_cluster::placement::{NodeIndex, Placement};
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::{LocalServices, WriteOptions};
-use helenus_platform::collections::SortedMap;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::signal::any_notified;
@@ -75,7 +74,7 @@ struct Batch {
     generation: u64,
     first_captured_micros: Option<i64>,
     /// The published changes that each replica, including this one, has captured.
-    published: SortedMap<NodeIndex, Vec<ChangeId>>,
+    published: BTreeMap<NodeIndex, Vec<ChangeId>>,
     deferred: Vec<ChangeId>,
 }
 
@@ -315,7 +314,7 @@ impl BatchReader {
         let mut batch = Batch::default();
         let mut entry_count = 0;
         let mut result = Ok(());
-        let mut is_up = SortedMap::new();
+        let mut is_up = BTreeMap::new();
         let queue = QueueId::changes(schema.base.id);
         (batch.end, batch.position) =
             service.outbox.read(queue, range.clone(), |sequence, entry| {
@@ -368,7 +367,7 @@ impl BatchReader {
         &mut self,
         encoder: &mut Encoder<'_>,
         batch: &mut Batch,
-        is_up: &mut SortedMap<NodeIndex, bool>,
+        is_up: &mut BTreeMap<NodeIndex, bool>,
         sequence: Sequence,
         entry: &OutboxEntry<'_>,
     ) -> Result<()> {

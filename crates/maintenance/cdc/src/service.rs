@@ -1,5 +1,6 @@
 //! The [`CdcService`]: runs a task for each queue of the outbox, and handles messages from peers.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,6 @@ use helenus_coordinator::{Coordinator, LocalServices};
 use helenus_internode::{Failure, VerbRegistry};
 use helenus_jobs::task::TaskRegistry;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::{Outbox, QueueId, Watermark};
@@ -41,7 +41,7 @@ pub struct CdcService {
     pub(crate) events_published: Arc<Counter>,
     failures: Arc<Counter>,
     /// The capture time of the oldest change that each table's publisher is working on.
-    backlogs: Arc<Mutex<SortedMap<TableId, i64>>>,
+    backlogs: Arc<Mutex<BTreeMap<TableId, i64>>>,
     pub(crate) stalls: Stalls,
     /// The outcome of this node's last shutdown.
     recovery: Recovery,
@@ -57,7 +57,7 @@ impl CdcService {
         recovery: Recovery,
         registry: &Registry,
     ) -> Arc<CdcService> {
-        let backlogs = Arc::<Mutex<SortedMap<TableId, i64>>>::default();
+        let backlogs = Arc::<Mutex<BTreeMap<TableId, i64>>>::default();
         let clock = local.clock.clone();
         let oldest = backlogs.clone();
         registry.callback(
@@ -140,7 +140,7 @@ impl CdcService {
                 );
             }
         }
-        let mut running = SortedSet::new();
+        let mut running = BTreeSet::new();
         let mut tasks = FuturesUnordered::new();
         let mut schema_epoch = None;
         let must_record = self.recovery > Recovery::Clean && metadata.schema().has_change_logs();

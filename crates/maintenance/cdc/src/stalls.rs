@@ -1,10 +1,10 @@
 //! Explains why queues are not being processed, as one wait for the whole node.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helenus_jobs::Wait;
 use helenus_jobs::task::TaskRegistry;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
 use helenus_replica::outbox::QueueId;
@@ -18,7 +18,7 @@ const REMEDY: &str = "captured changes are kept until they are published. To dis
 /// The queues whose last attempt has failed, with the reasons.
 #[derive(Default)]
 pub(crate) struct Stalls {
-    reasons: Mutex<SortedMap<QueueId, String>>,
+    reasons: Mutex<BTreeMap<QueueId, String>>,
     signal: Signal,
 }
 

@@ -4,9 +4,10 @@
 //! It then drops columns with their original timestamps, and adds some of them again.
 //! ScyllaDB omits the types, and gives each index a directory and a script of its own.
 
+use std::collections::BTreeMap;
+
 use cql_lite::ast::{QualifiedName, Statement, TableAlteration, TableOption};
 use cql_lite::parser::parse_statements;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::Meter;
 use helenus_query::ddl::{self, DdlContext, DdlPlan};
 use helenus_request::guardrails::GuardrailConfig;
@@ -63,7 +64,7 @@ pub(crate) fn plan_and_apply(
         keyspace: Some(keyspace),
         now: 0,
         uuid: [0; 16],
-        datacenters: &SortedMap::new(),
+        datacenters: &BTreeMap::new(),
         is_single_copy: false,
         limits: &GuardrailConfig::default(),
         dialect: Default::default(),
@@ -204,7 +205,7 @@ impl Script {
 /// Declares each column that is dropped and added again with its final type and kind. ScyllaDB lets
 /// the type change, and does not record that a dropped column was static.
 fn declare_added_columns(statements: &mut [Statement]) {
-    let mut added = SortedMap::new();
+    let mut added = BTreeMap::new();
     for statement in statements.iter() {
         if let Statement::AlterTable(alter) = statement
             && let TableAlteration::Add { columns, .. } = &alter.alteration

@@ -12,11 +12,11 @@
 //!
 //! [`manager`] reads the layout of ScyllaDB Manager.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use helenus_backup::describe_invalid_json;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, Entry, LOST_AND_FOUND};
 use helenus_platform::open_files::is_descriptor_shortage;
 use serde::Deserialize;
@@ -103,7 +103,7 @@ impl SnapshotManifest {
 /// Returns the table directories at or below `options.directories`, ordered by path.
 pub(crate) fn find(disk: &dyn Disk, options: &ImportOptions) -> Result<Sources> {
     let tag = options.snapshot.as_deref();
-    let mut found = SortedMap::new();
+    let mut found = BTreeMap::new();
     let mut manager_dirs = Vec::new();
     for root in &options.directories {
         let mut search = Search::new(disk, tag);
@@ -168,7 +168,7 @@ struct Search<'a> {
     disk: &'a dyn Disk,
     tag: Option<&'a str>,
     /// The snapshots that were skipped.
-    other_tags: SortedSet<String>,
+    other_tags: BTreeSet<String>,
     found: Vec<TableDirectory>,
     /// The directories whose files only the manifests of ScyllaDB Manager can select.
     manager_dirs: Vec<PathBuf>,
@@ -176,7 +176,7 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     fn new(disk: &'a dyn Disk, tag: Option<&'a str>) -> Self {
-        let other_tags = SortedSet::new();
+        let other_tags = BTreeSet::new();
         Search { disk, tag, other_tags, found: Vec::new(), manager_dirs: Vec::new() }
     }
 
@@ -248,7 +248,7 @@ impl<'a> Search<'a> {
             sstables.extend(Descriptor::open(self.disk, dir, &entry.name)?);
         }
         // Two files identify each SSTable, so that one that lacks either is reported.
-        sstables.sort_indirect();
+        sstables.sort();
         sstables.dedup();
         self.check_manifest(dir, &sstables)?;
         Ok(sstables)
@@ -270,7 +270,7 @@ impl<'a> Search<'a> {
             let error = describe_invalid_json(&error);
             ImportError::Rejected(format!("a snapshot's manifest is invalid ({error}): {remedy}"))
         })?;
-        let present: SortedSet<&str> = sstables.iter().map(|input| input.name.as_str()).collect();
+        let present: BTreeSet<&str> = sstables.iter().map(|input| input.name.as_str()).collect();
         let mut missing = match manifest.data_files() {
             Some(files) => files,
             // ScyllaDB may omit an empty list.

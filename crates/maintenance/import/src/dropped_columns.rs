@@ -3,12 +3,12 @@
 //! Most releases omit the drops from `schema.cql` (scylladb#13350), and a table's own files do not
 //! record them. Without its drop, a column that was added again would show its old values.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use cql_lite::types::CqlType;
 use cql_lite::types::key::clustering::{self, KeyColumn};
 use helenus_platform::codec::Reader;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_query::ddl::without_user_types;
 use helenus_schema::{Column, DroppedColumn, Table};
@@ -27,14 +27,14 @@ const DEFINITION: &str = "CREATE TABLE source.dropped_columns (
 const BYTES_MAX: u64 = 16 << 20;
 
 /// The timestamp of the latest drop of each column of a table.
-pub(crate) type Drops = SortedMap<String, i64>;
+pub(crate) type Drops = BTreeMap<String, i64>;
 /// The drops that one node records, by keyspace and table.
-type NodeDrops = SortedMap<(String, String), Drops>;
+type NodeDrops = BTreeMap<(String, String), Drops>;
 
 /// Reads each node's drops once.
 #[derive(Default)]
 pub(crate) struct DropCache {
-    nodes: SortedMap<PathBuf, NodeDrops>,
+    nodes: BTreeMap<PathBuf, NodeDrops>,
     /// The directories that a backup has listed. They apply to all its tables.
     listed: Vec<PathBuf>,
 }
@@ -90,7 +90,7 @@ fn read_node(disk: &dyn Disk, dir: &Path, sstables: Vec<Descriptor>) -> Result<N
         ImportError::Rejected(format!("cannot read the source's dropped columns: {path} {error}"))
     };
     let mut remaining_bytes = BYTES_MAX;
-    let mut keyspaces: SortedMap<String, Vec<Partition>> = SortedMap::new();
+    let mut keyspaces: BTreeMap<String, Vec<Partition>> = BTreeMap::new();
     for input in sstables {
         let partitions = sstable::read(disk, &input, &table, &mut remaining_bytes);
         for partition in partitions.map_err(|error| unreadable(&input.data_path(), error))? {
@@ -112,8 +112,8 @@ fn read_node(disk: &dyn Disk, dir: &Path, sstables: Vec<Descriptor>) -> Result<N
 fn merge(
     versions: &[Partition],
     time_column: ColumnId,
-) -> Result<SortedMap<String, Drops>, SsTableError> {
-    let mut newest = SortedMap::new();
+) -> Result<BTreeMap<String, Drops>, SsTableError> {
+    let mut newest = BTreeMap::new();
     for (position, row) in versions.iter().flat_map(|version| &version.rows) {
         for entry in RowRef::parse(row)?.entries() {
             if let Entry::Cell(cell) = entry?
@@ -125,7 +125,7 @@ fn merge(
         }
     }
     let key_columns = [KeyColumn { ty: &CqlType::Text, descending: false }; 2];
-    let mut tables: SortedMap<String, Drops> = SortedMap::new();
+    let mut tables: BTreeMap<String, Drops> = BTreeMap::new();
     for (position, cell) in newest {
         let mut is_deleted = cell.is_tombstone();
         for version in versions {
@@ -155,7 +155,7 @@ pub(crate) fn apply(disk: &dyn Disk, drops: Drops, sstables: &[Descriptor], tabl
     }
     // The conversion reports an SSTable whose header is unreadable.
     let headers = sstables.iter().filter_map(|input| input.columns(disk).ok());
-    let mut stored = SortedMap::new();
+    let mut stored = BTreeMap::new();
     for columns in headers {
         stored.extend(columns);
     }

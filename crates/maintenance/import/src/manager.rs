@@ -13,10 +13,10 @@
 //! manifests decide what is read. A backup that uploads another file under an existing name first
 //! appends its own tag to the name of the old one.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use helenus_backup::describe_invalid_json;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, Entry};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -138,8 +138,8 @@ pub(crate) fn find(disk: &dyn Disk, dirs: &[PathBuf], tag: Option<&str>) -> Resu
         tag,
         dirs,
         unused_dirs: dirs.iter().collect(),
-        tables: SortedMap::new(),
-        omitted: SortedSet::new(),
+        tables: BTreeMap::new(),
+        omitted: BTreeSet::new(),
         schema_file: None,
         dropped_columns: Vec::new(),
     };
@@ -166,14 +166,14 @@ pub(crate) fn find(disk: &dyn Disk, dirs: &[PathBuf], tag: Option<&str>) -> Resu
 /// Returns all nodes of the cluster whose files are in `dirs`. Its data centers may have separate
 /// roots.
 fn list_cluster(disk: &dyn Disk, dirs: &[PathBuf]) -> Result<Vec<Node>> {
-    let mut roots = SortedSet::new();
+    let mut roots = BTreeSet::new();
     for dir in dirs {
         roots.extend(root(disk, dir)?);
     }
     let mut nodes = Vec::new();
     for root in roots {
         // An incomplete copy may lack a node on either side.
-        let mut paths = SortedSet::new();
+        let mut paths = BTreeSet::new();
         paths.extend(list_nodes(disk, &root.join("meta"))?);
         paths.extend(list_nodes(disk, &root.join("sst"))?);
         for path in paths {
@@ -222,7 +222,7 @@ fn list_nodes(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
 /// The newest backup is no safe default. It may cover other keyspaces than the one before, and a
 /// repeated import could find a newer one.
 fn choose_tag<'a>(nodes: &'a [Node], wanted: Option<&str>) -> Result<&'a str> {
-    let tags: SortedSet<&str> = nodes.iter().flat_map(Node::tags).collect();
+    let tags: BTreeSet<&str> = nodes.iter().flat_map(Node::tags).collect();
     let is_only = wanted.is_none() && tags.len() == 1;
     if let Some(tag) = tags.iter().find(|tag| is_only || Some(**tag) == wanted) {
         return Ok(tag);
@@ -247,9 +247,9 @@ struct Backup<'a> {
     dirs: &'a [PathBuf],
     unused_dirs: Vec<&'a PathBuf>,
     /// The SSTables of all nodes, by keyspace, table and id.
-    tables: SortedMap<(String, String, String), TableDirectory>,
+    tables: BTreeMap<(String, String, String), TableDirectory>,
     /// The keyspaces and tables that have files outside `dirs`.
-    omitted: SortedSet<(String, String)>,
+    omitted: BTreeSet<(String, String)>,
     schema_file: Option<PathBuf>,
     dropped_columns: Vec<(PathBuf, Vec<Descriptor>)>,
 }
@@ -314,7 +314,7 @@ impl Backup<'_> {
             let length = self.disk.open_regular(&path).and_then(|file| file.len());
             Ok((*stored, length.map_err(ImportError::io("read", &path))?))
         };
-        let mut sstables: SortedMap<&str, Descriptor> = SortedMap::new();
+        let mut sstables: BTreeMap<&str, Descriptor> = BTreeMap::new();
         let mut total_bytes = 0_u64;
         for file in entry.files.iter().flatten() {
             let (stored, bytes) = size(file)?;
@@ -368,8 +368,8 @@ impl Backup<'_> {
 
 /// Maps each original file name to the one of `names` that held it in the backup `tag`: the
 /// earliest that a later backup has renamed, or else the one that was never renamed.
-fn versions<'a>(names: &'a [String], tag: &str) -> SortedMap<&'a str, &'a str> {
-    let mut versions = SortedMap::new();
+fn versions<'a>(names: &'a [String], tag: &str) -> BTreeMap<&'a str, &'a str> {
+    let mut versions = BTreeMap::new();
     for name in names {
         let versioned = name.rsplit_once('.').filter(|(_, suffix)| suffix.starts_with("sm_"));
         if versioned.is_some_and(|(_, renamed_by)| renamed_by <= tag) {
@@ -386,8 +386,8 @@ fn versions<'a>(names: &'a [String], tag: &str) -> SortedMap<&'a str, &'a str> {
 
 /// Gives each table the statements that its snapshot would have in `schema.cql`.
 fn add_scripts(tables: &mut [TableDirectory], path: &Path, rows: Vec<SchemaRow>) {
-    let mut types: SortedMap<String, String> = SortedMap::new();
-    let mut statements = SortedMap::new();
+    let mut types: BTreeMap<String, String> = BTreeMap::new();
+    let mut statements = BTreeMap::new();
     // A CDC log has an ALTER TABLE, or a comment.
     for row in rows.into_iter().filter(|row| row.cql_stmt.trim_start().starts_with("CREATE")) {
         let [keyspace, name] = [&row.keyspace, &row.name].map(|name| name.replace('"', ""));

@@ -1,5 +1,6 @@
 //! Groups the directories by their target table, and determines each table's definition.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -7,7 +8,6 @@ use cql_lite::types::names::maybe_quote;
 use helenus_backup::check_columns;
 use helenus_backup::manifest::Manifest;
 use helenus_cluster::state::ClusterState;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::disk::Disk;
 use helenus_schema::{
     FIRST_USER_KEYSPACE_ID, FIRST_USER_TABLE_ID, Keyspace, KeyspaceKind, Schema, Table,
@@ -70,7 +70,7 @@ impl ImportPlan {
         }
         let keyspaces = plan.keyspaces(disk, schema, &groups, options)?;
         let mut drop_cache = DropCache::new(disk, sources.dropped_columns)?;
-        let mut originals = SortedMap::new();
+        let mut originals = BTreeMap::new();
         for (id, (original, group)) in (FIRST_USER_TABLE_ID..).zip(groups) {
             let (keyspace, name) = target_name(&original, options);
             if let Some(other) =
@@ -128,8 +128,8 @@ impl ImportPlan {
         dirs: Vec<TableDirectory>,
         cluster: &Schema,
         options: &ImportOptions,
-    ) -> Result<SortedMap<Name, TableDirectories>> {
-        let mut groups: SortedMap<Name, TableDirectories> = SortedMap::new();
+    ) -> Result<BTreeMap<Name, TableDirectories>> {
+        let mut groups: BTreeMap<Name, TableDirectories> = BTreeMap::new();
         let mut indexes = Vec::new();
         for TableDirectory { path, name, table_id, schema, sstables } in dirs {
             let (script_path, schema) = schema.unzip();
@@ -254,10 +254,10 @@ impl ImportPlan {
         &mut self,
         disk: &dyn Disk,
         cluster: &Schema,
-        groups: &SortedMap<Name, TableDirectories>,
+        groups: &BTreeMap<Name, TableDirectories>,
         options: &ImportOptions,
-    ) -> Result<SortedMap<String, Schema>> {
-        let mut collected: SortedMap<&String, UserTypes> = SortedMap::new();
+    ) -> Result<BTreeMap<String, Schema>> {
+        let mut collected: BTreeMap<&String, UserTypes> = BTreeMap::new();
         for ((keyspace, _), group) in groups.iter().filter(|(_, group)| !group.scripts.is_empty()) {
             let types = collected.entry(keyspace).or_default();
             for (_, script) in &group.scripts {
@@ -268,7 +268,7 @@ impl ImportPlan {
                 types.add_stored(&ty);
             }
         }
-        let mut schemas = SortedMap::new();
+        let mut schemas = BTreeMap::new();
         for (keyspace, types) in collected {
             let (target, _) = target_name(&(keyspace.clone(), String::new()), options);
             let target = cluster.keyspace(&target).into_iter();
@@ -330,7 +330,7 @@ impl ImportPlan {
     pub(crate) fn add_definitions(&self, manifest: &mut Manifest, state: &ClusterState) {
         let tables = self.definitions();
         let mut names: Vec<&String> = tables.iter().map(|table| &table.keyspace).collect();
-        names.sort_indirect();
+        names.sort();
         names.dedup();
         for (id, name) in (FIRST_USER_KEYSPACE_ID..).zip(names) {
             let options = placeholder_options();
@@ -369,7 +369,7 @@ fn kind_in_cluster(name: &Name, cluster: &Schema, options: &ImportOptions) -> Sc
 fn identify(disk: &dyn Disk, sstables: &[Descriptor]) -> [u8; 16] {
     let describe = |input: &Descriptor| format!("{:?}", (input.data_bytes, input.checksums(disk)));
     let mut inputs: Vec<String> = sstables.iter().map(describe).collect();
-    inputs.sort_indirect();
+    inputs.sort();
     XxHash3_128::oneshot(inputs.concat().as_bytes()).to_be_bytes()
 }
 

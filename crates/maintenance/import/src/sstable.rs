@@ -24,6 +24,7 @@ mod scylla;
 mod statistics;
 mod vint;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -31,7 +32,6 @@ use cql_lite::types::CqlType;
 use helenus_backup::manifest::FileEntry;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::crc32;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_schema::{ColumnKind, Table};
 
@@ -155,10 +155,10 @@ impl Descriptor {
     pub(crate) fn columns(
         &self,
         disk: &dyn Disk,
-    ) -> Result<SortedMap<String, (ColumnKind, CqlType)>> {
+    ) -> Result<BTreeMap<String, (ColumnKind, CqlType)>> {
         let statistics = self.read_statistics(disk)?;
         let Header { statics, regulars, .. } = Header::decode(&statistics, self.version(disk)?)?;
-        let mut columns = SortedMap::new();
+        let mut columns = BTreeMap::new();
         for (kind, stored) in [(ColumnKind::Static, statics), (ColumnKind::Regular, regulars)] {
             for (name, class) in stored {
                 columns.insert(name.to_owned(), (kind, layout::parse_type(class)?));

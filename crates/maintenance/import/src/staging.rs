@@ -9,13 +9,13 @@
 //! The manifest exists from the start, so that a restart keeps the directory and
 //! `helenus clearsnapshot` removes it.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAME};
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_schema::Table;
@@ -125,7 +125,7 @@ impl Staging {
     /// Removes unfinished conversions and those of other inputs. Returns the bytes freed.
     fn remove_unused(&self, conversions: &[Conversion<'_>]) -> Result<u64> {
         let complete = conversions.iter().filter(|conversion| conversion.files.is_some());
-        let used: SortedSet<&String> = complete.map(|conversion| &conversion.fingerprint).collect();
+        let used: BTreeSet<&String> = complete.map(|conversion| &conversion.fingerprint).collect();
         let root = self.converted_dir();
         let mut freed_bytes = 0;
         for entry in self.disk.list(&root).map_err(ImportError::io("list", &root))? {

@@ -4,12 +4,12 @@
 //! omits all. They come from another table's script, else from the target keyspace, else from the
 //! headers of the SSTables.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::ast::Statement;
 use cql_lite::types::names::{maybe_quote, maybe_quote_type};
 use cql_lite::types::{CqlType, UdtType};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::Schema;
 
 use crate::definition::{self, Script};
@@ -17,12 +17,12 @@ use crate::definition::{self, Script};
 #[derive(Default)]
 pub(crate) struct UserTypes {
     /// The statements of the scripts, by type name.
-    scripted: SortedMap<String, Statement>,
+    scripted: BTreeMap<String, Statement>,
     /// The version with the most fields of each type in a header.
-    stored: SortedMap<String, Arc<UdtType>>,
+    stored: BTreeMap<String, Arc<UdtType>>,
     /// The types of which another header has as many fields under other names. Headers do not
     /// record which of them is newer.
-    renamed: SortedSet<String>,
+    renamed: BTreeSet<String>,
 }
 
 impl UserTypes {

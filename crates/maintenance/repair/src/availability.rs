@@ -7,6 +7,7 @@
 //! A replica with a full disk still takes part in a repair among all replicas, because it can purge
 //! nothing without one. Other repairs omit it.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -14,7 +15,6 @@ use futures_util::future::{Either, join_all, select};
 use helenus_cluster::health::Condition;
 use helenus_gossip::HostId;
 use helenus_internode::RequestError;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::signal::Signal;
 use helenus_replica::failure::EPOCH_BEHIND;
 use parking_lot::Mutex;
@@ -36,7 +36,7 @@ const LAG_PENALTY: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct UnresponsivePeers {
     /// The monotonic time from which a successful ping removes each peer.
-    probe_from: Mutex<SortedMap<HostId, Duration>>,
+    probe_from: Mutex<BTreeMap<HostId, Duration>>,
     pub(super) changed: Signal,
 }
 

@@ -21,7 +21,6 @@ use std::time::Duration;
 use futures_util::future::{join, try_join_all};
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::io_budget::Work;
 use helenus_schema::Table;
 use helenus_storage::model::TokenRanges;
@@ -262,7 +261,7 @@ impl Comparison<'_> {
             }
         }
         leaves.append(&mut parents);
-        leaves.sort_indirect_by(|first, second| first.span.cmp(&second.span));
+        leaves.sort_by(|first, second| first.span.cmp(&second.span));
         Ok(leaves)
     }
 

@@ -3,13 +3,13 @@
 //! A job with more than about a gigabyte has one table and one range. It is compared and recorded
 //! in *parts* of that size.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helenus_cluster::change::FullRepair;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::Keyspace;
 use helenus_storage::model::{TableId, Token, TokenRanges};
 
@@ -58,7 +58,7 @@ pub(super) struct RepairJob {
     /// Sorted and disjoint.
     pub(super) tokens: Vec<Tokens>,
     /// The natural and pending replicas, including this node.
-    pub(super) replicas: SortedSet<HostId>,
+    pub(super) replicas: BTreeSet<HostId>,
 }
 
 impl RepairJob {
@@ -120,7 +120,7 @@ impl RepairJob {
         state: &ClusterState,
     ) -> (Vec<RepairJob>, Option<i64>) {
         let table = self.oldest_table();
-        let mut groups: SortedMap<(Option<i64>, bool), Vec<Tokens>> = SortedMap::new();
+        let mut groups: BTreeMap<(Option<i64>, bool), Vec<Tokens>> = BTreeMap::new();
         let mut fully_repaired_at = None;
         let pieces = self.tokens.iter().flat_map(|range| state.repairs.pieces(table, *range));
         for (first, last, full_repair) in pieces {
@@ -189,7 +189,7 @@ pub(super) fn jobs(
     ranges: &[ReplicatedRange],
 ) -> Vec<RepairJob> {
     // A job records one time for all its ranges, which the lowest Paxos bound holds back.
-    let mut groups: SortedMap<(SortedSet<HostId>, i64), Vec<Tokens>> = SortedMap::new();
+    let mut groups: BTreeMap<(BTreeSet<HostId>, i64), Vec<Tokens>> = BTreeMap::new();
     for range in ranges {
         let replicas = range.natural.iter().chain(&range.pending).copied().collect();
         groups.entry((replicas, range.paxos_bound)).or_default().push(range.tokens);

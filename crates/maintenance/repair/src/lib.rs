@@ -35,6 +35,7 @@ mod state_file;
 pub mod streaming;
 mod table_ranges;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,7 +53,6 @@ use helenus_internode::{Encoded, Internode, Payload, Rpc, Target};
 use helenus_jobs::activity::{Activity, ActivityLog};
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::BoxFuture;
@@ -108,7 +108,7 @@ pub struct RepairScope {
     /// Limits the repair to the ring range `(start, end]`, which may wrap around.
     pub token_range: Option<(i64, i64)>,
     /// Limits the repair to these replicas and this node.
-    pub hosts: Option<SortedSet<HostId>>,
+    pub hosts: Option<BTreeSet<HostId>>,
     /// Omits the replicas that are not [available](RepairService::is_available) instead of failing.
     pub force: bool,
     /// Compares all data, even what an earlier repair has covered.
@@ -229,7 +229,7 @@ pub struct RepairService {
     /// The highest of this node's sequence numbers that a peer has reported.
     reported_sequence: AtomicU64,
     sequence_reported: Signal,
-    first_seen: Mutex<SortedMap<TableId, FirstSeen>>,
+    first_seen: Mutex<BTreeMap<TableId, FirstSeen>>,
     unresponsive: UnresponsivePeers,
 }
 
@@ -376,9 +376,9 @@ impl RepairService {
 
     /// Returns the repair age of each member that shares a range with another replica, or only that
     /// of `member`.
-    pub fn repair_ages(&self, member: Option<HostId>) -> SortedMap<HostId, RepairAge> {
+    pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
         let state = self.metadata().state();
-        let mut ages: SortedMap<HostId, RepairAge> = SortedMap::new();
+        let mut ages: BTreeMap<HostId, RepairAge> = BTreeMap::new();
         for keyspace in state.user_keyspaces() {
             let tables: TableSet = keyspace.stored_tables().map(|table| table.id).collect();
             for mut range in replicated_ranges(self, &state, keyspace) {
@@ -409,7 +409,7 @@ impl RepairService {
     /// Returns the repair age of each table that has more than one replica.
     pub fn table_repair_ages(&self) -> Vec<RepairAge> {
         let state = self.metadata().state();
-        let mut ages = SortedMap::new();
+        let mut ages = BTreeMap::new();
         for keyspace in state.user_keyspaces() {
             let tables: TableSet = keyspace.stored_tables().map(|table| table.id).collect();
             let ranges = replicated_ranges(self, &state, keyspace);
@@ -610,7 +610,7 @@ impl RepairService {
     fn track_tables(&self, old_schema: &Schema, schema: &Schema) {
         let at = self.now_seconds();
         let mut first_seen = self.first_seen.lock();
-        for entry in schema.tables().changes_since(old_schema.tables()) {
+        for entry in schema.changed_tables(old_schema) {
             if entry.new.is_some() {
                 first_seen.entry(*entry.key).or_insert(FirstSeen { at, is_new: true });
             }

@@ -1,9 +1,10 @@
 //! Repair requests and responses. The layout is specified in `docs/format/repair.md`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
+use std::collections::BTreeMap;
+
 use helenus_cluster::table_set::TableSet;
 use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding::{self as encoding, EncodeResult};
 use helenus_storage::model::TableId;
 use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan, UnrepairedData};
@@ -131,7 +132,7 @@ pub(super) struct Prepared {
     pub(super) started_at: i64,
     /// Omits the tables that are in the default state: complete, and empty or unchanged.
     #[cbor(n(2), decode_with = "encoding::bounded::<ITEMS_MAX, _>")]
-    pub(super) tables: SortedMap<TableId, PreparedTable>,
+    pub(super) tables: BTreeMap<TableId, PreparedTable>,
 }
 
 /// A replica's state of one table.

@@ -3,6 +3,7 @@
 //! A report is kept in the `REPAIR` file until its replica is up, and is committed then. The need
 //! for repair therefore survives restarts and the loss of the Raft majority.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use helenus_cluster::change::Change;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 
 use super::RepairService;
 use super::error::{RepairError, Result};
@@ -57,7 +57,7 @@ pub(super) async fn run(service: &RepairService) {
 
 /// Returns the hosts to report now. The leader adds the members that have left, whose hints may be
 /// lost.
-fn reportable(service: &RepairService, mut hosts: SortedSet<HostId>) -> SortedSet<HostId> {
+fn reportable(service: &RepairService, mut hosts: BTreeSet<HostId>) -> BTreeSet<HostId> {
     let state = service.metadata().state();
     let raft = service.metadata().raft_status();
     hosts.retain(|host| {
@@ -70,7 +70,7 @@ fn reportable(service: &RepairService, mut hosts: SortedSet<HostId>) -> SortedSe
     hosts
 }
 
-async fn report(service: &RepairService, hosts: &SortedSet<HostId>) -> Result<()> {
+async fn report(service: &RepairService, hosts: &BTreeSet<HostId>) -> Result<()> {
     let at = service.now_seconds();
     let plan = |_: &ClusterState| {
         Ok::<_, RepairError>(hosts.iter().map(|&host| Change::RepairNeeded { host, at }).collect())

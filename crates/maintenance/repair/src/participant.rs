@@ -1,5 +1,6 @@
 //! A replica's part in a repair: it serves the coordinator's requests and keeps no session state.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,6 @@ use helenus_cluster::placement::PlacedRange;
 use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_jobs::task::Task;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::io_budget::Work;
 use helenus_replica::failure;
@@ -181,8 +181,8 @@ impl RepairService {
         if request.will_record {
             started_at = self.engine().prepare_repair(request.tables.iter())?;
         }
-        let mut tables = SortedMap::new();
-        let mut keyspaces = SortedSet::new();
+        let mut tables = BTreeMap::new();
+        let mut keyspaces = BTreeSet::new();
         let mut late_count = 0;
         for table in request.tables.iter().filter_map(|id| state.schema.table_by_id(id)) {
             keyspaces.insert(&table.keyspace);

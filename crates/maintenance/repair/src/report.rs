@@ -1,9 +1,10 @@
 //! What `system_views.repairs` and `system_views.repair_sessions` show.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_jobs::task::TaskId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::Schema;
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 
@@ -21,9 +22,9 @@ pub struct RepairReport {
     /// The options, without the tables. A scheduled repair has the default ones.
     pub options: RepairScope,
     /// What a requested repair has planned, or a scheduled one has begun.
-    pub keyspaces: SortedMap<KeyspaceId, KeyspaceRepair>,
+    pub keyspaces: BTreeMap<KeyspaceId, KeyspaceRepair>,
     /// The inclusive ranges of each keyspace, or `None` if there are too many.
-    pub ranges: Option<SortedSet<(KeyspaceId, Token, Token)>>,
+    pub ranges: Option<BTreeSet<(KeyspaceId, Token, Token)>>,
 }
 
 /// The part of a repair that concerns one keyspace.
@@ -34,7 +35,7 @@ pub struct KeyspaceRepair {
     /// Its selected tables.
     pub tables: TableSet,
     /// The replicas that take part, including this node. Empty if no range needs a repair.
-    pub participants: SortedSet<HostId>,
+    pub participants: BTreeSet<HostId>,
 }
 
 /// The comparison of some tables and ranges among their replicas, which Cassandra calls a session.
@@ -54,17 +55,17 @@ pub struct RepairJobReport {
 
 impl RepairReport {
     pub(super) fn new(task: TaskId, schema: &Schema, mut options: RepairScope) -> RepairReport {
-        let mut keyspaces = SortedMap::new();
+        let mut keyspaces = BTreeMap::new();
         for table in std::mem::take(&mut options.tables) {
             if let Some((id, empty)) = KeyspaceRepair::containing(schema, table.id) {
                 keyspaces.entry(id).or_insert(empty).tables.insert(table.id);
             }
         }
-        RepairReport { task, options, keyspaces, ranges: Some(SortedSet::new()) }
+        RepairReport { task, options, keyspaces, ranges: Some(BTreeSet::new()) }
     }
 
     /// Adds a job that was planned from `schema`. Adding it again changes nothing.
-    pub(super) fn add_job(&mut self, schema: &Schema, job: &RepairJob, hosts: &SortedSet<HostId>) {
+    pub(super) fn add_job(&mut self, schema: &Schema, job: &RepairJob, hosts: &BTreeSet<HostId>) {
         let (id, empty) = KeyspaceRepair::of_job(schema, job);
         let keyspace = self.keyspaces.entry(id).or_insert(empty);
         keyspace.tables.insert_all(&job.tables);

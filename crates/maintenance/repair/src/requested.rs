@@ -4,7 +4,7 @@
 //! is run again after a failure, the repair history makes the finished ranges incremental. A full
 //! repair ignores that history, so it keeps a checkpoint of its own.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use helenus_cluster::state::ClusterState;
@@ -12,7 +12,6 @@ use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_storage::model::TokenRanges;
 
 use super::error::{RepairError, Result};
@@ -33,11 +32,11 @@ pub(super) struct RequestedRepair<'a> {
     pub(super) session: RepairSession<'a>,
     remaining: VecDeque<(RepairJob, RepairKind)>,
     /// The replicas of the current plan.
-    replicas: SortedSet<HostId>,
+    replicas: BTreeSet<HostId>,
     /// The replicas that were unavailable after a failure. They get no time to recover from a pause.
-    suspects: SortedSet<HostId>,
+    suspects: BTreeSet<HostId>,
     /// The replicas for which jobs of the current plan were left out, with their faults.
-    blockers: SortedMap<HostId, &'static str>,
+    blockers: BTreeMap<HostId, &'static str>,
     /// Names the tables of the first such job.
     blocked_tables: Option<String>,
 }
@@ -96,9 +95,9 @@ impl<'a> RequestedRepair<'a> {
             tables,
             session,
             remaining: VecDeque::new(),
-            replicas: SortedSet::new(),
-            suspects: SortedSet::new(),
-            blockers: SortedMap::new(),
+            replicas: BTreeSet::new(),
+            suspects: BTreeSet::new(),
+            blockers: BTreeMap::new(),
             blocked_tables: None,
         };
         repair.plan();
@@ -163,7 +162,7 @@ impl<'a> RequestedRepair<'a> {
     async fn repair(&mut self, job: &RepairJob, kind: RepairKind) -> Result<()> {
         let participants = self.participants(job);
         let faults = participants.iter().filter_map(|host| Some((*host, self.fault(host)?)));
-        let mut faults: SortedMap<HostId, &'static str> = faults.collect();
+        let mut faults: BTreeMap<HostId, &'static str> = faults.collect();
         if faults.is_empty() {
             return self.session.repair(job, &participants, kind).await.map(drop);
         }
@@ -173,7 +172,7 @@ impl<'a> RequestedRepair<'a> {
         Ok(())
     }
 
-    fn participants(&self, job: &RepairJob) -> SortedSet<HostId> {
+    fn participants(&self, job: &RepairJob) -> BTreeSet<HostId> {
         let is_selected = |host: &HostId| {
             self.scope.hosts.as_ref().is_none_or(|hosts| hosts.contains(host))
                 && (!self.scope.force || self.service.is_available(host))

@@ -5,6 +5,7 @@
 //! Each node runs one throttled session at a time. Due times derive from the replicated repair
 //! history, so a restart or a ring change repeats at most the part that was being compared.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,6 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::io_budget::Work;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
@@ -64,7 +64,7 @@ struct JobHistory {
     completed_run: Option<Duration>,
     /// The participants of the last successful run, and the reports of missed writes that it
     /// covered.
-    synchronized: Option<(SortedSet<HostId>, Arc<ReplicaRepairs>)>,
+    synchronized: Option<(BTreeSet<HostId>, Arc<ReplicaRepairs>)>,
 }
 
 impl Default for JobHistory {
@@ -96,7 +96,7 @@ struct Blockage {
 pub(super) struct Scheduler<'a> {
     service: &'a Arc<RepairService>,
     /// A job whose tables, ranges or replicas change starts afresh.
-    history: SortedMap<RepairJob, JobHistory>,
+    history: BTreeMap<RepairJob, JobHistory>,
     blockage: Option<Blockage>,
     /// Those of the last plan.
     inputs: PlanInputs,
@@ -173,11 +173,11 @@ impl<'a> Scheduler<'a> {
             return Plan::default();
         }
         let jobs = self.coordinated_jobs(state);
-        let current: SortedSet<&RepairJob> = jobs.iter().map(|(job, _)| job).collect();
+        let current: BTreeSet<&RepairJob> = jobs.iter().map(|(job, _)| job).collect();
         self.history.retain(|job, _| current.contains(job));
         let departed = departed_members(state);
         let mut candidates = Vec::new();
-        let mut blockers = SortedMap::new();
+        let mut blockers = BTreeMap::new();
         for (job, period) in jobs {
             let live = self.available_replicas(&job);
             let down: Vec<HostId> =
@@ -202,7 +202,7 @@ impl<'a> Scheduler<'a> {
             }
             candidates.push((due_in, can_join, job));
         }
-        candidates.sort_indirect_by(|first, second| first.0.total_cmp(&second.0));
+        candidates.sort_by(|first, second| first.0.total_cmp(&second.0));
         let can_record = service.metadata().raft_status().leader.is_some();
         let is_due = candidates.first().is_some_and(|(due_in, ..)| *due_in <= 0.0);
         self.report_blockage(&blockers, is_due && !can_record);
@@ -232,7 +232,7 @@ impl<'a> Scheduler<'a> {
             if ranges.is_empty() {
                 continue;
             }
-            let mut by_period: SortedMap<Duration, TableSet> = SortedMap::new();
+            let mut by_period: BTreeMap<Duration, TableSet> = BTreeMap::new();
             for table in keyspace.stored_tables() {
                 by_period.entry(self.period(table)).or_default().insert(table.id);
             }
@@ -251,7 +251,7 @@ impl<'a> Scheduler<'a> {
         available.or_else(|| replicas.iter().find(|host| self.service.can_take_part(host))).copied()
     }
 
-    fn available_replicas(&self, job: &RepairJob) -> SortedSet<HostId> {
+    fn available_replicas(&self, job: &RepairJob) -> BTreeSet<HostId> {
         job.replicas.iter().copied().filter(|host| self.service.is_available(host)).collect()
     }
 
@@ -288,7 +288,7 @@ impl<'a> Scheduler<'a> {
         &self,
         state: &ClusterState,
         job: &RepairJob,
-        live: &SortedSet<HostId>,
+        live: &BTreeSet<HostId>,
         departed: &[HostId],
     ) -> bool {
         let first_seen = self.service.first_seen(job.oldest_table());
@@ -308,7 +308,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Shows and logs what due repairs wait for. `blockers` has a table for each down replica.
-    fn report_blockage(&mut self, blockers: &SortedMap<HostId, String>, lacks_leader: bool) {
+    fn report_blockage(&mut self, blockers: &BTreeMap<HostId, String>, lacks_leader: bool) {
         let service = self.service;
         let now = self.now();
         let mut reasons = Vec::new();

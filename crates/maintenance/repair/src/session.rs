@@ -14,6 +14,7 @@
 //! time of the job's first `Prepare`, so their records merge into one. An earlier time is always
 //! safe, because it promises less.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +26,6 @@ use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_jobs::activity::{ActivityGuard, ActivityState};
 use helenus_jobs::task::Task;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::Table;
 use helenus_storage::UnrepairedData;
 use helenus_storage::model::{KeyspaceId, TokenRanges};
@@ -145,14 +145,14 @@ impl<'a> RepairSession<'a> {
     }
 
     /// Includes a job of the current plan in the repair's report.
-    pub(super) fn report_job(&self, job: &RepairJob, participants: &SortedSet<HostId>) {
+    pub(super) fn report_job(&self, job: &RepairJob, participants: &BTreeSet<HostId>) {
         self.report.update(|report| report.add_job(&self.state.schema, job, participants));
     }
 
     fn start_job_report(
         &self,
         job: &RepairJob,
-        participants: &SortedSet<HostId>,
+        participants: &BTreeSet<HostId>,
     ) -> ActivityGuard<RepairJobReport> {
         self.report_job(job, participants);
         let (keyspace_id, mut keyspace) = KeyspaceRepair::of_job(&self.state.schema, job);
@@ -191,7 +191,7 @@ impl<'a> RepairSession<'a> {
     pub(super) async fn repair(
         &mut self,
         job: &RepairJob,
-        participants: &SortedSet<HostId>,
+        participants: &BTreeSet<HostId>,
         kind: RepairKind,
     ) -> Result<bool> {
         self.task.set_activity(job.describe(&self.state));
@@ -226,7 +226,7 @@ impl<'a> RepairSession<'a> {
     async fn repair_job(
         &mut self,
         job: &RepairJob,
-        participants: &SortedSet<HostId>,
+        participants: &BTreeSet<HostId>,
         kind: RepairKind,
     ) -> Result<bool> {
         let Some(width) = self.part_width(job).await? else {
@@ -285,7 +285,7 @@ impl<'a> RepairSession<'a> {
             replicas.iter().flat_map(|(_, replica)| replica.tables.keys().copied()).collect();
         let unchanged = request.tables.difference(&reported);
         self.advance(job, range_count(&unchanged, tokens));
-        let mut repaired = SortedMap::from([(tokens.to_vec(), unchanged)]);
+        let mut repaired = BTreeMap::from([(tokens.to_vec(), unchanged)]);
         let mut failure = None;
         for id in request.tables.intersection(&reported).iter() {
             let Some(table) = state.schema.table_by_id(id) else { continue };
@@ -322,7 +322,7 @@ impl<'a> RepairSession<'a> {
     async fn prepare(
         &self,
         job: &RepairJob,
-        participants: &SortedSet<HostId>,
+        participants: &BTreeSet<HostId>,
         kind: RepairKind,
     ) -> Result<PreparedJob> {
         let service = self.service;
@@ -544,7 +544,7 @@ impl<'a> RepairSession<'a> {
     fn remove_moved_ranges(&self, jobs: &mut Vec<CompletedJob>, current: &ClusterState) -> bool {
         let schema = &self.state.schema;
         let local_host = self.service.host_id();
-        let mut unmoved: SortedMap<KeyspaceId, TokenRanges> = SortedMap::new();
+        let mut unmoved: BTreeMap<KeyspaceId, TokenRanges> = BTreeMap::new();
         let mut has_moved = false;
         for job in jobs.iter_mut() {
             let table = job.tables.first().and_then(|id| schema.table_by_id(id));
@@ -566,14 +566,14 @@ impl<'a> RepairSession<'a> {
     async fn finish_replicas(
         &self,
         jobs: &mut Vec<CompletedJob>,
-    ) -> Result<(SortedMap<HostId, u64>, Option<RepairError>)> {
+    ) -> Result<(BTreeMap<HostId, u64>, Option<RepairError>)> {
         let service = self.service;
-        let replicas: SortedSet<(HostId, u64)> =
+        let replicas: BTreeSet<(HostId, u64)> =
             jobs.iter().flat_map(|job| job.generations.iter().copied()).collect();
         let requests =
             join_all(replicas.iter().map(|(host, _)| service.call(host, Request::Finish)));
         let responses = service.cluster.tasks.unless_stopped(requests).await?;
-        let mut sequences = SortedMap::new();
+        let mut sequences = BTreeMap::new();
         let mut failure = None;
         for (replica @ (host, expected), response) in replicas.iter().zip(responses) {
             let error = match response {
@@ -644,11 +644,11 @@ fn range_count(tables: &TableSet, tokens: &[Tokens]) -> u64 {
 
 /// Returns the changes that record `jobs`. Jobs of the same ranges get the same time, so that their
 /// tables share a record.
-fn history_changes(jobs: &[CompletedJob], sequences: &SortedMap<HostId, u64>) -> Vec<Change> {
+fn history_changes(jobs: &[CompletedJob], sequences: &BTreeMap<HostId, u64>) -> Vec<Change> {
     if jobs.is_empty() {
         return Vec::new();
     }
-    let mut groups: SortedMap<TokenRanges, CompletedJob> = SortedMap::new();
+    let mut groups: BTreeMap<TokenRanges, CompletedJob> = BTreeMap::new();
     for job in jobs {
         let group = groups.entry(TokenRanges::new(&job.tokens)).or_insert_with(|| job.clone());
         group.tables.insert_all(&job.tables);
@@ -656,8 +656,8 @@ fn history_changes(jobs: &[CompletedJob], sequences: &SortedMap<HostId, u64>) ->
         group.started_at = group.started_at.min(job.started_at);
         group.fully_repaired_at = group.fully_repaired_at.min(job.fully_repaired_at);
     }
-    let mut times: SortedMap<TableSet, Vec<_>> = SortedMap::new();
-    let mut full_repairs: SortedMap<TableSet, Vec<_>> = SortedMap::new();
+    let mut times: BTreeMap<TableSet, Vec<_>> = BTreeMap::new();
+    let mut full_repairs: BTreeMap<TableSet, Vec<_>> = BTreeMap::new();
     for (tokens, job) in groups {
         let ranges = tokens.iter().map(|&(first, last)| (first, last, job.started_at));
         times.entry(job.tables).or_default().extend(ranges);

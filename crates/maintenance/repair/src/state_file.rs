@@ -6,6 +6,7 @@
 //! "HMRP" | u16 LE format version (2) | encoded state | u32 LE CRC-32 of all preceding bytes
 //! ```
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +15,6 @@ use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::Disk;
 use helenus_platform::encoding;
 use minicbor::{Decode, Encode};
@@ -34,7 +34,7 @@ pub(crate) struct LocalRepairState {
     pub(super) sequence: u64,
     /// Members that have missed writes, until the metadata log records that.
     #[n(1)]
-    pub(super) unreported: SortedSet<HostId>,
+    pub(super) unreported: BTreeSet<HostId>,
     /// The progress of the latest requested full repair, until it succeeds. From feature level 3.
     #[n(2)]
     pub(super) full_repair: Option<FullRepairCheckpoint>,

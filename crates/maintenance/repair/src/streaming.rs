@@ -21,6 +21,7 @@ mod receiver;
 mod report;
 mod sender;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
@@ -31,7 +32,6 @@ use helenus_platform::runtime::Runtime;
 use helenus_replica::ClusterContext;
 use helenus_telemetry::{Counter, Registry};
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::signal::Signal;
 use message::EstimateRequest;
 pub use message::{Purpose, StreamChunk, StreamRequest};
@@ -60,11 +60,11 @@ pub struct StreamService {
     workers: Arc<BlockingPool>,
     reports: Arc<ActivityLog<StreamReport>>,
     /// The outbound sessions.
-    sessions: Mutex<SortedMap<SessionId, SessionSlot>>,
+    sessions: Mutex<BTreeMap<SessionId, SessionSlot>>,
     /// Notified when a session starts, ends or becomes ready for its next chunk.
     sessions_changed: Signal,
     /// A ring epoch, and the bytes sent to each peer during it.
-    bytes_by_peer: Mutex<(u64, SortedMap<HostId, u64>)>,
+    bytes_by_peer: Mutex<(u64, BTreeMap<HostId, u64>)>,
     bytes_sent: Arc<Counter>,
     bytes_received: Arc<Counter>,
     whole_file_bytes_received: Arc<Counter>,

@@ -1,14 +1,15 @@
 //! A set of token ranges for each table.
 
+use std::collections::BTreeMap;
+
 use helenus_cluster::table_set::TableSet;
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::TokenRanges;
 
 use super::job::Tokens;
 
 /// Maps tables to tokens. Tables with the same tokens share an entry.
 #[derive(Clone, Debug, Default)]
-pub(super) struct TableRanges(SortedMap<TokenRanges, TableSet>);
+pub(super) struct TableRanges(BTreeMap<TokenRanges, TableSet>);
 
 impl TableRanges {
     /// Adds `tokens` to each of `tables`.

@@ -5,6 +5,8 @@
 //! different ring, with replicas that have no data; such operations complete together or in another
 //! order. Nothing completes during an ownership transition.
 
+use std::collections::BTreeSet;
+
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
@@ -14,7 +16,6 @@ use helenus_cluster::ring::{Ring, Strategy};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::token_steps;
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 
 use crate::coverage::new_replicas_have_data;
 use crate::error::Result;
@@ -44,7 +45,7 @@ pub(crate) fn completion_changes(
             group.iter().flat_map(|(_, changes)| changes).cloned().collect();
         let next_state = state.preview(&changes).map_err(MetadataError::State)?;
         let is_forced = group.iter().any(|(operation, _)| operation.is_forced);
-        let skipped = if is_forced { down_receivers(state, is_up) } else { SortedSet::new() };
+        let skipped = if is_forced { down_receivers(state, is_up) } else { BTreeSet::new() };
         if next_state.ring.members().is_empty()
             || !new_replicas_have_data(state, &next_state, &skipped)
         {
@@ -149,8 +150,8 @@ pub(crate) fn empty_target_data_center(
 }
 
 /// Returns the normal members that are suspended and down.
-fn down_receivers(state: &ClusterState, is_up: &impl Fn(&HostId) -> bool) -> SortedSet<HostId> {
-    let mut hosts = SortedSet::clone(&state.suspended);
+fn down_receivers(state: &ClusterState, is_up: &impl Fn(&HostId) -> bool) -> BTreeSet<HostId> {
+    let mut hosts = BTreeSet::clone(&state.suspended);
     hosts.retain(|host| {
         state.members.get(host).is_some_and(|member| member.state == MemberState::Normal)
             && !is_up(host)

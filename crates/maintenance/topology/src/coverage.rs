@@ -1,8 +1,9 @@
 //! Safety checks for range movements: that new replicas hold all acknowledged writes, and that
 //! former replicas no longer serve reads.
 
+use std::collections::BTreeSet;
+
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 
 use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_cluster::quorums::{quorum, stale_replicas};
@@ -17,7 +18,7 @@ use helenus_cluster::state::ClusterState;
 pub(crate) fn new_replicas_have_data(
     before: &ClusterState,
     after: &ClusterState,
-    skipped: &SortedSet<HostId>,
+    skipped: &BTreeSet<HostId>,
 ) -> bool {
     debug_assert!(before.transition.is_none(), "ownership does not change during a transition");
     after.user_keyspaces().all(|keyspace| {
@@ -116,8 +117,8 @@ pub(crate) fn is_transition_complete(
             let old_replicas = old.replicas(token);
             let new_replicas = new.replicas(token);
             let replica_set = |replicas: &Replicas| replicas.natural.iter().copied().collect();
-            let old_set: SortedSet<NodeIndex> = replica_set(old_replicas);
-            let new_set: SortedSet<NodeIndex> = replica_set(new_replicas);
+            let old_set: BTreeSet<NodeIndex> = replica_set(old_replicas);
+            let new_set: BTreeSet<NodeIndex> = replica_set(new_replicas);
             debug_assert!(
                 new_replicas.former.iter().all(|node| old_set.contains(node)),
                 "both placements number the previous replicas alike"

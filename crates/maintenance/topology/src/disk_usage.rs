@@ -2,6 +2,7 @@
 //!
 //! A keyspace's data is assumed to be spread evenly over the ring.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,7 +14,6 @@ use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_replica::ClusterContext;
 use helenus_storage::model::{KeyspaceId, Token};
 use minicbor::{Decode, Encode};
@@ -33,7 +33,7 @@ impl Rpc for GetDiskUsage {
 pub(crate) struct NodeUsage {
     /// The size of each keyspace's files and memtables.
     #[n(0)]
-    keyspace_bytes: SortedMap<KeyspaceId, u64>,
+    keyspace_bytes: BTreeMap<KeyspaceId, u64>,
     /// How much more the node can store before it rejects writes.
     #[n(1)]
     available_bytes: u64,
@@ -43,7 +43,7 @@ impl NodeUsage {
     pub(crate) fn local(context: &ClusterContext, available_bytes: &AtomicU64) -> NodeUsage {
         let state = context.metadata().state();
         let engine = context.replica.engine();
-        let mut keyspace_bytes = SortedMap::new();
+        let mut keyspace_bytes = BTreeMap::new();
         for keyspace in state.user_keyspaces() {
             let tables = keyspace.tables.values();
             let stats = tables.filter_map(|table| engine.statistics().table_stats(table.id));
@@ -57,7 +57,7 @@ impl NodeUsage {
 }
 
 /// The disk usage of the members that have responded.
-pub(crate) struct ClusterUsage(SortedMap<HostId, NodeUsage>);
+pub(crate) struct ClusterUsage(BTreeMap<HostId, NodeUsage>);
 
 impl ClusterUsage {
     /// Returns the usage of the members that respond promptly. `available_bytes` is this node's.
@@ -85,7 +85,7 @@ impl ClusterUsage {
     /// This is the median of the members' estimates, because a few of them may hold ranges that are
     /// pending or await cleanup.
     fn copy_bytes(&self, keyspace: KeyspaceId, placement: &Placement) -> f64 {
-        let mut ownership = SortedMap::<HostId, f64>::new();
+        let mut ownership = BTreeMap::<HostId, f64>::new();
         for (first, last) in split_tokens(placement.end_tokens()) {
             for node in placement.resolve_nodes(&placement.replicas(last.0).natural) {
                 *ownership.entry(node.host_id).or_default() += ring_fraction(first, last);
@@ -98,7 +98,7 @@ impl ClusterUsage {
                 estimates.push(bytes as f64 / fraction);
             }
         }
-        estimates.sort_indirect_by(f64::total_cmp);
+        estimates.sort_by(f64::total_cmp);
         estimates.get(estimates.len() / 2).copied().unwrap_or(0.0)
     }
 
@@ -107,13 +107,13 @@ impl ClusterUsage {
     pub(crate) fn incoming_bytes(
         &self,
         state: &ClusterState,
-    ) -> Result<SortedMap<HostId, u64>, MetadataError> {
+    ) -> Result<BTreeMap<HostId, u64>, MetadataError> {
         let target_ring = state.members.target_ring().map_err(StateError::from)?;
         let mut in_one_step = state.clone();
         in_one_step.pending_ring = Arc::new(target_ring);
         in_one_step.suspended = Arc::default();
         in_one_step.transition = None;
-        let mut incoming = SortedMap::<HostId, u64>::new();
+        let mut incoming = BTreeMap::<HostId, u64>::new();
         for keyspace in state.user_keyspaces() {
             if !self.0.values().any(|usage| usage.keyspace_bytes.contains_key(&keyspace.id)) {
                 continue;

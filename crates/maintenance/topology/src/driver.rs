@@ -4,6 +4,7 @@
 //! Every decision is derived from the cluster state, so a new leader continues where the previous
 //! one stopped.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,6 @@ use helenus_consensus::PaxosRepair;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next};
-use helenus_platform::collections::SortedMap;
 
 use crate::completion::completion_changes;
 use crate::error::{Result, TopologyError};
@@ -26,7 +26,7 @@ pub(crate) struct Leader<'a> {
     paxos: &'a PaxosRepair,
     bootstrap_timeout: Duration,
     /// The time since which each joining member has been down, as observed by this leader.
-    down_since: SortedMap<HostId, Duration>,
+    down_since: BTreeMap<HostId, Duration>,
     /// The state, and the version of the metadata's signal, at the start of the last step.
     state: Arc<ClusterState>,
     version: u64,
@@ -79,7 +79,7 @@ fn log_phase_changes(previous: &Operations, state: &ClusterState) {
 impl<'a> Leader<'a> {
     pub(crate) fn new(paxos: &'a PaxosRepair, bootstrap_timeout: Duration) -> Leader<'a> {
         let state = paxos.cluster.metadata().state();
-        Leader { paxos, bootstrap_timeout, down_since: SortedMap::new(), state, version: 0 }
+        Leader { paxos, bootstrap_timeout, down_since: BTreeMap::new(), state, version: 0 }
     }
 
     async fn advance(&mut self, state: &Arc<ClusterState>) -> Result<()> {

@@ -1,5 +1,6 @@
 //! Operator requests for topology operations, and the progress of an operation as any node sees it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use helenus_cluster::change::Change;
@@ -12,7 +13,6 @@ use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::Token;
 
@@ -78,8 +78,8 @@ fn check_removal(
     member: &Member,
     is_up: &impl Fn(&HostId) -> bool,
 ) -> Result<()> {
-    let mut lost = SortedSet::new();
-    let mut without_quorum = SortedSet::new();
+    let mut lost = BTreeSet::new();
+    let mut without_quorum = BTreeSet::new();
     for keyspace in state.user_keyspaces() {
         let placement = &Placement::new(state, keyspace, &member.host_id);
         for replicas in placement.end_tokens().map(|token| placement.replicas(token)) {
@@ -186,7 +186,7 @@ pub struct OperationProgress {
     /// Those that have been streamed.
     pub ranges_completed: u64,
     /// The members that have ranges left to stream.
-    pub receivers: SortedSet<HostId>,
+    pub receivers: BTreeSet<HostId>,
     /// What the operation is waiting for, and what an operator can do about it.
     pub waiting: Option<String>,
 }
@@ -245,7 +245,7 @@ impl OperationProgress {
             _ if state.transition.is_some() => Some(transition_reason(state, operation, &is_up)),
             _ if !state.skipped_ranges.is_empty() => {
                 let hosts = state.skipped_ranges.iter().map(|ranges| state.label_of(&ranges.host));
-                let nodes = Vec::from_iter(SortedSet::from_iter(hosts)).join(", ");
+                let nodes = Vec::from_iter(BTreeSet::from_iter(hosts)).join(", ");
                 Some(format!("{nodes} to repair the ranges that a forced operation has skipped"))
             }
             _ => {
@@ -297,7 +297,7 @@ impl OperationProgress {
                     self.receivers.insert(host);
                     if self.waiting.is_none() && !keyspace.tables.is_empty() {
                         let sources =
-                            range.select_sources(receiver, rebuild, &is_up, &SortedSet::new());
+                            range.select_sources(receiver, rebuild, &is_up, &BTreeSet::new());
                         self.waiting = sources.err().map(|error| error.to_string());
                     }
                 }

@@ -25,6 +25,7 @@
 //! read can then return it before the movement completes but not afterwards, until a hint delivers
 //! it.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -48,7 +49,6 @@ use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedSet;
 use helenus_repair::RepairService;
 use helenus_repair::streaming::StreamService;
 use helenus_replica::{ClusterContext, failure};
@@ -287,7 +287,7 @@ impl RangeMovementDriver {
     }
 
     /// Returns the combined status of `hosts`. Those that do not respond promptly are omitted.
-    pub async fn query_receivers(&self, hosts: &SortedSet<HostId>) -> StreamStatus {
+    pub async fn query_receivers(&self, hosts: &BTreeSet<HostId>) -> StreamStatus {
         let state = self.context.metadata().state();
         let queries = hosts.iter().map(|host| self.query_receiver(&state, *host));
         let mut total = StreamStatus::default();

@@ -9,6 +9,7 @@
 //! were planned without the receiver. No acknowledged write can miss both the stream and the
 //! receiver, unless a quorum of the future replicas has it anyway.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::{SortedMap, SortedSet};
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::signal::wait_for;
@@ -106,7 +106,7 @@ impl Route {
 }
 
 /// The estimated bytes of the non-empty tables on each source of a route.
-type TableSizes = SortedMap<HostId, SortedMap<TableId, u64>>;
+type TableSizes = BTreeMap<HostId, BTreeMap<TableId, u64>>;
 
 /// The ranges of one keyspace that have the same sources.
 struct RangeGroup {
@@ -119,7 +119,7 @@ struct RangeGroup {
 #[derive(Default)]
 struct Plan {
     /// Groups by their first source.
-    groups: SortedMap<Option<HostId>, Vec<RangeGroup>>,
+    groups: BTreeMap<Option<HostId>, Vec<RangeGroup>>,
     /// Why some ranges have no group.
     error: Option<TopologyError>,
     ranges_total: u64,
@@ -165,7 +165,7 @@ impl RangeMovementDriver {
         state: &Arc<ClusterState>,
         rebuild: Option<&TopologyOperation>,
     ) -> Result<()> {
-        let mut incomplete = SortedSet::new();
+        let mut incomplete = BTreeSet::new();
         let plan = self.plan(state, rebuild, &incomplete);
         if plan.groups.is_empty() && plan.error.is_none() {
             return Ok(());
@@ -199,18 +199,18 @@ impl RangeMovementDriver {
         &self,
         state: &Arc<ClusterState>,
         rebuild: Option<&TopologyOperation>,
-        incomplete: &SortedSet<HostId>,
+        incomplete: &BTreeSet<HostId>,
     ) -> Plan {
         let host = self.context.metadata().host_id();
         let is_up = |h: &HostId| self.context.is_up(h);
         let mut plan = Plan::default();
-        let mut assigned_widths = SortedMap::<HostId, u128>::new();
+        let mut assigned_widths = BTreeMap::<HostId, u128>::new();
         for keyspace in state.user_keyspaces().filter(|k| k.stored_tables().next().is_some()) {
             let locator = &self.context.locator;
             let Ok(placement) = &locator.placement(state, keyspace.id) else { continue };
             let key =
                 CheckpointKey { keyspace: keyspace.id, host, rebuild: rebuild.map(|op| op.id) };
-            let mut routes: SortedMap<Route, Vec<(Token, Token)>> = SortedMap::new();
+            let mut routes: BTreeMap<Route, Vec<(Token, Token)>> = BTreeMap::new();
             let ends = placement.end_tokens().chain(state.checkpoints.end_tokens(&key));
             for (first, last) in split_tokens(ends) {
                 let replicas = placement.replicas(last.0);

@@ -4,6 +4,7 @@
 //! A receiver works if it is up, reports no disk fault, and confirms that it has applied the last
 //! ring change, without which it cannot acknowledge a write.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
@@ -11,7 +12,6 @@ use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::suspension;
 use helenus_gossip::HostId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::signal::wait_for;
 use helenus_replica::ClusterContext;
 
@@ -34,10 +34,10 @@ pub(crate) async fn run(context: &ClusterContext, timeout: Duration) {
         let mut monitor = ReceiverMonitor {
             context,
             timeout,
-            receivers: SortedSet::new(),
+            receivers: BTreeSet::new(),
             epoch: 0,
-            failing_since: SortedMap::new(),
-            last_failure: SortedMap::new(),
+            failing_since: BTreeMap::new(),
+            last_failure: BTreeMap::new(),
         };
         while let Some(state) = moving_state() {
             if let Err(error) = monitor.probe(&state).await {
@@ -55,10 +55,10 @@ struct ReceiverMonitor<'a> {
     context: &'a ClusterContext,
     timeout: Duration,
     /// The receivers at `epoch`.
-    receivers: SortedSet<HostId>,
+    receivers: BTreeSet<HostId>,
     epoch: u64,
-    failing_since: SortedMap<HostId, Duration>,
-    last_failure: SortedMap<HostId, Duration>,
+    failing_since: BTreeMap<HostId, Duration>,
+    last_failure: BTreeMap<HostId, Duration>,
 }
 
 impl ReceiverMonitor<'_> {

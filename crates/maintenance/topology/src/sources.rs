@@ -6,12 +6,13 @@
 //! the other live ones, which together must intersect every write quorum. That is also the fallback
 //! if the giver has lost part of the range, is being rebuilt, or is down in a forced operation.
 
+use std::collections::BTreeSet;
+
 use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 use helenus_schema::Keyspace;
 
 use crate::error::{Result, TopologyError};
@@ -106,7 +107,7 @@ impl<'a> RangeReplicas<'a> {
         receiver: &ReplicaNode,
         rebuild: Option<&TopologyOperation>,
         is_up: &impl Fn(&HostId) -> bool,
-        incomplete: &SortedSet<HostId>,
+        incomplete: &BTreeSet<HostId>,
     ) -> Result<Sources> {
         let is_complete = |host: &HostId| is_up(host) && !incomplete.contains(host);
         let mut peers = self.placement.resolve_nodes(&self.replicas.natural);
@@ -204,7 +205,7 @@ impl<'a> RangeReplicas<'a> {
             return Ok(());
         }
         let displaced = self.placement.resolve_nodes(&self.replicas.displaced);
-        let mut data_centers = SortedSet::from([data_center]);
+        let mut data_centers = BTreeSet::from([data_center]);
         data_centers.extend(displaced.iter().map(|node| node.data_center.as_str()));
         data_centers.into_iter().try_for_each(|name| {
             check(nodes.iter().copied().filter(|node| node.data_center == name).collect(), true)
@@ -273,7 +274,7 @@ mod tests {
         }
         let source_counts = map_ranges(&state, |range| {
             let receiver = range.placement.node(range.replicas.handoff?.receiver)?;
-            let sources = range.select_sources(receiver, None, &|_| true, &SortedSet::new());
+            let sources = range.select_sources(receiver, None, &|_| true, &BTreeSet::new());
             Some(sources.unwrap().required.len())
         });
         assert_eq!(source_counts.into_iter().flatten().min(), Some(3));

@@ -1,6 +1,8 @@
 //! Starts the operations in which this node gains or gives up tokens: its join, and weight changes.
 //! Each is divided into [steps](token_steps).
 
+use std::collections::BTreeMap;
+
 use helenus_cluster::change::Change;
 use helenus_cluster::config::TokenConfig;
 use helenus_cluster::error::{MembershipError, MetadataError, StateError};
@@ -12,7 +14,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::token_steps;
 use helenus_config::units::format_rounded_size;
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_request::error::Error;
 
 use crate::disk_usage::ClusterUsage;
@@ -162,7 +163,7 @@ fn added_bytes(
     state: &ClusterState,
     member: &Member,
     usage: &ClusterUsage,
-) -> Result<SortedMap<HostId, u64>, MetadataError> {
+) -> Result<BTreeMap<HostId, u64>, MetadataError> {
     let next_state = state.preview(&[Change::PutMember(member.clone())])?;
     let before = usage.incoming_bytes(state)?;
     let mut after = usage.incoming_bytes(&next_state)?;

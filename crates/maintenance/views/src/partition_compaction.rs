@@ -3,11 +3,11 @@
 //! Until then, each read of a queue skips their tombstones. The compaction that follows a sweep of
 //! the whole view is not enough, because it gets rarer as the view grows.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_internode::{BASE_LEVEL, OneWay, Rpc, Verb, VerbRegistry};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::signal::{Signal, wait_for};
 use helenus_storage::model::{TableId, Token};
 use minicbor::{Decode, Encode};
@@ -45,7 +45,7 @@ impl Rpc for PointersSwept {
 /// The tombstones that this node's partitions have received since their last compaction.
 #[derive(Default)]
 pub(crate) struct SweptPartitions {
-    tombstones: Mutex<SortedMap<(TableId, Token), u64>>,
+    tombstones: Mutex<BTreeMap<(TableId, Token), u64>>,
     changed: Signal,
 }
 

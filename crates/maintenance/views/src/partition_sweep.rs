@@ -3,6 +3,7 @@
 //! That keeps a view fast that serves as a queue. Only the pointers that precede a fence can be swept,
 //! and a fence costs a metadata entry. The more stale pointers a read meets, the sooner one follows.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
@@ -10,7 +11,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::ScanKind;
 use helenus_coordinator::views::{STALE_POINTERS_TO_REPORT, StaleSlice};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::io_budget::Work;
 use helenus_storage::Partitions;
 use helenus_storage::model::TableId;
@@ -72,7 +72,7 @@ impl ViewService {
         });
         let plan = |state: &ClusterState| -> Result<Vec<Change>> {
             let due = slices.iter().filter(|slice| self.is_fence_due(state, slice));
-            let views: SortedSet<TableId> = due.map(|slice| slice.view).collect();
+            let views: BTreeSet<TableId> = due.map(|slice| slice.view).collect();
             let now = self.context.clock.wall_micros();
             Ok(Vec::from_iter(fence(state, Vec::from_iter(views), now)))
         };

@@ -1,11 +1,11 @@
 //! Records that a scan omits replicas, and starts the refill when they are back.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{BuildChange, ScanKind};
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::{TableId, TokenRanges};
 
 use crate::error::Result;
@@ -55,7 +55,7 @@ impl ViewService {
         if helenus_platform::fault_injection::InjectedFault::SkipViewRefill.is_active() {
             return Vec::new();
         }
-        let mut by_keyspace = SortedMap::<&str, Vec<TableId>>::new();
+        let mut by_keyspace = BTreeMap::<&str, Vec<TableId>>::new();
         for view in state.schema.views() {
             let build = state.view_build(view.id);
             // Behind a cut link, one node keeps omitting a replica that the others can reach. That

@@ -7,6 +7,7 @@
 //! changed or expired since the last one amount to a tenth of the view. Each node extrapolates
 //! that from its own share of the ring.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,6 @@ use helenus_cluster::view_build::{ScanKind, ViewBuild, ViewScan};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::views::ScanReplicas;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_schema::ViewMapping;
 use helenus_storage::Engine;
 use helenus_storage::model::TableId;
@@ -117,7 +117,7 @@ struct Expiries {
     sweep_epoch: u64,
     kept: u64,
     /// The numbers of pointers by rounded time, in seconds since the Unix epoch.
-    counts: SortedMap<i64, u64>,
+    counts: BTreeMap<i64, u64>,
 }
 
 impl Expiries {
@@ -385,7 +385,7 @@ pub(crate) fn is_fruitful(sweep: &ViewScan) -> bool {
 /// The trackers of all views.
 #[derive(Default)]
 pub(crate) struct Schedule {
-    trackers: SortedMap<TableId, Tracker>,
+    trackers: BTreeMap<TableId, Tracker>,
 }
 
 impl Schedule {

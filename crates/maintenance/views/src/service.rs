@@ -1,5 +1,6 @@
 //! The [`ViewService`]: starts this node's jobs when the metadata changes or work becomes due.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +20,6 @@ use helenus_jobs::WARNING_INTERVAL;
 use helenus_jobs::task::TaskRegistry;
 use helenus_platform::BoxError;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_replica::LocalReplica;
 use helenus_storage::model::{TableId, Token};
@@ -87,7 +87,7 @@ enum JobId {
 
 #[derive(Default)]
 struct RunningJobs<'a> {
-    running: SortedSet<JobId>,
+    running: BTreeSet<JobId>,
     futures: FuturesUnordered<BoxFuture<'a, JobId>>,
 }
 

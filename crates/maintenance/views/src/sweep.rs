@@ -1,10 +1,11 @@
 //! A step of a sweep: checks a page of pointers against their base rows, and deletes the stale ones.
 
+use std::collections::BTreeSet;
+
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewScan};
 use helenus_coordinator::views::{SweepReader, ViewPosition, pointer_deletion};
-use helenus_platform::collections::SortedSet;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_schema::RowKey;
@@ -50,7 +51,7 @@ impl ViewScanStep<'_> {
         let stale = reader.find_stale_pointers(candidates, now).await?;
         self.check_ring()?;
         // Only the ranges that lose a pointer need a refill.
-        let base_tokens: SortedSet<Token> =
+        let base_tokens: BTreeSet<Token> =
             stale.pointers.iter().map(|pointer| pointer.base_token()).collect();
         let loses_pointer =
             |&(first, last): &(Token, Token)| base_tokens.range(first..=last).next().is_some();

@@ -9,6 +9,7 @@ mod switch;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -18,7 +19,6 @@ use std::time::Duration;
 
 use helenus_config::Live;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::{Runtime, Supervisor};
 use helenus_platform::signal::Signal;
@@ -51,7 +51,7 @@ struct RateLimitKey {
 struct State {
     buffers: [Vec<u8>; Series::ALL.len()],
     /// The number of rate-limited events in the current window.
-    counts: SortedMap<RateLimitKey, u64>,
+    counts: BTreeMap<RateLimitKey, u64>,
     is_closed: bool,
 }
 

@@ -2,9 +2,9 @@
 //! specifies.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::encoding::{self as encoding, EncodeResult};
 use helenus_request::identity::RoleId;
 use minicbor::decode::Error;
@@ -29,7 +29,7 @@ pub struct RoleOptions {
     pub password_hash: Option<String>,
     /// `ACCESS TO DATACENTERS`, or `None` for all.
     #[cbor(n(3), decode_with = "encoding::bounded_text::<TEXT_BYTES_MAX, _>")]
-    pub datacenters: Option<SortedSet<String>>,
+    pub datacenters: Option<BTreeSet<String>>,
 }
 
 impl fmt::Debug for RoleOptions {

@@ -1,13 +1,12 @@
 //! Runs bcrypt on a low-priority thread, and bounds the CPU time that failed logins can consume.
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use helenus_platform::channel;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
@@ -51,7 +50,7 @@ type Job = Box<dyn FnOnce() -> bool + Send>;
 struct Queues {
     hashes: VecDeque<Job>,
     /// Ordered by rank, then newest first: during a flood, the oldest have been abandoned.
-    checks: SortedMap<(u32, Reverse<u64>), Job>,
+    checks: BTreeMap<(u32, Reverse<u64>), Job>,
     next_sequence: u64,
     is_closed: bool,
 }

@@ -1,9 +1,7 @@
 //! The effective privileges of a role, with inheritance resolved.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-
-use helenus_platform::collections::{SortedMap, SortedSet};
 
 use crate::{PermissionSet, Resource, Role};
 
@@ -15,11 +13,11 @@ type NameMap<V> = HashMap<String, V, foldhash::fast::FixedState>;
 pub struct Privileges {
     role: Arc<Role>,
     is_superuser: bool,
-    role_names: SortedSet<Arc<str>>,
+    role_names: BTreeSet<Arc<str>>,
     all_keyspaces: PermissionSet,
     keyspaces: NameMap<KeyspaceGrants>,
     /// The grants on roles, functions and MBeans.
-    other_grants: SortedMap<Resource, PermissionSet>,
+    other_grants: BTreeMap<Resource, PermissionSet>,
 }
 
 #[derive(Debug, Default)]
@@ -38,7 +36,7 @@ impl Privileges {
             role_names: inherited.iter().map(|role| Arc::clone(&role.name)).collect(),
             all_keyspaces: PermissionSet::EMPTY,
             keyspaces: NameMap::default(),
-            other_grants: SortedMap::new(),
+            other_grants: BTreeMap::new(),
         };
         if !privileges.is_superuser {
             for (resource, permissions) in inherited.iter().flat_map(|role| &role.grants) {

@@ -1,8 +1,8 @@
 //! Roles, and the immutable snapshot of all roles at one metadata epoch.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::cpu_shares::LEVELS_MAX;
 use helenus_request::identity::RoleId;
 
@@ -47,19 +47,19 @@ pub struct Role {
     /// The attributes that `ALTER ROLE` changes.
     pub options: RoleOptions,
     /// The roles that are granted directly to this role.
-    pub member_of: SortedSet<String>,
+    pub member_of: BTreeSet<String>,
     /// The permissions that are granted directly to this role. No set is empty.
-    pub grants: SortedMap<Resource, PermissionSet>,
+    pub grants: BTreeMap<Resource, PermissionSet>,
 }
 
 /// An immutable snapshot of all roles.
 #[derive(Debug, Default)]
 pub struct Roles {
-    by_name: SortedMap<Arc<str>, Arc<Role>>,
+    by_name: BTreeMap<Arc<str>, Arc<Role>>,
     /// Derived from `by_name`. Privileges are resolved on first use.
-    by_id: SortedMap<u64, (Arc<Role>, OnceLock<Box<Privileges>>)>,
+    by_id: BTreeMap<u64, (Arc<Role>, OnceLock<Box<Privileges>>)>,
     /// The role name of each certificate identity.
-    identities: SortedMap<String, String>,
+    identities: BTreeMap<String, String>,
     /// The highest id that was ever assigned.
     last_id: u64,
     service_levels: ServiceLevels,
@@ -105,7 +105,7 @@ impl Roles {
 
     /// Returns `role` and all roles granted to it, directly or indirectly, ordered by name.
     pub fn inherited<'a>(&'a self, role: &'a Arc<Role>) -> Vec<&'a Arc<Role>> {
-        let mut visited = SortedMap::new();
+        let mut visited = BTreeMap::new();
         let mut pending = vec![role];
         while let Some(role) = pending.pop() {
             if visited.insert(&role.name, role).is_none() {
@@ -208,7 +208,7 @@ impl Roles {
     fn unindexed(&self) -> Roles {
         Roles {
             by_name: self.by_name.clone(),
-            by_id: SortedMap::new(),
+            by_id: BTreeMap::new(),
             identities: self.identities.clone(),
             last_id: self.last_id,
             service_levels: self.service_levels.clone(),

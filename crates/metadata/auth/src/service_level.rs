@@ -1,9 +1,9 @@
 //! Service levels, their attachments to roles, and the rules by which they are merged.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::cpu_shares::{LEVELS_MAX, LevelId, SHARES_MAX};
 use helenus_platform::encoding;
 use helenus_request::service_level::{EffectiveLevel, WorkloadType};
@@ -60,9 +60,9 @@ impl LevelSources<'_> {
 /// All service levels and their attachments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceLevels {
-    by_name: SortedMap<String, ServiceLevel>,
+    by_name: BTreeMap<String, ServiceLevel>,
     /// The name of the level that is attached to each role.
-    attachments: SortedMap<String, String>,
+    attachments: BTreeMap<String, String>,
 }
 
 impl ServiceLevels {

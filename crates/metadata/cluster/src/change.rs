@@ -4,11 +4,11 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use helenus_auth::RoleChange;
 use helenus_auth::config::Authenticator;
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::encoding::{self as encoding, DecodeError, EncodeResult};
 use helenus_platform::encryption::WrappedKey;
 use helenus_platform::murmur3;
@@ -347,7 +347,7 @@ pub struct FullRepair {
 
 impl FullRepair {
     /// Describes a full repair among `replicas`.
-    pub fn new(repaired_at: i64, replicas: &SortedSet<HostId>) -> FullRepair {
+    pub fn new(repaired_at: i64, replicas: &BTreeSet<HostId>) -> FullRepair {
         let bytes: Vec<u8> = replicas.iter().flat_map(|host| host.0).collect();
         FullRepair { repaired_at, replicas_hash: murmur3::token(&bytes) }
     }

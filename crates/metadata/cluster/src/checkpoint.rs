@@ -8,8 +8,9 @@
 //! some through a snapshot.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use helenus_gossip::HostId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_storage::model::{KeyspaceId, Token, TokenRanges};
 use minicbor::{Decode, Encode};
 
@@ -45,7 +46,7 @@ pub struct StreamingCheckpoint {
 /// The valid checkpoints of all receivers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checkpoints {
-    tokens: SortedMap<CheckpointKey, TokenRanges>,
+    tokens: BTreeMap<CheckpointKey, TokenRanges>,
 }
 
 impl Checkpoints {
@@ -90,7 +91,7 @@ impl Checkpoints {
         if before.ring_epoch == after.ring_epoch {
             return;
         }
-        let mut layouts = SortedMap::new();
+        let mut layouts = BTreeMap::new();
         for key in self.tokens.keys().copied().collect::<Vec<_>>() {
             let layouts = layouts.entry(key.keyspace).or_insert_with(|| {
                 Layout::new(before, key.keyspace).zip(Layout::new(after, key.keyspace))
@@ -133,7 +134,7 @@ impl Layout {
         self.maps.iter().flat_map(|map| map.ring().ranges().map(|range| range.end))
     }
 
-    fn replicas(&self, token: Token) -> [SortedSet<HostId>; 2] {
+    fn replicas(&self, token: Token) -> [BTreeSet<HostId>; 2] {
         self.maps.each_ref().map(|map| {
             let members = map.replicas(token.0).iter().filter_map(|i| map.ring().member(*i));
             members.map(|member| member.host_id).collect()
@@ -143,7 +144,7 @@ impl Layout {
 
 /// Splits the token space after each of `ends`, into ascending inclusive ranges.
 pub fn split_tokens(ends: impl IntoIterator<Item = i64>) -> std::vec::IntoIter<(Token, Token)> {
-    let ends: SortedSet<i64> = ends.into_iter().chain([i64::MAX]).collect();
+    let ends: BTreeSet<i64> = ends.into_iter().chain([i64::MAX]).collect();
     let mut first = i64::MIN;
     let range =
         |last: i64| (Token(std::mem::replace(&mut first, last.saturating_add(1))), Token(last));

@@ -6,10 +6,10 @@
 //! It initializes a cluster only if all of those are empty, have a higher address, and have this
 //! node in their own closure. Two nodes whose closures overlap cannot both meet that condition.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use helenus_gossip::{ClusterId, SeedResponse, ShadowReport};
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 
 /// Stands in a seed list for the seeds whose addresses are not known.
 pub const UNKNOWN_SEED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
@@ -17,7 +17,7 @@ pub const UNKNOWN_SEED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPEC
 pub const CLOSURE_NODES_MAX: usize = 256;
 
 /// The seed lists of empty nodes, by the address of the node.
-pub type SeedLists = SortedMap<SocketAddr, Vec<SocketAddr>>;
+pub type SeedLists = BTreeMap<SocketAddr, Vec<SocketAddr>>;
 
 /// The startup action for a node with an empty data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,7 +142,7 @@ const SEED_REMEDY: &str = "Only if no cluster has existed yet, you can instead r
 /// Decides the startup action if a seed belongs to a cluster. Returns `None` otherwise.
 #[must_use]
 pub fn decide_join(report: &ShadowReport) -> Option<InitDecision> {
-    let cluster_ids = |in_shadow: bool| -> SortedSet<ClusterId> {
+    let cluster_ids = |in_shadow: bool| -> BTreeSet<ClusterId> {
         let responses = report.responses.iter().filter(|response| response.in_shadow == in_shadow);
         responses.filter_map(|response| response.cluster_id).collect()
     };
@@ -161,7 +161,7 @@ pub fn decide_join(report: &ShadowReport) -> Option<InitDecision> {
             let members = report.responses.iter().filter(is_member);
             let mut members: Vec<_> =
                 members.map(|response| (response.in_shadow, response.address)).collect();
-            members.sort_indirect();
+            members.sort();
             let seeds = members.into_iter().map(|(_, address)| address).collect();
             InitDecision::Join { cluster_id, seeds }
         }
@@ -175,7 +175,7 @@ pub fn decide_join(report: &ShadowReport) -> Option<InitDecision> {
 /// `lists` holds the seeds of `local`, and of every node in its closure that has responded.
 #[must_use]
 pub fn decide_init(local: SocketAddr, lists: &SeedLists) -> InitDecision {
-    let listed: SortedSet<SocketAddr> = lists.values().flatten().copied().collect();
+    let listed: BTreeSet<SocketAddr> = lists.values().flatten().copied().collect();
     let is_silent = |seed: &SocketAddr| *seed != UNKNOWN_SEED && !lists.contains_key(seed);
     let silent: Vec<SocketAddr> = listed.into_iter().filter(is_silent).collect();
     let is_evidence_missing = !silent.is_empty();
@@ -201,8 +201,8 @@ pub fn decide_init(local: SocketAddr, lists: &SeedLists) -> InitDecision {
 }
 
 /// Returns the nodes whose closure contains `target`, including `target`.
-fn nodes_leading_to(target: SocketAddr, lists: &SeedLists) -> SortedSet<SocketAddr> {
-    let mut found = SortedSet::from([target]);
+fn nodes_leading_to(target: SocketAddr, lists: &SeedLists) -> BTreeSet<SocketAddr> {
+    let mut found = BTreeSet::from([target]);
     let mut pending = vec![target];
     while let Some(seed) = pending.pop() {
         for (node, seeds) in lists {

@@ -2,8 +2,9 @@
 //!
 //! Follows Cassandra's `ConsistencyLevel` and `ReplicaPlans`.
 
+use std::collections::BTreeMap;
+
 use cql_lite::wire::{Consistency, ErrorKind};
-use helenus_platform::collections::SortedMap;
 
 use crate::placement::{Handoff, NodeIndex, Placement, Replicas, ReplicationFactors};
 use crate::quorums::quorum;
@@ -18,7 +19,7 @@ pub enum BlockFor {
     /// This many responses from the local data center.
     LocalDc(usize),
     /// This many responses from each listed data center.
-    EachDc(SortedMap<String, usize>),
+    EachDc(BTreeMap<String, usize>),
 }
 
 impl BlockFor {
@@ -314,7 +315,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{network_topology_strategy, placement, simple_strategy};
 
-    fn total(options: &SortedMap<String, String>, consistency: Consistency) -> usize {
+    fn total(options: &BTreeMap<String, String>, consistency: Consistency) -> usize {
         placement(options, &["a", "a", "a", "b", "b", "b"]).block_for(consistency).total()
     }
 

@@ -1,10 +1,10 @@
 //! Fenced members: those that the cluster no longer communicates with, because their data or their
 //! metadata log may be out of date.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 
 use crate::members::{Member, MemberState};
 use crate::state::ClusterState;
@@ -51,8 +51,8 @@ impl ClusterState {
     }
 
     /// Returns all fenced members, including those that have left.
-    pub fn fenced_members(&self) -> SortedMap<HostId, Fence> {
-        let replacements: SortedMap<HostId, SocketAddr> = (self.members.active())
+    pub fn fenced_members(&self) -> BTreeMap<HostId, Fence> {
+        let replacements: BTreeMap<HostId, SocketAddr> = (self.members.active())
             .filter_map(|member| Some((member.replaces?, member.internode_address)))
             .collect();
         let fences = self.members.all().filter_map(|member| {

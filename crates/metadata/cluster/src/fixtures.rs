@@ -1,8 +1,9 @@
 //! Cluster states for the tests of dependent crates.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::collections::BTreeMap;
+
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions};
 
 use crate::change::Change;
@@ -12,16 +13,16 @@ use crate::placement::Placement;
 use crate::state::ClusterState;
 
 /// Returns `SimpleStrategy` replication options.
-pub fn simple_strategy(factor: usize) -> SortedMap<String, String> {
+pub fn simple_strategy(factor: usize) -> BTreeMap<String, String> {
     let class = "org.apache.cassandra.locator.SimpleStrategy".to_owned();
     let factor = ("replication_factor".to_owned(), factor.to_string());
-    SortedMap::from([("class".to_owned(), class), factor])
+    BTreeMap::from([("class".to_owned(), class), factor])
 }
 
 /// Returns `NetworkTopologyStrategy` replication options.
-pub fn network_topology_strategy(factors: &[(&str, usize)]) -> SortedMap<String, String> {
+pub fn network_topology_strategy(factors: &[(&str, usize)]) -> BTreeMap<String, String> {
     let class = "org.apache.cassandra.locator.NetworkTopologyStrategy".to_owned();
-    let mut options = SortedMap::from([("class".to_owned(), class)]);
+    let mut options = BTreeMap::from([("class".to_owned(), class)]);
     options.extend(factors.iter().map(|(name, factor)| (name.to_string(), factor.to_string())));
     options
 }
@@ -45,7 +46,7 @@ pub fn member(number: u8, data_center: &str, state: MemberState) -> Member {
 }
 
 /// Returns a state with the given members and one keyspace, `ks`.
-pub fn state(options: &SortedMap<String, String>, members: Vec<Member>) -> ClusterState {
+pub fn state(options: &BTreeMap<String, String>, members: Vec<Member>) -> ClusterState {
     let empty = ClusterState::empty();
     let definition = KeyspaceDefinition {
         id: empty.schema.next_keyspace_id(),
@@ -62,8 +63,8 @@ pub fn state(options: &SortedMap<String, String>, members: Vec<Member>) -> Clust
 /// replication from `old_options` to `new_options`.
 pub fn altered_state(
     data_centers: &[&str],
-    old_options: &SortedMap<String, String>,
-    new_options: &SortedMap<String, String>,
+    old_options: &BTreeMap<String, String>,
+    new_options: &BTreeMap<String, String>,
 ) -> ClusterState {
     let members =
         (1..).zip(data_centers).map(|(number, name)| member(number, name, MemberState::Normal));
@@ -80,7 +81,7 @@ pub fn altered_state(
 }
 
 /// Returns the first node's placement of `ks`, with one node per entry of `data_centers`.
-pub fn placement(options: &SortedMap<String, String>, data_centers: &[&str]) -> Placement {
+pub fn placement(options: &BTreeMap<String, String>, data_centers: &[&str]) -> Placement {
     let members =
         (1..).zip(data_centers).map(|(number, name)| member(number, name, MemberState::Normal));
     let state = state(options, members.collect());

@@ -12,6 +12,7 @@
 //! are retained until the state machine applies them, even if the queue is full. Peer messages that
 //! arrive at a full queue are dropped, as the network might drop them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,7 +31,6 @@ use helenus_internode::{
 };
 use helenus_platform::channel::{self, Receiver, Sender};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
@@ -133,10 +133,10 @@ struct Shared {
     changed: Signal,
     /// The reason the node must shut down.
     fatal_error: OnceLock<FatalError>,
-    pending_states: Mutex<SortedMap<StateKey, Value>>,
-    removed: Mutex<SortedSet<HostId>>,
+    pending_states: Mutex<BTreeMap<StateKey, Value>>,
+    removed: Mutex<BTreeSet<HostId>>,
     /// The peers whose shadow rounds reached this node before it announced itself.
-    shadow_requesters: Mutex<SortedSet<SocketAddr>>,
+    shadow_requesters: Mutex<BTreeSet<SocketAddr>>,
     /// See [`GossipService::set_reported_seeds`].
     reported_seeds: Mutex<Option<Vec<SocketAddr>>>,
 }
@@ -225,9 +225,9 @@ impl GossipService {
             next_tick: Duration::ZERO,
             is_announced: false,
             shadow_reply: None,
-            shadow_requests: SortedSet::new(),
+            shadow_requests: BTreeSet::new(),
             seed_lists: SeedLists::new(),
-            senders: SortedMap::new(),
+            senders: BTreeMap::new(),
             last_name_mismatch_log: None,
             options,
         };
@@ -426,11 +426,11 @@ struct GossipTask {
     /// Receives the report of the current shadow round.
     shadow_reply: Option<Sender<(ShadowReport, SeedLists)>>,
     /// The destination and exchange id of each SYN of the current shadow round.
-    shadow_requests: SortedSet<(SocketAddr, u64)>,
+    shadow_requests: BTreeSet<(SocketAddr, u64)>,
     /// The seed lists in the responses to those SYNs.
     seed_lists: SeedLists,
     /// The senders of the current batch of messages, by address.
-    senders: SortedMap<SocketAddr, HostId>,
+    senders: BTreeMap<SocketAddr, HostId>,
     last_name_mismatch_log: Option<Duration>,
 }
 

@@ -1,8 +1,8 @@
 //! The conditions that a node has diagnosed in itself, and reports to peers and operators.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
@@ -112,7 +112,7 @@ impl Conditions {
 /// The current conditions of this node. Whoever raises one also enforces and clears it.
 #[derive(Debug, Default)]
 pub struct Health {
-    reasons: Mutex<SortedMap<Condition, String>>,
+    reasons: Mutex<BTreeMap<Condition, String>>,
     /// The keys of `reasons`, for readers on the path of requests. Written under its lock.
     bits: AtomicU64,
     changed: Signal,

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cql_lite::wire::Consistency;
 use helenus_gossip::HostId;
-use helenus_platform::collections::PersistentMap;
 use helenus_platform::signal::Signal;
 use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_request::error::{Error, Result};
+use helenus_schema::changed_entries;
 use helenus_storage::model::KeyspaceId;
 use parking_lot::Mutex;
+use rpds::RedBlackTreeMapSync;
 
 use crate::consistency_level::BlockFor;
 use crate::health::Conditions;
@@ -32,7 +33,7 @@ pub struct ReplicaLocator {
 #[derive(Debug, Default)]
 struct PlacementCache {
     epoch: u64,
-    by_keyspace: PersistentMap<KeyspaceId, Arc<StripedArc<Placement>>>,
+    by_keyspace: RedBlackTreeMapSync<KeyspaceId, Arc<StripedArc<Placement>>>,
     /// The state that the placements were computed from.
     source_state: Option<Arc<ClusterState>>,
 }
@@ -71,8 +72,8 @@ impl ReplicaLocator {
         if cache.epoch == state.epoch {
             return cache;
         }
-        let mut by_keyspace = PersistentMap::new();
-        let mut old_keyspaces = &PersistentMap::new();
+        let mut by_keyspace = RedBlackTreeMapSync::default();
+        let mut old_keyspaces = &RedBlackTreeMapSync::default();
         if let Some(cached) = &cache.source_state
             && has_same_topology(cached, state)
         {
@@ -80,15 +81,15 @@ impl ReplicaLocator {
             old_keyspaces = cached.schema.keyspaces();
         }
         let mut placements = SharedPlacements::new(state, self.local_host);
-        for entry in state.schema.keyspaces().changes_since(old_keyspaces) {
+        for entry in changed_entries(old_keyspaces, state.schema.keyspaces()) {
             if let Some(old) = entry.old {
                 if entry.new.is_some_and(|new| new.id == old.id && new.options == old.options) {
                     continue;
                 }
-                by_keyspace.remove(&old.id);
+                by_keyspace.remove_mut(&old.id);
             }
             if let Some(new) = entry.new {
-                by_keyspace.insert(new.id, Arc::new(placements.get(new).into()));
+                by_keyspace.insert_mut(new.id, Arc::new(placements.get(new).into()));
             }
         }
         let source_state = Some(state.clone());

@@ -1,11 +1,11 @@
 //! Cluster membership, as recorded in the metadata log.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
 use helenus_internode::Target;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::encoding;
 use minicbor::{Decode, Encode};
 
@@ -183,7 +183,7 @@ impl Member {
 /// All members, including those that have left.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    by_host: SortedMap<HostId, Arc<Member>>,
+    by_host: BTreeMap<HostId, Arc<Member>>,
 }
 
 impl Members {
@@ -250,7 +250,7 @@ impl Members {
 
     /// Returns the Raft configuration: voters and learners.
     pub fn raft_config(&self) -> raft::Config {
-        let host_ids = |voter: bool| -> SortedSet<HostId> {
+        let host_ids = |voter: bool| -> BTreeSet<HostId> {
             let matching = self.active().filter(|member| member.voter == voter);
             matching.map(|member| member.host_id).collect()
         };
@@ -289,7 +289,7 @@ impl Members {
     fn future_ring(&self, tokens: fn(&Member) -> &[i64]) -> Result<Ring, RingError> {
         use MemberState::{Joining, Normal};
         let joining = self.active().filter(|member| member.state == Joining);
-        let replaced: SortedSet<HostId> = joining.filter_map(|member| member.replaces).collect();
+        let replaced: BTreeSet<HostId> = joining.filter_map(|member| member.replaces).collect();
         let is_owner = |member: &Member| {
             matches!(member.state, Normal | Joining) && !replaced.contains(&member.host_id)
         };
@@ -306,7 +306,7 @@ impl Members {
         if self.by_host.len() > MEMBERS_MAX {
             return Err(RingError::TooManyMembers(self.by_host.len()));
         }
-        let replaced: SortedSet<HostId> = self.active().filter_map(|m| m.replaces).collect();
+        let replaced: BTreeSet<HostId> = self.active().filter_map(|m| m.replaces).collect();
         self.ring_where(|member| !replaced.contains(&member.host_id), Member::reserved_tokens)
     }
 

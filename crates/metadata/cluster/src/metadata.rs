@@ -35,6 +35,7 @@ mod survey;
 mod transactions;
 mod turns;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -45,7 +46,6 @@ use arc_swap::ArcSwap;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::channel;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::Signal;
@@ -350,7 +350,7 @@ impl Metadata {
     /// # Errors
     ///
     /// Fails if the metadata service is not running.
-    pub async fn applied_by(&self, epoch: u64) -> Result<SortedSet<HostId>> {
+    pub async fn applied_by(&self, epoch: u64) -> Result<BTreeSet<HostId>> {
         let hosts = self.state().members.hosts().collect();
         self.applied_among(epoch, &hosts).await
     }
@@ -363,8 +363,8 @@ impl Metadata {
     pub async fn applied_among(
         &self,
         epoch: u64,
-        hosts: &SortedSet<HostId>,
-    ) -> Result<SortedSet<HostId>> {
+        hosts: &BTreeSet<HostId>,
+    ) -> Result<BTreeSet<HostId>> {
         Ok(Proposer::new(&self.inner)?.applied_by(epoch, hosts).await)
     }
 

@@ -13,11 +13,11 @@
 //! ```
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::iter::zip;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding;
 use helenus_storage::model::KeyspaceId;
 use minicbor::{Decode, Encode};
@@ -237,7 +237,7 @@ impl TopologyOperation {
 /// The operations in progress and the most recent finished ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operations {
-    by_id: SortedMap<OperationId, TopologyOperation>,
+    by_id: BTreeMap<OperationId, TopologyOperation>,
 }
 
 impl Operations {

@@ -6,9 +6,9 @@
 //! write until enough of them know the new epoch to reject all such reads. Only then does a log
 //! entry end the transition, and only then may ownership change again.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding::{self as encoding, EncodeResult};
 use helenus_storage::model::KeyspaceId;
 use minicbor::decode::Error;
@@ -21,7 +21,7 @@ use super::ring::{MEMBERS_MAX, Ring};
 pub(super) const OPTION_BYTES_MAX: usize = 1 << 16;
 
 /// The replication options of a keyspace.
-pub type Replication = SortedMap<String, String>;
+pub type Replication = BTreeMap<String, String>;
 
 /// An ownership transition in progress; see the module documentation.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -35,7 +35,7 @@ pub struct OwnershipTransition {
     /// The previous replication options of the keyspaces whose replication changed. The end of
     /// [single-copy mode](crate::single_copy) changes that of all.
     #[cbor(n(2), decode_with = "encoding::bounded_text::<OPTION_BYTES_MAX, _>")]
-    pub replications: SortedMap<KeyspaceId, Replication>,
+    pub replications: BTreeMap<KeyspaceId, Replication>,
 }
 
 fn encode_ring<W: Write>(

@@ -9,10 +9,10 @@
 //! A former replica also stays pending while reads may still use the previous ring
 //! ([`OwnershipTransition`](crate::ownership_transition::OwnershipTransition)).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_schema::{Keyspace, KeyspaceKind};
 use helenus_storage::model::{PartitionBound, Token, TokenRanges};
 use smallvec::SmallVec;
@@ -274,9 +274,9 @@ impl Placement {
         ends.extend(
             previous_layout.iter().flat_map(|map| map.ring().ranges().map(|range| range.end)),
         );
-        ends.sort_indirect();
+        ends.sort();
         ends.dedup();
-        let mut interned: SortedMap<Replicas, Arc<Replicas>> = SortedMap::new();
+        let mut interned: BTreeMap<Replicas, Arc<Replicas>> = BTreeMap::new();
         let mut replicas = Vec::with_capacity(ends.len());
         for end in &ends {
             let natural = to_node_indexes(&state.ring, current.replicas(*end));
@@ -486,8 +486,8 @@ impl Placement {
     }
 
     /// Returns the nodes that are a natural or pending replica of any range.
-    pub fn replica_hosts(&self) -> SortedSet<HostId> {
-        let mut hosts = SortedSet::new();
+    pub fn replica_hosts(&self) -> BTreeSet<HostId> {
+        let mut hosts = BTreeSet::new();
         for range in self.ranges() {
             let nodes = range.replicas.write_targets().filter_map(|index| self.node(*index));
             hosts.extend(nodes.map(|node| node.host_id));
@@ -613,13 +613,13 @@ pub struct SharedPlacements<'a> {
     state: &'a ClusterState,
     local_host: HostId,
     /// By the future, current and previous replication options.
-    placements: SortedMap<[Option<&'a Replication>; 3], Arc<Placement>>,
+    placements: BTreeMap<[Option<&'a Replication>; 3], Arc<Placement>>,
 }
 
 impl<'a> SharedPlacements<'a> {
     /// Prepares to compute placements as seen from `local_host`.
     pub fn new(state: &'a ClusterState, local_host: HostId) -> SharedPlacements<'a> {
-        SharedPlacements { state, local_host, placements: SortedMap::new() }
+        SharedPlacements { state, local_host, placements: BTreeMap::new() }
     }
 
     /// Returns the equivalent of [`Placement::new`].

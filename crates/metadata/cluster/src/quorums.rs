@@ -1,6 +1,6 @@
 //! Quorum intersection: which replicas are certain to hold an acknowledged write.
 
-use helenus_platform::collections::SortedSet;
+use std::collections::BTreeSet;
 
 use crate::replica_node::{ReplicaNode, ReplicationFactors};
 
@@ -50,7 +50,7 @@ pub fn stale_replicas<'a>(
         write_quorum + added >= read_quorum + removed
     };
     let all = before.1.iter().chain(after.1);
-    let data_centers: SortedSet<&str> = all.map(|node| node.data_center.as_str()).collect();
+    let data_centers: BTreeSet<&str> = all.map(|node| node.data_center.as_str()).collect();
     let needs_catch_up = |data_center: &&str| {
         let (all, local) = quorums(before, data_center);
         let (all_after, local_after) = quorums(after, data_center);
@@ -62,7 +62,7 @@ pub fn stale_replicas<'a>(
         };
         !preserves_quorum(&all, &all_after) || !preserves_local_quorum
     };
-    let data_centers: SortedSet<&str> = data_centers.into_iter().filter(needs_catch_up).collect();
+    let data_centers: BTreeSet<&str> = data_centers.into_iter().filter(needs_catch_up).collect();
     let is_stale = |node: &&&ReplicaNode| {
         let is_affected = match after.0 {
             // Any replica may be queried from any data center.
@@ -84,7 +84,7 @@ mod tests {
     use cql_lite::wire::Consistency;
     use helenus_gossip::HostId;
 
-    type Replication = helenus_platform::collections::SortedMap<String, String>;
+    type Replication = std::collections::BTreeMap<String, String>;
 
     fn altered_placement(
         data_centers: &[&str],
@@ -129,7 +129,7 @@ mod tests {
             .ranges()
             .into_iter()
             .flat_map(|range| range.replicas.catching_up.clone());
-        assert_eq!(catching_up.collect::<SortedSet<_>>(), SortedSet::from([3, 4, 5]));
+        assert_eq!(catching_up.collect::<BTreeSet<_>>(), BTreeSet::from([3, 4, 5]));
         assert!(!needs_catch_up(&data_centers, &network_topology_strategy(&[("a", 3)]), &both_dcs));
         assert!(!needs_catch_up(
             &single_dc,

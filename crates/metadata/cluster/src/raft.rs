@@ -27,12 +27,12 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_gossip::HostId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::Random;
 
 pub use config::Config;
@@ -162,9 +162,9 @@ pub struct Raft {
     role: Role,
     leader: Option<HostId>,
     is_impaired: bool,
-    votes_granted: SortedSet<HostId>,
+    votes_granted: BTreeSet<HostId>,
     vote_floor: VoteFloor,
-    peers: SortedMap<HostId, Progress>,
+    peers: BTreeMap<HostId, Progress>,
     last_leader_contact: Option<Duration>,
     /// The election timeout, or on a leader the time of the next quorum check.
     deadline: Duration,
@@ -201,9 +201,9 @@ impl Raft {
             role: Role::Follower,
             leader: None,
             is_impaired: false,
-            votes_granted: SortedSet::new(),
+            votes_granted: BTreeSet::new(),
             vote_floor: VoteFloor::default(),
-            peers: SortedMap::new(),
+            peers: BTreeMap::new(),
             last_leader_contact: None,
             deadline: Duration::ZERO,
             outbox: Vec::new(),

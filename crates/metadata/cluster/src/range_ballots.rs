@@ -1,8 +1,8 @@
 //! A Paxos ballot for each token of a keyspace, such as the bound of its last Paxos repair.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_storage::model::{RepairTimes, Token, TokenRanges};
 
 /// Maps each token to a ballot, in microseconds since the Unix epoch. Adjacent ranges with equal
@@ -26,7 +26,7 @@ impl RangeBallots {
         let mut ranges: Vec<_> =
             tokens.iter().map(|&(first, last)| (first, last, inside)).collect();
         ranges.extend(others.iter().map(|&(first, last)| (first, last, outside)));
-        ranges.sort_indirect();
+        ranges.sort();
         RangeBallots::from_ranges(ranges)
     }
 
@@ -85,8 +85,8 @@ impl RangeBallots {
     }
 
     /// Returns the inclusive ranges of each ballot.
-    pub fn by_ballot(&self) -> SortedMap<i64, Vec<(Token, Token)>> {
-        let mut groups = SortedMap::<_, Vec<_>>::new();
+    pub fn by_ballot(&self) -> BTreeMap<i64, Vec<(Token, Token)>> {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
         for (first, last, ballot) in self.ranges() {
             groups.entry(ballot).or_default().push((first, last));
         }
@@ -115,7 +115,7 @@ impl RangeBallots {
         }
         let both = self.ranges().into_iter().chain(other.ranges());
         let mut starts: Vec<Token> = both.map(|(first, ..)| first).collect();
-        starts.sort_indirect();
+        starts.sort();
         starts.dedup();
         let ends = starts.iter().skip(1).map(|next| Token(next.0 - 1)).chain([Token(i64::MAX)]);
         let merged =

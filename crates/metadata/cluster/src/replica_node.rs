@@ -1,8 +1,9 @@
 //! A replica as seen from this node, and the number of replicas that a keyspace requires.
 
+use std::collections::BTreeMap;
+
 use helenus_gossip::HostId;
 use helenus_internode::Target;
-use helenus_platform::collections::SortedMap;
 
 use crate::ring::{Ring, Strategy};
 
@@ -29,7 +30,7 @@ pub enum ReplicationFactors {
     /// One factor that ignores data centers.
     Global(usize),
     /// A factor for each data center.
-    PerDataCenter(SortedMap<String, usize>),
+    PerDataCenter(BTreeMap<String, usize>),
 }
 
 impl ReplicationFactors {

@@ -14,8 +14,9 @@ mod strategy;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding;
 use minicbor::{Decode, Encode};
 
@@ -160,8 +161,8 @@ impl Ring {
     }
 
     /// Returns the number of members in each data center.
-    pub fn data_centers(&self) -> SortedMap<&str, usize> {
-        let mut counts = SortedMap::new();
+    pub fn data_centers(&self) -> BTreeMap<&str, usize> {
+        let mut counts = BTreeMap::new();
         for member in &self.members {
             *counts.entry(member.data_center.as_str()).or_default() += 1;
         }

@@ -1,7 +1,8 @@
 //! Decides whether the cluster can do without some of its members, for a restart or for good.
 
+use std::collections::BTreeSet;
+
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::encoding;
 use helenus_schema::Keyspace;
 use minicbor::{Decode, Encode};
@@ -62,7 +63,7 @@ impl ScaleDown {
     pub(crate) fn plan(
         &self,
         state: &ClusterState,
-        live: &SortedSet<HostId>,
+        live: &BTreeSet<HostId>,
     ) -> Result<Vec<Change>, MembershipError> {
         if let Some(member) = state.members.unnamed(&self.data_center).next() {
             return Err(MembershipError::UnnamedMember(member.internode_address));

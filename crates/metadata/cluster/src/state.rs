@@ -13,17 +13,17 @@ pub mod transactions;
 pub mod view_build;
 pub mod views;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use helenus_auth::{Resource, Roles};
 use helenus_gossip::HostId;
-use helenus_platform::collections::{PersistentMap, SortedMap, SortedSet};
 use helenus_platform::encoding;
 use helenus_schema::{Keyspace, KeyspaceKind, Schema, Table, TableSource, system};
 use helenus_storage::model::{KeyspaceId, TableId, Token, TokenRanges};
 use minicbor::{Decode, Encode};
+use rpds::RedBlackTreeMapSync;
 
 use super::change::{Change, ProposalId, SkippedRanges, decode_payload, strip_version};
 use super::checkpoint::Checkpoints;
@@ -65,7 +65,7 @@ pub struct ClusterState {
     /// The cluster's members.
     pub members: Arc<Members>,
     /// The members that were declared lost when the Raft group was recovered.
-    pub lost_members: Arc<SortedSet<HostId>>,
+    pub lost_members: Arc<BTreeSet<HostId>>,
     /// See [`crate::single_copy`].
     pub(crate) is_single_copy: bool,
     /// The current token ring.
@@ -89,11 +89,11 @@ pub struct ClusterState {
     pub transition: Option<Arc<OwnershipTransition>>,
     /// The previous replication options of altered keyspaces. They determine placement until all
     /// new replicas have the data.
-    pub previous_replication: Arc<SortedMap<KeyspaceId, Replication>>,
+    pub previous_replication: Arc<BTreeMap<KeyspaceId, Replication>>,
     /// The ring epoch for which each member has completed streaming.
-    pub streamed_epochs: Arc<SortedMap<HostId, u64>>,
+    pub streamed_epochs: Arc<BTreeMap<HostId, u64>>,
     /// The members that are [suspended](crate::suspension) from their range movements.
-    pub suspended: Arc<SortedSet<HostId>>,
+    pub suspended: Arc<BTreeSet<HostId>>,
     /// The ranges that members own without having streamed them.
     pub skipped_ranges: Arc<Vec<SkippedRanges>>,
     /// The topology operations in progress, and the most recent finished ones.
@@ -120,11 +120,11 @@ pub struct ClusterState {
     /// The state of each table that is or was transactional.
     pub(crate) transactions: TransactionStates,
     /// Where the data of each table came from.
-    pub(crate) provenances: Arc<PersistentMap<TableId, Provenance>>,
+    pub(crate) provenances: Arc<RedBlackTreeMapSync<TableId, Provenance>>,
     /// The bound of the last Paxos repair of each keyspace's ranges.
-    paxos_repairs: Arc<SortedMap<KeyspaceId, RangeBallots>>,
+    paxos_repairs: Arc<BTreeMap<KeyspaceId, RangeBallots>>,
     /// The epoch of each table's last truncation.
-    truncation_epochs: Arc<PersistentMap<TableId, u64>>,
+    truncation_epochs: Arc<RedBlackTreeMapSync<TableId, u64>>,
     /// Oldest first.
     recent_proposals: Arc<VecDeque<(u64, ProposalId)>>,
 }
@@ -400,7 +400,7 @@ impl ClusterState {
         }
         self.track_replication_changes(&mut new_state, &schema_delta);
         let mut members = None;
-        let mut completed_keyspaces = SortedMap::new();
+        let mut completed_keyspaces = BTreeMap::new();
         for change in changes {
             match change {
                 Change::StreamingComplete { host, ring_epoch } => {
@@ -489,13 +489,13 @@ impl ClusterState {
     /// Removes what is recorded about the tables and keyspaces that were dropped since `old_schema`.
     fn prune_dropped(&mut self, old_schema: &Schema) {
         self.repairs.prune(old_schema, &self.schema);
-        for entry in self.schema.tables().changes_since(old_schema.tables()) {
+        for entry in self.schema.changed_tables(old_schema) {
             if entry.new.is_none() {
                 Arc::make_mut(&mut self.truncation_epochs).remove(entry.key);
                 Arc::make_mut(&mut self.provenances).remove(entry.key);
             }
         }
-        for entry in self.schema.keyspaces().changes_since(old_schema.keyspaces()) {
+        for entry in self.schema.changed_keyspaces(old_schema) {
             if let Some(old) = entry.old
                 && self.schema.keyspace_by_id(old.id).is_none()
             {
@@ -531,7 +531,7 @@ impl ClusterState {
     fn update_transition(
         &self,
         new_state: &mut ClusterState,
-        completed_keyspaces: SortedMap<KeyspaceId, Replication>,
+        completed_keyspaces: BTreeMap<KeyspaceId, Replication>,
     ) {
         let owners_changed =
             !self.ring.members().is_empty() && !self.ring.has_same_owners(&new_state.ring);
@@ -544,7 +544,7 @@ impl ClusterState {
             None => OwnershipTransition {
                 start_epoch: new_state.epoch,
                 ring: self.ring.clone(),
-                replications: SortedMap::new(),
+                replications: BTreeMap::new(),
             },
         };
         if has_moved {
@@ -581,7 +581,7 @@ impl ClusterState {
         new_state: &mut ClusterState,
         changes: &[helenus_schema::Change],
     ) {
-        let mut previous_replication = SortedMap::clone(&self.previous_replication);
+        let mut previous_replication = BTreeMap::clone(&self.previous_replication);
         for change in changes {
             let helenus_schema::Change::PutKeyspace(new_keyspace) = change else { continue };
             let Some(old_keyspace) = self.schema.keyspace(&new_keyspace.name) else { continue };
@@ -694,7 +694,7 @@ impl ClusterState {
         if self.is_single_copy {
             changes.push(Change::SingleCopy);
         }
-        let provenances: SortedMap<TableId, Provenance> =
+        let provenances: BTreeMap<TableId, Provenance> =
             self.provenances.iter().map(|(table, entry)| (*table, entry.clone())).collect();
         let has_view_builds = *self.view_builds != ViewBuilds::default();
         let encoded = EncodedState {
@@ -704,8 +704,8 @@ impl ClusterState {
             truncation_epochs: self.truncations().collect(),
             recent_proposals: VecDeque::clone(&self.recent_proposals),
             ring_epoch: self.ring_epoch,
-            previous_replication: SortedMap::clone(&self.previous_replication),
-            streamed_epochs: SortedMap::clone(&self.streamed_epochs),
+            previous_replication: BTreeMap::clone(&self.previous_replication),
+            streamed_epochs: BTreeMap::clone(&self.streamed_epochs),
             ownership_epoch: self.ownership_epoch,
             transition: self.transition.as_deref().cloned(),
             changes,
@@ -771,7 +771,7 @@ fn completed_keyspaces(changes: &[Change]) -> Vec<KeyspaceId> {
 }
 
 /// Returns `states` for a snapshot, which omits them if there are none.
-fn encoded_states<T: Clone>(states: &SortedMap<TableId, T>) -> Option<SortedMap<TableId, T>> {
+fn encoded_states<T: Clone>(states: &BTreeMap<TableId, T>) -> Option<BTreeMap<TableId, T>> {
     (!states.is_empty()).then(|| states.clone())
 }
 
@@ -785,15 +785,15 @@ pub(crate) struct EncodedState {
     #[n(2)]
     next_table_id: u32,
     #[cbor(n(3), decode_with = "encoding::bounded::<TABLES_MAX, _>")]
-    truncation_epochs: SortedMap<TableId, u64>,
+    truncation_epochs: BTreeMap<TableId, u64>,
     #[cbor(n(4), decode_with = "encoding::bounded::<RECENT_PROPOSALS_MAX, _>")]
     recent_proposals: VecDeque<(u64, ProposalId)>,
     #[n(5)]
     ring_epoch: u64,
     #[cbor(n(6), decode_with = "encoding::bounded_text::<OPTION_BYTES_MAX, _>")]
-    previous_replication: SortedMap<KeyspaceId, Replication>,
+    previous_replication: BTreeMap<KeyspaceId, Replication>,
     #[n(7)]
-    streamed_epochs: SortedMap<HostId, u64>,
+    streamed_epochs: BTreeMap<HostId, u64>,
     #[n(8)]
     ownership_epoch: u64,
     #[cbor(n(9), decode_with = "encoding::strict")]
@@ -804,13 +804,13 @@ pub(crate) struct EncodedState {
     #[n(11)]
     history_epoch: Option<u64>,
     #[n(12)]
-    pub(crate) views: Option<SortedMap<TableId, ViewState>>,
+    pub(crate) views: Option<BTreeMap<TableId, ViewState>>,
     #[n(13)]
     view_builds: Option<ViewBuilds>,
     #[n(14)]
-    transactions: Option<SortedMap<TableId, TransactionState>>,
+    transactions: Option<BTreeMap<TableId, TransactionState>>,
     #[n(15)]
-    provenances: Option<SortedMap<TableId, Provenance>>,
+    provenances: Option<BTreeMap<TableId, Provenance>>,
 }
 
 impl EncodedState {

@@ -1,8 +1,8 @@
 //! A compact set of table ids.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::TableId;
 use minicbor::{Decode, Decoder, Encode, decode};
 
@@ -12,7 +12,7 @@ use minicbor::{Decode, Decoder, Encode, decode};
 pub struct TableSet {
     /// Bit `b` of word `w` stands for the id `64 * w + b`. No word is zero.
     #[n(0)]
-    words: SortedMap<u32, u64>,
+    words: BTreeMap<u32, u64>,
 }
 
 impl TableSet {
@@ -90,7 +90,7 @@ impl FromIterator<TableId> for TableSet {
 
 impl<'b, C> Decode<'b, C> for TableSet {
     fn decode(decoder: &mut Decoder<'b>, _: &mut C) -> Result<TableSet, decode::Error> {
-        let words: SortedMap<u32, u64> = decoder.decode()?;
+        let words: BTreeMap<u32, u64> = decoder.decode()?;
         if words.iter().any(|(index, word)| *index > u32::MAX / u64::BITS || *word == 0) {
             return Err(decode::Error::message("invalid word in a table set"));
         }
@@ -116,7 +116,7 @@ mod tests {
         let set: TableSet = decode(&encode(&TableSet::from_iter(ids))).unwrap();
         assert!(set.iter().eq(ids));
         for word in [(1_u32 << 26, 1_u64), (0, 0)] {
-            assert!(decode::<TableSet>(&encode(&SortedMap::from([word]))).is_err());
+            assert!(decode::<TableSet>(&encode(&BTreeMap::from([word]))).is_err());
         }
     }
 }

@@ -5,9 +5,9 @@
 //! A vote moves in two steps, of which the promotion comes first.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 
 use crate::members::{Member, MemberState, Members, VOTERS_MAX};
 
@@ -31,9 +31,9 @@ impl std::fmt::Display for Site<'_> {
 }
 
 /// Returns the number of `voters` in each data center, and in each rack.
-fn counts<'a>(voters: &[&'a Member]) -> [SortedMap<Site<'a>, usize>; 2] {
-    let mut data_centers = SortedMap::new();
-    let mut racks = SortedMap::new();
+fn counts<'a>(voters: &[&'a Member]) -> [BTreeMap<Site<'a>, usize>; 2] {
+    let mut data_centers = BTreeMap::new();
+    let mut racks = BTreeMap::new();
     for Member { data_center, rack, .. } in voters {
         *data_centers.entry(Site { data_center, rack: None }).or_default() += 1;
         *racks.entry(Site { data_center, rack: Some(rack) }).or_default() += 1;
@@ -118,7 +118,7 @@ impl<'a> VoterPlacement<'a> {
     fn rank_learners(&self, voters: &[&'a Member]) -> Vec<&'a Member> {
         let rank = |learner: &&'a Member| (imbalance(&with(voters, learner)), *learner);
         let mut ranked: Vec<_> = self.learners.iter().map(rank).collect();
-        ranked.sort_indirect_by_key(|(imbalance, _)| *imbalance);
+        ranked.sort_by_key(|(imbalance, _)| *imbalance);
         ranked.into_iter().map(|(_, learner)| learner).collect()
     }
 

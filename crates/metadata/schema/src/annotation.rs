@@ -1,9 +1,10 @@
 //! Comments and security labels: texts that describe schema objects and have no other effect.
 
+use std::collections::BTreeMap;
+
 use cql_lite::ast::AnnotationKind;
 use cql_lite::types::UdtType;
 use cql_lite::types::names::{maybe_quote, maybe_quote_type};
-use helenus_platform::collections::SortedMap;
 use minicbor::{Decode, Encode};
 
 use crate::print::string_literal;
@@ -43,7 +44,7 @@ pub struct Annotations {
     object: Annotation,
     /// By column id, or by the index of the field. Neither changes with a rename.
     #[n(1)]
-    members: SortedMap<u32, Annotation>,
+    members: BTreeMap<u32, Annotation>,
 }
 
 impl Annotations {

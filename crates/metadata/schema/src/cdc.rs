@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
-use helenus_platform::collections::IndirectSort;
 use helenus_storage::model::ColumnId;
 use minicbor::{Decode, Encode};
 
@@ -265,7 +264,7 @@ fn update_log(mut log: Table, base: &Table, old_base: Option<&Table>) -> Result<
     log.masks.clear();
     // Ids in the order of a base row's cells let the publisher encode log rows without sorting.
     let mut columns: Vec<&Column> = base.columns().collect();
-    columns.sort_indirect_by_key(|column| (!column.kind.is_key(), column.id));
+    columns.sort_by_key(|column| (!column.kind.is_key(), column.id));
     for column in columns {
         let old_column = old_base.and_then(|base| base.column_by_id(column.id));
         let old = old_column.and_then(|column| ChangeColumns::find(&old_log, &column.name));

@@ -1,12 +1,12 @@
 //! Validation and field adapters for the derived encoding of schema changes.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
 use cql_lite::types::{CqlType, UdtType};
 use helenus_platform::codec::{CodecError, Reader};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding::{self as encoding, EncodeResult};
 use minicbor::bytes::ByteSlice;
 use minicbor::decode::Error;
@@ -118,7 +118,7 @@ pub(super) mod extensions {
     use super::*;
 
     pub(crate) fn encode<W: Write>(
-        extensions: &SortedMap<String, Vec<u8>>,
+        extensions: &BTreeMap<String, Vec<u8>>,
         encoder: &mut Encoder<W>,
         _: &mut impl Sized,
     ) -> EncodeResult<W> {
@@ -132,8 +132,8 @@ pub(super) mod extensions {
     pub(crate) fn decode(
         decoder: &mut Decoder<'_>,
         _: &mut impl Sized,
-    ) -> Result<SortedMap<String, Vec<u8>>, Error> {
-        let mut extensions = SortedMap::new();
+    ) -> Result<BTreeMap<String, Vec<u8>>, Error> {
+        let mut extensions = BTreeMap::new();
         for entry in decoder.map_iter::<String, &ByteSlice>()? {
             let (name, value) = entry?;
             extensions.insert(name, copy_bounded(value, EXTENSION_BYTES_MAX)?);

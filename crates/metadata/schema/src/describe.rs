@@ -1,10 +1,10 @@
 //! The objects of a schema in the order of `DESCRIBE`, in which they can be created again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
 use cql_lite::types::names::{maybe_quote, maybe_quote_type};
-use helenus_platform::collections::{IndirectSort, SortedSet};
 
 use crate::{Index, Keyspace, KeyspaceKind, Schema, Table};
 
@@ -59,7 +59,7 @@ pub fn type_element(keyspace: &Keyspace, udt: &UdtType, with_statement: bool) ->
 /// Returns the keyspace's types with dependencies before their users.
 fn types_in_dependency_order(keyspace: &Keyspace) -> Vec<&Arc<UdtType>> {
     let mut remaining: Vec<&Arc<UdtType>> = keyspace.types.values().collect();
-    let mut emitted: SortedSet<&str> = SortedSet::new();
+    let mut emitted: BTreeSet<&str> = BTreeSet::new();
     let mut ordered = Vec::with_capacity(remaining.len());
     while !remaining.is_empty() {
         let has_dependencies_emitted = |udt: &&Arc<UdtType>| {
@@ -91,10 +91,10 @@ pub fn describe_table(
     out.push(table_element(table, Some(table.create_statement(with_internals))));
     let mut indexes: Vec<&Index> = table.indexes.iter().collect();
     // Cassandra's order ignores case.
-    indexes.sort_indirect_by_key(|index| index.name.to_ascii_lowercase());
+    indexes.sort_by_key(|index| index.name.to_ascii_lowercase());
     out.extend(indexes.into_iter().map(|index| index_element(table, index)));
     let mut views: Vec<_> = schema.views_of(table.id).iter().map(|mapping| &mapping.view).collect();
-    views.sort_indirect_by_key(|view| view.name.to_ascii_lowercase());
+    views.sort_by_key(|view| view.name.to_ascii_lowercase());
     for view in views {
         out.push(table_element(view, Some(view.create_statement(with_internals))));
     }

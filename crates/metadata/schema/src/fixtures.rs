@@ -1,9 +1,9 @@
 //! Schema objects for the tests of this crate and its dependents.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::{CqlType, UdtType};
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::{ColumnId, TableId};
 
 use crate::{Column, ColumnKind, DroppedColumn, RowsCached, Table, TableOptions, TableSource};
@@ -39,9 +39,9 @@ pub fn sample_table() -> Table {
         statics: Vec::new(),
         regulars: Vec::new(),
         options: TableOptions::default(),
-        dropped: SortedMap::new(),
+        dropped: BTreeMap::new(),
         indexes: Vec::new(),
-        masks: SortedMap::new(),
+        masks: BTreeMap::new(),
         next_column_id: 9,
         counter: false,
         source: TableSource::Stored,

@@ -13,7 +13,8 @@ mod terms;
 mod text;
 mod words;
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use helenus_storage::model::ColumnId;
 use minicbor::{Decode, Encode};
 
@@ -44,7 +45,7 @@ pub struct Index {
     pub class: IndexClass,
     /// The validated options as written, including `class_name` but not `target`.
     #[n(4)]
-    pub options: SortedMap<String, String>,
+    pub options: BTreeMap<String, String>,
     /// The version of a text index's analyzer, unless it is the first. Since feature level 5.
     #[n(5)]
     pub analyzer_version: Option<u8>,

@@ -1,11 +1,12 @@
 //! Keyspace definitions.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
-use helenus_platform::collections::{PersistentMap, SortedMap};
 use helenus_storage::model::KeyspaceId;
 use minicbor::{Decode, Encode};
+use rpds::RedBlackTreeMapSync;
 
 use super::annotation::Annotations;
 use super::table::{Table, TableSource};
@@ -31,7 +32,7 @@ pub enum KeyspaceKind {
 pub struct KeyspaceOptions {
     /// The replication options, including the strategy's fully qualified Java name under `class`.
     #[n(0)]
-    pub replication: SortedMap<String, String>,
+    pub replication: BTreeMap<String, String>,
     /// Stored for compatibility. Helenus always writes to the commit log.
     #[n(1)]
     pub durable_writes: bool,
@@ -41,12 +42,12 @@ pub struct KeyspaceOptions {
     /// The texts of the keyspace's types by type name, if there are any. They are not part of the
     /// types, which every table that uses them embeds. Requires feature level 3.
     #[n(3)]
-    pub type_annotations: Option<SortedMap<String, Annotations>>,
+    pub type_annotations: Option<BTreeMap<String, Annotations>>,
 }
 
 impl KeyspaceOptions {
     /// Creates the options of a keyspace without comments or security labels.
-    pub fn new(replication: SortedMap<String, String>, durable_writes: bool) -> KeyspaceOptions {
+    pub fn new(replication: BTreeMap<String, String>, durable_writes: bool) -> KeyspaceOptions {
         KeyspaceOptions { replication, durable_writes, annotations: None, type_annotations: None }
     }
 }
@@ -63,9 +64,9 @@ pub struct Keyspace {
     /// The keyspace options.
     pub options: KeyspaceOptions,
     /// Tables by name.
-    pub tables: PersistentMap<String, Arc<Table>>,
+    pub tables: RedBlackTreeMapSync<String, Arc<Table>>,
     /// User-defined types by name.
-    pub types: PersistentMap<String, Arc<UdtType>>,
+    pub types: RedBlackTreeMapSync<String, Arc<UdtType>>,
 }
 
 impl Keyspace {
@@ -93,8 +94,8 @@ impl Keyspace {
             name,
             kind,
             options,
-            tables: PersistentMap::new(),
-            types: PersistentMap::new(),
+            tables: RedBlackTreeMapSync::default(),
+            types: RedBlackTreeMapSync::default(),
         }
     }
 }

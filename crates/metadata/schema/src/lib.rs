@@ -13,6 +13,7 @@ mod compact;
 mod constraint;
 mod derived;
 pub mod describe;
+mod difference;
 mod error;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
@@ -36,8 +37,8 @@ mod view_tests;
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
-use helenus_platform::collections::PersistentMap;
 use helenus_storage::model::{KeyspaceId, TableId};
+use rpds::RedBlackTreeMapSync;
 
 use error::Result;
 use totals::Totals;
@@ -50,6 +51,7 @@ pub use compact::{CompactLayout, uncomment_compact_table};
 pub use constraint::{
     ColumnConstraint, ConstraintComparison, ConstraintOperator, ConstraintSubject,
 };
+pub use difference::{ChangedEntry, changed_entries};
 pub use error::SchemaError;
 pub use index::{
     BoundFilter, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget, LikeKind,
@@ -80,12 +82,12 @@ pub struct Schema {
     /// A digest of all user-modifiable definitions, so that nodes with equal schemas agree on it.
     /// Exposed as `system.local.schema_version`.
     pub schema_version: [u8; 16],
-    keyspaces: PersistentMap<String, Arc<Keyspace>>,
-    tables: PersistentMap<TableId, Arc<Table>>,
+    keyspaces: RedBlackTreeMapSync<String, Arc<Keyspace>>,
+    tables: RedBlackTreeMapSync<TableId, Arc<Table>>,
     next_keyspace_id: u32,
     next_table_id: u32,
-    keyspace_names: PersistentMap<KeyspaceId, Arc<str>>,
-    captured_tables: PersistentMap<TableId, Arc<Table>>,
+    keyspace_names: RedBlackTreeMapSync<KeyspaceId, Arc<str>>,
+    captured_tables: RedBlackTreeMapSync<TableId, Arc<Table>>,
     views: Arc<Views>,
     totals: Totals,
 }
@@ -102,12 +104,12 @@ impl Schema {
         Schema {
             epoch: 0,
             schema_version: Totals::default().schema_version(),
-            keyspaces: PersistentMap::new(),
-            tables: PersistentMap::new(),
+            keyspaces: RedBlackTreeMapSync::default(),
+            tables: RedBlackTreeMapSync::default(),
             next_keyspace_id: FIRST_USER_KEYSPACE_ID,
             next_table_id: FIRST_USER_TABLE_ID,
-            keyspace_names: PersistentMap::new(),
-            captured_tables: PersistentMap::new(),
+            keyspace_names: RedBlackTreeMapSync::default(),
+            captured_tables: RedBlackTreeMapSync::default(),
             views: Arc::default(),
             totals: Totals::default(),
         }
@@ -118,16 +120,16 @@ impl Schema {
         let mut schema = Schema::new();
         for keyspace in keyspaces {
             for table in keyspace.tables.values() {
-                schema.tables.insert(table.id, Arc::clone(table));
+                schema.tables.insert_mut(table.id, Arc::clone(table));
             }
-            schema.keyspaces.insert(keyspace.name.clone(), Arc::new(keyspace));
+            schema.keyspaces.insert_mut(keyspace.name.clone(), Arc::new(keyspace));
         }
         schema.update_derived_fields(&Schema::new());
         schema
     }
 
     /// Returns all keyspaces, keyed by name.
-    pub fn keyspaces(&self) -> &PersistentMap<String, Arc<Keyspace>> {
+    pub fn keyspaces(&self) -> &RedBlackTreeMapSync<String, Arc<Keyspace>> {
         &self.keyspaces
     }
 
@@ -152,7 +154,7 @@ impl Schema {
     }
 
     /// Returns all tables, keyed by id.
-    pub fn tables(&self) -> &PersistentMap<TableId, Arc<Table>> {
+    pub fn tables(&self) -> &RedBlackTreeMapSync<TableId, Arc<Table>> {
         &self.tables
     }
 
@@ -235,28 +237,29 @@ impl Schema {
         match change {
             Change::PutKeyspace(definition) => self.put_keyspace(definition),
             Change::DropKeyspace { name } => {
-                if let Some(keyspace) = self.keyspaces.remove(name) {
+                if let Some(keyspace) = self.keyspaces.get(name).cloned() {
+                    self.keyspaces.remove_mut(name);
                     for table in keyspace.tables.values() {
-                        self.tables.remove(&table.id);
+                        self.tables.remove_mut(&table.id);
                     }
                 }
             }
             Change::PutTable(table) => {
                 let keyspace = self.keyspace_mut(&table.keyspace)?;
-                keyspace.tables.insert(table.name.clone(), Arc::clone(table));
-                self.tables.insert(table.id, Arc::clone(table));
+                keyspace.tables.insert_mut(table.name.clone(), Arc::clone(table));
+                self.tables.insert_mut(table.id, Arc::clone(table));
                 self.next_table_id = self.next_table_id.max(table.id.0.saturating_add(1));
             }
             Change::DropTable { keyspace, name, id } => {
-                self.keyspace_mut(keyspace)?.tables.remove(name);
-                self.tables.remove(id);
+                self.keyspace_mut(keyspace)?.tables.remove_mut(name);
+                self.tables.remove_mut(id);
             }
             Change::PutType(udt) => {
                 let keyspace = self.keyspace_mut(&udt.keyspace)?;
-                keyspace.types.insert(udt.name.clone(), Arc::clone(udt));
+                keyspace.types.insert_mut(udt.name.clone(), Arc::clone(udt));
             }
             Change::DropType { keyspace, name } => {
-                self.keyspace_mut(keyspace)?.types.remove(name);
+                self.keyspace_mut(keyspace)?.types.remove_mut(name);
             }
             Change::Truncate { .. } => {}
         }
@@ -274,7 +277,7 @@ impl Schema {
             ),
         };
         self.next_keyspace_id = self.next_keyspace_id.max(keyspace.id.0.saturating_add(1));
-        self.keyspaces.insert(keyspace.name.clone(), Arc::new(keyspace));
+        self.keyspaces.insert_mut(keyspace.name.clone(), Arc::new(keyspace));
     }
 
     fn keyspace_mut(&mut self, name: &str) -> Result<&mut Keyspace> {
@@ -298,21 +301,34 @@ impl Schema {
         changes
     }
 
+    /// Returns the keyspaces that were created, dropped or changed since `old`, also in a table or type.
+    pub fn changed_keyspaces<'a>(
+        &'a self,
+        old: &'a Schema,
+    ) -> Vec<ChangedEntry<'a, String, Keyspace>> {
+        changed_entries(&old.keyspaces, &self.keyspaces)
+    }
+
+    /// Returns the tables that were created, dropped or altered since `old`.
+    pub fn changed_tables<'a>(&'a self, old: &'a Schema) -> Vec<ChangedEntry<'a, TableId, Table>> {
+        changed_entries(&old.tables, &self.tables)
+    }
+
     /// Updates the totals and secondary maps, which still describe `old`.
     fn update_derived_fields(&mut self, old: &Schema) {
-        for entry in self.keyspaces.changes_since(&old.keyspaces) {
+        for entry in changed_entries(&old.keyspaces, &self.keyspaces) {
             self.totals.replace_keyspace(entry.old.map(Arc::as_ref), entry.new.map(Arc::as_ref));
             if let Some(keyspace) = entry.old {
-                self.keyspace_names.remove(&keyspace.id);
+                self.keyspace_names.remove_mut(&keyspace.id);
             }
             if let Some(keyspace) = entry.new {
-                self.keyspace_names.insert(keyspace.id, keyspace.name.as_str().into());
+                self.keyspace_names.insert_mut(keyspace.id, keyspace.name.as_str().into());
             }
         }
-        for entry in self.tables.changes_since(&old.tables) {
-            self.captured_tables.remove(entry.key);
+        for entry in changed_entries(&old.tables, &self.tables) {
+            self.captured_tables.remove_mut(entry.key);
             if let Some(table) = entry.new.filter(|table| table.has_change_log()) {
-                self.captured_tables.insert(table.id, Arc::clone(table));
+                self.captured_tables.insert_mut(table.id, Arc::clone(table));
             }
         }
         self.schema_version = self.totals.schema_version();

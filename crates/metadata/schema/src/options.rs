@@ -9,8 +9,9 @@ mod foreign;
 mod parse;
 mod speculative;
 
+use std::collections::BTreeMap;
+
 use cql_lite::wire::Consistency;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding;
 use minicbor::{Decode, Encode};
 
@@ -46,13 +47,13 @@ pub struct Caching {
 
 impl Caching {
     /// Returns the value of `system_schema.tables.caching`.
-    pub fn as_map(&self) -> SortedMap<String, String> {
+    pub fn as_map(&self) -> BTreeMap<String, String> {
         let rows = match self.rows {
             RowsCached::None => "NONE".to_owned(),
             RowsCached::All => "ALL".to_owned(),
             RowsCached::Count(count) => count.to_string(),
         };
-        SortedMap::from([
+        BTreeMap::from([
             ("keys".to_owned(), if self.keys { "ALL" } else { "NONE" }.to_owned()),
             ("rows_per_partition".to_owned(), rows),
         ])
@@ -137,7 +138,7 @@ pub struct PartitionRateLimit {
 
 impl PartitionRateLimit {
     /// Returns the value of the option.
-    pub fn as_map(&self) -> SortedMap<String, String> {
+    pub fn as_map(&self) -> BTreeMap<String, String> {
         let limits = [
             ("max_reads_per_second", self.max_reads_per_second),
             ("max_writes_per_second", self.max_writes_per_second),
@@ -211,10 +212,10 @@ pub struct TableOptions {
     pub comment: String,
     /// The compaction strategy's fully qualified `class` and its options.
     #[n(8)]
-    pub compaction: SortedMap<String, String>,
+    pub compaction: BTreeMap<String, String>,
     /// The compressor's `class` and its options, or only `enabled: false`.
     #[n(9)]
-    pub compression: SortedMap<String, String>,
+    pub compression: BTreeMap<String, String>,
     /// Name of the memtable configuration.
     #[n(10)]
     pub memtable: String,
@@ -227,7 +228,7 @@ pub struct TableOptions {
     pub default_time_to_live: i32,
     /// Opaque properties for external tools.
     #[cbor(n(13), with = "crate::codec::extensions")]
-    pub extensions: SortedMap<String, Vec<u8>>,
+    pub extensions: BTreeMap<String, Vec<u8>>,
     /// Seconds for which a tombstone is retained before it may be purged.
     #[n(14)]
     pub gc_grace_seconds: i32,
@@ -287,7 +288,7 @@ impl PreviousGrace {
     }
 }
 
-fn text_map(pairs: &[(&str, &str)]) -> SortedMap<String, String> {
+fn text_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
@@ -314,7 +315,7 @@ impl Default for TableOptions {
             memtable: "default".to_owned(),
             crc_check_chance: 1.0,
             default_time_to_live: 0,
-            extensions: SortedMap::new(),
+            extensions: BTreeMap::new(),
             gc_grace_seconds: 864_000,
             incremental_backups: true,
             max_index_interval: 2048,

@@ -1,9 +1,10 @@
 //! Formats schema definitions as CQL, matching the output of Cassandra's `DESCRIBE`.
 
+use std::collections::BTreeMap;
+
 use cql_lite::types::UdtType;
 use cql_lite::types::names::{maybe_quote, maybe_quote_type};
 use cql_lite::types::text::{hex, java_double, print_uuid};
-use helenus_platform::collections::{IndirectSort, SortedMap};
 
 use super::{
     Column, ColumnKind, DroppedColumn, Keyspace, KeyspaceKind, Table, TableOptions, TableSource,
@@ -18,7 +19,7 @@ pub fn string_literal(text: &str) -> String {
 }
 
 /// Formats `map` as a CQL map literal.
-pub fn map_literal(map: &SortedMap<String, String>) -> String {
+pub fn map_literal(map: &BTreeMap<String, String>) -> String {
     let entries: Vec<String> = map
         .iter()
         .map(|(name, value)| format!("{}: {}", string_literal(name), string_literal(value)))
@@ -176,7 +177,7 @@ impl Table {
         let has_inline_key = self.partition_key.len() == 1 && self.clustering.is_empty();
         // Multi-cell columns come last.
         let mut non_key_columns: Vec<&Column> = self.statics.iter().chain(&self.regulars).collect();
-        non_key_columns.sort_indirect_by_key(|column| {
+        non_key_columns.sort_by_key(|column| {
             (column.kind != ColumnKind::Static, column.ty.is_multi_cell(), &column.name)
         });
         non_key_columns

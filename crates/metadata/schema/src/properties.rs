@@ -2,7 +2,7 @@
 //!
 //! The getters use the error messages of Cassandra's `PropertyDefinitions`.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
 
 use crate::error::{Result, SchemaError};
 
@@ -12,12 +12,12 @@ pub enum Property {
     /// A constant.
     Text(String),
     /// A map literal of constants.
-    Map(SortedMap<String, String>),
+    Map(BTreeMap<String, String>),
 }
 
 /// The properties of one statement, by lower-case name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Properties(SortedMap<String, Property>);
+pub struct Properties(BTreeMap<String, Property>);
 
 impl Properties {
     /// Adds a property. Fails on a duplicate name.
@@ -68,7 +68,7 @@ impl Properties {
     }
 
     /// Returns the entries of a property, if it is present and is a map.
-    pub(crate) fn map_mut(&mut self, name: &str) -> Option<&mut SortedMap<String, String>> {
+    pub(crate) fn map_mut(&mut self, name: &str) -> Option<&mut BTreeMap<String, String>> {
         match self.0.get_mut(name)? {
             Property::Map(map) => Some(map),
             Property::Text(_) => None,
@@ -87,7 +87,7 @@ impl Properties {
     }
 
     /// Returns a property as a map.
-    pub fn map(&self, name: &str) -> Result<Option<&SortedMap<String, String>>> {
+    pub fn map(&self, name: &str) -> Result<Option<&BTreeMap<String, String>>> {
         match self.0.get(name) {
             None => Ok(None),
             Some(Property::Map(map)) => Ok(Some(map)),

@@ -4,10 +4,10 @@ mod definitions;
 pub mod rows;
 pub mod values;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::{KeyspaceId, TableId};
 use md5::{Digest, Md5};
 
@@ -27,7 +27,7 @@ pub fn keyspaces() -> Vec<Keyspace> {
     for (id, definition) in (1..).zip(definitions::all()) {
         let table = build_table(TableId(id), &definition);
         if let Some(keyspace) = keyspaces.iter_mut().find(|k| k.name == definition.keyspace) {
-            keyspace.tables.insert(table.name.clone(), Arc::new(table));
+            keyspace.tables.insert_mut(table.name.clone(), Arc::new(table));
         }
     }
     keyspaces
@@ -53,7 +53,7 @@ pub(super) fn default_options(keyspace: &str) -> KeyspaceOptions {
     KeyspaceOptions::new(default_replication(keyspace), true)
 }
 
-fn default_replication(keyspace: &str) -> SortedMap<String, String> {
+fn default_replication(keyspace: &str) -> BTreeMap<String, String> {
     let strategy = |name| ("class".to_string(), format!("org.apache.cassandra.locator.{name}"));
     let factor = |n: &str| ("replication_factor".to_string(), n.to_string());
     match keyspace {

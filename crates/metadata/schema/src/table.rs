@@ -1,8 +1,9 @@
 //! Table definitions: columns, options and dropped columns.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::ast::AnnotationKind;
 use cql_lite::types::CqlType;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::encoding;
 use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 use minicbor::{Decode, Encode};
@@ -75,10 +76,10 @@ pub struct Table {
     pub indexes: Vec<Index>,
     /// The masks of existing columns.
     #[n(10)]
-    pub masks: SortedMap<ColumnId, ColumnMask>,
+    pub masks: BTreeMap<ColumnId, ColumnMask>,
     /// Dropped columns by name, including those that were added again.
     #[n(11)]
-    pub dropped: SortedMap<String, DroppedColumn>,
+    pub dropped: BTreeMap<String, DroppedColumn>,
     /// The id to assign to the next new column.
     #[n(12)]
     pub next_column_id: u32,
@@ -96,7 +97,7 @@ pub struct Table {
     pub compact: Option<CompactLayout>,
     /// The constraints of existing columns, if there are any. Requires feature level 3.
     #[cbor(n(17), decode_with = "encoding::strict")]
-    pub constraints: Option<SortedMap<ColumnId, Vec<ColumnConstraint>>>,
+    pub constraints: Option<BTreeMap<ColumnId, Vec<ColumnConstraint>>>,
     /// The table's security label and the texts of its columns, if there are any. Requires feature
     /// level 3.
     #[n(18)]
@@ -128,8 +129,8 @@ impl Table {
             regulars: Vec::new(),
             options,
             indexes: Vec::new(),
-            masks: SortedMap::new(),
-            dropped: SortedMap::new(),
+            masks: BTreeMap::new(),
+            dropped: BTreeMap::new(),
             next_column_id: 1,
             counter: false,
             source: TableSource::Stored,
@@ -260,7 +261,7 @@ impl Table {
 
     /// Returns the storage engine's configuration for this table.
     pub fn engine_options(&self) -> helenus_storage::TableOptions {
-        let column_ids: SortedSet<ColumnId> = self.columns().map(|column| column.id).collect();
+        let column_ids: BTreeSet<ColumnId> = self.columns().map(|column| column.id).collect();
         let drops = self.dropped.values().map(|dropped| ColumnDrop {
             column: dropped.column.id,
             // A counter column cannot be added again, so all of its cells can be purged.

@@ -1,9 +1,9 @@
 //! Tests for schema snapshots, change encoding and table options.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::{CqlType, NESTING_DEPTH_MAX};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding::{decode, encode};
 use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 
@@ -12,7 +12,7 @@ use super::*;
 
 fn sample_changes() -> Vec<Change> {
     let options = KeyspaceOptions::new(
-        SortedMap::from([("class".to_owned(), "SimpleStrategy".to_owned())]),
+        BTreeMap::from([("class".to_owned(), "SimpleStrategy".to_owned())]),
         true,
     );
     vec![
@@ -85,7 +85,7 @@ fn indexed_table(column: u32) -> Change {
         column: ColumnId(column),
         target: IndexTarget::Entries,
         class: IndexClass::Sai,
-        options: SortedMap::from([("class_name".to_owned(), "sai".to_owned())]),
+        options: BTreeMap::from([("class_name".to_owned(), "sai".to_owned())]),
         analyzer_version: None,
     });
     Change::PutTable(Arc::new(table))

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
-use helenus_platform::collections::PersistentMap;
 use helenus_platform::encoding;
 use md5::{Digest, Md5};
+use rpds::RedBlackTreeMapSync;
 
 use super::change::{Change, KeyspaceDefinition};
+use super::difference::changed_entries;
 use super::keyspace::{Keyspace, KeyspaceKind};
 use super::system;
 use super::table::Table;
@@ -36,17 +37,17 @@ impl Totals {
         self.replace(old, new, Totals::of_keyspace);
 
         let is_user = new.or(old).is_some_and(|keyspace| keyspace.kind == KeyspaceKind::User);
-        let no_tables = PersistentMap::new();
+        let no_tables = RedBlackTreeMapSync::default();
         let old_tables = old.map_or(&no_tables, |keyspace| &keyspace.tables);
         let new_tables = new.map_or(&no_tables, |keyspace| &keyspace.tables);
-        for entry in new_tables.changes_since(old_tables) {
+        for entry in changed_entries(old_tables, new_tables) {
             self.replace(entry.old, entry.new, |table| Totals::of_table(table, is_user));
         }
 
-        let no_types = PersistentMap::new();
+        let no_types = RedBlackTreeMapSync::default();
         let old_types = old.map_or(&no_types, |keyspace| &keyspace.types);
         let new_types = new.map_or(&no_types, |keyspace| &keyspace.types);
-        for entry in new_types.changes_since(old_types) {
+        for entry in changed_entries(old_types, new_types) {
             self.replace(entry.old, entry.new, Totals::of_type);
         }
     }

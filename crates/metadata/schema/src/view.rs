@@ -13,6 +13,7 @@
 //!   more component before its terminator: the base partition key, as a blob.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -22,7 +23,6 @@ use cql_lite::types::key::{KeyReader, decode_component, encode_component, needs_
 use cql_lite::types::names::maybe_quote;
 use cql_lite::types::order::{try_compare, try_equal};
 use cql_lite::types::{CqlType, cost, partition_key, serialization};
-use helenus_platform::collections::{IndirectSort, PersistentMap, SortedMap, SortedSet};
 use helenus_platform::encoding;
 use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
@@ -30,8 +30,10 @@ use helenus_storage::model::position::POSITION_BYTES_MAX;
 use helenus_storage::model::{ColumnId, TableId};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
+use rpds::RedBlackTreeMapSync;
 use smallvec::SmallVec;
 
+use crate::difference::changed_entries;
 use crate::index::matches_wildcards;
 use crate::{Column, Schema, SchemaError, Table, ViewFilter};
 
@@ -639,24 +641,24 @@ fn decode_clustering(
 /// The mappings of all views in a schema.
 #[derive(Debug, Default)]
 pub(crate) struct Views {
-    by_id: SortedMap<TableId, Arc<ViewMapping>>,
-    by_base: SortedMap<TableId, Vec<Arc<ViewMapping>>>,
+    by_id: BTreeMap<TableId, Arc<ViewMapping>>,
+    by_base: BTreeMap<TableId, Vec<Arc<ViewMapping>>>,
 }
 
 impl Views {
     /// Derives the views of `schema`, given that `self` describes the tables `old`.
     pub(crate) fn updated(
         &self,
-        old: &PersistentMap<TableId, Arc<Table>>,
+        old: &RedBlackTreeMapSync<TableId, Arc<Table>>,
         schema: &Schema,
     ) -> crate::error::Result<Views> {
         let mut ids: Vec<TableId> = self.by_id.keys().copied().collect();
-        for entry in schema.tables.changes_since(old) {
+        for entry in changed_entries(old, &schema.tables) {
             if entry.new.is_some_and(|table| table.is_view()) {
                 ids.push(*entry.key);
             }
         }
-        ids.sort_indirect();
+        ids.sort();
         ids.dedup();
 
         let mut views = Views::default();
@@ -690,10 +692,10 @@ impl Table {
     /// Returns this view with the current names, types and masks of the columns of `base`, and with
     /// its new regular columns if the view selects `*`. Returns `None` if a key column is missing.
     pub(crate) fn following_base(&self, base: &Table) -> Option<Table> {
-        let base_columns: SortedMap<ColumnId, &Column> =
+        let base_columns: BTreeMap<ColumnId, &Column> =
             base.columns().map(|column| (column.id, column)).collect();
         let mut view = self.clone();
-        let mut renames = SortedMap::new();
+        let mut renames = BTreeMap::new();
         for column in view.partition_key.iter_mut().chain(&mut view.clustering) {
             let source = base_columns.get(&column.id)?;
             column.ty = source.ty.clone();
@@ -712,8 +714,8 @@ impl Table {
         }
         let includes_all_columns = definition.includes_all_columns;
 
-        let key: SortedSet<ColumnId> = self.primary_key().map(|column| column.id).collect();
-        let regulars: SortedSet<ColumnId> = self.regulars.iter().map(|column| column.id).collect();
+        let key: BTreeSet<ColumnId> = self.primary_key().map(|column| column.id).collect();
+        let regulars: BTreeSet<ColumnId> = self.regulars.iter().map(|column| column.id).collect();
         let is_regular =
             |id: &ColumnId| regulars.contains(id) || (includes_all_columns && !key.contains(id));
         view.regulars = base.regulars.iter().filter(|c| is_regular(&c.id)).cloned().collect();

@@ -1,13 +1,13 @@
 //! Membership as seen in handshakes: which hosts are fenced, where hosts were last seen, and what
 //! peers report about this node.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
@@ -32,9 +32,9 @@ pub struct Admission {
     cluster_name_crc: AtomicU32,
     /// The metadata epoch that `fenced` derives from.
     epoch: AtomicU64,
-    fenced: Mutex<SortedMap<HostId, Rejection>>,
-    last_addresses: Mutex<SortedMap<HostId, SocketAddr>>,
-    lost_addresses: Mutex<SortedSet<SocketAddr>>,
+    fenced: Mutex<BTreeMap<HostId, Rejection>>,
+    last_addresses: Mutex<BTreeMap<HostId, SocketAddr>>,
+    lost_addresses: Mutex<BTreeSet<SocketAddr>>,
     local_fence: OnceLock<Rejection>,
     address_claim: OnceLock<AddressClaim>,
     changed: Signal,
@@ -68,7 +68,7 @@ impl Admission {
 
     /// Sets the addresses of the members that were declared lost. They may still operate as the old
     /// cluster, so their rejections do not fence this node.
-    pub fn set_lost_addresses(&self, addresses: SortedSet<SocketAddr>) {
+    pub fn set_lost_addresses(&self, addresses: BTreeSet<SocketAddr>) {
         *self.lost_addresses.lock() = addresses;
     }
 
@@ -81,11 +81,7 @@ impl Admission {
     }
 
     /// Replaces the set of fenced hosts and returns those that were not fenced before.
-    pub(super) fn set_fenced(
-        &self,
-        epoch: u64,
-        hosts: SortedMap<HostId, Rejection>,
-    ) -> Vec<HostId> {
+    pub(super) fn set_fenced(&self, epoch: u64, hosts: BTreeMap<HostId, Rejection>) -> Vec<HostId> {
         self.epoch.store(epoch, Ordering::Relaxed);
         let mut fenced = self.fenced.lock();
         let added = hosts.keys().filter(|host| !fenced.contains_key(host)).copied().collect();

@@ -2,8 +2,9 @@
 //!
 //! Pages end on row boundaries, so a page is at least as large as its largest row.
 
+use std::collections::BTreeMap;
+
 use bytes::{Bytes, BytesMut};
-use helenus_platform::collections::SortedMap;
 
 use super::error::Failure;
 use super::message::{self, RESPONSE_HEADER_BYTES};
@@ -33,7 +34,7 @@ pub(super) fn split(
 /// Partially received responses of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Reassembler {
-    partial: SortedMap<u64, BytesMut>,
+    partial: BTreeMap<u64, BytesMut>,
     bytes: usize,
 }
 

@@ -4,10 +4,9 @@
 //! responses match nothing. Deadlines are bucketed into ticks. Entries of completed requests are
 //! removed lazily: when their tick expires, or when they outnumber the live ones.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-use helenus_platform::collections::SortedMap;
 
 use super::request::ResponseCallback;
 
@@ -37,7 +36,7 @@ pub(super) struct PendingRequests {
     slots: Vec<Slot>,
     free_slots: Vec<u32>,
     count: usize,
-    deadlines: SortedMap<u64, Vec<u64>>,
+    deadlines: BTreeMap<u64, Vec<u64>>,
     /// Number of ids in `deadlines`.
     deadline_entries: usize,
 }

@@ -3,11 +3,11 @@
 //! A node appends its [`DurableProgress`] to a frame that it sends anyway, if it has changed. The
 //! receiver of an acknowledgement therefore learns of the write that it covers.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
 use crate::message::DurableProgress;
@@ -53,7 +53,7 @@ struct LocalRun {
 #[derive(Default)]
 pub struct ProgressTracker {
     local: OnceLock<LocalRun>,
-    peers: Mutex<SortedMap<HostId, Vec<Arc<PeerRun>>>>,
+    peers: Mutex<BTreeMap<HostId, Vec<Arc<PeerRun>>>>,
 }
 
 impl ProgressTracker {

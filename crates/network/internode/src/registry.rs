@@ -1,11 +1,11 @@
 //! Registry of inbound connections: enforces limits, detects host id conflicts and closes
 //! connections on demand.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::net::ConnectionSlots;
 use helenus_platform::stop::StopFlag;
 use parking_lot::Mutex;
@@ -58,7 +58,7 @@ impl InboundState {
 
 #[derive(Default)]
 pub(super) struct InboundRegistry {
-    connections: Mutex<SortedMap<u64, Arc<InboundState>>>,
+    connections: Mutex<BTreeMap<u64, Arc<InboundState>>>,
     last_id: AtomicU64,
     pub(super) pending_handshakes: ConnectionSlots,
 }

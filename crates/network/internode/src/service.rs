@@ -1,5 +1,6 @@
 //! The messaging service: sending, listening, introspection and shutdown.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::marker::PhantomData;
 use std::net::SocketAddr;
@@ -8,7 +9,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helenus_gossip::{ClusterId, HostId};
-use helenus_platform::collections::SortedMap;
 use helenus_telemetry::Span;
 
 use super::admission::Admission;
@@ -206,7 +206,7 @@ impl Internode {
 
     /// Sets the hosts that are fenced at a metadata epoch. Their connections are closed, and new
     /// ones in either direction fail with the given rejection.
-    pub fn set_fenced(&self, epoch: u64, hosts: SortedMap<HostId, Rejection>) {
+    pub fn set_fenced(&self, epoch: u64, hosts: BTreeMap<HostId, Rejection>) {
         let added = self.shared.admission.set_fenced(epoch, hosts);
         for host in added {
             self.disconnect(host);

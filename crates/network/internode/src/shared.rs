@@ -1,5 +1,6 @@
 //! State shared by all internode connections of a node.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -7,7 +8,6 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::net::Network;
 use helenus_platform::random::Random;
@@ -86,7 +86,7 @@ pub(super) struct Shared {
     pub(super) progress: ProgressTracker,
     pub(super) limits: Limits,
     pub(super) metrics: Arc<InternodeMetrics>,
-    pub(super) connections: ArcSwap<SortedMap<ConnectionKey, Arc<OutboundConnection>>>,
+    pub(super) connections: ArcSwap<BTreeMap<ConnectionKey, Arc<OutboundConnection>>>,
     /// Held while `connections` is replaced.
     connections_lock: Mutex<()>,
     /// Bytes in all queues.
@@ -277,7 +277,7 @@ impl Shared {
         if current.contains_key(&key) {
             return;
         }
-        let mut connections = SortedMap::clone(&current);
+        let mut connections = BTreeMap::clone(&current);
         if connections.len() >= EVICTION_THRESHOLD {
             let cutoff = self.now().saturating_sub(self.limits.idle_timeout);
             connections.retain(|_, connection| !connection.try_remove(cutoff));

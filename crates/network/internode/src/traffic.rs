@@ -1,8 +1,8 @@
 //! Counts the bytes that this node sends, by the rack that receives them and by their purpose.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedMap;
 use helenus_telemetry::Counter;
 use parking_lot::Mutex;
 
@@ -92,7 +92,7 @@ pub struct RackTraffic {
 
 /// The traffic of all connections.
 #[derive(Debug, Default)]
-pub(super) struct TrafficTotals(Mutex<SortedMap<Location, Arc<PerKind<WireBytes>>>>);
+pub(super) struct TrafficTotals(Mutex<BTreeMap<Location, Arc<PerKind<WireBytes>>>>);
 
 impl TrafficTotals {
     pub(super) fn rack(&self, location: Location) -> Arc<PerKind<WireBytes>> {

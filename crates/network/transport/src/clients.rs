@@ -1,12 +1,12 @@
 //! Registry of connected clients, for introspection. Each connection updates its own entry.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cql_lite::wire::ProtocolVersion;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::net::ConnectionSlots;
 use helenus_request::identity::Identity;
 use parking_lot::{Mutex, MutexGuard};
@@ -58,7 +58,7 @@ pub struct Clients {
 #[derive(Debug, Default)]
 struct Inner {
     next_id: u64,
-    entries: SortedMap<u64, Arc<ClientEntry>>,
+    entries: BTreeMap<u64, Arc<ClientEntry>>,
 }
 
 impl Clients {

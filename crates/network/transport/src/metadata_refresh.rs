@@ -3,10 +3,10 @@
 //! Before protocol v5, EXECUTE does not identify the metadata that the client has cached, and no
 //! single remedy works for all drivers. docs/build/connect.md describes their behaviour and the limits.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::wire::ProtocolVersion;
-use helenus_platform::collections::SortedMap;
 use parking_lot::Mutex;
 
 /// A connection tracks at least this many statements, and at most twice as many.
@@ -51,8 +51,8 @@ pub struct PreparedVersions(Mutex<RotatingVersionMap>);
 
 #[derive(Debug, Default)]
 struct RotatingVersionMap {
-    current: SortedMap<[u8; 16], u64>,
-    previous: SortedMap<[u8; 16], u64>,
+    current: BTreeMap<[u8; 16], u64>,
+    previous: BTreeMap<[u8; 16], u64>,
 }
 
 impl PreparedVersions {

@@ -12,9 +12,9 @@ mod sql;
 mod syntax;
 
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 
 use cql_lite::wire::{ErrorBody, ErrorKind};
-use helenus_platform::collections::SortedSet;
 
 pub use names::{Catalog, Names};
 use names::{NameKind, Scope, extract_name, find_name};
@@ -93,7 +93,7 @@ pub fn diagnose(
         return diagnosis;
     }
     (diagnosis.span, diagnosis.suggestion) = syntax::locate_syntax_error(error, statement);
-    let columns = LazyCell::new(|| scope.columns().collect::<SortedSet<_>>());
+    let columns = LazyCell::new(|| scope.columns().collect::<BTreeSet<_>>());
     let habit = sql::find_sql_habit(statement, &|name| columns.contains(name))
         .or_else(|| sql::find_transaction_mistake(statement, diagnosis.span?.start));
     if let Some((token, advice)) = habit {

@@ -1,9 +1,10 @@
 //! Finds the unknown name that an error reports, and the known name that was probably meant.
 
+use std::collections::BTreeSet;
+
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{ErrorBody, ErrorKind};
-use helenus_platform::collections::SortedSet;
 use helenus_schema::{Schema, TableOptions};
 
 use crate::builtins::{FUNCTIONS, TYPES};
@@ -133,7 +134,7 @@ pub(crate) struct Scope<'a> {
     /// Empty if neither the statement nor the session names a keyspace.
     keyspace: String,
     /// The identifiers and keywords of the statement.
-    words: SortedSet<String>,
+    words: BTreeSet<String>,
     is_describe: bool,
 }
 

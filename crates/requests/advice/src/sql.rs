@@ -3,8 +3,9 @@
 //! The rules match tokens, so strings, comments and quoted names never trigger them. Each matches
 //! only a sequence that CQL does not allow, because many SQL keywords are ordinary names in CQL.
 
+use std::collections::BTreeSet;
+
 use cql_lite::lexer::{Lexer, Token, TokenKind};
-use helenus_platform::collections::SortedSet;
 
 const DOUBLE_QUOTES: &str = "Double quotes enclose names. Write a string in single quotes: 'text'.";
 const JOIN: &str = "CQL has no joins. Query each table, or keep the columns that are read together\n\
@@ -359,7 +360,7 @@ impl<'a> Tokens<'a> {
         if !self.is(clause, &["where"]) {
             return None;
         }
-        let mut variables = SortedSet::new();
+        let mut variables = BTreeSet::new();
         for index in 0..clause {
             if self.is(index, &["let"]) && self.is(index + 2, &["="]) {
                 variables.insert(self.source(index + 1).to_ascii_lowercase());

@@ -9,6 +9,7 @@
 //! Each member waits until its own deadline, and the group runs until the latest one. An evaluation
 //! leaves out the members whose time is up, because their clients may already have read the outcome.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,7 +19,6 @@ use futures_util::FutureExt;
 use helenus_coordinator::{LockKey, Partition, ReadSelection, SelectedRows, Update, UpdateParams};
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
@@ -96,7 +96,7 @@ pub(super) enum Reply<U, O> {
 struct OpenGroup {
     key: GroupKey,
     members: Vec<Member>,
-    partitions: SortedSet<LockKey>,
+    partitions: BTreeSet<LockKey>,
 }
 
 impl OpenGroup {
@@ -112,7 +112,7 @@ impl OpenGroup {
 /// each partition. Uncontended requests never lock this.
 #[derive(Default)]
 #[expect(clippy::type_complexity, reason = "only this type's methods use it")]
-pub(super) struct OpenGroups(Mutex<SortedMap<(LockKey, bool), Weak<Mutex<OpenGroup>>>>);
+pub(super) struct OpenGroups(Mutex<BTreeMap<(LockKey, bool), Weak<Mutex<OpenGroup>>>>);
 
 impl OpenGroups {
     /// Adds `member` to a group. Returns the group if it is a new one, which the caller must run.
@@ -133,7 +133,7 @@ impl OpenGroups {
             Arc::new(Mutex::new(OpenGroup {
                 key,
                 members: Vec::new(),
-                partitions: SortedSet::new(),
+                partitions: BTreeSet::new(),
             }))
         });
         let mut group = open.lock();
@@ -478,7 +478,7 @@ impl Update for CombinedUpdate {
             return Err(too_large());
         }
         let mut current = if has_reader { rows.copy(None) } else { SelectedRows::default() };
-        let mut values = SortedMap::new();
+        let mut values = BTreeMap::new();
         let mut results = Vec::with_capacity(self.members.len());
         // The promises precede this moment, so a serial read that follows a member's timeout either
         // preempts the value or finds it.

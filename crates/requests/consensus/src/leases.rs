@@ -4,6 +4,7 @@
 //! A coordinator's updates form a group while it waits. Leases do not affect safety, so a proposer
 //! that gets none in time goes ahead, and one that is not returned expires.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -18,7 +19,6 @@ use helenus_internode::{
     BASE_LEVEL, Failure, OneWay, RequestError, Rpc, Target, Verb, VerbRegistry,
 };
 use helenus_platform::channel::bounded;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::stop::StopFlag;
 use helenus_replica::failure;
 use helenus_request::context::RequestContext;
@@ -86,7 +86,7 @@ pub(super) struct Leases {
     next_id: AtomicU64,
     queues: PartitionLocks,
     /// The flag that ends each granted or queued lease, by holder and id.
-    active: Mutex<SortedMap<(HostId, u64), Arc<StopFlag>>>,
+    active: Mutex<BTreeMap<(HostId, u64), Arc<StopFlag>>>,
 }
 
 impl Leases {

@@ -19,6 +19,7 @@
 
 mod cut;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +37,6 @@ use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_jobs::{Job, Next};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
@@ -67,7 +67,7 @@ const CONCURRENT_ROUNDS_MAX: usize = 128;
 const DATA_CENTER_REMEDY: &str = "start its nodes or, if it is lost, set its replication factor to 0 \
     in every keyspace (see \"Remove a lost data center\" in docs/operate/scale.md)";
 
-type KeyspaceBallots = SortedMap<KeyspaceId, Ballot>;
+type KeyspaceBallots = BTreeMap<KeyspaceId, Ballot>;
 
 /// A request of the leader. Without `bounds` it is a Status request.
 #[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
@@ -79,13 +79,13 @@ pub(crate) struct Request {
     bounds: KeyspaceBallots,
     /// The members that do not take part, or may have lost state.
     #[n(2)]
-    absent: SortedSet<HostId>,
+    absent: BTreeSet<HostId>,
     /// The end of the previous page.
     #[n(3)]
     after: Option<PartitionKey>,
     /// The inclusive ranges to resolve. `None` selects all.
     #[n(4)]
-    tokens: Option<SortedMap<KeyspaceId, Vec<(Token, Token)>>>,
+    tokens: Option<BTreeMap<KeyspaceId, Vec<(Token, Token)>>>,
     /// Whether the repair ends an ownership transition. `None` means that it does if there is one.
     #[n(5)]
     ends_transition: Option<bool>,
@@ -106,19 +106,19 @@ pub(crate) struct Response {
     ceilings: KeyspaceBallots,
     /// The keyspaces whose state the member may have lost.
     #[n(2)]
-    incomplete: SortedSet<KeyspaceId>,
+    incomplete: BTreeSet<KeyspaceId>,
     /// The keyspaces in which a partition has no live quorum.
     #[n(3)]
-    unavailable: SortedSet<KeyspaceId>,
+    unavailable: BTreeSet<KeyspaceId>,
     /// The keyspaces in which a round failed otherwise.
     #[n(4)]
-    failed: SortedSet<KeyspaceId>,
+    failed: BTreeSet<KeyspaceId>,
     /// The end of this page, unless it is the last.
     #[n(5)]
     last_key: Option<PartitionKey>,
     /// The tokens of the rounds behind `unavailable` and `failed`, if the request has ranges.
     #[n(6)]
-    failed_tokens: Option<SortedMap<KeyspaceId, Vec<Token>>>,
+    failed_tokens: Option<BTreeMap<KeyspaceId, Vec<Token>>>,
 }
 
 type Result<T, E = PaxosRepairError> = std::result::Result<T, E>;
@@ -216,7 +216,7 @@ async fn serve(context: &PaxosRepair, request: Request) -> Result<Response, Repl
     );
     let paxos = context.paxos.clone();
     let locator = context.cluster.locator.clone();
-    response.failed_tokens = request.tokens.as_ref().map(|_| SortedMap::new());
+    response.failed_tokens = request.tokens.as_ref().map(|_| BTreeMap::new());
     let kind = if request.ends_transition == Some(false) {
         TransactionKind::Repair
     } else {
@@ -224,7 +224,7 @@ async fn serve(context: &PaxosRepair, request: Request) -> Result<Response, Repl
     };
     let scan = move || {
         let selected = request.tokens.iter().flatten();
-        let selected: SortedMap<KeyspaceId, TokenRanges> =
+        let selected: BTreeMap<KeyspaceId, TokenRanges> =
             selected.map(|(keyspace, ranges)| (*keyspace, TokenRanges::new(ranges))).collect();
         let mut rounds = Vec::new();
         let mut rows = 0;
@@ -295,8 +295,8 @@ fn voted_ranges(placement: &Placement, host: HostId) -> TokenRanges {
 }
 
 /// Returns the nodes that can be in a quorum with this one.
-fn fellow_voters(placement: &Placement) -> SortedSet<HostId> {
-    let mut hosts = SortedSet::new();
+fn fellow_voters(placement: &Placement) -> BTreeSet<HostId> {
+    let mut hosts = BTreeSet::new();
     for PlacedRange { replicas, .. } in placement.ranges().iter() {
         if !is_voter(replicas, placement.local_index()) {
             continue;
@@ -314,7 +314,7 @@ fn moved_ranges(placement: &Placement) -> TokenRanges {
 }
 
 /// Returns whether the replicas of `token` are not changing, and all take part in the repair.
-fn is_stable(placement: &Placement, token: Token, absent: &SortedSet<HostId>) -> bool {
+fn is_stable(placement: &Placement, token: Token, absent: &BTreeSet<HostId>) -> bool {
     let replicas = placement.replicas(token.0);
     let mut natural = replicas.natural.iter().filter_map(|index| placement.node(*index));
     replicas.pending.is_empty()
@@ -333,7 +333,7 @@ struct Target {
     remaining: TokenRanges,
 }
 
-type Targets = SortedMap<KeyspaceId, Target>;
+type Targets = BTreeMap<KeyspaceId, Target>;
 
 /// The progress of one member, which resolves its partitions in token order.
 #[derive(Default)]
@@ -342,7 +342,7 @@ struct MemberScan {
     after: Option<PartitionKey>,
     is_done: bool,
     /// The ranges in which a round has failed.
-    failed: SortedMap<KeyspaceId, TokenRanges>,
+    failed: BTreeMap<KeyspaceId, TokenRanges>,
 }
 
 impl MemberScan {
@@ -363,9 +363,9 @@ struct Session<'a> {
     context: &'a PaxosRepair,
     state: &'a Arc<ClusterState>,
     /// The Status responses of the members that take part.
-    participants: SortedMap<HostId, Response>,
+    participants: BTreeMap<HostId, Response>,
     /// The participants on which a round has failed.
-    failed_hosts: SortedSet<HostId>,
+    failed_hosts: BTreeSet<HostId>,
     /// Whether an ownership transition waits for this repair.
     ends_transition: bool,
     /// Whether the operator accepts losing the state of members that are down.
@@ -377,8 +377,8 @@ impl<'a> Session<'a> {
         let mut session = Session {
             context,
             state,
-            participants: SortedMap::new(),
-            failed_hosts: SortedSet::new(),
+            participants: BTreeMap::new(),
+            failed_hosts: BTreeSet::new(),
             ends_transition: false,
             is_forced: false,
         };
@@ -470,7 +470,7 @@ impl<'a> Session<'a> {
             let previous =
                 range.previous.as_ref().map(|nodes| (placement.factors_before_transition(), nodes));
             let has_moved = |data_center: &String| {
-                let in_data_center = |nodes: &[NodeIndex]| -> SortedSet<HostId> {
+                let in_data_center = |nodes: &[NodeIndex]| -> BTreeSet<HostId> {
                     let nodes = placement.resolve_nodes(nodes).into_iter();
                     nodes
                         .filter(|node| node.data_center == *data_center)
@@ -500,7 +500,7 @@ impl<'a> Session<'a> {
     /// Returns the request for the next page of `scan`. It has no bounds if nothing is left to do.
     fn page_request(&self, targets: &Targets, scan: &MemberScan) -> Request {
         let mut bounds = KeyspaceBallots::new();
-        let mut tokens = SortedMap::new();
+        let mut tokens = BTreeMap::new();
         for (keyspace, target) in targets {
             let failed = scan.failed.get(keyspace).cloned().unwrap_or_default();
             let ranges = target.remaining.difference(&failed);
@@ -598,7 +598,7 @@ impl<'a> Session<'a> {
     fn take_finished(
         &self,
         targets: &mut Targets,
-        scans: &SortedMap<HostId, MemberScan>,
+        scans: &BTreeMap<HostId, MemberScan>,
     ) -> Vec<Change> {
         debug_assert!(
             self.participants.keys().all(|host| scans.contains_key(host)),
@@ -654,7 +654,7 @@ impl<'a> Session<'a> {
             let remaining = unrepaired.clone();
             targets.insert(keyspace, Target { bound, placement, unrepaired, remaining });
         }
-        let mut scans = SortedMap::<HostId, MemberScan>::new();
+        let mut scans = BTreeMap::<HostId, MemberScan>::new();
         loop {
             for (keyspace, target) in &mut targets {
                 let uncovered = self.uncovered(*keyspace, &target.placement, false);
@@ -897,7 +897,7 @@ impl PaxosRepair {
     /// Fails if the metadata has no majority, or if one of `keyspaces` has too few live replicas.
     pub fn repair_old_ballots_of<'a>(
         &'a self,
-        keyspaces: &'a SortedSet<KeyspaceId>,
+        keyspaces: &'a BTreeSet<KeyspaceId>,
     ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             let metadata = self.cluster.metadata();
@@ -928,7 +928,7 @@ async fn repair_old_ballots_where(
     // The median keeps one fast clock from pushing the timestamps of a whole keyspace ahead.
     let mut clocks: Vec<i64> =
         session.participants.values().map(|status| status.now_micros).collect();
-    clocks.sort_indirect();
+    clocks.sort();
     let Some(now) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return Ok(()) };
     let write_timeout = context.paxos.coordinator.longest_timeouts().write;
     let age = i64::try_from((write_timeout * 2).as_micros()).unwrap_or(i64::MAX);
@@ -1076,7 +1076,7 @@ mod tests {
         let key = Some(PartitionKey { token: Token(-3), key: Slice::copy(b"key") });
         let ballots =
             KeyspaceBallots::from([(KeyspaceId(4), Ballot(9)), (KeyspaceId(5), Ballot(1))]);
-        let absent = SortedSet::from([HostId([7; 16])]);
+        let absent = BTreeSet::from([HostId([7; 16])]);
         let tokens = Some([(KeyspaceId(4), vec![(Token(1), Token(2))])].into());
         let request = Request {
             epoch: 3,
@@ -1093,7 +1093,7 @@ mod tests {
             now_micros: 8,
             ceilings: ballots,
             incomplete,
-            unavailable: SortedSet::new(),
+            unavailable: BTreeSet::new(),
             failed,
             last_key: key,
             failed_tokens: Some([(KeyspaceId(5), vec![Token(-4)])].into()),

@@ -17,7 +17,6 @@ use helenus_coordinator::{
     CATCH_UP_TIMEOUT, Partition, PartitionGuard, PartitionRows, SelectedRows, Update, WriteMode,
     WriteOptions,
 };
-use helenus_platform::collections::IndirectSort;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
@@ -835,9 +834,8 @@ impl Proposer {
         mut interruptions: Vec<(usize, Interruption)>,
     ) -> Result<()> {
         debug_assert!(!interruptions.is_empty(), "an attempt fails for a reason");
-        interruptions.sort_indirect_by_key(|(_, interruption)| {
-            !matches!(interruption, Interruption::Failed(_))
-        });
+        interruptions
+            .sort_by_key(|(_, interruption)| !matches!(interruption, Interruption::Failed(_)));
         let mut resolved: Vec<Lock> = Vec::new();
         let mut has_waited = false;
         let mut lock_waits = proposers[0].retries.lock_waits;

@@ -5,6 +5,7 @@
 //! metadata log for the ranges in which that has succeeded. Only then are their rows up to that
 //! bound purged.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -15,7 +16,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_coordinator::Partition;
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::{Put, Reader};
-use helenus_platform::collections::SortedMap;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
@@ -120,7 +120,7 @@ struct KeyspaceBounds {
     /// The timestamp of the last [`Column::RepairedRanges`] cell.
     ranges_version: Ballot,
     /// The lowest timestamp of the values that were proposed again, by their new ballot, rounded up.
-    reproposals: SortedMap<i64, i64>,
+    reproposals: BTreeMap<i64, i64>,
 }
 
 #[derive(Clone)]
@@ -239,7 +239,7 @@ impl KeyspaceBounds {
             return Ok(());
         }
         self.ranges_version = ballot;
-        let groups: SortedMap<i64, Vec<(Token, Token)>> = helenus_platform::encoding::decode(value)
+        let groups: BTreeMap<i64, Vec<(Token, Token)>> = helenus_platform::encoding::decode(value)
             .map_err(|_| Reader::new(value).error("Paxos bounds of ranges"))?;
         let mut repaired = RangeBallots::default();
         for (bound, tokens) in groups {
@@ -416,7 +416,7 @@ impl<F: FnMut(&PartitionKey, TableId, &[u8]) -> Result<bool>> Sink for RowVisito
 pub struct PaxosStore {
     replica: LocalReplica,
     clock: Arc<dyn Clock>,
-    bounds: RwLock<SortedMap<KeyspaceId, KeyspaceBounds>>,
+    bounds: RwLock<BTreeMap<KeyspaceId, KeyspaceBounds>>,
     /// The highest timestamp that the fast path of a sole replica has written, striped by token.
     local_timestamps: Vec<AtomicI64>,
     /// A `lost` bound for all keyspaces, including those that this node does not know yet.
@@ -471,7 +471,7 @@ impl PaxosStore {
             local_timestamps,
             distrusted: AtomicI64::new(Ballot::NONE.0),
         };
-        let mut all = SortedMap::<KeyspaceId, KeyspaceBounds>::new();
+        let mut all = BTreeMap::<KeyspaceId, KeyspaceBounds>::new();
         let result = store.visit(Partitions::Single(bounds_key()), |_, _, row| {
             for_each_cell(row, |keyspace, column, ballot, value| {
                 let now = store.clock.monotonic();
@@ -510,7 +510,7 @@ impl PaxosStore {
     }
 
     /// Finds the stored values that were proposed again above their bound, and may predate it.
-    fn load_reproposals(&self, all: &mut SortedMap<KeyspaceId, KeyspaceBounds>) -> Result<()> {
+    fn load_reproposals(&self, all: &mut BTreeMap<KeyspaceId, KeyspaceBounds>) -> Result<()> {
         if all.values().all(|bounds| bounds.common.oldest_unrepaired().is_none()) {
             return Ok(());
         }
@@ -804,8 +804,7 @@ impl PaxosStore {
     ) -> Result<bool> {
         let (stored, mut drops, mut has_changed) = (self.bounds.read().clone(), Vec::new(), false);
         let mut keyspaces = self.replicated_keyspaces();
-        let existing =
-            helenus_platform::collections::SortedSet::from_iter(keyspaces.iter().copied());
+        let existing = std::collections::BTreeSet::from_iter(keyspaces.iter().copied());
         keyspaces.extend(stored.keys().filter(|keyspace| !existing.contains(keyspace)));
         for keyspace in keyspaces {
             let is_dropped =
@@ -859,7 +858,7 @@ impl PaxosStore {
     /// dropped column cannot hide. Returns whether there was any.
     async fn delete_obsolete_rows(&self) -> Result<bool> {
         let now = self.clock.monotonic();
-        let mut due = SortedMap::new();
+        let mut due = BTreeMap::new();
         for (keyspace, stored) in self.bounds.read().iter() {
             if let Some(ranges) = &stored.ranges
                 && ranges.has_obsolete_rows

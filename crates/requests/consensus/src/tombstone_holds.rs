@@ -4,11 +4,11 @@
 //! one replica needs no data repair, so nothing else would keep its tombstones. A table on which this
 //! node has not voted is not affected, and a range without a quorum does not affect the others.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_cluster::range_ballots::RangeBallots;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_replica::paxos_table::Ballot;
@@ -80,7 +80,7 @@ pub(super) struct RepairProgress {
 pub(super) struct TombstoneHolds {
     engine: Engine,
     clock: Arc<dyn Clock>,
-    tables: RwLock<SortedMap<TableId, Hold>>,
+    tables: RwLock<BTreeMap<TableId, Hold>>,
 }
 
 impl TombstoneHolds {
@@ -133,7 +133,7 @@ impl TombstoneHolds {
     /// sees the bounds and the ring of every vote that the holds cover.
     pub(super) fn release(&self, progress: impl Fn(KeyspaceId) -> RepairProgress) {
         let mut tables = self.tables.write();
-        let mut keyspaces = SortedMap::new();
+        let mut keyspaces = BTreeMap::new();
         for (table, hold) in tables.iter_mut() {
             let keyspace = hold.keyspace;
             let progress = keyspaces.entry(keyspace).or_insert_with(|| progress(keyspace));

@@ -15,6 +15,7 @@
 
 pub(crate) mod member;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +33,6 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_jobs::{Job, Next, PolledJobs, Wait};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::ClusterContext;
 use helenus_schema::Table;
@@ -88,7 +88,7 @@ struct ModeChanges<'a> {
     /// The state that the last attempt was based on, or `None` if there was no work.
     attempted: Option<Arc<ClusterState>>,
     /// For each table and fence, the time of the first attempt or the last report.
-    waiting_since: SortedMap<(TableId, u64), Duration>,
+    waiting_since: BTreeMap<(TableId, u64), Duration>,
 }
 
 impl ModeChanges<'_> {
@@ -166,7 +166,7 @@ impl TransactionModeService {
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let job =
-                ModeChanges { service: &self, attempted: None, waiting_since: SortedMap::new() };
+                ModeChanges { service: &self, attempted: None, waiting_since: BTreeMap::new() };
             join(self.context.run_job(job), self.report()).await;
         })
     }
@@ -175,7 +175,7 @@ impl TransactionModeService {
     async fn attempt_all(
         self: &Arc<Self>,
         state: &Arc<ClusterState>,
-        waiting_since: &mut SortedMap<(TableId, u64), Duration>,
+        waiting_since: &mut BTreeMap<(TableId, u64), Duration>,
     ) -> Vec<(TableId, TransactionChange)> {
         let tables: Vec<PendingTable<'_>> = pending_tables(state).collect();
         let mut attempts = Vec::with_capacity(tables.len());
@@ -184,7 +184,7 @@ impl TransactionModeService {
         }
         let attempts = futures_util::stream::iter(attempts).buffered(CONCURRENT_TABLES_MAX);
         let results: Vec<Progress> = attempts.collect().await;
-        let mut paxos_repairs: SortedMap<KeyspaceId, Progress> = SortedMap::new();
+        let mut paxos_repairs: BTreeMap<KeyspaceId, Progress> = BTreeMap::new();
         let mut changes = Vec::new();
         for (pending, mut progress) in tables.iter().zip(results) {
             let PendingTable { id: table, keyspace, transactions } = *pending;
@@ -299,7 +299,7 @@ impl TransactionModeService {
         &self,
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
-    ) -> Progress<SortedSet<HostId>> {
+    ) -> Progress<BTreeSet<HostId>> {
         // During an ownership transition, the previous replicas may still serve reads.
         if state.transition.is_some() {
             return Err(TRANSITION_REASON.to_owned());
@@ -338,13 +338,13 @@ impl TransactionModeService {
     async fn report(&self) {
         let metadata = self.context.metadata();
         let registry = &self.paxos_repair.task_registry;
-        let mut waits: SortedMap<(TableId, Direction), Wait<'_>> = SortedMap::new();
+        let mut waits: BTreeMap<(TableId, Direction), Wait<'_>> = BTreeMap::new();
         loop {
             let state = metadata.state();
             let has_ended = |(table, direction): &(TableId, Direction)| {
                 state.transaction_state(*table).and_then(Direction::of) != Some(*direction)
             };
-            for ((table, _), wait) in waits.take_where(|key, _| has_ended(key)) {
+            for ((table, _), wait) in waits.extract_if(.., |key, _| has_ended(key)) {
                 wait.finish(
                     serde_json::json!({ "enabled": state.are_transactions_enabled(table) }),
                 );

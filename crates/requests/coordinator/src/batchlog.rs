@@ -18,7 +18,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
 use helenus_internode::{Encoded, Failure, Internode, RequestError};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::random::Random;
 use helenus_replica::batchlog::{BatchRemove, BatchStore};
 use helenus_replica::{LocalReplica, ReplicaError, WriteWaitQueue, batchlog};
@@ -239,7 +238,7 @@ impl Batchlog<'_> {
             ))
         });
         let mut ranked: Vec<_> = ranked.collect();
-        ranked.sort_indirect_by_key(|(rank, _)| *rank);
+        ranked.sort_by_key(|(rank, _)| *rank);
         ranked.into_iter().map(|(_, node)| node.clone()).collect()
     }
 }

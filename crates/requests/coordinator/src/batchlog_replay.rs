@@ -4,12 +4,12 @@
 //! it could otherwise hold only a part of the batch. After the hint window, one replica suffices, so
 //! that a long outage cannot fill the disk.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, WriteType};
 use helenus_cluster::state::ClusterState;
-use helenus_platform::collections::SortedSet;
 use helenus_replica::batchlog::{Batch, SCAN_BATCHES_MAX, decode, remove, select_batches};
 use helenus_replica::tables_of;
 use helenus_request::context::RequestContext;
@@ -38,7 +38,7 @@ pub struct BatchlogReplayer {
     /// cannot hide the others.
     resume_after: Mutex<Option<Vec<u8>>>,
     /// The ids of the batches that await a quorum, and have been written or hinted meanwhile.
-    hinted: Mutex<SortedSet<Vec<u8>>>,
+    hinted: Mutex<BTreeSet<Vec<u8>>>,
 }
 
 impl BatchlogReplayer {

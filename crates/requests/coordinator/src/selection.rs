@@ -1,10 +1,10 @@
 //! Row selection and results for read-before-write.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::task::Poll;
 
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
@@ -66,7 +66,7 @@ impl Partition {
 /// The partitions and rows that an update reads.
 #[derive(Debug, Default)]
 pub struct ReadSelection {
-    partitions: SortedMap<(TableId, PartitionKey), (KeyspaceId, RowSelection)>,
+    partitions: BTreeMap<(TableId, PartitionKey), (KeyspaceId, RowSelection)>,
     queries: Vec<PartitionRead>,
 }
 
@@ -127,7 +127,7 @@ impl ReadSelection {
     /// Returns all reads, grouped by partition in the order of the partitions' locks. The rows of a
     /// [`RowSelection`] precede the queries of their partition.
     pub fn reads(&self, now_seconds: i64, tombstones_max: u64) -> Vec<Vec<PartitionRead>> {
-        let mut reads = SortedMap::<_, Vec<PartitionRead>>::new();
+        let mut reads = BTreeMap::<_, Vec<PartitionRead>>::new();
         for ((table, key), (keyspace, rows)) in &self.partitions {
             let partition = Partition { keyspace: *keyspace, table: *table, key: key.clone() };
             let command = rows.command(*table, key.clone(), now_seconds, tombstones_max);
@@ -244,7 +244,7 @@ fn written_slices(mutation: &MutationRef<'_>) -> helenus_storage::Result<Vec<Pos
             ranges.push(PositionRange::new(Slice::copy(start), Slice::copy(end)));
         }
     }
-    ranges.sort_indirect_by(|a, b| a.start.cmp(&b.start));
+    ranges.sort_by(|a, b| a.start.cmp(&b.start));
     let mut slices: Vec<PositionRange> = Vec::new();
     for range in ranges {
         match slices.last_mut() {
@@ -259,8 +259,8 @@ fn written_slices(mutation: &MutationRef<'_>) -> helenus_storage::Result<Vec<Pos
 /// The rows read for a [`ReadSelection`].
 #[derive(Debug, Default)]
 pub struct SelectedRows {
-    partitions: SortedMap<(TableId, PartitionKey), PartitionRows>,
-    queries: SortedMap<usize, PartitionRows>,
+    partitions: BTreeMap<(TableId, PartitionKey), PartitionRows>,
+    queries: BTreeMap<usize, PartitionRows>,
     bytes: usize,
     newest_position: LogPosition,
     memory: Vec<MemoryPermit>,
@@ -446,7 +446,7 @@ impl SelectedRows {
 #[derive(Debug, Default)]
 pub struct RowSelection {
     /// Clustering positions.
-    rows: SortedSet<Vec<u8>>,
+    rows: BTreeSet<Vec<u8>>,
     /// Whether to read the partition's first row.
     first_row: bool,
 }
@@ -507,7 +507,7 @@ pub struct PartitionRows {
     /// The static row.
     pub static_row: Option<Vec<u8>>,
     /// Rows by clustering position.
-    pub rows: SortedMap<Vec<u8>, Vec<u8>>,
+    pub rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// For a conditional update, the data that may shadow its write.
     recent_writes: Option<RecentWrites>,
     /// Whether only `recent_writes` is collected.
@@ -570,7 +570,7 @@ impl PartitionRows {
         let mut rows = Vec::new();
         for slice in command.slices.iter().filter(|slice| !slice.is_empty()) {
             let bounds = (Bound::Included(&*slice.start), Bound::Excluded(&*slice.end));
-            rows.extend(self.rows.range::<[u8]>(bounds));
+            rows.extend(self.rows.range::<[u8], _>(bounds));
         }
         if command.reversed {
             rows.reverse();
@@ -653,7 +653,7 @@ impl PartitionRows {
         self.static_row = merge_live(versions, partition_deletion, now_seconds)?;
 
         // A batch can write a row several times, and its tombstones apply to all those versions.
-        let mut written = SortedMap::<Vec<u8>, Vec<&[u8]>>::new();
+        let mut written = BTreeMap::<Vec<u8>, Vec<&[u8]>>::new();
         for row in update.rows() {
             let (position, row) = row?;
             written.entry(position.to_vec()).or_default().push(row.bytes());

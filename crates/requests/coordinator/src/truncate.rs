@@ -4,6 +4,7 @@
 //! discard. That includes a mere coordinator, through its hints. A truncation therefore starts only
 //! if every node that serves clients responds, and is complete once all of them have applied it.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,6 @@ use helenus_cluster::metadata::ChangeOutcome;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_schema::Table;
 
@@ -68,7 +68,7 @@ impl Coordinator {
         epoch: u64,
         deadline: Duration,
     ) -> Result<Vec<SocketAddr>> {
-        let mut confirmed = SortedSet::from([self.metadata.host_id()]);
+        let mut confirmed = BTreeSet::from([self.metadata.host_id()]);
         let mut backoff = Backoff::up_to(Duration::from_millis(200));
         let mut has_asked = false;
         loop {

@@ -1,7 +1,8 @@
 //! Bound values of a statement, in bind marker order.
 
+use std::collections::BTreeMap;
+
 use cql_lite::wire::{BoundValue, ColumnSpec, Values};
-use helenus_platform::collections::SortedMap;
 
 use helenus_request::error::{Error, Result};
 
@@ -70,7 +71,7 @@ impl<'a> Bindings<'a> {
     /// Looks up each marker's value by name. Markers with the same name share a value.
     fn by_name(values: &Values<'a>, markers: &[ColumnSpec]) -> Result<Bindings<'a>> {
         let mut bindings = Bindings::EMPTY;
-        let mut values_by_name = SortedMap::new();
+        let mut values_by_name = BTreeMap::new();
         for (name, value) in values.iter() {
             values_by_name.entry(name).or_insert((value, false));
         }

@@ -30,12 +30,12 @@ pub(crate) use index::{has_known_index_class, suggest_index};
 pub(crate) use index_options::check_text_column;
 pub(crate) use view::check_no_markers;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::ast::{self, QualifiedName, Statement};
 use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
-use helenus_platform::collections::SortedMap;
 use helenus_request::guardrails::GuardrailConfig;
 
 use helenus_platform::meter::Meter;
@@ -67,7 +67,7 @@ pub struct DdlContext<'a> {
     /// The id for a newly created table. Must be fresh for every plan.
     pub uuid: [u8; 16],
     /// The node count of each data center.
-    pub datacenters: &'a SortedMap<String, usize>,
+    pub datacenters: &'a BTreeMap<String, usize>,
     /// Whether one node [stands in](helenus_cluster::single_copy) for any data centers and replicas,
     /// and no peer is joining it.
     pub is_single_copy: bool,
@@ -249,7 +249,7 @@ pub(crate) fn properties<'a>(
     Ok(properties)
 }
 
-fn text_map(map: &ast::MapLiteral<ast::Literal>) -> SortedMap<String, String> {
+fn text_map(map: &ast::MapLiteral<ast::Literal>) -> BTreeMap<String, String> {
     map.entries.iter().map(|(key, value)| (key.text.clone(), value.text.clone())).collect()
 }
 

@@ -1,10 +1,11 @@
 //! Server-side DESCRIBE: returns the names, types and CREATE statements of schema objects.
 
+use std::collections::BTreeMap;
+
 use cql_lite::ast::{Describe, DescribeTarget, Identifier, QualifiedName};
 use cql_lite::types::CqlType;
 use cql_lite::types::serialization::CollectionBuilder;
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
-use helenus_platform::collections::SortedMap;
 
 use helenus_request::error::{Error, Result};
 use helenus_schema::describe::{
@@ -38,9 +39,9 @@ fn charge(request: &Request<'_>, describe: &Describe) -> Result<()> {
         if only_keyspace.is_some_and(|name| name != keyspace.name) {
             continue;
         }
-        let columns = keyspace.column_count() + COLUMNS_PER_TABLE * keyspace.tables.len();
+        let columns = keyspace.column_count() + COLUMNS_PER_TABLE * keyspace.tables.size();
         // Types are ordered by comparing all pairs.
-        let type_pairs = keyspace.types.len() * keyspace.types.len();
+        let type_pairs = keyspace.types.size() * keyspace.types.size();
         meter.anticipate(COLUMN_COST * type_pairs)?;
         meter.charge(COLUMN_COST * columns)?;
         meter.allocate(COLUMN_BYTES * columns)?;
@@ -267,7 +268,7 @@ fn range_ownership(services: &Services, keyspace: &Keyspace) -> Result<Vec<u8>> 
     let state = services.metadata.state();
     let placement = services.locator.placement(&state, keyspace.id)?;
     // The keys are text, so they sort lexicographically.
-    let end_tokens: SortedMap<String, i64> =
+    let end_tokens: BTreeMap<String, i64> =
         state.ring.ranges().map(|range| (range.end.to_string(), range.end)).collect();
     let mut ranges = CollectionBuilder::new();
     for (key, end) in end_tokens {

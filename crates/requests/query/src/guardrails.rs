@@ -12,7 +12,6 @@ pub(crate) mod read;
 pub(crate) mod statement;
 pub(crate) mod value;
 
-use helenus_platform::collections::IndirectSort;
 use helenus_request::error::{Error, Result};
 use helenus_request::guardrails::Threshold;
 
@@ -145,7 +144,7 @@ impl Guardrail {
 fn format_intersection(values: &[&str], configured: &[&str]) -> Option<String> {
     let mut matches: Vec<&str> =
         values.iter().copied().filter(|value| configured.contains(value)).collect();
-    matches.sort_indirect();
+    matches.sort();
     matches.dedup();
     (!matches.is_empty()).then(|| format_list(&matches))
 }

@@ -1,8 +1,8 @@
 //! The table option `per_partition_rate_limit`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 use helenus_request::workload::PartitionAccess::{self, Read, Write};
 use helenus_schema::Table;
@@ -57,7 +57,7 @@ pub(crate) fn admit_writes<'a>(
     request: &Request<'_>,
     statements: impl IntoIterator<Item = (&'a Arc<ModifyPlan>, &'a Bindings<'a>)>,
 ) -> Result<()> {
-    let mut counted = SortedSet::new();
+    let mut counted = BTreeSet::new();
     for (plan, bindings) in statements {
         if limit(&plan.table, Write).is_none() {
             continue;

@@ -11,7 +11,6 @@ use cql_lite::types::key::path;
 use cql_lite::types::serialization::put_length_prefixed;
 use cql_lite::types::{CqlType, partition_key};
 use helenus_platform::codec::Put;
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
 use helenus_storage::model::{
@@ -62,7 +61,7 @@ impl RowProjection {
     ) -> RowProjection {
         let sorted = |columns: &[ColumnRef]| {
             let mut sorted = columns.to_vec();
-            sorted.sort_indirect();
+            sorted.sort();
             sorted
         };
         let columns = sorted(columns);
@@ -72,7 +71,7 @@ impl RowProjection {
                 |index: usize| columns.binary_search(&ColumnRef { kind, index }).is_ok();
             let mut selected: Vec<(usize, &Column)> =
                 list.iter().enumerate().filter(|(index, _)| is_needed(*index)).collect();
-            selected.sort_indirect_by_key(|(_, column)| column.id);
+            selected.sort_by_key(|(_, column)| column.id);
             let mut slots = vec![usize::MAX; list.len()];
             for (slot, (index, _)) in selected.iter().enumerate() {
                 slots[*index] = slot;

@@ -1,5 +1,6 @@
 //! Commits DDL statements and truncations to the metadata log.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,6 @@ use helenus_cluster::change::Change;
 use helenus_cluster::future_timestamps;
 use helenus_cluster::members::FOLDING_LEVEL;
 use helenus_cluster::state::ClusterState;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::BoxFuture;
 use helenus_request::error::{Error, Result};
@@ -109,7 +109,7 @@ impl SchemaChange {
                     Plan::Ddl(statement) => {
                         let to_owned_entry =
                             |(name, nodes): (&str, usize)| (name.to_owned(), nodes);
-                        let datacenters: SortedMap<String, usize> =
+                        let datacenters: BTreeMap<String, usize> =
                             state.ring.data_centers().into_iter().map(to_owned_entry).collect();
                         let context = DdlContext {
                             schema: &state.schema,

@@ -3,6 +3,8 @@
 //! Virtual table rows are converted to the storage format, so statements on them are planned and
 //! executed like any other.
 
+use std::collections::BTreeMap;
+
 use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::key::clustering::{
     ClusteringReader, KeyColumn, original_key, row as row_position,
@@ -10,7 +12,6 @@ use cql_lite::types::key::clustering::{
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, partition_key, serialization};
 use helenus_coordinator::PartitionRows;
-use helenus_platform::collections::SortedMap;
 use helenus_replica::storage_error;
 use helenus_schema::system::rows::SchemaSelection;
 use helenus_storage::model::{
@@ -97,7 +98,7 @@ fn first_clustering_values(table: &Table, slices: &[PositionRange]) -> Option<Ve
 #[derive(Debug)]
 pub(crate) struct VirtualTableRead {
     command: ReadCommand,
-    partitions: SortedMap<PartitionKey, PartitionRows>,
+    partitions: BTreeMap<PartitionKey, PartitionRows>,
     /// Resume after this partition or, if there is a position, after that row.
     resume_after: Option<(PartitionKey, Option<Slice>)>,
 }
@@ -110,7 +111,7 @@ impl VirtualTableRead {
         rows: Vec<VirtualRow>,
         resume_after: Option<(PartitionKey, Option<Slice>)>,
     ) -> Result<VirtualTableRead> {
-        let mut read = VirtualTableRead { command, partitions: SortedMap::new(), resume_after };
+        let mut read = VirtualTableRead { command, partitions: BTreeMap::new(), resume_after };
         read.extend(table, rows)?;
         Ok(read)
     }

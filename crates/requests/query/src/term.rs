@@ -7,10 +7,10 @@ mod assign;
 mod compile;
 mod evaluate;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
-use helenus_platform::collections::SortedSet;
 use helenus_request::dialect::Dialect;
 
 use super::function::Call;
@@ -70,7 +70,7 @@ pub(crate) struct JsonSource {
     /// The JSON text.
     pub(crate) term: Term,
     /// The table's column names. The object may not contain other keys.
-    pub(crate) columns: SortedSet<String>,
+    pub(crate) columns: BTreeSet<String>,
     /// The number of components of the largest column type, by which conversions are metered.
     pub(crate) type_components: usize,
     /// The dialect of the statement.

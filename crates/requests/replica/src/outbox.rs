@@ -5,6 +5,7 @@
 //! whose rows are in [`Sequence`] order. docs/format/cdc.md specifies the rows.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +15,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::murmur3;
 use helenus_platform::signal::Signal;
 use helenus_schema::cdc::CdcRole;
@@ -203,7 +203,7 @@ pub struct Outbox {
     clock: Arc<dyn Clock>,
     first_sequence: Sequence,
     /// Queues are never removed, because their sequence numbers must not restart.
-    queues: RwLock<SortedMap<QueueId, Arc<Mutex<QueueState>>>>,
+    queues: RwLock<BTreeMap<QueueId, Arc<Mutex<QueueState>>>>,
     signal: Signal,
     /// Notified when a queue is trimmed, and after recovery.
     progress: Signal,

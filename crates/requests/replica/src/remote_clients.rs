@@ -2,12 +2,12 @@
 //!
 //! A filter can take seconds, so its coordinator reports when the client leaves.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_internode::{BASE_LEVEL, OneWay, Rpc, Verb};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::cpu_shares::LevelId;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::meter::ClientAccount;
@@ -57,7 +57,7 @@ impl RemoteClient {
 }
 
 #[derive(Default)]
-pub(crate) struct RemoteClients(Mutex<SortedMap<ClientKey, RemoteClient>>);
+pub(crate) struct RemoteClients(Mutex<BTreeMap<ClientKey, RemoteClient>>);
 
 impl RemoteClients {
     /// Returns whether a recent filter of the client was too expensive to run inline. Its others

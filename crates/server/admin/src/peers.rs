@@ -11,7 +11,6 @@ use helenus_cluster::members::Member;
 use helenus_cluster::state::ClusterState;
 use helenus_internode::{BASE_LEVEL, Failure, RequestError, Rpc, Target, Verb};
 use helenus_node::managed::ManagedServices;
-use helenus_platform::collections::IndirectSort;
 use minicbor::{Decode, Encode};
 
 use crate::command::{AnyCommand, Gather, Scope, run_command};
@@ -83,7 +82,7 @@ pub(crate) fn node_name(node: &ManagedServices, ip: &str, port: u16) -> String {
 
 pub(crate) fn members_by_address(state: &ClusterState) -> Vec<&Member> {
     let mut members: Vec<&Member> = state.members.active().map(|member| &**member).collect();
-    members.sort_indirect_by_key(|member| member.internode_address);
+    members.sort_by_key(|member| member.internode_address);
     members
 }
 

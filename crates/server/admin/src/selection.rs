@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use clap::Args;
-use helenus_platform::collections::IndirectSort;
 use helenus_schema::{Keyspace, Schema, Table, TableSource};
 use serde::{Deserialize, Serialize};
 
@@ -60,7 +59,7 @@ pub(crate) fn resolve_names(schema: &Schema, names: &[String]) -> Result<Vec<Arc
             None => tables.extend(keyspace_tables(schema, name)?),
         }
     }
-    tables.sort_indirect_by_key(|table| table.id);
+    tables.sort_by_key(|table| table.id);
     tables.dedup_by_key(|table| table.id);
     Ok(tables)
 }

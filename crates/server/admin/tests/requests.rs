@@ -2,6 +2,7 @@
 //!
 //! These tests reach every command, so as unit tests they would compile all of them a second time.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,6 @@ use helenus_jobs::task::TaskId;
 use helenus_node::config::Config;
 use helenus_node::{Node, Platform};
 use helenus_platform::clock::ManualClock;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::MemoryDisk;
 use helenus_platform::net::{MemoryNetwork, Network, write_all};
 use helenus_platform::random::SeededRandom;
@@ -80,7 +80,7 @@ fn invalid_and_excess_requests_are_rejected() {
 
 #[test]
 fn command_names_are_unique() {
-    let mut names = SortedSet::new();
+    let mut names = BTreeSet::new();
     for (name, _) in all_requests() {
         assert!(names.insert(name), "{name} is registered twice");
     }

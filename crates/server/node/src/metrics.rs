@@ -3,6 +3,7 @@
 mod resources;
 mod tables;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -13,7 +14,6 @@ use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::HintStats;
 use helenus_internode::Direction::{self, Inbound, Outbound};
 use helenus_internode::{Channel, ConnectionInfo};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::cpu_shares::{LevelId, LevelStats};
 use helenus_platform::io_budget::Work;
 use helenus_platform::stretch;
@@ -342,7 +342,7 @@ fn per_work(read: impl Fn(Work) -> Duration) -> Samples {
 
 fn members(node: &ManagedServices) -> Samples {
     // Always present, so that a query for down members has a result.
-    let mut counts = SortedMap::from([(("normal".to_owned(), false), 0_u64)]);
+    let mut counts = BTreeMap::from([(("normal".to_owned(), false), 0_u64)]);
     for member in node.store.metadata.state().members.active() {
         let up = node.membership.liveness.is_up(&member.host_id);
         *counts.entry((member.state.to_string(), up)).or_default() += 1;
@@ -378,7 +378,7 @@ fn per_channel(
 }
 
 fn reconnects(node: &ManagedServices) -> Samples {
-    let mut by_peer = SortedMap::<String, f64>::new();
+    let mut by_peer = BTreeMap::<String, f64>::new();
     for connection in node.connections() {
         if connection.direction == Outbound {
             let count = by_peer.entry(connection.address.to_string()).or_default();

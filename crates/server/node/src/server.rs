@@ -1,6 +1,7 @@
 //! What only a server does: joining a cluster, serving its peers and reporting metrics. An embedded
 //! database is built without this module, and so without streaming, repair and topology operations.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,7 +12,6 @@ use helenus_coordinator::hints::Hints;
 use helenus_frontend::serving::clock::GuardedClock;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::{Backoff, retry_delay};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::net::Network;
 use helenus_platform::open_files::is_descriptor_shortage;
 use helenus_platform::runtime::BoxFuture;
@@ -279,7 +279,7 @@ impl ManagedServices {
     }
 
     /// Returns the repair age of every member, or only that of `member`.
-    pub fn repair_ages(&self, member: Option<HostId>) -> SortedMap<HostId, RepairAge> {
+    pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
         let replication = self.replication.as_ref();
         replication.map(|replication| replication.repair.repair_ages(member)).unwrap_or_default()
     }

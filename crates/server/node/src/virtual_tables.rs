@@ -18,6 +18,7 @@ mod stats;
 mod traces;
 mod views;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::ast::AnnotationKind;
@@ -35,7 +36,6 @@ use helenus_frontend::remote_traces;
 use helenus_internode::Direction;
 use helenus_jobs::task::{TaskRegistry, TaskStatus};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_query::system_auth;
 use helenus_query::virtual_table::{DeferredRows, VirtualRow, VirtualTableProvider};
 use helenus_replica::{LocalReplica, Workers};
@@ -266,7 +266,7 @@ impl NodeVirtualTables {
 
 /// Builds a row from values by column name. The other columns are null.
 fn named_row<'a>(table: &Table, cells: impl IntoIterator<Item = (&'a str, Cell)>) -> VirtualRow {
-    let mut cells = SortedMap::from_iter(cells);
+    let mut cells = BTreeMap::from_iter(cells);
     let row = table.columns().map(|column| cells.remove(column.name.as_str()).flatten()).collect();
     debug_assert!(
         cells.is_empty(),
@@ -303,7 +303,7 @@ fn task_row(task: &TaskStatus) -> Vec<Cell> {
 fn token_set(tokens: &[i64]) -> Cell {
     let mut tokens: Vec<String> = tokens.iter().map(ToString::to_string).collect();
     // A set<text> is sorted lexicographically, not numerically.
-    tokens.sort_indirect();
+    tokens.sort();
     texts(tokens)
 }
 
@@ -330,6 +330,6 @@ fn truncations(state: &ClusterState) -> Cell {
         Some((state.schema.table_by_id(table)?.uuid, [&epoch.to_be_bytes()[..], &[0; 12]].concat()))
     };
     let mut entries: Vec<_> = state.truncations().filter_map(entry).collect();
-    entries.sort_indirect_by(|a, b| order::compare(&CqlType::Uuid, &a.0, &b.0));
+    entries.sort_by(|a, b| order::compare(&CqlType::Uuid, &a.0, &b.0));
     if entries.is_empty() { None } else { map(entries) }
 }

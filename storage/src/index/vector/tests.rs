@@ -1,8 +1,8 @@
 //! The recall and the scores of a quantized set of vectors.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::Similarity::{self, Cosine, DotProduct, Euclidean};
@@ -37,10 +37,7 @@ fn search(set: &VectorSet, query: &[f32], count: usize, nodes: Range<u32>) -> Ve
     assert_eq!(results.len(), count.min(nodes.len()));
     assert!(results.iter().all(|(score, node)| !score.is_nan() && nodes.contains(node)));
     assert!(results.is_sorted_by(|a, b| a.0 >= b.0));
-    assert_eq!(
-        results.iter().map(|result| result.1).collect::<SortedSet<_>>().len(),
-        results.len()
-    );
+    assert_eq!(results.iter().map(|result| result.1).collect::<BTreeSet<_>>().len(), results.len());
     results
 }
 

@@ -1,6 +1,7 @@
 //! Property tests of row reconciliation against a naive reference implementation.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -248,21 +249,21 @@ fn overwrites_and_deletions_supersede_older_versions() {
 }
 
 type CellKey = (u32, Option<Vec<u8>>);
-type VisibleRow = (Option<Liveness>, SortedMap<CellKey, (i64, u32, Vec<u8>)>);
+type VisibleRow = (Option<Liveness>, BTreeMap<CellKey, (i64, u32, Vec<u8>)>);
 
 /// Computes the visible row from all versions, cell by cell.
 fn reference(rows: &[Vec<u8>], covering: Deletion, now: i64) -> VisibleRow {
     let rows: Vec<_> = rows.iter().map(|row| RowRef::parse(row).unwrap()).collect();
     let entries: Vec<_> = rows.iter().flat_map(RowRef::entries).map(Result::unwrap).collect();
     let row_deletion = rows.iter().map(RowRef::deletion).fold(covering, Deletion::newer);
-    let mut cells_by_key: SortedMap<CellKey, Vec<Cell<'_>>> = SortedMap::new();
+    let mut cells_by_key: BTreeMap<CellKey, Vec<Cell<'_>>> = BTreeMap::new();
     for entry in &entries {
         if let Entry::Cell(cell) = entry {
             let cell_key = (cell.column.0, cell.path.map(<[u8]>::to_vec));
             cells_by_key.entry(cell_key).or_default().push(*cell);
         }
     }
-    let mut visible = SortedMap::new();
+    let mut visible = BTreeMap::new();
     for (cell_key, cells) in cells_by_key {
         let mut shadowing = row_deletion;
         for entry in &entries {
@@ -274,7 +275,7 @@ fn reference(rows: &[Vec<u8>], covering: Deletion, now: i64) -> VisibleRow {
         }
         if cells[0].is_counter() {
             if cells.iter().all(|cell| !cell.is_tombstone()) {
-                let mut shards: SortedMap<CounterId, Shard> = SortedMap::new();
+                let mut shards: BTreeMap<CounterId, Shard> = BTreeMap::new();
                 for shard in cells.iter().flat_map(|cell| counter::shards(cell.value).unwrap()) {
                     let current = shards.entry(shard.id).or_insert(shard);
                     if current.clock < shard.clock {
@@ -305,7 +306,7 @@ fn visible_row(row: &[u8], covering: Deletion, now: i64) -> VisibleRow {
     let (stats, out) = live(row, covering, now);
     if !stats.exists {
         assert!(out.is_empty());
-        return (None, SortedMap::new());
+        return (None, BTreeMap::new());
     }
     let row = RowRef::parse(&out).unwrap();
     row.validate().unwrap();

@@ -12,8 +12,9 @@
 //! ```
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::BTreeMap;
+
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::SortedMap;
 
 /// Maximum number of bins.
 pub(crate) const BINS_MAX: usize = 100;
@@ -31,7 +32,7 @@ fn bin_width(exponent: u8) -> u64 {
 pub(crate) struct HistogramBuilder {
     exponent: u8,
     /// Counts by drop time, in bin widths rounded up.
-    bins: SortedMap<u64, u64>,
+    bins: BTreeMap<u64, u64>,
 }
 
 impl HistogramBuilder {

@@ -10,8 +10,9 @@
 //! Joining all parts with the head restores the row block exactly. Counters are never split off.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::BTreeMap;
+
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::SortedMap;
 
 use super::data_block::{DataBlock, EntryBody};
 use super::data_builder::DataBuilder;
@@ -57,7 +58,7 @@ impl PartSet {
 /// A row block, divided into its rows without large values and the content of each part.
 pub(crate) struct SplitRows {
     pub rows: Vec<u8>,
-    pub parts: SortedMap<ColumnId, Vec<u8>>,
+    pub parts: BTreeMap<ColumnId, Vec<u8>>,
 }
 
 /// Splits a block that has a row of `target_bytes`. Returns `None` if no column is large.
@@ -66,7 +67,7 @@ pub(crate) fn split(
     target_bytes: usize,
 ) -> Result<Option<SplitRows>, CodecError> {
     // The number and the size of each column's values.
-    let mut totals = SortedMap::<ColumnId, (usize, usize)>::new();
+    let mut totals = BTreeMap::<ColumnId, (usize, usize)>::new();
     let count_value = |column, value: &[u8]| {
         let (count, bytes) = totals.entry(column).or_default();
         *count += 1;
@@ -74,7 +75,7 @@ pub(crate) fn split(
         None
     };
     visit_values(block, None, count_value)?;
-    let mut parts = SortedMap::new();
+    let mut parts = BTreeMap::new();
     for (column, (count, bytes)) in totals.iter() {
         if *bytes >= (target_bytes / PART_DIVISOR).max(count * MEAN_VALUE_BYTES_MIN) {
             parts.insert(*column, Vec::with_capacity(bytes + 4 * count));

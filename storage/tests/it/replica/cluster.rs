@@ -1,9 +1,9 @@
 //! A set of replica engines and a minimal coordinator that reads from them.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::model::{Slice, TableId};
 use helenus_storage::replica::{
@@ -21,7 +21,7 @@ use crate::ops::{COUNTERS, WIDE, WriteOp};
 /// The replicas, and a model of the union of their writes.
 pub(crate) struct TestCluster {
     pub(crate) replicas: Vec<TestDb>,
-    pub(crate) models: SortedMap<TableId, Model>,
+    pub(crate) models: BTreeMap<TableId, Model>,
     pub(crate) random: SeededRandom,
     pub(crate) coverage: Coverage,
 }

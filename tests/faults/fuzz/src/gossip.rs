@@ -53,7 +53,7 @@ pub fn run(data: &[u8]) {
     let mut reader = Reader::new(data);
     let Ok(kind) = reader.u8() else { return };
     let mut gossip = if kind & 1 == 0 { member(1) } else { node(1) };
-    let (mut now, mut versions) = (Duration::ZERO, helenus_platform::collections::SortedMap::new());
+    let (mut now, mut versions) = (Duration::ZERO, std::collections::BTreeMap::new());
     while let (Ok(rounds), Ok(length)) = (reader.u8(), reader.u16_be()) {
         let length = usize::from(length).min(reader.remaining());
         let Ok(bytes) = reader.bytes(length) else { return };
@@ -74,7 +74,7 @@ pub fn run(data: &[u8]) {
 
 fn check_invariants(
     gossip: &mut Gossiper,
-    versions: &mut helenus_platform::collections::SortedMap<HostId, (Generation, u64)>,
+    versions: &mut std::collections::BTreeMap<HostId, (Generation, u64)>,
 ) {
     for (_, message) in gossip.take_outputs() {
         let mut bytes = Vec::new();

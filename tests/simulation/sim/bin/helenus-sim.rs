@@ -2,9 +2,9 @@
 //! `--shrink`, minimizes the fault plan first. With `--seeds N`, runs N consecutive seeds and
 //! prints the failures and the total of their events.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use helenus_platform::collections::SortedMap;
 use helenus_sim::cluster::{
     Fault, InjectedBug, Options, Progress, Report, Workload, run_plan, shrink,
 };
@@ -41,7 +41,7 @@ struct Arguments {
 fn run() -> Option<bool> {
     let first: u64 = std::env::args().nth(1)?.parse().ok()?;
     let seeds = parse_arguments(first)?.seeds;
-    let (mut failed, mut events) = (Vec::new(), SortedMap::<String, u64>::new());
+    let (mut failed, mut events) = (Vec::new(), BTreeMap::<String, u64>::new());
     let mut progress = Progress::default();
     let mut runs = 0;
     for seed in first..first + seeds {

@@ -40,6 +40,7 @@ mod view_model;
 mod workload;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -47,7 +48,6 @@ use std::time::Duration;
 
 use helenus_cluster::state::ClusterState;
 use helenus_node::config::{Config, DurabilityMode};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::injection::overrun_every;
 use helenus_platform::net::Latency;
 use helenus_platform::random::{Random, SeededRandom};
@@ -613,7 +613,7 @@ pub struct Report {
     /// [`Workload::Rows`] nor [`Workload::UniqueKeys`].
     pub hint_coverage: Option<HintCoverage>,
     /// How often notable events occurred, such as `nodes destroyed` or `replace completed`.
-    pub events: SortedMap<String, u64>,
+    pub events: BTreeMap<String, u64>,
     /// Invariant violations.
     pub violations: Vec<String>,
     /// Event log with simulated timestamps.
@@ -712,9 +712,9 @@ struct Simulation {
     /// The ownership epoch and the number of serving nodes at the last check of all replicas.
     checked_replicas: Cell<(u64, usize)>,
     repair_check: RefCell<repairs::RepairCheck>,
-    events: RefCell<SortedMap<String, u64>>,
+    events: RefCell<BTreeMap<String, u64>>,
     /// A metadata snapshot for each observed `ownership_epoch`.
-    ownerships: Mutex<SortedMap<u64, Arc<ClusterState>>>,
+    ownerships: Mutex<BTreeMap<u64, Arc<ClusterState>>>,
     progress_during_faults: Cell<Progress>,
     hint_coverage: Cell<Option<HintCoverage>>,
     /// Whether all clocks have jumped ahead, which suspends purging for a day.

@@ -10,12 +10,12 @@ mod growth;
 mod plan;
 mod workload;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_node::config::Config;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::Random;
 use helenus_storage::model::Token;
@@ -68,8 +68,8 @@ struct LongRun<'a> {
     outage: Option<(usize, u32)>,
     faults: Faults,
     /// The recorded times of the repairs of `a.items`.
-    repairs: SortedSet<i64>,
-    backups: SortedSet<String>,
+    repairs: BTreeSet<i64>,
+    backups: BTreeSet<String>,
 }
 
 /// Runs `plan`. `configure` may change the nodes' configuration afterwards.
@@ -157,8 +157,8 @@ impl<'a> LongRun<'a> {
             shared_disk,
             outage: None,
             faults: Faults::default(),
-            repairs: SortedSet::new(),
-            backups: SortedSet::new(),
+            repairs: BTreeSet::new(),
+            backups: BTreeSet::new(),
         })
     }
 

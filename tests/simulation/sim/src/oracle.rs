@@ -4,7 +4,7 @@
 //! observed one, plus those of writes with unknown outcomes. A write that failed or was interrupted
 //! is indeterminate, never assumed absent.
 
-use helenus_platform::collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A row's value, or `None` if it is absent.
 pub type Value = Option<String>;
@@ -19,7 +19,7 @@ pub struct Violation {
 #[derive(Debug, Default)]
 struct KeyState {
     /// Values that a read may return. Never empty once the key has been touched.
-    allowed_values: SortedSet<Value>,
+    allowed_values: BTreeSet<Value>,
     /// The write in flight.
     pending: Option<Value>,
 }
@@ -35,9 +35,9 @@ impl KeyState {
 /// The oracle of one simulation.
 #[derive(Debug, Default)]
 pub struct Oracle {
-    keys: SortedMap<u64, KeyState>,
+    keys: BTreeMap<u64, KeyState>,
     /// Acknowledged and indeterminate increments per counter.
-    counters: SortedMap<u64, (i64, i64)>,
+    counters: BTreeMap<u64, (i64, i64)>,
     violations: Vec<Violation>,
     checks: u64,
 }
@@ -60,7 +60,7 @@ impl Oracle {
         for (key, value) in writes {
             let key = self.keys.entry(*key).or_default();
             key.pending = None;
-            key.allowed_values = SortedSet::from([value.clone()]);
+            key.allowed_values = BTreeSet::from([value.clone()]);
         }
     }
 
@@ -83,7 +83,7 @@ impl Oracle {
             return;
         }
         // An observed value may be replaced by the write in flight, but never by an older one.
-        key.allowed_values = SortedSet::from([value.clone()]);
+        key.allowed_values = BTreeSet::from([value.clone()]);
     }
 
     /// Records a value returned to a client other than the key's writer.
@@ -95,7 +95,7 @@ impl Oracle {
         let key = self.keys.entry(key_id).or_default();
         if value.is_some() && key.pending.as_ref() == Some(value) {
             self.checks += 1;
-            key.allowed_values = SortedSet::from([value.clone()]);
+            key.allowed_values = BTreeSet::from([value.clone()]);
         }
     }
 
@@ -137,7 +137,7 @@ impl Oracle {
     }
 
     /// Checks that a batch with an unknown outcome was applied fully or not at all.
-    pub fn observe_batch(&mut self, written: &[(u64, Value)], rows: &SortedMap<u64, Value>) {
+    pub fn observe_batch(&mut self, written: &[(u64, Value)], rows: &BTreeMap<u64, Value>) {
         let applied = written
             .iter()
             .filter(|(key, value)| rows.get(key).cloned().flatten() == *value)
@@ -214,10 +214,10 @@ mod tests {
     fn partial_batch_is_detected() {
         let mut oracle = Oracle::default();
         let batch = [(1, value("a")), (2, value("b"))];
-        oracle.observe_batch(&batch, &SortedMap::from([(1, value("a")), (2, value("b"))]));
-        oracle.observe_batch(&batch, &SortedMap::from([(1, None), (2, value("old"))]));
+        oracle.observe_batch(&batch, &BTreeMap::from([(1, value("a")), (2, value("b"))]));
+        oracle.observe_batch(&batch, &BTreeMap::from([(1, None), (2, value("old"))]));
         assert_eq!(oracle.violations(), []);
-        oracle.observe_batch(&batch, &SortedMap::from([(1, value("a")), (2, None)]));
+        oracle.observe_batch(&batch, &BTreeMap::from([(1, value("a")), (2, None)]));
         assert_eq!(oracle.violations().len(), 1);
     }
 }

@@ -1,11 +1,11 @@
 //! The single-node workload.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_driver::value::Counter;
 use helenus_driver::{Error, Prepared, Session};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
 use parking_lot::{Mutex, MutexGuard};
@@ -75,7 +75,7 @@ fn primary_key(key: u64) -> (i64, i64) {
 }
 
 /// The in-flight batch of each client.
-pub(crate) type Batches = SortedMap<u64, Vec<(u64, Value)>>;
+pub(crate) type Batches = BTreeMap<u64, Vec<(u64, Value)>>;
 
 /// State shared by all clients.
 #[derive(Clone)]
@@ -232,7 +232,7 @@ impl ClientTask {
         let WorkloadContext { session, statements, .. } = &self.context;
         let first = self.number * KEYS_PER_CLIENT;
         let rows = session.execute(&statements.select_slice, (primary_key(first).0,)).await?;
-        let mut values = SortedMap::new();
+        let mut values = BTreeMap::new();
         for row in rows.iter::<(i64, Option<String>)>()? {
             let (c, value) = row?;
             values.insert(c, value);
@@ -256,7 +256,7 @@ impl WorkloadContext {
 
     /// Verifies every key, counter and batch after a restart.
     pub(crate) async fn verify(&self) -> Result<(), Error> {
-        let mut actual = SortedMap::new();
+        let mut actual = BTreeMap::new();
         let keys = locked(&self.oracle).keys();
         for key in keys {
             let value = self.read(key).await?;

@@ -4,12 +4,12 @@
 //! and the cost is constant on a busy one. A frequent-items sketch bounds the memory: Space-Saving
 //! (Metwally et al., 2005) with the batched eviction of Anderson et al. (2017).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::{PartitionKeyRef, PartitionLabel, TableId, Token};
 use helenus_telemetry::next_random;
 use parking_lot::Mutex;
@@ -47,9 +47,9 @@ pub struct PartitionCount {
 #[derive(Debug, Clone, Default)]
 pub struct PartitionCounts {
     /// The estimated number of all accesses to each table.
-    pub totals: SortedMap<(PartitionAccess, TableId), u64>,
+    pub totals: BTreeMap<(PartitionAccess, TableId), u64>,
     /// The partitions with a counter.
-    pub partitions: SortedMap<(PartitionAccess, TableId, Token), PartitionCount>,
+    pub partitions: BTreeMap<(PartitionAccess, TableId, Token), PartitionCount>,
     /// An upper bound on the accesses to any partition without a counter.
     floor: u64,
 }

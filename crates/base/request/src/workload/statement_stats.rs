@@ -1,9 +1,9 @@
 //! Cumulative statistics per normalized statement, like PostgreSQL's `pg_stat_statements`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::counter::Counter;
 use helenus_telemetry::LatencyHistogram;
 use parking_lot::{Mutex, RwLock};
@@ -104,7 +104,7 @@ pub struct StatementStatsTable(RwLock<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
-    by_id: SortedMap<u64, Entry>,
+    by_id: BTreeMap<u64, Entry>,
     insertions: usize,
 }
 

@@ -6,11 +6,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Cache};
-use helenus_platform::collections::PersistentMap;
 use helenus_platform::counter::Counter;
 use helenus_platform::histogram::{BucketCounts, DecayedSnapshot, DecayingHistogram};
 use helenus_storage::model::TableId;
 use helenus_telemetry::OperationType;
+use rpds::RedBlackTreeMapSync;
 
 /// The tables that a request accesses.
 #[derive(Debug, Clone, Default)]
@@ -60,7 +60,7 @@ struct Latency {
 /// Indexed by [`OperationType`] and allocated on first use.
 type LatenciesByKind = [OnceLock<Box<Latency>>; 3];
 
-type TableMap = PersistentMap<TableId, Arc<LatenciesByKind>>;
+type TableMap = RedBlackTreeMapSync<TableId, Arc<LatenciesByKind>>;
 type SharedTableMap = ArcSwap<TableMap>;
 
 /// Coordinator latencies of every table that clients have accessed.
@@ -115,9 +115,9 @@ impl TableLatencies {
     fn get_or_insert(&self, table: TableId) -> Arc<LatenciesByKind> {
         let mut latencies = Arc::default();
         self.tables.rcu(|tables| {
-            let mut tables = PersistentMap::clone(tables);
+            let mut tables = RedBlackTreeMapSync::clone(tables);
             latencies = tables.get(&table).cloned().unwrap_or_default();
-            tables.insert(table, Arc::clone(&latencies));
+            tables.insert_mut(table, Arc::clone(&latencies));
             tables
         });
         latencies
@@ -126,8 +126,8 @@ impl TableLatencies {
     /// Discards the latencies of a dropped table.
     pub fn remove(&self, table: TableId) {
         self.tables.rcu(|tables| {
-            let mut tables = PersistentMap::clone(tables);
-            tables.remove(&table);
+            let mut tables = RedBlackTreeMapSync::clone(tables);
+            tables.remove_mut(&table);
             tables
         });
     }

@@ -24,7 +24,7 @@ fn begin_retained(tracer: &Tracer, number: usize, query: &str) -> Span {
     let request = TracedRequest {
         command: "QUERY",
         description: "Execute CQL3 query",
-        parameters: SortedMap::from([("query".to_owned(), query.to_owned())]),
+        parameters: BTreeMap::from([("query".to_owned(), query.to_owned())]),
         client: IpAddr::from([127, 0, 0, 1]),
     };
     tracer.retain(root.trace(), request);

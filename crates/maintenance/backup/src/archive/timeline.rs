@@ -1,9 +1,10 @@
 //! One cluster's part of a repository's archive: the rounds of each node, and the metadata history.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::types::text::print_timestamp_iso;
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::encoding;
 
 use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName, RoundEnd, TimeoutName};
@@ -52,13 +53,13 @@ pub(crate) struct Round {
 #[derive(Default)]
 pub(crate) struct Timeline {
     /// By host id, oldest first.
-    pub(crate) rounds: SortedMap<String, Vec<Round>>,
+    pub(crate) rounds: BTreeMap<String, Vec<Round>>,
     /// The disjoint, ascending, half-open intervals that each host has archived.
-    pub(super) intervals: SortedMap<String, Vec<(i64, i64)>>,
+    pub(super) intervals: BTreeMap<String, Vec<(i64, i64)>>,
     /// The ends of all those intervals. Only there can a moment stop being covered.
-    pub(super) interval_ends: SortedSet<i64>,
+    pub(super) interval_ends: BTreeSet<i64>,
     /// By epoch and time.
-    events: SortedMap<(u64, i64), HistoryEvent>,
+    events: BTreeMap<(u64, i64), HistoryEvent>,
     timeouts: Vec<TimeoutName>,
     /// Whether a window may include moments at which the archive may lack a batchlog entry.
     pub(crate) accepts_partial_batches: bool,
@@ -79,7 +80,7 @@ impl Timeline {
         excluded: &[String],
         detail: Detail,
     ) -> Result<Timeline> {
-        let mut listed = SortedMap::<(String, i64), ListedRound>::new();
+        let mut listed = BTreeMap::<(String, i64), ListedRound>::new();
         let mut visit = |key: String, bytes: u64| {
             let Some((host, name)) = split_key(&key) else { return };
             let Some(name) = ChunkName::parse(name) else { return };
@@ -140,9 +141,7 @@ impl Timeline {
             }
         }
         // Every node uploads the same events, so most objects add nothing.
-        objects.sort_indirect_by_key(|(name, _)| {
-            (name.previous_epoch, std::cmp::Reverse(name.last_epoch))
-        });
+        objects.sort_by_key(|(name, _)| (name.previous_epoch, std::cmp::Reverse(name.last_epoch)));
         for (name, key) in objects {
             if self.events.contains_key(&(name.last_epoch, name.last_micros)) {
                 continue;
@@ -182,7 +181,7 @@ impl Timeline {
 
     /// Returns the events that follow `base` without a break.
     pub(crate) fn events_after(&self, base: &ArchiveBase) -> Vec<&HistoryEvent> {
-        let mut successors = SortedMap::<u64, &HistoryEvent>::new();
+        let mut successors = BTreeMap::<u64, &HistoryEvent>::new();
         for event in self.events_above(base, base.epoch) {
             let successor = successors.entry(event.previous_epoch.max(base.epoch)).or_insert(event);
             // After a rollback, an event has a second successor.
@@ -280,7 +279,7 @@ impl ListedRound {
         if last_part != self.count - 1 || self.part_sum != expected_sum {
             return None;
         }
-        self.chunks.sort_indirect_by_key(|(part, _)| *part);
+        self.chunks.sort_by_key(|(part, _)| *part);
         let chunks = self.chunks.into_iter().map(|(_, chunk)| chunk).collect();
         Some(Round { from, until, epoch, previous, chunks })
     }
@@ -289,7 +288,7 @@ impl ListedRound {
 fn merge_intervals(rounds: &[Round]) -> Vec<(i64, i64)> {
     let mut sorted: Vec<_> = rounds.iter().map(|round| (round.from, round.until)).collect();
     sorted.retain(|(from, until)| from < until);
-    sorted.sort_indirect();
+    sorted.sort();
     let mut merged: Vec<(i64, i64)> = Vec::new();
     for (from, until) in sorted {
         match merged.last_mut() {
@@ -306,13 +305,13 @@ pub(crate) async fn expired_objects(
     store: &dyn Store,
     cluster: &str,
     oldest: &Manifest,
-) -> Result<SortedMap<String, u64>> {
+) -> Result<BTreeMap<String, u64>> {
     let first_micros = match &oldest.archive {
         Some(base) => base.replay_from_micros(),
         // Later backups need nothing from long before this one.
         None => oldest.created_at_micros.saturating_sub(UNARCHIVED_LOOKBACK_MICROS),
     };
-    let mut objects = SortedMap::new();
+    let mut objects = BTreeMap::new();
     let mut visit = |key: String, bytes: u64| {
         let Some((_, name)) = split_key(&key) else { return };
         // A crash leaves a temporary file, whose name extends that of its object.

@@ -6,6 +6,7 @@
 //! of that table or a break in the history. The window of a single node ends just before that moment.
 //! Design decision 0017 has the argument.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,7 +14,6 @@ use helenus_cluster::placement::{Placement, SharedPlacements};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
 use helenus_gossip::HostId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::Table;
 use helenus_storage::model::{KeyspaceId, TableId};
 
@@ -63,7 +63,7 @@ pub(crate) struct TableWindow {
 pub(crate) struct Windows {
     /// Contains the window of every table.
     pub(crate) shared: Window,
-    pub(crate) tables: SortedMap<TableId, TableWindow>,
+    pub(crate) tables: BTreeMap<TableId, TableWindow>,
     /// The time by which a window ends before the first moment that is not covered.
     pub(crate) delay_micros: i64,
 }
@@ -85,7 +85,7 @@ impl Windows {
 struct Gaps {
     /// For all keyspaces, including later ones.
     shared: Option<i64>,
-    keyspaces: SortedMap<KeyspaceId, i64>,
+    keyspaces: BTreeMap<KeyspaceId, i64>,
 }
 
 impl Gaps {
@@ -136,12 +136,12 @@ impl TableWindow {
 
 /// Records the tables that were created or dropped at `micros`, between `old` and `new`.
 fn track_lifetimes(
-    tables: &mut SortedMap<TableId, TableWindow>,
+    tables: &mut BTreeMap<TableId, TableWindow>,
     old: &ClusterState,
     new: &ClusterState,
     micros: i64,
 ) {
-    for entry in new.schema.tables().changes_since(old.schema.tables()) {
+    for entry in new.schema.changed_tables(&old.schema) {
         match (tables.get_mut(entry.key), entry.new) {
             (Some(dropped), None) => dropped.lifetime.end = micros,
             (None, Some(table)) if entry.old.is_none() && !table.is_derived() => {
@@ -156,7 +156,7 @@ fn track_lifetimes(
 struct Course {
     /// The metadata after the last event.
     state: ClusterState,
-    tables: SortedMap<TableId, TableWindow>,
+    tables: BTreeMap<TableId, TableWindow>,
     gaps: Gaps,
     /// Whether the cluster has had only one member, so that any prefix of its log is consistent.
     is_alone: bool,
@@ -198,12 +198,12 @@ impl Timeline {
 
     /// Applies the history that follows `base` to its `state`.
     fn follow(&self, base: &ArchiveBase, mut state: ClusterState) -> Result<Course> {
-        let mut tables = SortedMap::new();
+        let mut tables = BTreeMap::new();
         for table in user_tables(&state) {
             tables.insert(table.id, TableWindow::new(&state, &table, i64::MIN));
         }
         let mut gaps = Gaps::default();
-        let mut altered: SortedSet<_> = state.previous_replication.keys().copied().collect();
+        let mut altered: BTreeSet<_> = state.previous_replication.keys().copied().collect();
         let mut since = base.replay_from_micros();
         let mut is_alone = state.members.active().count() == 1;
         for event in self.events_after(base) {
@@ -260,7 +260,7 @@ impl Timeline {
     fn find_gaps(
         &self,
         state: &ClusterState,
-        altered: &SortedSet<KeyspaceId>,
+        altered: &BTreeSet<KeyspaceId>,
         moments: Range<i64>,
         gaps: &mut Gaps,
     ) {
@@ -272,8 +272,8 @@ impl Timeline {
             if gaps.shared.is_some() {
                 return;
             }
-            let ring: SortedSet<HostId> = state.ring.members().iter().map(|m| m.host_id).collect();
-            let archived: SortedSet<HostId> =
+            let ring: BTreeSet<HostId> = state.ring.members().iter().map(|m| m.host_id).collect();
+            let archived: BTreeSet<HostId> =
                 ring.iter().copied().filter(|host| self.has_archived(host, moment)).collect();
             let may_split_batch =
                 !self.accepts_partial_batches && self.may_lack_batches(state, &ring, moment);
@@ -309,13 +309,8 @@ impl Timeline {
 
     /// Returns whether the nodes that have not archived `moment` may hold all copies of a batchlog
     /// entry. Any nodes of the coordinator's data center may, whichever tables the batch writes.
-    fn may_lack_batches(
-        &self,
-        state: &ClusterState,
-        ring: &SortedSet<HostId>,
-        moment: i64,
-    ) -> bool {
-        let mut data_centers = SortedMap::<&str, (usize, usize)>::new();
+    fn may_lack_batches(&self, state: &ClusterState, ring: &BTreeSet<HostId>, moment: i64) -> bool {
+        let mut data_centers = BTreeMap::<&str, (usize, usize)>::new();
         for member in state.members.active() {
             // A new member is registered before it runs, and uploads its first round at once.
             let intervals = self.intervals.get(&member.host_id.to_string());
@@ -334,8 +329,8 @@ impl Timeline {
 /// decision of a transaction.
 fn uncovered_keyspaces(
     state: &ClusterState,
-    altered: &SortedSet<KeyspaceId>,
-    archived: &SortedSet<HostId>,
+    altered: &BTreeSet<KeyspaceId>,
+    archived: &BTreeSet<HostId>,
 ) -> Vec<KeyspaceId> {
     let mut placements = SharedPlacements::new(state, HostId::NIL);
     let keyspaces = state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty());

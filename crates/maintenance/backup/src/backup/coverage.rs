@@ -1,11 +1,11 @@
 //! Records in a manifest what a backup lacks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_cluster::members::BACKUP_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_consensus::BallotCut;
-use helenus_platform::collections::SortedMap;
 use helenus_schema::Table;
 
 use crate::archive::window::BATCHLOG_COPIES;
@@ -88,7 +88,7 @@ impl Omissions {
             manifest.defects.push(format!("{node} was up, but did not save its data"));
         }
         // The total of each data center's nodes, and the number that the backup lacks.
-        let mut data_centers = SortedMap::<String, (usize, usize)>::new();
+        let mut data_centers = BTreeMap::<String, (usize, usize)>::new();
         for member in participants(state) {
             let host = member.host_id.to_string();
             let (total, missing) = data_centers.entry(member.data_center.clone()).or_default();

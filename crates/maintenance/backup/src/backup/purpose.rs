@@ -1,8 +1,9 @@
 //! What a backup is taken for, and the keyspaces that it selects.
 
+use std::collections::BTreeSet;
+
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
-use helenus_platform::collections::SortedSet;
 use helenus_storage::model::KeyspaceId;
 use serde::{Deserialize, Serialize};
 
@@ -67,7 +68,7 @@ impl Purpose {
         &self,
         state: &ClusterState,
         manifest: &Manifest,
-        unfinished: &SortedSet<KeyspaceId>,
+        unfinished: &BTreeSet<KeyspaceId>,
     ) -> Result<()> {
         let Purpose::Extra(needed) = self else { return Ok(()) };
         let mut reason = String::new();

@@ -1,5 +1,6 @@
 //! The Paxos repairs with which a backup completes the transactions that its snapshots may split.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use helenus_cluster::transactions::TransactionPhase;
 use helenus_consensus::{BallotCut, PaxosRepair};
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedSet;
 use helenus_storage::model::KeyspaceId;
 
 use crate::archive::window::has_transactions;
@@ -24,7 +24,7 @@ const PAXOS_REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the keyspaces of `manifest` that a transaction may write. They are replicated like one
 /// that has a transactional table, or their replication is changing.
-fn transactional_keyspaces(state: &ClusterState, manifest: &Manifest) -> SortedSet<KeyspaceId> {
+fn transactional_keyspaces(state: &ClusterState, manifest: &Manifest) -> BTreeSet<KeyspaceId> {
     let mut placements = SharedPlacements::new(state, HostId::NIL);
     let mut with_transactions: Vec<(KeyspaceId, Arc<Placement>)> = Vec::new();
     for (table, transactions) in state.transaction_states() {
@@ -36,7 +36,7 @@ fn transactional_keyspaces(state: &ClusterState, manifest: &Manifest) -> SortedS
         }
     }
     let is_altered = |id: &KeyspaceId| state.previous_replication.contains_key(id);
-    let mut keyspaces = SortedSet::new();
+    let mut keyspaces = BTreeSet::new();
     for keyspace in state.user_keyspaces() {
         let placement = placements.get(keyspace);
         let may_share_transaction = |(id, other): &(KeyspaceId, Arc<Placement>)| {
@@ -58,7 +58,7 @@ fn transactional_keyspaces(state: &ClusterState, manifest: &Manifest) -> SortedS
 pub(super) async fn cut(
     context: &BackupContext,
     manifest: &Manifest,
-    hopeless: &SortedSet<KeyspaceId>,
+    hopeless: &BTreeSet<KeyspaceId>,
     task: &Task,
 ) -> Result<BallotCut> {
     let keyspaces = transactional_keyspaces(&context.metadata.state(), manifest);
@@ -88,7 +88,7 @@ pub(super) async fn cut(
 pub(super) struct Transactions<'a> {
     pub(super) context: &'a BackupContext,
     /// The keyspaces that have missed a Paxos repair, and so get no window.
-    pub(super) unfinished: SortedSet<KeyspaceId>,
+    pub(super) unfinished: BTreeSet<KeyspaceId>,
     pub(super) task: &'a Task,
 }
 
@@ -107,7 +107,7 @@ impl Transactions<'_> {
         if !context.config.is_archiving() || !has_transactions(&context.metadata.state()) {
             return Ok(());
         }
-        let mut keyspaces = SortedSet::new();
+        let mut keyspaces = BTreeSet::new();
         for keyspace in state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty()) {
             if !manifest.keyspaces.contains_key(&keyspace.name) {
                 self.unfinished.insert(keyspace.id);
@@ -135,7 +135,7 @@ impl Transactions<'_> {
             // One keyspace must not cost the others their windows.
             if keyspaces.len() > 1 {
                 lease.renew().await?;
-                failure = self.attempt(repair, &SortedSet::from([*id])).await?;
+                failure = self.attempt(repair, &BTreeSet::from([*id])).await?;
             }
             let Some(error) = &failure else { continue };
             self.unfinished.insert(*id);
@@ -154,7 +154,7 @@ impl Transactions<'_> {
     async fn attempt(
         &self,
         repair: &PaxosRepair,
-        keyspaces: &SortedSet<KeyspaceId>,
+        keyspaces: &BTreeSet<KeyspaceId>,
     ) -> Result<Option<String>> {
         let attempt = repair.repair_old_ballots_of(keyspaces);
         Ok(match self.task.unless_cancelled(attempt).await.ok_or(BackupError::Cancelled)? {

@@ -1,5 +1,6 @@
 //! A node's upload of its snapshot. An SSTable that the repository already has is reused.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +11,6 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::File;
 use helenus_platform::io_budget::Work;
@@ -85,7 +85,7 @@ pub(crate) async fn upload(
     let saved: Vec<SavedFile> =
         stream::iter(uploads).buffer_unordered(in_flight).try_collect().await?;
 
-    let mut entries = SortedMap::<u32, Vec<FileEntry>>::new();
+    let mut entries = BTreeMap::<u32, Vec<FileEntry>>::new();
     let mut file_errors = Vec::new();
     for SavedFile { table, entry, lost, error } in saved {
         entries.entry(table.0).or_default().extend(entry);
@@ -142,7 +142,7 @@ struct Uploader<'a> {
     store: &'a dyn Store,
     prefix: String,
     /// This node's objects in the repository, with their sizes.
-    existing: SortedMap<String, u64>,
+    existing: BTreeMap<String, u64>,
     /// `None` if reused objects are not verified.
     rotation: Option<Rotation>,
     task: &'a Task,

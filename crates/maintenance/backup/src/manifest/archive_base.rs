@@ -1,10 +1,10 @@
 //! The part of a manifest from which a restore continues with the commit log archive.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cql_lite::types::text::{hex, parse_hex};
 use helenus_cluster::state::ClusterState;
-use helenus_platform::collections::SortedSet;
 use serde::{Deserialize, Serialize};
 
 use crate::context::{BackupContext, micros};
@@ -43,8 +43,8 @@ pub(crate) struct ArchiveBase {
     pub(crate) write_timeout_micros: i64,
     /// The ids of the keyspaces that have no window, because their snapshots may split a
     /// transaction. From feature level 3.
-    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
-    pub(crate) unfinished_keyspaces: SortedSet<u32>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) unfinished_keyspaces: BTreeSet<u32>,
 }
 
 impl ArchiveBase {
@@ -65,7 +65,7 @@ impl ArchiveBase {
             started_at_micros: started_at_micros.saturating_sub(spread.lag_micros),
             finished_at_micros: now_micros.saturating_add(spread.lead_micros),
             write_timeout_micros: micros((context.write_timeout)()),
-            unfinished_keyspaces: SortedSet::new(),
+            unfinished_keyspaces: BTreeSet::new(),
         }
     }
 

@@ -3,11 +3,11 @@
 //! A backup is the only way to carry data over from a build that wrote this version. The layout is
 //! frozen: give any new field its default here.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_auth::{PermissionSet, Resource, RoleChange, RoleId, RoleOptions};
 use helenus_platform::codec::{CodecError, Reader};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding;
 use helenus_schema::cdc::CdcRole;
 use helenus_schema::type_codec::{read_count, read_text, read_type, read_udt};
@@ -138,7 +138,7 @@ fn read_choice<T: Copy>(
     choices.get(usize::from(reader.u8()?)).copied().ok_or(error)
 }
 
-fn read_map(reader: &mut Reader<'_>) -> DecodeResult<SortedMap<String, String>> {
+fn read_map(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<String, String>> {
     let count = read_count(reader)?;
     (0..count).map(|_| Ok((read_text(reader)?, read_text(reader)?))).collect()
 }
@@ -170,7 +170,7 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
         (0..column_count).map(|_| read_column(reader)).collect::<DecodeResult<_>>()?;
     let options = read_options(reader)?;
     let dropped_count = read_count(reader)?;
-    let mut dropped = SortedMap::new();
+    let mut dropped = BTreeMap::new();
     for _ in 0..dropped_count {
         let column = read_column(reader)?;
         let dropped_at = reader.zigzag()?;
@@ -188,7 +188,7 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
         regulars: Vec::new(),
         options,
         indexes: Vec::new(),
-        masks: SortedMap::new(),
+        masks: BTreeMap::new(),
         dropped,
         next_column_id,
         counter: flags & FLAG_COUNTER != 0,
@@ -312,7 +312,7 @@ fn read_rows_cached(reader: &mut Reader<'_>) -> DecodeResult<RowsCached> {
     }
 }
 
-fn read_extensions(reader: &mut Reader<'_>) -> DecodeResult<SortedMap<String, Vec<u8>>> {
+fn read_extensions(reader: &mut Reader<'_>) -> DecodeResult<BTreeMap<String, Vec<u8>>> {
     let count = read_count(reader)?;
     (0..count)
         .map(|_| Ok((read_text(reader)?, reader.bytes_varint(EXTENSION_BYTES_MAX)?.to_vec())))

@@ -14,11 +14,11 @@
 //! reads for each batch the chunks that may mention one of its ballots and write one of its parts.
 //! That includes the parts in other tables and ranges than those that the node restores.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
 use helenus_coordinator::Partition;
 use helenus_platform::checksum::crc32;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_storage::model::{MutationRef, PartitionKeyRef, RequestStamp, TableId, Token};
 use helenus_storage::{Error, Result};
 
@@ -95,8 +95,8 @@ impl PartState {
 /// The corrections that make every transaction whole or absent.
 #[derive(Debug, Default)]
 pub(super) struct Unfinished {
-    completed: SortedSet<RecordId>,
-    omitted: SortedMap<Part, PartState>,
+    completed: BTreeSet<RecordId>,
+    omitted: BTreeMap<Part, PartState>,
 }
 
 impl Unfinished {
@@ -159,7 +159,7 @@ pub(super) struct Search {
     /// The position in `queue` for this batch.
     cursor: usize,
     batch: RangeInclusive<i64>,
-    parts: SortedMap<Part, PartState>,
+    parts: BTreeMap<Part, PartState>,
     /// Contains the partitions of `parts`.
     scope: Scope,
     /// The lowest and highest ballot that the chunk being read has mentioned so far.
@@ -184,16 +184,14 @@ impl Search {
                 ballots: first..=i64::MAX,
             });
         }
-        queue.sort_indirect_by_key(|chunk| {
-            (chunk.kind == ChunkKind::Mutations, *chunk.ballots.start())
-        });
+        queue.sort_by_key(|chunk| (chunk.kind == ChunkKind::Mutations, *chunk.ballots.start()));
         Search {
             batch: ballots.clone(),
             ballots,
             parts_max,
             queue,
             cursor: 0,
-            parts: SortedMap::new(),
+            parts: BTreeMap::new(),
             scope: Scope::default(),
             mentioned: (i64::MAX, i64::MIN),
             unfinished: Unfinished::default(),
@@ -353,7 +351,7 @@ impl Search {
     fn finish_batch(&mut self) -> Result<()> {
         let parts = std::mem::take(&mut self.parts);
         self.scope = Scope::default();
-        let mut incomplete = SortedSet::new();
+        let mut incomplete = BTreeSet::new();
         for state in parts.values() {
             if !state.has_commit {
                 incomplete.extend(state.decision);

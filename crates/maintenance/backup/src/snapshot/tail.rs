@@ -4,13 +4,13 @@
 //! It is stored as SSTables beside those of the snapshot. docs/decisions/0031-whole-backups.md has
 //! the argument.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::mutations_to_replay;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedMap;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::io_budget::Work;
@@ -52,7 +52,7 @@ impl LogTail {
             state: state.clone(),
             tables: tables.iter().map(|table| (table.id, table.clone())).collect(),
             dir: dir.to_owned(),
-            memtables: SortedMap::new(),
+            memtables: BTreeMap::new(),
             files: Vec::new(),
         };
         let unreadable = |error| BackupError::store("read", "the batchlog", error);
@@ -123,9 +123,9 @@ struct TailWriter {
     engine: Engine,
     /// The metadata of the snapshot.
     state: Arc<ClusterState>,
-    tables: SortedMap<TableId, Arc<Table>>,
+    tables: BTreeMap<TableId, Arc<Table>>,
     dir: PathBuf,
-    memtables: SortedMap<TableId, Memtable>,
+    memtables: BTreeMap<TableId, Memtable>,
     files: Vec<Arc<SsTable>>,
 }
 

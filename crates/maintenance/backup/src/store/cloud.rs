@@ -8,6 +8,7 @@ mod failure;
 mod http;
 mod retry;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,7 +21,6 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use helenus_jobs::task::Task;
 use helenus_platform::channel;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use object_store::list::PaginatedListOptions;
 use object_store::multipart::PartId;
@@ -232,7 +232,7 @@ impl CloudStore {
     ) -> Result<Vec<PartId>> {
         let part_bytes = PART_BYTES_MIN.max(bytes.div_ceil(PARTS_MAX));
         let mut uploads = FuturesUnordered::new();
-        let mut parts = SortedMap::new();
+        let mut parts = BTreeMap::new();
         for index in 0.. {
             if uploads.len() == PARALLEL_PARTS_MAX {
                 parts.extend(uploads.try_next().await?);

@@ -1,6 +1,7 @@
 //! `CompressionInfo.db`: the codec, its dictionary and the offsets of the chunks.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use miniz_oxide::inflate::decompress_slice_iter_to_slice;
 
 use super::component::Component;
@@ -63,7 +64,7 @@ impl CompressionInfo {
 /// Returns ScyllaDB's dictionary, which may be empty. No other option affects decompression.
 fn read_options(file: &mut Component) -> Result<Vec<u8>> {
     let misnumbered = || invalid("a dictionary with missing or misnumbered parts");
-    let mut parts = SortedMap::new();
+    let mut parts = BTreeMap::new();
     for _ in 0..file.u32()? {
         let name = file.short_bytes()?.to_vec();
         let value = file.short_bytes()?;

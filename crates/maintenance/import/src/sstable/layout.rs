@@ -5,7 +5,6 @@
 use cql_lite::types::CqlType;
 use cql_lite::types::key::clustering::KeyColumn;
 use cql_lite::wire::class_name;
-use helenus_platform::collections::IndirectSort;
 use helenus_schema::{Column, ColumnKind, CompactLayout, Table};
 use helenus_storage::model::ColumnId;
 
@@ -154,7 +153,7 @@ impl<'a> Layout<'a> {
                     "it does not say whether a dropped column was frozen; on the source, {REWRITE}"
                 ));
             }
-            columns.sort_indirect_by_key(|column| column.shape.is_multi_cell());
+            columns.sort_by_key(|column| column.shape.is_multi_cell());
             Ok(columns)
         };
         let (statics, regulars) = match rows {

@@ -1,8 +1,8 @@
 //! A partition that is read into memory instead of being converted.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::{Deletion, PartitionHeader, RowRef};
 
 use super::Result;
@@ -12,14 +12,14 @@ use crate::output::PartitionSink;
 pub(crate) struct Partition {
     pub(crate) header: PartitionHeader,
     /// The encoded rows, by position.
-    pub(crate) rows: SortedMap<Vec<u8>, Vec<u8>>,
+    pub(crate) rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The range deletion that applies from each position onwards.
-    markers: SortedMap<Vec<u8>, Deletion>,
+    markers: BTreeMap<Vec<u8>, Deletion>,
 }
 
 impl Partition {
     pub(super) fn new(header: PartitionHeader) -> Partition {
-        Partition { header, rows: SortedMap::new(), markers: SortedMap::new() }
+        Partition { header, rows: BTreeMap::new(), markers: BTreeMap::new() }
     }
 
     /// Returns whether a partition, range or row deletion shadows a write to the row at `position`.
@@ -30,7 +30,7 @@ impl Partition {
             return Ok(true);
         }
         let before = (Bound::Unbounded, Bound::Included(position));
-        let marker = self.markers.range::<[u8]>(before).next_back();
+        let marker = self.markers.range::<[u8], _>(before).next_back();
         let is_in_range = marker.is_some_and(|(_, deletion)| deletion.deletes(timestamp));
         Ok(is_in_range || self.header.deletion.deletes(timestamp))
     }

@@ -2,7 +2,6 @@
 
 use cql_lite::types::key::path;
 use helenus_platform::codec::Reader;
-use helenus_platform::collections::IndirectSort;
 use helenus_storage::model::counter::{CounterId, Shard};
 use helenus_storage::model::{Cell, CellKind, ColumnId, Liveness, RowBuilder};
 
@@ -247,7 +246,7 @@ fn read_shards(context: &[u8], timestamp: i64) -> Result<Vec<Shard>> {
         let id = CounterId { host: [0; 16], generation: CounterId::IMPORTED_GENERATION };
         shards.push(Shard { id, clock: 0, count: 0, timestamp });
     }
-    shards.sort_indirect_by_key(|shard| shard.id);
+    shards.sort_by_key(|shard| shard.id);
     if !shards.is_sorted_by(|a, b| a.id < b.id) {
         return Err(SsTableError::corrupt("a counter has two shards with one id"));
     }

@@ -2,7 +2,6 @@
 
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::codec::Reader;
-use helenus_platform::collections::IndirectSort;
 use helenus_storage::model::Deletion;
 
 use super::{Result, STATISTICS, Version, vint};
@@ -132,7 +131,7 @@ fn sections(file: &[u8], version: Version) -> Result<Vec<(u32, &[u8])>> {
         entries.push((contents.u32_be()?, contents.u32_be()?));
     }
     // Old releases of ScyllaDB list the sections in any order.
-    entries.sort_indirect_by_key(|(_, start)| *start);
+    entries.sort_by_key(|(_, start)| *start);
 
     let mut sections = Vec::new();
     for (index, &(kind, start)) in entries.iter().enumerate() {

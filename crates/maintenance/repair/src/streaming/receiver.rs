@@ -1,6 +1,6 @@
 //! The target of a stream: requests files, stages and commits them, and handles failures.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,7 +10,6 @@ use helenus_gossip::HostId;
 use helenus_internode::{Call, Direction, Encoded, Internode, RequestError, Target};
 use helenus_jobs::activity::{ActivityGuard, ActivityState};
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding;
 use helenus_platform::io_budget::Work;
 use helenus_platform::runtime::BoxFuture;
@@ -266,7 +265,7 @@ impl StreamService {
         source: HostId,
         keyspace: KeyspaceId,
         tokens: &'a [(Token, Token)],
-    ) -> BoxFuture<'a, Result<SortedMap<TableId, u64>>> {
+    ) -> BoxFuture<'a, Result<BTreeMap<TableId, u64>>> {
         Box::pin(async move {
             let (internode, target) = self.resolve(source)?;
             let epoch = self.context.metadata().state().epoch;

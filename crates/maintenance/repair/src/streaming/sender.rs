@@ -1,12 +1,12 @@
 //! The source of a stream: serves the chunks of exported SSTables, in sequence.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
 use helenus_internode::{Caller, Direction, Encoded, Failure, Responder, Served};
 use helenus_jobs::activity::{ActivityGuard, ActivityState};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::io_budget::Work;
 use helenus_platform::signal::{any_notified, wait_for};
 use helenus_replica::{Outdated, ReplicaError, failure};
@@ -372,7 +372,7 @@ impl StreamService {
         let ring_epoch = self.context.metadata().ring_epoch();
         let mut by_peer = self.bytes_by_peer.lock();
         if by_peer.0 < ring_epoch {
-            *by_peer = (ring_epoch, SortedMap::new());
+            *by_peer = (ring_epoch, BTreeMap::new());
         }
         *by_peer.1.entry(peer).or_default() += bytes;
     }

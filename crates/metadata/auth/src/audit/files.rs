@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::disk::{Disk, File};
 
 use super::Series;
@@ -36,7 +35,7 @@ fn file_numbers(disk: &dyn Disk, directory: &Path, series: Series) -> io::Result
     };
     let entries = disk.list(directory)?;
     let mut numbers: Vec<u64> = entries.iter().filter_map(|entry| number(&entry.name)).collect();
-    numbers.sort_indirect();
+    numbers.sort();
     Ok(numbers)
 }
 

@@ -4,10 +4,10 @@
 //! was down or cut off. Every member must therefore also report the level of its running binary. One
 //! that is rolled back between that report and the commit stops when it learns of the new level.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_storage::model::TableId;
 
 use super::Metadata;
@@ -45,7 +45,7 @@ impl Metadata {
     /// another. Otherwise as [`Metadata::change`].
     pub async fn finalize_upgrade(
         &self,
-        future_tables: &SortedMap<HostId, Vec<TableId>>,
+        future_tables: &BTreeMap<HostId, Vec<TableId>>,
     ) -> Result<Finalization> {
         let inner = &*self.inner;
         let proposer = Proposer::new(inner)?;
@@ -115,6 +115,6 @@ fn check_members(
     if problems.is_empty() {
         return Ok(());
     }
-    problems.sort_indirect();
+    problems.sort();
     Err(MembershipError::UpgradeIncomplete { level, members: problems.join(", ") }.into())
 }

@@ -1,13 +1,13 @@
 //! Joining and leaving. A node with an empty data directory sends a join request to any member,
 //! which registers it and allocates its tokens. The leader then replicates the log to it.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::Target;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::runtime::Runtime;
 
 use super::propose::{COMMIT_TIMEOUT, Proposer};
@@ -106,9 +106,9 @@ fn candidate_record(
         candidate.rack.clone_from(&former.rack);
     } else if let Some(zone) = &request.zone {
         let local = state.members.active().filter(|m| m.data_center == candidate.data_center);
-        let racks: SortedSet<&String> = local.map(|member| &member.rack).collect();
+        let racks: BTreeSet<&String> = local.map(|member| &member.rack).collect();
         // Beside one rack that predates the zones, a single node would get a replica of every range.
-        if racks != SortedSet::from([&candidate.rack]) {
+        if racks != BTreeSet::from([&candidate.rack]) {
             candidate.rack.clone_from(zone);
         }
     }
@@ -184,7 +184,7 @@ enum Predecessor {
     /// It is dead, and the `live` members are the sources of its data.
     Dead {
         host: HostId,
-        live: SortedSet<HostId>,
+        live: BTreeSet<HostId>,
     },
     /// The request cannot proceed, and gets this response.
     Respond(Response),

@@ -1,13 +1,13 @@
 //! Background maintenance of the membership. Each member keeps its own records current. The leader
 //! [places the voters](crate::voters), and demotes dead ones.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, pending, select};
 use helenus_gossip::HostId;
 use helenus_platform::backoff::{Backoff, retry_delay};
-use helenus_platform::collections::SortedMap;
 
 use super::propose::{AckStatus, COMMIT_TIMEOUT, Proposer};
 use super::shared::{Inner, MetadataContext, Result};
@@ -91,7 +91,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
 
 /// The time since which each voter has been down, as observed during this node's leadership.
 #[derive(Default)]
-struct DownVoters(SortedMap<HostId, Duration>);
+struct DownVoters(BTreeMap<HostId, Duration>);
 
 impl DownVoters {
     /// Refreshes the set of down voters. Clears it if `liveness` is `None`.

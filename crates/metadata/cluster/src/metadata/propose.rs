@@ -1,6 +1,7 @@
 //! Metadata changes: plan against a state, propose to the leader, replan on conflict, and wait
 //! until every live member has applied the result.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,7 +12,6 @@ use bytes::Bytes;
 use futures_util::future::{Either, join_all, select};
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::runtime::{BoxFuture, block_in_place};
 
 use super::shared::{ApplyTask, Inner, Input, Lane, MetadataContext, Result};
@@ -352,8 +352,8 @@ impl<'a> Proposer<'a> {
     pub(super) fn applied_by<'f>(
         &'f self,
         epoch: u64,
-        hosts: &'f SortedSet<HostId>,
-    ) -> BoxFuture<'f, SortedSet<HostId>> {
+        hosts: &'f BTreeSet<HostId>,
+    ) -> BoxFuture<'f, BTreeSet<HostId>> {
         Box::pin(async move {
             let query = |host: HostId| async move {
                 let has_applied = if host == self.inner.host_id {

@@ -2,7 +2,7 @@
 //! sending messages or applying entries. It blocks only on its own disk, including when the disk is
 //! full.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,7 +10,6 @@ use std::time::Duration;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::{self, Receiver, Sender};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::Supervisor;
 
 use super::propose::Proposer;
@@ -48,7 +47,7 @@ pub(super) struct RaftDriver {
     compaction: Compaction,
     turns: Turns,
     /// The last logged failure of each peer that has not responded since.
-    failures: SortedMap<HostId, String>,
+    failures: BTreeMap<HostId, String>,
 }
 
 /// The progress of log compaction. The applier encodes and writes the snapshot, so that heartbeats
@@ -89,7 +88,7 @@ impl RaftDriver {
             deferred: VecDeque::new(),
             compaction: Compaction::Idle(Duration::ZERO),
             turns: Turns::default(),
-            failures: SortedMap::new(),
+            failures: BTreeMap::new(),
         };
         driver.publish_status();
         driver
@@ -225,7 +224,7 @@ impl RaftDriver {
         &mut self,
         last_entry: (u64, u64),
         term: u64,
-        survivors: &SortedSet<HostId>,
+        survivors: &BTreeSet<HostId>,
     ) -> Result<u64, MetadataError> {
         // The old group may have committed any entry in this log, so all of them are kept.
         let mut state = self.inner.state.load_full();

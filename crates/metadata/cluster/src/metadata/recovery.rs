@@ -6,10 +6,10 @@
 //! Every member must either take part or be declared lost. An absent member, even a learner, may
 //! have applied a different entry at the same epoch, so lost members are fenced permanently.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 
 use super::Metadata;
 use super::propose::{AGREEMENT_TIMEOUT, Agreement, ChangeOutcome, Proposer};
@@ -100,7 +100,7 @@ async fn force_leadership(inner: &Inner, survey: &Survey) -> Result<Response> {
 pub(super) fn plan(
     state: &ClusterState,
     leader: HostId,
-    survivors: &SortedSet<HostId>,
+    survivors: &BTreeSet<HostId>,
 ) -> Vec<Change> {
     let mut changes = Vec::new();
     for member in state.members.active() {

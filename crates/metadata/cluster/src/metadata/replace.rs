@@ -7,10 +7,10 @@
 //! If the predecessor owns ranges, the node takes over its tokens. If it was an unfinished
 //! replacement, the node takes its place. Otherwise it is removed, and the node joins with new tokens.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::{IndirectSort, SortedSet};
 
 use crate::change::Change;
 use crate::error::MembershipError;
@@ -48,7 +48,7 @@ pub(super) fn find_predecessor<'a>(
             .filter(|member| members.replacement_of(&member.host_id).is_none())
             .collect(),
     };
-    matches.sort_indirect_by_key(|member| member.host_id);
+    matches.sort_by_key(|member| member.host_id);
     matches.dedup_by_key(|member| member.host_id);
     match (matches.as_slice(), &request.replace_address) {
         ([], None) => Ok(None),
@@ -79,7 +79,7 @@ pub(super) fn plan(
     state: &ClusterState,
     predecessor: &Member,
     candidate: &Member,
-    live: &SortedSet<HostId>,
+    live: &BTreeSet<HostId>,
 ) -> Result<Vec<Change>, MembershipError> {
     let mut changes = Vec::new();
     let owner = match predecessor.state {
@@ -132,14 +132,14 @@ pub(super) fn check_location(owner: &Member, candidate: &Member) -> Result<(), M
 fn check_live_replicas(
     state: &ClusterState,
     owner: &Member,
-    live: &SortedSet<HostId>,
+    live: &BTreeSet<HostId>,
 ) -> Result<(), MembershipError> {
     let has_quorum = |replicas: &[HostId]| {
         let required = (replicas.len() / 2 + 1).min(replicas.len().saturating_sub(1));
         replicas.iter().filter(|host| live.contains(host)).count() >= required
     };
     let mut keyspaces = Vec::new();
-    let mut down = SortedSet::new();
+    let mut down = BTreeSet::new();
     for keyspace in state.user_keyspaces() {
         let mut is_affected = false;
         for ReplicaHosts { all, local } in state.replica_sets(keyspace, owner) {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use helenus_auth::audit::{AuditEvent, Category, Outcome};
 use helenus_gossip::HostId;
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::runtime::Runtime;
 
 use super::join::call_seed;
@@ -109,7 +108,7 @@ pub(super) async fn handle(
         return Ok(Response::ScaleDown(ScaleDownStatus::Aborted));
     }
     let mut names = Vec::from_iter(target.surplus(&state).into_iter().map(Member::label));
-    names.sort_indirect();
+    names.sort();
     if names.is_empty() {
         return Ok(Response::ScaleDown(ScaleDownStatus::Complete));
     }

@@ -1,7 +1,7 @@
 //! The state that the metadata handle, its workers and its tasks share, and the messages that they
 //! send to each other.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,7 +15,6 @@ use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::Target;
 use helenus_platform::channel::{self, Sender};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime, Supervisor};
 use helenus_platform::signal::Signal;
@@ -159,7 +158,7 @@ pub(super) enum Input {
     Recover {
         last_entry: (u64, u64),
         term: u64,
-        survivors: SortedSet<HostId>,
+        survivors: BTreeSet<HostId>,
         reply: Sender<Response>,
     },
     /// A request to `peer` failed or timed out. There is no `reason` if that only shows it to be down.
@@ -263,9 +262,9 @@ pub(super) struct Inner {
     /// Read by the Raft driver before each input.
     pub(super) vote_floor: Mutex<VoteFloor>,
     /// Members whose current address differs from the one in the cluster state.
-    pub(super) address_overrides: Mutex<SortedMap<HostId, SocketAddr>>,
+    pub(super) address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
     /// Members whose last response came through a relay.
-    pub(super) relayed_peers: Mutex<SortedSet<HostId>>,
+    pub(super) relayed_peers: Mutex<BTreeSet<HostId>>,
     /// Taken by `start`.
     pub(super) recovered_log: Mutex<Option<(MetadataLog, Recovered)>>,
     /// Taken by `take_unapplied_changes`.

@@ -4,11 +4,11 @@
 //! every member ping the suspects, and report its position in the Raft log.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use helenus_gossip::HostId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 
 use super::propose::Proposer;
 use super::shared::{Inner, Input};
@@ -20,7 +20,7 @@ const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reports of the members that responded.
-pub(super) struct Survey(SortedMap<HostId, MemberReport>);
+pub(super) struct Survey(BTreeMap<HostId, MemberReport>);
 
 impl Survey {
     /// Requests a report from every member that is not fenced.
@@ -44,7 +44,7 @@ impl Survey {
         Survey(join_all(queries).await.into_iter().flatten().collect())
     }
 
-    pub(super) fn responders(&self) -> SortedSet<HostId> {
+    pub(super) fn responders(&self) -> BTreeSet<HostId> {
         self.0.keys().copied().collect()
     }
 

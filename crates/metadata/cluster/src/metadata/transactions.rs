@@ -3,9 +3,9 @@
 //! A lock in one table may depend on a decision in another, which a `DROP` would destroy. The
 //! proposer therefore closes the table, and waits until the leader has run a Paxos repair.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedSet;
 use helenus_storage::model::TableId;
 
 use super::{ChangeOutcome, Metadata};
@@ -105,7 +105,7 @@ impl Metadata {
 
 /// Returns the tables that `changes` drop, and whose decisions a remaining table may depend on.
 fn unresolved_drops(state: &ClusterState, changes: &[Change]) -> Vec<TableId> {
-    let mut dropped = SortedSet::new();
+    let mut dropped = BTreeSet::new();
     for change in changes {
         match change {
             Change::Schema(helenus_schema::Change::DropTable { id, .. }) => {

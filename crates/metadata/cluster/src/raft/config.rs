@@ -1,7 +1,8 @@
 //! Raft group configuration: voters and learners.
 
+use std::collections::BTreeSet;
+
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::encoding;
 use minicbor::{Decode, Encode};
 
@@ -13,15 +14,15 @@ const MEMBERS_MAX: usize = 16_384;
 pub struct Config {
     /// Members that count toward election and commit quorums.
     #[cbor(n(0), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
-    pub voters: SortedSet<HostId>,
+    pub voters: BTreeSet<HostId>,
     /// Non-voting members that only replicate the log.
     #[cbor(n(1), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
-    pub learners: SortedSet<HostId>,
+    pub learners: BTreeSet<HostId>,
 }
 
 impl Config {
     /// Returns whether `nodes` includes a majority of the voters.
-    pub fn is_majority(&self, nodes: &SortedSet<HostId>) -> bool {
+    pub fn is_majority(&self, nodes: &BTreeSet<HostId>) -> bool {
         2 * self.voters.intersection(nodes).count() > self.voters.len()
     }
 

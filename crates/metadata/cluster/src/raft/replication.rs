@@ -1,9 +1,9 @@
 //! Log replication: `AppendEntries` and commit index advancement.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 
 use super::{Entry, Message, Raft, Role};
 
@@ -183,7 +183,7 @@ impl Raft {
                     self.peers.get(id).is_some_and(|peer| peer.match_index >= index)
                 }
             };
-            let acks: SortedSet<HostId> = config.voters.iter().copied().filter(has_entry).collect();
+            let acks: BTreeSet<HostId> = config.voters.iter().copied().filter(has_entry).collect();
             let has_quorum = config.is_majority(&acks);
             #[cfg(feature = "fault-injection")]
             let has_quorum = has_quorum

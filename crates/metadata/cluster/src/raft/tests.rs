@@ -41,7 +41,7 @@ fn millis(millis: u64) -> Duration {
 }
 
 /// Delivers messages and responses until none remain.
-fn deliver_all(members: &mut SortedMap<HostId, Raft>, now: Duration) {
+fn deliver_all(members: &mut BTreeMap<HostId, Raft>, now: Duration) {
     loop {
         let mut messages = Vec::new();
         for raft in members.values_mut() {
@@ -63,11 +63,11 @@ fn deliver_all(members: &mut SortedMap<HostId, Raft>, now: Duration) {
     }
 }
 
-fn group(voters: &[u8]) -> SortedMap<HostId, Raft> {
+fn group(voters: &[u8]) -> BTreeMap<HostId, Raft> {
     voters.iter().map(|number| (id(*number), member(*number, config(voters, &[])))).collect()
 }
 
-fn elect(members: &mut SortedMap<HostId, Raft>, candidate: u8) -> Duration {
+fn elect(members: &mut BTreeMap<HostId, Raft>, candidate: u8) -> Duration {
     let raft = members.get_mut(&id(candidate)).unwrap();
     let now = raft.next_tick().unwrap();
     raft.tick(now);

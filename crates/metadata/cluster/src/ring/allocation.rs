@@ -12,7 +12,8 @@
 //! A position is rounded to the grid on which compaction cuts SSTables ([`Ring::grid_shards`]), so
 //! that a new token splits no file.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use helenus_platform::random::{Random, SeededRandom};
 use minicbor::{Decode, Decoder, Encode, decode};
 
@@ -227,7 +228,7 @@ struct Allocator<'a> {
 impl<'a> Allocator<'a> {
     /// Returns `None` if the data center has no tokens.
     fn new(ring: &'a Ring, joining: &Member, request: TokenRequest) -> Option<Self> {
-        let mut racks = SortedMap::from([(joining.rack.as_str(), JOINING.rack)]);
+        let mut racks = BTreeMap::from([(joining.rack.as_str(), JOINING.rack)]);
         let mut tokens = Vec::new();
         let mut token_counts = vec![0.0];
         let members = ring.members.iter().filter(|member| {

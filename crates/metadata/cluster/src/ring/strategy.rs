@@ -1,7 +1,7 @@
 //! Replication strategies. Placement matches Cassandra's strategies of the same names, so
 //! token-aware drivers compute the same replicas.
 
-use helenus_platform::collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{MemberIndex, Ring};
 
@@ -24,7 +24,7 @@ pub enum Strategy {
     /// The first nodes along the ring in each data center, spread over as many racks as possible.
     NetworkTopology {
         /// The replication factor of each data center.
-        factors: SortedMap<String, usize>,
+        factors: BTreeMap<String, usize>,
     },
 }
 
@@ -73,7 +73,7 @@ impl Strategy {
     /// # Errors
     ///
     /// Fails on a missing or unknown class or an invalid replication factor.
-    pub fn parse(options: &SortedMap<String, String>) -> Result<Strategy, StrategyError> {
+    pub fn parse(options: &BTreeMap<String, String>) -> Result<Strategy, StrategyError> {
         let class = options.get("class").ok_or(StrategyError::MissingClass)?;
         match class.strip_prefix(STRATEGY_PACKAGE).unwrap_or(class) {
             "LocalStrategy" => Ok(Strategy::Local),
@@ -114,7 +114,7 @@ pub(super) enum Placement<'a> {
     /// The first N nodes along the ring.
     FirstN(usize),
     /// The initial placement state of each data center.
-    PerDataCenter(SortedMap<&'a str, DataCenterPlacement<'a>>),
+    PerDataCenter(BTreeMap<&'a str, DataCenterPlacement<'a>>),
 }
 
 impl<'a> Placement<'a> {
@@ -188,7 +188,7 @@ fn walk_ring(
 #[derive(Clone)]
 pub(super) struct DataCenterPlacement<'a> {
     remaining: usize,
-    unused_racks: SortedSet<&'a str>,
+    unused_racks: BTreeSet<&'a str>,
     /// Replicas that may share a rack with another: the replication factor minus the number of
     /// racks.
     rack_repeats: usize,
@@ -198,8 +198,7 @@ impl<'a> DataCenterPlacement<'a> {
     fn new(ring: &'a Ring, name: &str, factor: usize) -> Self {
         let dc_members =
             ring.members().iter().filter(|m| m.data_center == name && !m.tokens.is_empty());
-        let racks: SortedSet<&str> =
-            dc_members.clone().map(|member| member.rack.as_str()).collect();
+        let racks: BTreeSet<&str> = dc_members.clone().map(|member| member.rack.as_str()).collect();
         DataCenterPlacement {
             remaining: dc_members.count().min(factor),
             rack_repeats: factor.saturating_sub(racks.len()),

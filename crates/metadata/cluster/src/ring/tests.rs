@@ -1,9 +1,9 @@
 //! Tests of Cassandra-compatible replica placement and of token allocation.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::*;
@@ -43,7 +43,7 @@ fn ring_order(ring: &Ring, token: i64) -> Vec<usize> {
         distances.extend(member.tokens.iter().map(distance));
     }
     distances.sort_unstable();
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     distances.into_iter().map(|(_, number)| number).filter(|number| seen.insert(*number)).collect()
 }
 
@@ -131,7 +131,7 @@ fn network_topology_strategy_spreads_replicas_over_racks() {
     for seed in 0..300 {
         let random = SeededRandom::new(seed);
         let ring = random_ring(&random);
-        let factors: SortedMap<String, usize> =
+        let factors: BTreeMap<String, usize> =
             (0..3).map(|number| (format!("dc{number}"), random_below(&random, 5))).collect();
         let strategy = Strategy::NetworkTopology { factors: factors.clone() };
         let map = ReplicaMap::new(ring.clone(), &strategy);
@@ -151,7 +151,7 @@ fn network_topology_strategy_spreads_replicas_over_racks() {
                 let nodes: Vec<usize> = walk_order.iter().copied().filter(in_data_center).collect();
                 let replicas: Vec<usize> = actual.iter().copied().filter(in_data_center).collect();
                 assert_eq!(replicas.len(), nodes.len().min(*factor), "seed {seed}, {name}");
-                let racks = |indexes: &[usize]| -> SortedSet<String> {
+                let racks = |indexes: &[usize]| -> BTreeSet<String> {
                     indexes.iter().map(|number| member(number).rack.clone()).collect()
                 };
                 let expected_racks = racks(&nodes).len().min(replicas.len());
@@ -208,7 +208,7 @@ fn parses_replication_options() {
     );
     let qualified_options =
         "class=org.apache.cassandra.locator.NetworkTopologyStrategy east=3 west=2";
-    let factors = SortedMap::from([("east".to_owned(), 3), ("west".to_owned(), 2)]);
+    let factors = BTreeMap::from([("east".to_owned(), 3), ("west".to_owned(), 2)]);
     assert_eq!(parse(qualified_options), Ok(Strategy::NetworkTopology { factors }));
     assert_eq!(parse("class=LocalStrategy"), Ok(Strategy::Local));
     assert_eq!(parse("class=EverywhereStrategy"), Ok(Strategy::Everywhere));
@@ -245,7 +245,7 @@ fn grow(
 /// Returns the largest relative error of a node in `dc1` from ownership proportional to its tokens.
 fn imbalance(members: &[Member], factor: usize) -> f64 {
     let ring = Arc::new(Ring::new(members.to_vec()).unwrap());
-    let strategy = Strategy::NetworkTopology { factors: SortedMap::from([("dc1".into(), factor)]) };
+    let strategy = Strategy::NetworkTopology { factors: BTreeMap::from([("dc1".into(), factor)]) };
     let shares = ReplicaMap::new(ring.clone(), &strategy).effective_ownership();
     let nodes = ring.members().iter().zip(shares).filter(|(node, _)| node.data_center == "dc1");
     let tokens: usize = nodes.clone().map(|(node, _)| node.tokens.len()).sum();
@@ -329,7 +329,7 @@ fn join_moves_ranges_only_to_new_node() {
     joining.tokens = allocate_tokens(&old_ring, &joining, TokenRequest::default(), 0);
     new_members.push(joining);
     let new_ring = Arc::new(Ring::new(new_members).unwrap());
-    let factors = SortedMap::from([("even".to_owned(), 1), ("odd".to_owned(), 1)]);
+    let factors = BTreeMap::from([("even".to_owned(), 1), ("odd".to_owned(), 1)]);
     let strategy = Strategy::NetworkTopology { factors };
     let (old, new) =
         (ReplicaMap::new(old_ring, &strategy), ReplicaMap::new(new_ring.clone(), &strategy));
@@ -352,7 +352,7 @@ fn allocation_avoids_tokens_in_use() {
     let dense_ring = Ring::new(vec![member(0, "dc1", "r1", (0..100).collect())]).unwrap();
     let tokens =
         allocate_tokens(&dense_ring, &member(1, "dc1", "r1", vec![]), TokenRequest::default(), 0);
-    let unique_tokens: SortedSet<i64> = tokens.iter().copied().collect();
+    let unique_tokens: BTreeSet<i64> = tokens.iter().copied().collect();
     assert_eq!(unique_tokens.len(), 16);
     assert!(tokens.iter().all(|token| !(0..100).contains(token) && *token != i64::MIN));
     // A second data center whose evenly spaced tokens would collide.

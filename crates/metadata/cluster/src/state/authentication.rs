@@ -10,11 +10,11 @@
 //! A member is also held to its own record. It may have missed the rise of the requirement, and
 //! restart without a Raft majority that could tell it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_auth::config::{AuthConfig, Authenticator};
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 
 use crate::change::Change;
 use crate::members::Members;
@@ -26,7 +26,7 @@ pub struct AuthenticationState {
     /// The weakest authenticator with which a member serves clients by default.
     pub required: Authenticator,
     /// The members whose record is not [`Authenticator::None`].
-    members: SortedMap<HostId, Authenticator>,
+    members: BTreeMap<HostId, Authenticator>,
 }
 
 impl AuthenticationState {

@@ -4,10 +4,10 @@
 //! key, and the data keys are not wrapped by it, they are rewrapped and a new one is added. Every
 //! member can therefore unwrap the keys of every entry that follows its own registration.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encryption::{KeyError, KeyId, Keyring, WrappedKey};
 
 use crate::change::{Change, DataKeys};
@@ -20,7 +20,7 @@ pub struct EncryptionState {
     /// Empty until encryption is on.
     pub data_keys: DataKeys,
     /// The current master key of each member that has one.
-    pub master_keys: SortedMap<HostId, KeyId>,
+    pub master_keys: BTreeMap<HostId, KeyId>,
     /// The epoch of the last rotation since the state was decoded, or 0. Earlier entries hold keys
     /// that a retired master key unwraps, so the log must be compacted past it.
     pub(crate) rotation_epoch: u64,

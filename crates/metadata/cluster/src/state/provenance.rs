@@ -77,7 +77,7 @@ impl ClusterState {
             if self.schema.table_by_id(emptied).is_some_and(|table| !table.is_derived()) {
                 let provenance =
                     Provenance { epoch: self.epoch, since_micros: now_micros, loads: Vec::new() };
-                Arc::make_mut(&mut self.provenances).insert(emptied, provenance);
+                Arc::make_mut(&mut self.provenances).insert_mut(emptied, provenance);
             }
         }
     }

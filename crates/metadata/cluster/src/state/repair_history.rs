@@ -12,10 +12,10 @@
 
 mod range_records;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::{KeyspaceId, RepairTimes, TableId, Token, TokenRanges};
 
@@ -58,15 +58,15 @@ fn settled_ranges(
     state: &ClusterState,
     keyspace: KeyspaceId,
     local_host: &HostId,
-) -> SortedMap<SortedSet<HostId>, Vec<(Token, Token)>> {
-    let mut ranges: SortedMap<_, Vec<_>> = SortedMap::new();
+) -> BTreeMap<BTreeSet<HostId>, Vec<(Token, Token)>> {
+    let mut ranges: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let Some(keyspace) = state.schema.keyspace_by_id(keyspace) else { return ranges };
     let placement = Placement::new(state, keyspace, local_host);
     for range in placement.ranges() {
         let replicas = &range.replicas;
         if replicas.streaming_targets().next().is_none() && replicas.suspended.is_empty() {
             let nodes = replicas.natural.iter().filter_map(|index| placement.node(*index));
-            let hosts: SortedSet<HostId> = nodes.map(|node| node.host_id).collect();
+            let hosts: BTreeSet<HostId> = nodes.map(|node| node.host_id).collect();
             ranges.entry(hosts).or_default().extend(range.tokens());
         }
     }
@@ -217,7 +217,7 @@ impl RepairHistory {
 
     /// Removes the tables that were dropped between `old_schema` and `schema`.
     pub(super) fn prune(self: &mut Arc<Self>, old_schema: &Schema, schema: &Schema) {
-        let changes = schema.tables().changes_since(old_schema.tables());
+        let changes = schema.changed_tables(old_schema);
         let dropped = changes.iter().filter(|entry| entry.new.is_none());
         let dropped: TableSet = dropped.map(|entry| *entry.key).collect();
         let dropped = dropped.intersection(&self.tables);

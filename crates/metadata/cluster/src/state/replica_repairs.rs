@@ -1,16 +1,17 @@
 //! Per-member repair state: which members have missed writes, and the last repair each took part
 //! in.
 
+use std::collections::BTreeMap;
+
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 
 use crate::change::Change;
 
 /// The outcome of [`Change::RepairNeeded`] and [`Change::RepairSequence`] entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaRepairs {
-    needed_at: SortedMap<HostId, i64>,
-    sequences: SortedMap<HostId, u64>,
+    needed_at: BTreeMap<HostId, i64>,
+    sequences: BTreeMap<HostId, u64>,
 }
 
 impl ReplicaRepairs {

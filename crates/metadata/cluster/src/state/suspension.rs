@@ -9,8 +9,9 @@
 //! Discarding loses nothing, because a pending replica's acknowledgement never stands in for that
 //! of a natural one.
 
+use std::collections::BTreeSet;
+
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedSet;
 
 use crate::change::Change;
 use crate::members::MemberState;
@@ -18,8 +19,8 @@ use crate::placement::Placement;
 use crate::state::ClusterState;
 
 /// Returns the members that have ranges to stream, and those that gain tokens or are suspended.
-pub fn receivers(state: &ClusterState) -> SortedSet<HostId> {
-    let mut hosts = SortedSet::clone(&state.suspended);
+pub fn receivers(state: &ClusterState) -> BTreeSet<HostId> {
+    let mut hosts = BTreeSet::clone(&state.suspended);
     if !state.has_range_movements() {
         return hosts;
     }

@@ -18,9 +18,9 @@
 //! created before the fence.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::encoding;
 use helenus_storage::model::TableId;
 use minicbor::{Decode, Encode};
@@ -174,7 +174,7 @@ impl From<TransactionChange> for Change {
 /// The state of every table that has one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TransactionStates {
-    pub(super) states: Arc<SortedMap<TableId, TransactionState>>,
+    pub(super) states: Arc<BTreeMap<TableId, TransactionState>>,
     /// The highest fence epoch of `states`, or 0.
     fence_epoch: u64,
     /// The highest sealed epoch of `states`, or 0.
@@ -182,7 +182,7 @@ pub(crate) struct TransactionStates {
 }
 
 impl TransactionStates {
-    pub(crate) fn new(states: SortedMap<TableId, TransactionState>) -> TransactionStates {
+    pub(crate) fn new(states: BTreeMap<TableId, TransactionState>) -> TransactionStates {
         let mut all = TransactionStates { states: Arc::new(states), ..Self::default() };
         all.update_epochs();
         all
@@ -316,7 +316,7 @@ impl ClusterState {
     pub(crate) fn advance_transactions(&mut self, old: &ClusterState, changes: &[Change]) {
         let epoch = self.epoch;
         let all = &mut self.transactions;
-        for entry in self.schema.tables().changes_since(old.schema.tables()) {
+        for entry in self.schema.changed_tables(&old.schema) {
             let id = *entry.key;
             let Some(table) = entry.new else {
                 if all.states.contains_key(&id) {

@@ -13,10 +13,10 @@
 //! starts when the last load has ended.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::{TableId, Token, TokenRanges};
 use minicbor::{Decode, Encode};
 
@@ -33,7 +33,7 @@ static NEW_VIEW: ViewBuild = ViewBuild {
     is_built: false,
     fill: ViewScan::new(0),
     sweep: None,
-    lost_files: SortedMap::new(),
+    lost_files: BTreeMap::new(),
     omitted: Vec::new(),
     refill: None,
 };
@@ -135,7 +135,7 @@ pub struct ViewBuild {
     #[n(2)]
     sweep: Option<ViewScan>,
     #[n(3)]
-    lost_files: SortedMap<HostId, u64>,
+    lost_files: BTreeMap<HostId, u64>,
     #[n(4)]
     omitted: Vec<(Token, Token)>,
     /// The ranges that need no refill count as finished.
@@ -296,7 +296,7 @@ impl From<BuildChange> for Change {
 pub struct ViewBuilds {
     /// A view without a record is new.
     #[n(0)]
-    views: SortedMap<TableId, ViewBuild>,
+    views: BTreeMap<TableId, ViewBuild>,
     #[n(1)]
     loads: Vec<BulkLoad>,
 }

@@ -7,9 +7,9 @@
 //!
 //! Creating a view is a fence, and so is truncating it or its base table.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedMap;
 use helenus_schema::Schema;
 use helenus_storage::model::{MutationRef, TableId};
 use minicbor::{Decode, Encode};
@@ -44,13 +44,13 @@ impl ViewState {
 /// The state of every view of the schema.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ViewStates {
-    pub(crate) states: Arc<SortedMap<TableId, ViewState>>,
+    pub(crate) states: Arc<BTreeMap<TableId, ViewState>>,
     /// The highest fence epoch of `states`, or 0.
     fence_epoch: u64,
 }
 
 impl ViewStates {
-    pub(crate) fn new(states: SortedMap<TableId, ViewState>) -> ViewStates {
+    pub(crate) fn new(states: BTreeMap<TableId, ViewState>) -> ViewStates {
         let mut views = ViewStates { states: Arc::new(states), fence_epoch: 0 };
         views.update_fence_epoch();
         views
@@ -67,7 +67,7 @@ impl ViewStates {
         if !old_schema.has_views() && !schema.has_views() {
             return;
         }
-        for entry in schema.tables().changes_since(old_schema.tables()) {
+        for entry in schema.changed_tables(old_schema) {
             let was_view = entry.old.is_some_and(|table| table.is_view());
             let is_view = entry.new.is_some_and(|table| table.is_view());
             if is_view && !was_view {

@@ -16,6 +16,7 @@
 //! ```
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -23,7 +24,6 @@ use cql_lite::ast::BooleanExpression;
 use cql_lite::types::order::{compare, equal};
 use cql_lite::types::{CqlType, cost};
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::{LimitExceeded, Meter};
 use helenus_platform::stretch;
 use helenus_storage::index::{IndexId, IndexedRow};
@@ -555,7 +555,7 @@ impl Predicate {
 /// Every predicate repeats its column's type, which may have thousands of parts. Building and freeing
 /// a copy for each would hold a replica's thread.
 #[derive(Default)]
-pub(super) struct DecodedColumns<'a>(SortedMap<&'a [u8], Arc<ColumnReader>>);
+pub(super) struct DecodedColumns<'a>(BTreeMap<&'a [u8], Arc<ColumnReader>>);
 
 impl<'a> DecodedColumns<'a> {
     fn decode(&mut self, reader: &mut Reader<'a>) -> Result<Arc<ColumnReader>, CodecError> {

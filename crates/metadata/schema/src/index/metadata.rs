@@ -1,7 +1,8 @@
 //! Index names, and the form of a definition in `system_schema.indexes` and in CQL.
 
+use std::collections::BTreeMap;
+
 use cql_lite::types::names::maybe_quote;
-use helenus_platform::collections::SortedMap;
 
 use super::{Index, IndexClass, IndexTarget};
 use crate::print::{column_names, map_literal, string_literal};
@@ -67,7 +68,7 @@ impl Index {
     }
 
     /// Returns the value of `system_schema.indexes.options`.
-    pub(crate) fn schema_options(&self, table: &Table) -> SortedMap<String, String> {
+    pub(crate) fn schema_options(&self, table: &Table) -> BTreeMap<String, String> {
         let mut options = self.options.clone();
         options.insert(Index::TARGET_OPTION.to_owned(), self.format_target(table));
         options

@@ -10,7 +10,6 @@
 use std::sync::Arc;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::meter::{LimitExceeded, Meter};
 use helenus_storage::index::{IndexId, TextRanking, TextStatistics};
 use helenus_storage::read::IndexLookup;
@@ -82,7 +81,7 @@ impl TextQuery {
     fn new(phrases: &[Vec<Vec<u8>>], requires_all: bool) -> TextQuery {
         let mut terms: Vec<_> = phrases.concat();
         terms.retain(|term| !term.is_empty());
-        terms.sort_indirect();
+        terms.sort();
         terms.dedup();
         let number = |term| terms.binary_search(term).map_or(STOP_WORD, |index| index as u16);
         let mut numbered: Vec<Vec<u16>> = Vec::new();
@@ -92,7 +91,7 @@ impl TextQuery {
             let trimmed = start.zip(end).and_then(|(start, end)| words.get(start..=end));
             numbered.extend(trimmed.map(|words| words.iter().map(number).collect()));
         }
-        numbered.sort_indirect();
+        numbered.sort();
         numbered.dedup();
         let first_bytes = terms.iter().filter_map(|term| term.first());
         let first_bytes = first_bytes.fold(0, |bits, byte| bits | 1 << (byte % 128));

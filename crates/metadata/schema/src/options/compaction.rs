@@ -4,9 +4,8 @@
 mod engine;
 mod unified;
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
-
-use helenus_platform::collections::SortedMap;
 
 use super::parse::find_class;
 use crate::error::{Result, invalid_option};
@@ -70,17 +69,17 @@ const IGNORED_OPTIONS: &[&str] = &[
 ];
 
 /// Returns whether `map` selects `LeveledCompactionStrategy`.
-pub(super) fn is_leveled(map: &SortedMap<String, String>) -> bool {
+pub(super) fn is_leveled(map: &BTreeMap<String, String>) -> bool {
     map.get("class").is_some_and(|class| class.ends_with(LEVELED))
 }
 
 /// Returns whether `map` selects `TimeWindowCompactionStrategy`.
-pub(super) fn is_time_window(map: &SortedMap<String, String>) -> bool {
+pub(super) fn is_time_window(map: &BTreeMap<String, String>) -> bool {
     map.get("class").is_some_and(|class| class.ends_with(TIME_WINDOW))
 }
 
 /// Validates a compaction map and returns its normalized form.
-pub(super) fn normalize(input: &SortedMap<String, String>) -> Result<SortedMap<String, String>> {
+pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
     let mut map = input.clone();
     let Some(class) = map.remove("class") else {
         return Err(invalid_option("Missing sub-option 'class' for the 'compaction' option"));
@@ -114,7 +113,7 @@ pub(super) fn normalize(input: &SortedMap<String, String>) -> Result<SortedMap<S
 }
 
 /// Parses the numeric sub-option `name`, if present.
-fn parse_number<T: FromStr>(map: &SortedMap<String, String>, name: &str) -> Result<Option<T>> {
+fn parse_number<T: FromStr>(map: &BTreeMap<String, String>, name: &str) -> Result<Option<T>> {
     map.get(name).map(|text| parse_int(text, name)).transpose()
 }
 
@@ -125,7 +124,7 @@ fn parse_int<T: FromStr>(text: &str, name: &str) -> Result<T> {
 
 /// Rejects a value of the sub-option `name` below `min`, with the message that `describe` returns.
 fn check_min<T: FromStr + PartialOrd>(
-    map: &SortedMap<String, String>,
+    map: &BTreeMap<String, String>,
     name: &str,
     min: T,
     describe: fn(T) -> String,
@@ -140,14 +139,14 @@ fn is_boolean(text: &str) -> bool {
     text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
 }
 
-fn check_boolean(map: &SortedMap<String, String>, name: &str) -> Result<()> {
+fn check_boolean(map: &BTreeMap<String, String>, name: &str) -> Result<()> {
     let Some(text) = map.get(name).filter(|text| !is_boolean(text)) else { return Ok(()) };
     // Cassandra quotes only this name.
     let name = if name == "log_all" { "'log_all'" } else { name };
     Err(invalid_option(format!("{name} should either be 'true' or 'false', not {text}")))
 }
 
-fn check_common(map: &SortedMap<String, String>) -> Result<()> {
+fn check_common(map: &BTreeMap<String, String>) -> Result<()> {
     check_min(map, "tombstone_threshold", 0.0_f32, |threshold| {
         format!("tombstone_threshold must be greater than 0, but was {threshold:.6}")
     })?;
@@ -174,7 +173,7 @@ fn check_common(map: &SortedMap<String, String>) -> Result<()> {
 }
 
 /// Validates strategy-specific values. The caller checks that the strategy accepts each sub-option.
-fn check_strategy_options(map: &SortedMap<String, String>) -> Result<()> {
+fn check_strategy_options(map: &BTreeMap<String, String>) -> Result<()> {
     let low = parse_number::<f64>(map, "bucket_low")?.unwrap_or(0.5);
     let high = parse_number::<f64>(map, "bucket_high")?.unwrap_or(1.5);
     if high <= low {
@@ -215,7 +214,7 @@ fn check_strategy_options(map: &SortedMap<String, String>) -> Result<()> {
     Ok(())
 }
 
-fn check_thresholds(map: &SortedMap<String, String>) -> Result<()> {
+fn check_thresholds(map: &BTreeMap<String, String>) -> Result<()> {
     let parse = |name: &str| -> Result<i32> {
         let text = map.get(name).map_or("", String::as_str);
         text.parse().map_err(|_| {
@@ -255,7 +254,7 @@ pub(super) fn is_ignored(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    pub(super) fn map(text: &str) -> SortedMap<String, String> {
+    pub(super) fn map(text: &str) -> BTreeMap<String, String> {
         let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
         pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }

@@ -1,8 +1,9 @@
 //! The `compression` table option: validation with Cassandra's messages, and normalization to the
 //! form shown in `system_schema`.
 
+use std::collections::BTreeMap;
+
 use cql_lite::types::text::java_double;
-use helenus_platform::collections::SortedMap;
 use helenus_storage::{Compression, TableOptions};
 
 use super::parse::find_class;
@@ -28,7 +29,7 @@ const ZSTD_LEVELS: std::ops::RangeInclusive<i32> = -131_072..=22;
 
 /// Validates a compression map and returns its normalized form, which is only `enabled: false` if
 /// compression is off.
-pub(super) fn normalize(input: &SortedMap<String, String>) -> Result<SortedMap<String, String>> {
+pub(super) fn normalize(input: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>> {
     let mut map = input.clone();
     for (legacy, name) in LEGACY_NAMES {
         if let Some(value) = map.remove(legacy)
@@ -39,7 +40,7 @@ pub(super) fn normalize(input: &SortedMap<String, String>) -> Result<SortedMap<S
             )));
         }
     }
-    let disabled = SortedMap::from([("enabled".to_owned(), "false".to_owned())]);
+    let disabled = BTreeMap::from([("enabled".to_owned(), "false".to_owned())]);
     let enabled = map.remove("enabled").is_none_or(|text| text.eq_ignore_ascii_case("true"));
     if !enabled && !map.is_empty() {
         return Err(invalid_option(
@@ -109,7 +110,7 @@ fn parse_min_ratio(text: Option<String>) -> Result<f64> {
     }
 }
 
-fn check_compressor_options(map: &SortedMap<String, String>) -> Result<()> {
+fn check_compressor_options(map: &BTreeMap<String, String>) -> Result<()> {
     if let Some(kind) = map.get("lz4_compressor_type")
         && !matches!(kind.as_str(), "fast" | "high")
     {
@@ -144,7 +145,7 @@ fn check_compressor_options(map: &SortedMap<String, String>) -> Result<()> {
 const BLOCK_KIB_MAX: usize = 1024;
 
 /// Converts a normalized map to engine options, leaving unrelated options at their defaults.
-pub(super) fn engine_options(map: &SortedMap<String, String>) -> TableOptions {
+pub(super) fn engine_options(map: &BTreeMap<String, String>) -> TableOptions {
     let class = map.get("class").map_or("", |class| class.strip_prefix(PACKAGE).unwrap_or(class));
     let compression = match class {
         "LZ4Compressor" => Compression::Lz4,
@@ -167,7 +168,7 @@ pub(super) fn engine_options(map: &SortedMap<String, String>) -> TableOptions {
 }
 
 /// Returns a client warning if the chunk length exceeds the maximum block size.
-pub(super) fn chunk_length_warning(map: &SortedMap<String, String>) -> Option<String> {
+pub(super) fn chunk_length_warning(map: &BTreeMap<String, String>) -> Option<String> {
     let chunk_kib: usize = map.get("chunk_length_in_kb")?.parse().ok()?;
     (chunk_kib > BLOCK_KIB_MAX).then(|| {
         format!("chunk_length_in_kb is stored, but blocks are limited to {BLOCK_KIB_MAX} KiB")
@@ -183,7 +184,7 @@ pub(super) fn is_ignored(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn map(text: &str) -> SortedMap<String, String> {
+    fn map(text: &str) -> BTreeMap<String, String> {
         let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
         pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }

@@ -1,7 +1,8 @@
 //! Parses a `WITH` clause into typed table options and validates them with Cassandra's messages.
 
+use std::collections::BTreeMap;
+
 use cql_lite::types::text::parse_hex;
-use helenus_platform::collections::SortedMap;
 
 use super::{
     Caching, PartitionRateLimit, ReadRepair, RowsCached, TableOptions, TombstoneGc,
@@ -127,7 +128,7 @@ impl TableOptions {
     }
 
     /// Applies ScyllaDB's form of the option: `{'enabled': true, 'ttl': SECONDS}`.
-    fn set_cdc(&mut self, map: &SortedMap<String, String>) -> Result<()> {
+    fn set_cdc(&mut self, map: &BTreeMap<String, String>) -> Result<()> {
         let mut options = Properties::default();
         let mut image = None;
         for (name, value) in map {
@@ -162,7 +163,7 @@ impl TableOptions {
         }
     }
 
-    fn set_tombstone_gc(&mut self, map: &SortedMap<String, String>) -> Result<()> {
+    fn set_tombstone_gc(&mut self, map: &BTreeMap<String, String>) -> Result<()> {
         let mut delay = 0;
         for (name, value) in map {
             match (name.as_str(), TombstoneGc::from_name(value), value.parse::<i32>()) {
@@ -337,7 +338,7 @@ pub(super) fn check_at_least(name: &str, value: i32, min: i32) -> Result<()> {
     Ok(())
 }
 
-fn parse_rate_limit(map: &SortedMap<String, String>) -> Result<Option<PartitionRateLimit>> {
+fn parse_rate_limit(map: &BTreeMap<String, String>) -> Result<Option<PartitionRateLimit>> {
     let mut limit = PartitionRateLimit::default();
     for (name, value) in map {
         match (name.as_str(), value.parse()) {
@@ -365,7 +366,7 @@ fn parse_transactional_mode(text: &str) -> Result<Option<TransactionalMode>> {
     }
 }
 
-fn parse_caching(map: &SortedMap<String, String>) -> Result<Caching> {
+fn parse_caching(map: &BTreeMap<String, String>) -> Result<Caching> {
     let unknown: Vec<&str> = map
         .keys()
         .map(String::as_str)

@@ -2,11 +2,12 @@
 //!
 //! A row holds its values in `Table::columns` order.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::text::{cast_text, hex};
 use cql_lite::types::{CqlType, UdtType, serialization};
-use helenus_platform::collections::{PersistentMap, SortedMap};
+use rpds::RedBlackTreeMapSync;
 
 use super::super::{Column, IndexClass, Keyspace, KeyspaceKind, Schema, Table, TableOptions};
 use super::values::{Cell, bigint, boolean, double, int, list, map, text, texts, uuid};
@@ -77,7 +78,10 @@ impl<'a> SchemaSelection<'a> {
     }
 }
 
-fn select<'a, T>(all: &'a PersistentMap<String, Arc<T>>, names: Option<&[Vec<u8>]>) -> Vec<&'a T> {
+fn select<'a, T>(
+    all: &'a RedBlackTreeMapSync<String, Arc<T>>,
+    names: Option<&[Vec<u8>]>,
+) -> Vec<&'a T> {
     let Some(names) = names else { return all.values().map(Arc::as_ref).collect() };
     let names = names.iter().filter_map(|name| std::str::from_utf8(name).ok());
     names.filter_map(|name| all.get(name)).map(Arc::as_ref).collect()
@@ -101,7 +105,7 @@ fn keyspace_row(keyspace: &Keyspace, single_copy_data_center: Option<&str>) -> V
 
 /// Returns the two key columns, then the other columns sorted by name.
 fn table_row(table: &Table) -> Vec<Cell> {
-    let mut cells: SortedMap<&str, Cell> = option_cells(&table.options);
+    let mut cells: BTreeMap<&str, Cell> = option_cells(&table.options);
     cells.insert("flags", texts(table.flags()));
     cells.insert("id", uuid(table.uuid));
     row_of(table, cells.into_values())
@@ -110,7 +114,7 @@ fn table_row(table: &Table) -> Vec<Cell> {
 /// Returns `None` unless `table` is a view.
 fn view_row(schema: &Schema, table: &Table) -> Option<Vec<Cell>> {
     let view = table.view.as_ref()?;
-    let mut cells: SortedMap<&str, Cell> = option_cells(&table.options);
+    let mut cells: BTreeMap<&str, Cell> = option_cells(&table.options);
     cells.insert("base_table_id", uuid(schema.base_of(table)?.uuid));
     cells.insert("base_table_name", text(&view.base));
     cells.insert("id", uuid(table.uuid));
@@ -119,10 +123,10 @@ fn view_row(schema: &Schema, table: &Table) -> Option<Vec<Cell>> {
     Some(row_of(table, cells.into_values()))
 }
 
-fn option_cells(options: &TableOptions) -> SortedMap<&'static str, Cell> {
+fn option_cells(options: &TableOptions) -> BTreeMap<&'static str, Cell> {
     // Cassandra omits the defaults of options that were added after 4.0.
     let null_if_true = |value: bool| if value { None } else { boolean(false) };
-    SortedMap::from([
+    BTreeMap::from([
         ("additional_write_policy", text(&options.additional_write_policy)),
         ("allow_auto_snapshot", null_if_true(options.allow_auto_snapshot)),
         ("bloom_filter_fp_chance", double(options.bloom_filter_fp_chance)),

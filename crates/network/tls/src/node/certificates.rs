@@ -1,5 +1,6 @@
 //! Builds the rustls configurations of a node from its files.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,7 +8,6 @@ use std::time::Duration;
 
 use helenus_config::{InternodeTlsMode, NODE_IDENTITY, TlsConfig};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use rustls::client::Resumption;
 use rustls::pki_types::UnixTime;
@@ -59,7 +59,7 @@ pub(super) struct Certificates {
     /// Present if and only if internode TLS is enabled.
     internode: Option<(Arc<ServerConfig>, Arc<ClientConfig>)>,
     /// The time at which each file expires, in seconds since the epoch.
-    pub(super) expiries: SortedMap<PathBuf, i64>,
+    pub(super) expiries: BTreeMap<PathBuf, i64>,
 }
 
 impl Certificates {
@@ -78,7 +78,7 @@ impl Certificates {
             ca_file: config.ca_file.as_deref(),
         };
         let key = credentials.certified_key(now)?;
-        let mut expiries = SortedMap::from([(files.certificate.path.clone(), key.expires_at)]);
+        let mut expiries = BTreeMap::from([(files.certificate.path.clone(), key.expires_at)]);
         let mut load_roots = |file: &PemFile| {
             let roots = file.roots(now)?;
             expiries.entry(file.path.clone()).or_insert(roots.expires_at);

@@ -18,7 +18,7 @@ impl TestClient {
 
     /// Returns `count` responses, ordered by stream id.
     pub(super) async fn receive_all(&mut self, count: usize) -> Vec<Response> {
-        let mut responses = helenus_platform::collections::SortedMap::new();
+        let mut responses = std::collections::BTreeMap::new();
         for _ in 0..count {
             let (stream, response) = self.receive().await.unwrap().unwrap();
             assert!(responses.insert(stream, response).is_none());

@@ -1,8 +1,8 @@
 //! A Paxos repair up to the present, which divides all transactions into finished and later ones.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::BoxFuture;
 use helenus_storage::model::KeyspaceId;
 
@@ -17,9 +17,9 @@ const ROUND_GRACE: Duration = Duration::from_millis(250);
 pub struct BallotCut {
     /// The bound of each keyspace, in microseconds since the Unix epoch. A value up to it is either
     /// committed at a quorum of all its partitions, or will never be chosen.
-    pub bounds: SortedMap<KeyspaceId, i64>,
+    pub bounds: BTreeMap<KeyspaceId, i64>,
     /// The keyspaces for which that does not hold.
-    pub unfinished: SortedSet<KeyspaceId>,
+    pub unfinished: BTreeSet<KeyspaceId>,
     /// The reason for one of those.
     pub failure: Option<String>,
 }
@@ -31,7 +31,7 @@ impl PaxosRepair {
     /// is one whose ballots are over `clock_skew_max` ahead, and must not push the others there.
     pub fn cut<'a>(
         &'a self,
-        keyspaces: &'a SortedSet<KeyspaceId>,
+        keyspaces: &'a BTreeSet<KeyspaceId>,
         clock_skew_max: Duration,
     ) -> BoxFuture<'a, BallotCut> {
         Box::pin(async move {

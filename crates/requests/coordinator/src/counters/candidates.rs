@@ -9,7 +9,6 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{Placement, ReplicaNode};
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::random::Random;
 use helenus_storage::model::Token;
 
@@ -57,7 +56,7 @@ impl<'a> LeaderCandidates<'a> {
                 candidates.push(Candidate { node, rank, tie_breaker, has_declined: false });
             }
         }
-        candidates.sort_indirect_by_key(|candidate| {
+        candidates.sort_by_key(|candidate| {
             let Candidate { node, rank, tie_breaker, .. } = *candidate;
             (candidate.tier(), rank.sickness, rank.is_stale, !node.is_near, tie_breaker)
         });

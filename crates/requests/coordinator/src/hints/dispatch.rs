@@ -10,11 +10,11 @@
 //! As in TCP Vegas, it grows while its round trip is mostly latency, and shrinks once hints queue.
 #![deny(clippy::indexing_slicing)]
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedMap;
 
 /// The batch size is halved per consecutive failure, at most this many times.
 const BATCH_HALVINGS_MAX: u32 = 7;
@@ -45,7 +45,7 @@ pub struct ScheduledBatch {
 /// Schedules hint delivery. All times come from one monotonic clock.
 #[derive(Debug, Default)]
 pub struct HintDispatch {
-    targets: SortedMap<HostId, TargetState>,
+    targets: BTreeMap<HostId, TargetState>,
     /// The last target served, for round-robin ordering.
     last_served: Option<HostId>,
 }

@@ -5,13 +5,13 @@
 //! hints directory, named `<host id, 32 hex digits>-<seconds down, 8 hex digits>.away`. The file is
 //! renamed every minute and removed when the peer returns.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use parking_lot::Mutex;
 
@@ -23,7 +23,7 @@ pub struct DowntimeTracker {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     // Never held during disk I/O.
-    peers: Mutex<SortedMap<HostId, Downtime>>,
+    peers: Mutex<BTreeMap<HostId, Downtime>>,
 }
 
 #[derive(Clone)]
@@ -70,7 +70,7 @@ impl DowntimeTracker {
     ///
     /// Fails if the directory cannot be listed.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, now: Duration) -> io::Result<DowntimeTracker> {
-        let mut peers = SortedMap::new();
+        let mut peers = BTreeMap::new();
         for entry in disk.list(dir)? {
             let Some((target, seconds)) = parse_name(&entry.name) else { continue };
             let carried_over = Duration::from_secs(seconds.into());

@@ -1,6 +1,7 @@
 //! The hints service: a worker that flushes accepted hints once per second and delivers them to
 //! live targets.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,7 +15,6 @@ use helenus_cluster::transport::Liveness;
 use helenus_gossip::HostId;
 use helenus_internode::{Callback, Encoded, Internode, RequestError, ResponseCallback, Target};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::io_budget::Work;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, any_notified};
@@ -79,9 +79,9 @@ pub struct Hints {
     sent_batches: Mutex<Vec<Arc<InFlightBatch>>>,
     /// Per target, the cursor up to which hints were redirected and the ownership at that time.
     /// Prevents a retried batch from redirecting them twice.
-    redirected: Mutex<SortedMap<HostId, (HintCursor, redirect::OwnershipVersion)>>,
+    redirected: Mutex<BTreeMap<HostId, (HintCursor, redirect::OwnershipVersion)>>,
     /// Targets that lost a hint since the last [`Hints::take_lost_targets`].
-    lost_targets: Mutex<SortedSet<HostId>>,
+    lost_targets: Mutex<BTreeSet<HostId>>,
     /// Round-robin counter for choosing transfer peers.
     pub(super) transfer_cursor: AtomicU64,
 }
@@ -292,7 +292,7 @@ impl Hints {
     }
 
     /// Returns the targets that have lost a hint since the previous call, and so need repair.
-    pub fn take_lost_targets(&self) -> SortedSet<HostId> {
+    pub fn take_lost_targets(&self) -> BTreeSet<HostId> {
         std::mem::take(&mut self.lost_targets.lock())
     }
 
@@ -347,7 +347,7 @@ impl Hints {
     }
 
     /// Returns the stored and pending hints per target.
-    pub fn backlog(&self) -> SortedMap<HostId, HintBacklog> {
+    pub fn backlog(&self) -> BTreeMap<HostId, HintBacklog> {
         self.store.backlog()
     }
 
@@ -360,7 +360,7 @@ impl Hints {
     }
 
     /// Like [`Hints::backlog`], for monitoring. It may be outdated while the disk is stalled.
-    pub fn report_backlog(&self) -> SortedMap<HostId, HintBacklog> {
+    pub fn report_backlog(&self) -> BTreeMap<HostId, HintBacklog> {
         self.store.report_backlog()
     }
 

@@ -1,13 +1,12 @@
 //! Hint file storage: buffering, flushing, ordered reads and removal after delivery.
 #![deny(clippy::indexing_slicing)]
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::{Disk, File};
 use helenus_platform::encryption::{FileCipher, active_key, new_cipher};
 use helenus_platform::random::Random;
@@ -136,12 +135,12 @@ pub struct HintStore {
     // Lock order: `files`, then `pending`.
     files: Mutex<HintFiles>,
     pending: Mutex<PendingHints>,
-    reported_backlog: Mutex<SortedMap<HostId, HintBacklog>>,
+    reported_backlog: Mutex<BTreeMap<HostId, HintBacklog>>,
 }
 
 #[derive(Default)]
 struct PendingHints {
-    targets: SortedMap<HostId, PendingQueue>,
+    targets: BTreeMap<HostId, PendingQueue>,
     /// Total across all targets, including hints being flushed.
     bytes: u64,
     /// The unused part of the disk space for hints, or `None` before it is measured.
@@ -158,7 +157,7 @@ struct PendingQueue {
 #[derive(Default)]
 struct HintFiles {
     next_sequence: u64,
-    targets: SortedMap<HostId, TargetFiles>,
+    targets: BTreeMap<HostId, TargetFiles>,
 }
 
 #[derive(Default)]
@@ -572,12 +571,12 @@ impl HintStore {
         let is_selected = |id: &HostId| target.is_none_or(|target| target == *id);
         {
             let mut pending = self.pending.lock();
-            let queues = pending.targets.take_where(|id, _| is_selected(id));
-            let freed_bytes: u64 = queues.into_iter().map(|(_, queue)| queue.bytes).sum();
+            let queues = pending.targets.extract_if(.., |id, _| is_selected(id));
+            let freed_bytes: u64 = queues.map(|(_, queue)| queue.bytes).sum();
             pending.bytes = pending.bytes.saturating_sub(freed_bytes);
         }
         let mut outcome = Ok(());
-        for (_, target) in files.targets.take_where(|id, _| is_selected(id)) {
+        for (_, target) in files.targets.extract_if(.., |id, _| is_selected(id)) {
             for file in target.files {
                 let removed =
                     self.disk.remove(&file.path).map_err(io_error("removing", &file.path));
@@ -589,7 +588,7 @@ impl HintStore {
     }
 
     /// Returns the backlog of each target that has hints. Blocks while hints are read or written.
-    pub fn backlog(&self) -> SortedMap<HostId, HintBacklog> {
+    pub fn backlog(&self) -> BTreeMap<HostId, HintBacklog> {
         self.backlog_with(&self.files.lock())
     }
 
@@ -613,7 +612,7 @@ impl HintStore {
 
     /// Like [`HintStore::backlog`], but repeats its last result if the disk is stalled, so that
     /// monitoring does not hold a request thread.
-    pub fn report_backlog(&self) -> SortedMap<HostId, HintBacklog> {
+    pub fn report_backlog(&self) -> BTreeMap<HostId, HintBacklog> {
         const WAIT_MAX: Duration = Duration::from_millis(100);
         if let Some(files) = self.files.try_lock_for(WAIT_MAX) {
             *self.reported_backlog.lock() = self.backlog_with(&files);
@@ -621,8 +620,8 @@ impl HintStore {
         self.reported_backlog.lock().clone()
     }
 
-    fn backlog_with(&self, files: &HintFiles) -> SortedMap<HostId, HintBacklog> {
-        let mut backlog: SortedMap<HostId, HintBacklog> = SortedMap::new();
+    fn backlog_with(&self, files: &HintFiles) -> BTreeMap<HostId, HintBacklog> {
+        let mut backlog: BTreeMap<HostId, HintBacklog> = BTreeMap::new();
         for (id, target) in &files.targets {
             let entry = backlog.entry(*id).or_default();
             entry.files = target.files.len() as u64;

@@ -1,11 +1,11 @@
 //! Hint store tests on a faulty disk: power loss, corruption and limits.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
 use helenus_platform::random::{Random, SeededRandom};
 
@@ -161,8 +161,8 @@ fn failed_flush_loses_no_accepted_hints() {
     disk.power_loss(PowerLossOptions { torn: true, reorder: true });
     let texts = mutation_strings(&read(&open(&disk), A, u64::MAX));
     // "two" may appear twice, depending on whether its first write survived.
-    let unique: SortedSet<&str> = texts.iter().map(String::as_str).collect();
-    assert_eq!(unique, SortedSet::from(["one", "three", "two"]));
+    let unique: BTreeSet<&str> = texts.iter().map(String::as_str).collect();
+    assert_eq!(unique, BTreeSet::from(["one", "three", "two"]));
 }
 
 /// Checks that, across power losses, flushed and unacknowledged hints are read in order and once
@@ -172,10 +172,10 @@ fn run_power_loss_scenario(seed: u64) {
     let disk = FaultyDisk::new(seed);
     let mut store = open(&disk);
     // Hint numbers per target, in order.
-    let mut flushed: SortedMap<HostId, Vec<u32>> = SortedMap::new();
-    let mut accepted: SortedMap<HostId, Vec<u32>> = SortedMap::new();
-    let mut delivered: SortedSet<u32> = SortedSet::new();
-    let mut deliveries_since_restart: SortedMap<u32, u32> = SortedMap::new();
+    let mut flushed: BTreeMap<HostId, Vec<u32>> = BTreeMap::new();
+    let mut accepted: BTreeMap<HostId, Vec<u32>> = BTreeMap::new();
+    let mut delivered: BTreeSet<u32> = BTreeSet::new();
+    let mut deliveries_since_restart: BTreeMap<u32, u32> = BTreeMap::new();
     let mut next_number = 0;
     for _ in 0..300 {
         let target = if random.next_bool(0.5) { A } else { B };
@@ -235,7 +235,7 @@ fn run_power_loss_scenario(seed: u64) {
         flushed.entry(target).or_default().extend(numbers);
     }
     for (target, numbers) in flushed {
-        let remaining: SortedSet<u32> = mutation_strings(&read(&store, target, u64::MAX))
+        let remaining: BTreeSet<u32> = mutation_strings(&read(&store, target, u64::MAX))
             .iter()
             .map(|text| text.split(' ').next().unwrap().parse().unwrap())
             .collect();

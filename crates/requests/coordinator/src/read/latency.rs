@@ -7,13 +7,13 @@
 //! Lock-free except when a node is first seen. Concurrent updates for one node may lose samples,
 //! which is harmless.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::histogram::Histogram;
 use helenus_platform::signal::Signal;
 
@@ -88,7 +88,7 @@ impl ReplicaRank {
 /// The observed health of all contacted nodes.
 #[derive(Default)]
 pub struct LatencyTracker {
-    hosts: ArcSwap<SortedMap<HostId, Arc<HostLatency>>>,
+    hosts: ArcSwap<BTreeMap<HostId, Arc<HostLatency>>>,
     /// Notified when a health probe ends.
     pub(super) probe_ended: Signal,
 }
@@ -244,7 +244,7 @@ impl LatencyTracker {
                 return access(host);
             }
             self.hosts.rcu(|hosts| {
-                let mut hosts = SortedMap::clone(hosts);
+                let mut hosts = BTreeMap::clone(hosts);
                 hosts.entry(*host_id).or_default();
                 hosts
             });
@@ -254,7 +254,7 @@ impl LatencyTracker {
     /// Drops the statistics of nodes for which `is_member` returns `false`.
     pub fn retain(&self, mut is_member: impl FnMut(&HostId) -> bool) {
         self.hosts.rcu(|hosts| {
-            let mut hosts = SortedMap::clone(hosts);
+            let mut hosts = BTreeMap::clone(hosts);
             hosts.retain(|host_id, _| is_member(host_id));
             hosts
         });

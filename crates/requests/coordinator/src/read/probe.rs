@@ -8,6 +8,7 @@
 //! Slowness is relative to the other peers in the same data center, so it needs no setting, and a
 //! uniformly slow cluster has no sick node. The verdict only orders peers; it never excludes one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -20,7 +21,6 @@ use helenus_internode::{
     BASE_LEVEL, Callback, Failure, Payload, RequestError, ResponseCallback, Rpc, Verb, VerbRegistry,
 };
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{IndirectSort, SortedSet};
 use helenus_platform::pool::ClientId;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::wait_for;
@@ -243,7 +243,7 @@ impl ReadServices {
 
     /// Probes suspected and sick peers until `tasks` stops.
     pub async fn run_probes(self: Arc<Self>, tasks: Supervisor) {
-        let mut avoided = SortedSet::new();
+        let mut avoided = BTreeSet::new();
         while tasks.sleep(PROBE_INTERVAL).await.is_ok() {
             let metadata = self.replica.metadata();
             let state = metadata.state();
@@ -251,14 +251,14 @@ impl ReadServices {
             let nodes = placement::nodes(&state, &metadata.host_id());
             let mut peers: Vec<&ReplicaNode> = nodes.iter().collect();
             peers.retain(|node| !node.is_self && self.locator.is_member_up(&node.host_id));
-            peers.sort_indirect_by_key(|peer| &peer.data_center);
+            peers.sort_by_key(|peer| &peer.data_center);
             let now = self.clock.monotonic();
             for data_center in peers.chunk_by(|a, b| a.data_center == b.data_center) {
                 self.compare_probes(data_center, now);
                 self.probe_suspects(data_center, now);
             }
             let sick_peers = peers.iter().filter(|peer| self.rank(&peer.host_id, now).is_sick());
-            let sick_peers: SortedSet<_> = sick_peers.map(|peer| peer.target.address).collect();
+            let sick_peers: BTreeSet<_> = sick_peers.map(|peer| peer.target.address).collect();
             for peer in sick_peers.difference(&avoided) {
                 tracing::info!(%peer, "avoiding a peer that is slow or failing");
             }
@@ -308,7 +308,7 @@ impl ReadServices {
 /// Returns the latency above which one of `latencies` is slow, in microseconds.
 fn slow_threshold(latencies: impl Iterator<Item = u64>) -> u64 {
     let mut latencies: Vec<u64> = latencies.collect();
-    latencies.sort_indirect();
+    latencies.sort();
     let median = latencies.get(latencies.len().saturating_sub(1) / 2).copied().unwrap_or(0);
     median.saturating_mul(SLOW_FACTOR).saturating_add(SLOW_MARGIN_MICROS)
 }

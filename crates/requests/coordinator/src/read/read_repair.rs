@@ -6,11 +6,11 @@
 //! consistency level: data in a difference is on all of those, and any other data was already on
 //! all replicas that were read. After a ring change, the current replicas are treated as spares.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_internode::{Encoded, RequestError};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_replica::failure::{STALE_RING, TRUNCATED};
 use helenus_replica::mutation_message::{self, Mutation, MutationMessage};
 use helenus_replica::{ReplicaError, ReplicaWrite, WriteSpace};
@@ -61,7 +61,7 @@ impl RepairBatch<'_> {
 /// The unfinished read repairs of a read.
 #[derive(Default)]
 pub(super) struct ReadRepairs {
-    partitions: SortedMap<PartitionKey, PartitionRepair>,
+    partitions: BTreeMap<PartitionKey, PartitionRepair>,
     requests: Requests,
     /// The size of the differences of all unrepaired partitions.
     bytes: usize,
@@ -70,7 +70,7 @@ pub(super) struct ReadRepairs {
 }
 
 /// The partition of each unanswered request, by tag.
-type Requests = SortedMap<u32, PartitionKey>;
+type Requests = BTreeMap<u32, PartitionKey>;
 
 impl ReadRepairs {
     /// Sends `repairs`, or applies them locally.
@@ -83,7 +83,7 @@ impl ReadRepairs {
         if repairs.is_empty() {
             return Ok(());
         }
-        let mut keys = SortedSet::new();
+        let mut keys = BTreeSet::new();
         let speculate_at = speculation_time(context);
         for ReadRepair { replica: input, mutation } in repairs {
             context.services.metrics.read_repairs.increment();

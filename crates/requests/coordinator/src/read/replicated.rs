@@ -6,11 +6,10 @@
 //! A range read merges adjacent token ranges until one spare replica remains. If too many replicas'
 //! data is corrupt or incomplete, the remainder is planned again with one subread per token range.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedSet;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_request::context::RequestContext;
 use helenus_request::error::Error;
@@ -411,7 +410,7 @@ impl ReplicatedRead {
 /// Gives each subread of listed partitions its own part of `list`.
 fn distribute_rows(list: &RowList, subreads: &mut [Subread]) {
     for Subread { command, .. } in subreads {
-        let keys: SortedSet<&PartitionKey> = command.partitions.keys().iter().collect();
+        let keys: BTreeSet<&PartitionKey> = command.partitions.keys().iter().collect();
         let rows = list.rows.iter().filter(|row| keys.contains(&row.partition));
         let list = RowList { rows: rows.cloned().collect(), end: None };
         command.selection = RowSelection::Listed(Arc::new(list));

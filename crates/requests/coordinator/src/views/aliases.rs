@@ -1,6 +1,7 @@
 //! Translates the partition keys that a client names to those under which pointers are stored.
 
-use helenus_platform::collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use helenus_platform::murmur3;
 use helenus_request::error::Result;
 use helenus_schema::ViewMapping;
@@ -10,7 +11,7 @@ use helenus_storage::model::{PartitionKey, Slice, Token};
 /// The client's form of each stored partition key that differs from it, such as the decimal `1.00`.
 /// See [`ViewMapping::canonical_partition_key`].
 #[derive(Default)]
-pub(super) struct KeyAliases(SortedMap<PartitionKey, PartitionKey>);
+pub(super) struct KeyAliases(BTreeMap<PartitionKey, PartitionKey>);
 
 impl KeyAliases {
     /// Replaces the listed `partitions` with the stored ones. Of several forms of one key, the first
@@ -28,7 +29,7 @@ impl KeyAliases {
             return Ok(aliases);
         }
         let mut keys = Vec::new();
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         for (key, stored) in partitions.keys().iter().zip(stored_keys) {
             let stored = stored.unwrap_or_else(|| key.clone());
             if seen.insert(stored.clone()) {

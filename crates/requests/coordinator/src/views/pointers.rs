@@ -4,7 +4,6 @@
 //! TTL may fail, and must not hide the row that it would have replaced.
 
 use helenus_cluster::state::ClusterState;
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
@@ -134,7 +133,7 @@ impl PointerSource<'_> {
                  rows, with {bytes_max} bytes of keys. Split it"
             )));
         }
-        pointers.sort_indirect();
+        pointers.sort();
         let is_same_partition =
             |a: &Pointer, b: &Pointer| a.view == b.view && a.key.partition == b.key.partition;
         let mut mutations = SmallVec::new();

@@ -4,6 +4,7 @@
 //! which intersects every quorum of a client, and they must remain one if the range moves. The
 //! argument is in docs/decisions/0018-materialized-views.md.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::wire::Consistency;
@@ -13,7 +14,6 @@ use helenus_cluster::placement::{
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::ScanKind;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::stripe::LocalArc;
 use helenus_request::error::Result;
 use helenus_storage::model::{KeyspaceId, TokenRanges};
@@ -120,7 +120,7 @@ impl ScanReplicas {
         if unavailable.is_empty() {
             return None;
         }
-        let mut needed = SortedSet::<NodeIndex>::new();
+        let mut needed = BTreeSet::<NodeIndex>::new();
         for range in self.placement.ranges() {
             let replicas = &range.replicas;
             if replicas.natural.is_empty() {
@@ -139,7 +139,7 @@ impl ScanReplicas {
         let addresses_of_needed = |nodes: &[NodeIndex]| {
             let nodes = nodes.iter().filter(|index| needed.contains(*index));
             let nodes = nodes.filter_map(|index| self.placement.node(*index));
-            let addresses = SortedSet::from_iter(nodes.map(|node| node.target.address.ip()));
+            let addresses = BTreeSet::from_iter(nodes.map(|node| node.target.address.ip()));
             Vec::from_iter(addresses.iter().map(ToString::to_string)).join(", ")
         };
         let down = addresses_of_needed(&self.down);

@@ -1,8 +1,8 @@
 //! The view partitions in which reads have met many stale pointers.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::{PartitionKey, Slice, TableId};
 use parking_lot::Mutex;
@@ -56,7 +56,7 @@ pub struct StalePartitions {
 
 #[derive(Debug, Default)]
 struct Reported {
-    slices: SortedMap<(TableId, PartitionKey), StaleSlice>,
+    slices: BTreeMap<(TableId, PartitionKey), StaleSlice>,
     bytes: usize,
 }
 
@@ -90,8 +90,8 @@ impl StalePartitions {
     /// views may have been dropped.
     pub fn take(&self, is_due: impl Fn(&StaleSlice) -> bool) -> Vec<StaleSlice> {
         let mut reported = self.reported.lock();
-        let due = reported.slices.take_where(|_, slice| is_due(slice));
-        let due: Vec<StaleSlice> = due.into_iter().map(|(_, slice)| slice).collect();
+        let due = reported.slices.extract_if(.., |_, slice| is_due(slice));
+        let due: Vec<StaleSlice> = due.map(|(_, slice)| slice).collect();
         reported.bytes -= due.iter().map(StaleSlice::bytes).sum::<usize>();
         due
     }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
 use helenus_cluster::state::ClusterState;
-use helenus_platform::collections::IndirectSort;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
@@ -307,7 +306,7 @@ impl WriteAttempt<'_> {
 /// Returns the views of the tables that `records` update.
 fn views_of(state: &ClusterState, records: &[&[u8]]) -> Vec<TableId> {
     let mut tables: Vec<TableId> = tables_of(records).collect();
-    tables.sort_indirect();
+    tables.sort();
     tables.dedup();
     let mappings = tables.into_iter().flat_map(|table| state.schema.views_of(table));
     mappings.map(|mapping| mapping.view.id).collect()

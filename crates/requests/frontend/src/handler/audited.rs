@@ -1,5 +1,6 @@
 //! Audit records of statements. Without an audit log, a request costs only a few branches.
 
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,7 +9,6 @@ use std::task::{Context, Poll};
 use async_lock::SemaphoreGuardArc;
 use futures_util::FutureExt;
 use helenus_auth::audit::{AuditEvent, AuditLog, Category, OPERATION_BYTES_MAX, Outcome};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_query::Execution;
 use helenus_request::error::{Error, ErrorKind, Result};
@@ -94,7 +94,7 @@ fn begin(
     summary: &RequestSummary<'_>,
 ) -> Box<StatementAudit> {
     let is_data_access = matches!(category, Category::Read | Category::Write);
-    let mut statements = SortedMap::new();
+    let mut statements = BTreeMap::new();
     for prepared in [summary.prepared].into_iter().chain(summary.rest_of_batch.iter().map(|s| &s.0))
     {
         for target in prepared.audit_targets() {

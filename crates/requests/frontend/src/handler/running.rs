@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::stripe::{CachePadded, LocalArc};
 use helenus_query::Prepared;
 use parking_lot::Mutex;
@@ -101,7 +100,7 @@ impl RunningRequests {
             let shard = shard.0.lock();
             requests.extend(shard.slots.iter().flatten().cloned());
         }
-        requests.sort_indirect_by_key(|request| request.deferred_at);
+        requests.sort_by_key(|request| request.deferred_at);
         requests
     }
 }

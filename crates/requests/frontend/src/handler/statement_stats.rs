@@ -3,7 +3,6 @@
 //! Only statements on stored tables have an entry, which excludes the polling of drivers and tools.
 
 use cql_lite::wire::{BatchKind, Values};
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::murmur3;
 use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_query::Prepared;
@@ -45,7 +44,7 @@ impl RequestHandler {
     ) -> Option<LocalArc<StatementStats>> {
         let mut members: SmallVec<&StripedArc<StatementStats>, 16> =
             statements.iter().filter_map(|(prepared, _)| self.statement_stats(prepared)).collect();
-        members.sort_indirect_by_key(|member| member.id);
+        members.sort_by_key(|member| member.id);
         members.dedup_by_key(|member| member.id);
         let begin = match kind {
             _ if members.is_empty() => return None,

@@ -1,8 +1,8 @@
 //! The prepared statement cache, bounded by size, which evicts the least recently used entries.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::stripe::{LocalArc, Striped};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
@@ -85,7 +85,7 @@ pub struct StatementCache {
     statements: Cache<Key, CachedStatement, StatementWeighter>,
     /// What each stripe of threads has found there since the last change, with its own reference
     /// counts. Only a change evicts, so `statements` still learns of each use that matters.
-    found: Striped<Mutex<SortedMap<u128, CachedStatement>>>,
+    found: Striped<Mutex<BTreeMap<u128, CachedStatement>>>,
 }
 
 impl StatementCache {

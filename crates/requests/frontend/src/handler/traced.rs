@@ -1,11 +1,12 @@
 //! Starts and describes the traces of client requests.
 
+use std::collections::BTreeMap;
+
 use cql_lite::redact_passwords;
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::{
     Batch, ColumnSpec, Execute, Prepare, Query, QueryOptions, ResponseWriter, Values,
 };
-use helenus_platform::collections::SortedMap;
 use helenus_platform::stripe::LocalArc;
 use helenus_query::Prepared;
 use helenus_telemetry::{Span, TracedRequest};
@@ -38,7 +39,7 @@ impl ClientRequest<'_> {
     }
 
     /// Returns Cassandra's description and parameters of the request, including its values.
-    fn describe(self) -> (&'static str, SortedMap<String, String>) {
+    fn describe(self) -> (&'static str, BTreeMap<String, String>) {
         let query = |text: &str| ("query".to_owned(), redact_passwords(text).into_owned());
         match self {
             ClientRequest::Query(request) => {
@@ -169,8 +170,8 @@ impl RequestHandler {
 }
 
 /// Returns the query options as trace parameters, named as in Cassandra.
-fn trace_parameters(options: &QueryOptions<'_>) -> SortedMap<String, String> {
-    let mut parameters = SortedMap::new();
+fn trace_parameters(options: &QueryOptions<'_>) -> BTreeMap<String, String> {
+    let mut parameters = BTreeMap::new();
     let mut put = |name: &str, value: String| parameters.insert(name.to_owned(), value);
     put("consistency_level", options.consistency.to_string());
     if let Some(level) = options.serial_consistency {
@@ -183,7 +184,7 @@ fn trace_parameters(options: &QueryOptions<'_>) -> SortedMap<String, String> {
 }
 
 fn insert_bound_values(
-    parameters: &mut SortedMap<String, String>,
+    parameters: &mut BTreeMap<String, String>,
     values: &Values<'_>,
     markers: &[ColumnSpec],
 ) {

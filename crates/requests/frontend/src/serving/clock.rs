@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use helenus_platform::clock::{Clock, CpuTimes};
-use helenus_platform::collections::IndirectSort;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::signal::Signal;
@@ -161,7 +160,7 @@ impl GuardedClock {
     pub fn count_votes(&self, peer_origins: impl IntoIterator<Item = i64>) {
         let mut votes: Vec<i64> = peer_origins.into_iter().collect();
         votes.push(self.own_vote());
-        votes.sort_indirect();
+        votes.sort();
         let median = votes[(votes.len() - 1) / 2];
         let agreeing = votes.iter().filter(|vote| self.agree(**vote, median)).count();
         let has_majority = agreeing > votes.len().max(VOTERS_MIN) / 2;

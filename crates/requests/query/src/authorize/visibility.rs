@@ -1,7 +1,8 @@
 //! Row-level visibility in the system tables that every client may read.
 
+use std::collections::BTreeSet;
+
 use helenus_auth::Permission;
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::Result;
 use helenus_request::identity::Identity;
 use helenus_schema::Table;
@@ -45,7 +46,7 @@ pub(crate) enum RowVisibility {
     /// The traces with this owner tag, if the client has one.
     OwnTraces(Option<u32>),
     /// The rows whose first two columns name one of these keyspaces and tables.
-    Tables(SortedSet<(Vec<u8>, Vec<u8>)>),
+    Tables(BTreeSet<(Vec<u8>, Vec<u8>)>),
 }
 
 impl RowVisibility {

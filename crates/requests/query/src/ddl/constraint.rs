@@ -1,8 +1,9 @@
 //! `CHECK` and `NOT NULL`: validates the constraints of a column by Cassandra 6's rules.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::ast::{self, ColumnDefinition, CompareOperator, LiteralKind};
 use cql_lite::types::{CqlType, compare};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
@@ -193,7 +194,7 @@ fn check_applies_to(column: &Column, constraint: &ColumnConstraint) -> Result<()
 
 /// Rejects a repeated constraint. Only `!=` may be repeated, with different constants.
 fn check_duplicates(column: &Column, constraints: &[ColumnConstraint]) -> Result<()> {
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     for constraint in constraints {
         let identity = match constraint {
             ColumnConstraint::Compare(comparison)
@@ -221,7 +222,7 @@ fn check_combinations(
     constraints: &[ColumnConstraint],
     meter: &Meter,
 ) -> Result<()> {
-    let mut by_subject: SortedMap<ConstraintSubject, Vec<&ConstraintComparison>> = SortedMap::new();
+    let mut by_subject: BTreeMap<ConstraintSubject, Vec<&ConstraintComparison>> = BTreeMap::new();
     for constraint in constraints {
         if let ColumnConstraint::Compare(comparison) = constraint {
             by_subject.entry(comparison.subject).or_default().push(comparison);

@@ -1,10 +1,11 @@
 //! CREATE INDEX and DROP INDEX. Checks run in Cassandra's order, so that the same error wins.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::ast::{self, CreateIndex, Drop, IndexTargetKind};
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::SchemaChangeKind;
-use helenus_platform::collections::{SortedMap, SortedSet};
 
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
@@ -129,7 +130,7 @@ fn add_filter_index(
     let name = keyspace.available_index_name(table, &default_name(table, column));
     check_index_name(&name)?;
     warnings.push(format!("Creating the index {name} for the filtering column {}", column.name));
-    let options = SortedMap::from([(Index::CLASS_OPTION.to_owned(), "sai".to_owned())]);
+    let options = BTreeMap::from([(Index::CLASS_OPTION.to_owned(), "sai".to_owned())]);
     let index = Index {
         name,
         column: column.id,
@@ -186,7 +187,7 @@ pub(crate) fn suggest_index(
             column: column.id,
             target: *target,
             class: IndexClass::Sai,
-            options: SortedMap::from([(Index::CLASS_OPTION.to_owned(), SAI_CLASS.to_owned())]),
+            options: BTreeMap::from([(Index::CLASS_OPTION.to_owned(), SAI_CLASS.to_owned())]),
             analyzer_version: None,
         };
         index.supports(column, operator)
@@ -199,13 +200,13 @@ pub(crate) fn suggest_index(
 }
 
 /// Returns the class and the options of a custom index, and nothing for a plain one.
-fn options(statement: &CreateIndex, properties: &Properties) -> Result<SortedMap<String, String>> {
+fn options(statement: &CreateIndex, properties: &Properties) -> Result<BTreeMap<String, String>> {
     let class = statement.class.as_deref().unwrap_or(LEGACY_CLASS);
     if !statement.custom && class.eq_ignore_ascii_case(LEGACY_CLASS) {
         if !properties.is_empty() {
             return Err(Error::invalid("Cannot specify options for a non-CUSTOM index"));
         }
-        return Ok(SortedMap::new());
+        return Ok(BTreeMap::new());
     }
     let mut options = properties.map("options")?.cloned().unwrap_or_default();
     for reserved in [Index::CLASS_OPTION, Index::TARGET_OPTION] {
@@ -254,7 +255,7 @@ fn single_target<'t>(
         return Ok((column, target));
     }
     let is_custom = !matches!(class, Ok(IndexClass::Legacy));
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     if is_custom && let Some((column, _)) = targets.iter().find(|(c, _)| !seen.insert(c.id)) {
         let name = &column.name;
         return Err(Error::invalid(format!("Duplicate column '{name}' in index target list")));

@@ -1,8 +1,9 @@
 //! The `replication` option of a keyspace.
 
+use std::collections::BTreeMap;
+
 use cql_lite::types::names::maybe_quote;
 use helenus_cluster::ring::{STRATEGY_PACKAGE, StrategyError, parse_replication_factor};
-use helenus_platform::collections::SortedMap;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::print::string_literal;
@@ -25,8 +26,8 @@ pub(super) fn automatic(
     context: &DdlContext<'_>,
     keyspace: &str,
     guard: &mut DefinitionGuard<'_>,
-) -> Result<SortedMap<String, String>> {
-    let mut options = SortedMap::from([("class".to_owned(), NETWORK_TOPOLOGY.to_owned())]);
+) -> Result<BTreeMap<String, String>> {
+    let mut options = BTreeMap::from([("class".to_owned(), NETWORK_TOPOLOGY.to_owned())]);
     for (datacenter, &nodes) in context.datacenters {
         if nodes < AUTOMATIC_FACTOR {
             guard.warn(format!(
@@ -45,10 +46,10 @@ pub(super) fn automatic(
 pub(super) fn normalize(
     context: &DdlContext<'_>,
     keyspace: &str,
-    specified_options: &SortedMap<String, String>,
-    previous: Option<&SortedMap<String, String>>,
+    specified_options: &BTreeMap<String, String>,
+    previous: Option<&BTreeMap<String, String>>,
     guard: &mut DefinitionGuard<'_>,
-) -> Result<SortedMap<String, String>> {
+) -> Result<BTreeMap<String, String>> {
     let mut options = specified_options.clone();
     let class = options.remove("class").ok_or(StrategyError::MissingClass)?;
     let short_name = class.strip_prefix(STRATEGY_PACKAGE).unwrap_or(&class).to_owned();
@@ -85,7 +86,7 @@ pub(super) fn normalize(
 fn validate_simple(
     context: &DdlContext<'_>,
     keyspace: &str,
-    options: &SortedMap<String, String>,
+    options: &BTreeMap<String, String>,
     guard: &mut DefinitionGuard<'_>,
 ) -> Result<()> {
     check_known_options(options, &[REPLICATION_FACTOR], SIMPLE, keyspace)?;
@@ -106,10 +107,10 @@ fn validate_simple(
 fn expand_topology(
     context: &DdlContext<'_>,
     keyspace: &str,
-    mut options: SortedMap<String, String>,
-    previous: Option<&SortedMap<String, String>>,
+    mut options: BTreeMap<String, String>,
+    previous: Option<&BTreeMap<String, String>>,
     guard: &mut DefinitionGuard<'_>,
-) -> Result<SortedMap<String, String>> {
+) -> Result<BTreeMap<String, String>> {
     // `replication_factor` is the default for data centers that are not listed.
     if let Some(text) = options.remove(REPLICATION_FACTOR) {
         let factor = parse_replication_factor(&text)?;
@@ -177,8 +178,8 @@ fn expand_topology(
 /// Gives each data center that `options` does not list its `previous` factor, if it had one.
 fn keep_factors(
     context: &DdlContext<'_>,
-    options: &mut SortedMap<String, String>,
-    previous: Option<&SortedMap<String, String>>,
+    options: &mut BTreeMap<String, String>,
+    previous: Option<&BTreeMap<String, String>>,
 ) {
     for name in context.datacenters.keys() {
         if let Some(factor) = previous.and_then(|previous| previous.get(name)) {
@@ -192,7 +193,7 @@ fn refuse_lower_factor(
     keyspace: &str,
     datacenter: &str,
     current_factor: &str,
-    factors: &SortedMap<String, String>,
+    factors: &BTreeMap<String, String>,
 ) -> Error {
     let entries =
         factors.iter().map(|(name, factor)| format!("{}: {factor}", string_literal(name)));
@@ -207,7 +208,7 @@ fn refuse_lower_factor(
 }
 
 fn check_known_options(
-    options: &SortedMap<String, String>,
+    options: &BTreeMap<String, String>,
     known_options: &[&str],
     strategy: &str,
     keyspace: &str,
@@ -235,7 +236,7 @@ mod tests {
             keyspace: None,
             now: 0,
             uuid: [0; 16],
-            datacenters: &SortedMap::from(nodes),
+            datacenters: &BTreeMap::from(nodes),
             is_single_copy: false,
             limits: &GuardrailConfig::default(),
             dialect: Default::default(),

@@ -1,8 +1,9 @@
 //! ScyllaDB's forms of `CREATE INDEX`, and the statements that alter its internal tables.
 
+use std::collections::BTreeMap;
+
 use cql_lite::ast::{CreateIndex, Statement, TableAlteration};
 use cql_lite::types::names::maybe_quote;
-use helenus_platform::collections::SortedMap;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Index, NativeProperties, Table, TableOptions};
 
@@ -39,7 +40,7 @@ pub(super) fn is_vector_index(statement: &CreateIndex) -> bool {
 
 /// Turns the options of a `vector_index` into those of a storage-attached index.
 pub(super) fn translate_vector_index(
-    options: &mut SortedMap<String, String>,
+    options: &mut BTreeMap<String, String>,
     native: &mut NativeProperties,
 ) {
     options.insert(Index::CLASS_OPTION.to_owned(), "sai".to_owned());

@@ -1,8 +1,9 @@
 //! ALTER TABLE.
 
+use std::collections::BTreeSet;
+
 use cql_lite::ast::{AlterTable, ColumnDefinition, Identifier, TableAlteration};
 use cql_lite::wire::SchemaChangeKind;
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
 
@@ -63,7 +64,7 @@ pub(super) fn alter(context: &DdlContext<'_>, statement: &AlterTable) -> Result<
         }
         TableAlteration::Drop { if_exists, columns, timestamp } => {
             let dropped_at = timestamp.unwrap_or(context.now);
-            let mut seen = SortedSet::new();
+            let mut seen = BTreeSet::new();
             for column in columns.iter().filter(|column| seen.insert(column.as_str())) {
                 context.meter.charge(SHIFT_COST * table.column_count())?;
                 drop_column(&mut table, column, *if_exists, dropped_at)?;

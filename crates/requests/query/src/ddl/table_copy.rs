@@ -1,11 +1,11 @@
 //! `CREATE TABLE … LIKE`: a new, empty table with the definition of another.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::ast::{AnnotationKind, CopiedPart, CreateTableLike};
 use cql_lite::types::{CqlType, UdtType, cost};
 use cql_lite::wire::SchemaChangeKind;
-use helenus_platform::collections::SortedMap;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Index, IndexClass, Keyspace, KeyspaceKind, Table};
 
@@ -90,7 +90,7 @@ fn empty_copy(source: &Table, context: &DdlContext<'_>, keyspace: &str, name: &s
         keyspace: keyspace.to_owned(),
         name: name.to_owned(),
         indexes: Vec::new(),
-        dropped: SortedMap::new(),
+        dropped: BTreeMap::new(),
         annotations: None,
         ..source.clone()
     };

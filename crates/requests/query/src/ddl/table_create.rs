@@ -1,10 +1,11 @@
 //! CREATE TABLE.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::ast::{CreateTable, Direction, Identifier, TableOption};
 use cql_lite::types::CqlType;
 use cql_lite::types::text::parse_hex;
 use cql_lite::wire::SchemaChangeKind;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_schema::{Column, ColumnKind, Properties, Table, TableOptions};
 
@@ -89,7 +90,7 @@ pub(super) fn plan_for_existing(
 struct PrimaryKeyNames<'a> {
     partition: &'a [Identifier],
     clustering: &'a [Identifier],
-    names: SortedSet<&'a str>,
+    names: BTreeSet<&'a str>,
 }
 
 impl<'a> PrimaryKeyNames<'a> {
@@ -141,8 +142,8 @@ fn column_types<'a>(
     keyspace: &str,
     statement: &'a CreateTable,
     table: &str,
-) -> Result<SortedMap<&'a str, CqlType>> {
-    let mut seen = SortedSet::new();
+) -> Result<BTreeMap<&'a str, CqlType>> {
+    let mut seen = BTreeSet::new();
     for column in &statement.columns {
         if !seen.insert(column.name.as_str()) {
             return Err(Error::invalid(format!(
@@ -151,7 +152,7 @@ fn column_types<'a>(
             )));
         }
     }
-    let mut types = SortedMap::new();
+    let mut types = BTreeMap::new();
     for column in &statement.columns {
         let ty = context.resolve_type(keyspace, &column.type_name)?;
         types.insert(column.name.as_str(), ty);
@@ -174,19 +175,19 @@ pub(super) fn check_non_frozen_udt(ty: &CqlType, suffix: &str) -> Result<()> {
     Ok(())
 }
 
-fn static_names(statement: &CreateTable) -> SortedSet<&str> {
+fn static_names(statement: &CreateTable) -> BTreeSet<&str> {
     let statics = statement.columns.iter().filter(|column| column.is_static);
     statics.map(|column| column.name.as_str()).collect()
 }
 
 fn check_primary_key(
     key: &PrimaryKeyNames<'_>,
-    types: &SortedMap<&str, CqlType>,
+    types: &BTreeMap<&str, CqlType>,
     statement: &CreateTable,
     table: &str,
 ) -> Result<()> {
     let statics = static_names(statement);
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     for column in key.partition.iter().chain(key.clustering).map(Identifier::as_str) {
         let Some(ty) = types.get(column) else {
             return Err(Error::invalid(format!(
@@ -237,7 +238,7 @@ pub(super) fn specified_order<'o>(
     name: &str,
 ) -> Result<Vec<(&'o str, bool)>> {
     let mut order = Vec::new();
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     for option in options {
         let TableOption::ClusteringOrder { columns, .. } = option else { continue };
         for (column, direction) in columns {
@@ -260,7 +261,7 @@ fn clustering_order(
     table: &str,
 ) -> Result<Vec<bool>> {
     let order = specified_order(&statement.options, "table", table)?;
-    let clustering_names: SortedSet<&str> = clustering.iter().map(|name| name.as_str()).collect();
+    let clustering_names: BTreeSet<&str> = clustering.iter().map(|name| name.as_str()).collect();
     let names = order.iter().map(|(name, _)| *name);
     let non_clustering: Vec<&str> = names.filter(|name| !clustering_names.contains(name)).collect();
     if !non_clustering.is_empty() {
@@ -284,7 +285,7 @@ fn clustering_order(
         return Err(Error::invalid(format!("Missing CLUSTERING ORDER for column {column}")));
     }
     let reversed = statement.columns.iter().filter(|column| is_reversed(&column.type_name));
-    let reversed_names: SortedSet<&str> = reversed.map(|column| column.name.as_str()).collect();
+    let reversed_names: BTreeSet<&str> = reversed.map(|column| column.name.as_str()).collect();
     let is_descending = |(index, name): (usize, &Identifier)| {
         order.get(index).is_some_and(|(_, descending)| *descending)
             || reversed_names.contains(name.as_str())
@@ -296,7 +297,7 @@ fn clustering_order(
 fn check_static_and_counter_columns(
     statement: &CreateTable,
     key: &PrimaryKeyNames<'_>,
-    types: &SortedMap<&str, CqlType>,
+    types: &BTreeMap<&str, CqlType>,
     options: &TableOptions,
 ) -> Result<bool> {
     if key.clustering.is_empty() && statement.columns.iter().any(|column| column.is_static) {
@@ -323,7 +324,7 @@ fn add_columns(
     table: &mut Table,
     statement: &CreateTable,
     key: &PrimaryKeyNames<'_>,
-    types: SortedMap<&str, CqlType>,
+    types: BTreeMap<&str, CqlType>,
     descending: &[bool],
 ) {
     let key_columns =

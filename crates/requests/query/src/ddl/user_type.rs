@@ -3,6 +3,7 @@
 //! Definitions embed the types they use, so altering a type also rewrites every type and table that
 //! uses it.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -10,7 +11,6 @@ use cql_lite::ast::{AlterType, CreateType, Drop, Identifier, TypeAlteration, Typ
 use cql_lite::types::names::maybe_quote;
 use cql_lite::types::{CqlType, UdtType};
 use cql_lite::wire::SchemaChangeKind;
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, Column, Keyspace, Schema, Table};
 
@@ -26,7 +26,7 @@ pub(super) fn create(context: &DdlContext<'_>, statement: &CreateType) -> Result
         let message = format!("A user type with name '{name}' already exists");
         return DdlPlan::no_op_if(statement.if_not_exists, message);
     }
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     for (field, _) in &statement.fields {
         if !seen.insert(field.as_str()) {
             return Err(Error::invalid(format!(
@@ -200,7 +200,7 @@ fn with_renamed_fields(
             }
         }
     }
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     for (name, _) in &new.fields {
         if !seen.insert(name) {
             // Cassandra's message also prints the keyspace instead of the type.

@@ -1,12 +1,12 @@
 //! CREATE, ALTER and DROP MATERIALIZED VIEW. Checks run in Cassandra's order, so that the same error
 //! wins.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::ast::{AlterView, BindMarkers, CreateView, Drop, QualifiedName, Selection, Selector};
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::SchemaChangeKind;
-use helenus_platform::collections::{IndirectSort, SortedSet};
 use helenus_platform::random::SeededRandom;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
@@ -246,7 +246,7 @@ fn selected_columns<'t>(base: &'t Table, statement: &CreateView) -> Result<Vec<&
             statement.view.name.as_str()
         )));
     }
-    columns.sort_indirect_by_key(|column| column.id);
+    columns.sort_by_key(|column| column.id);
     columns.dedup_by_key(|column| column.id);
     Ok(columns)
 }
@@ -256,7 +256,7 @@ fn selected_columns<'t>(base: &'t Table, statement: &CreateView) -> Result<Vec<&
 fn primary_key<'t>(base: &'t Table, statement: &CreateView) -> Result<Vec<&'t Column>> {
     let view = statement.view.name.as_str();
     let mut key: Vec<&Column> = Vec::new();
-    let mut ids = SortedSet::new();
+    let mut ids = BTreeSet::new();
     for name in statement.primary_key.partition.iter().chain(&statement.primary_key.clustering) {
         let name = name.as_str();
         let Some(column) = base.column(name) else {
@@ -282,7 +282,7 @@ fn primary_key<'t>(base: &'t Table, statement: &CreateView) -> Result<Vec<&'t Co
 
 /// Checks that a view row identifies one base row, and that a mutation determines its key.
 fn check_covers_base_key(base: &Table, key: &[&Column], view: &str) -> Result<()> {
-    let ids: SortedSet<_> = key.iter().map(|column| column.id).collect();
+    let ids: BTreeSet<_> = key.iter().map(|column| column.id).collect();
     let missing = base.primary_key().filter(|column| !ids.contains(&column.id));
     let missing: Vec<_> = missing.collect();
     if !missing.is_empty() {

@@ -3,9 +3,10 @@
 //! They follow its documentation and source, and were never compared with a running ScyllaDB.
 //! `modify::previous_rows` has the results of its conditional writes.
 
+use std::collections::BTreeMap;
+
 use cql_lite::ast::BindMarkers;
 use cql_lite::wire::ColumnSpec;
-use helenus_platform::collections::SortedMap;
 use helenus_request::error::{Error, Result};
 use helenus_schema::LikeKind;
 
@@ -27,7 +28,7 @@ pub(crate) struct SharedParameters {
 
 /// Returns the index of the parameter of each bind marker, or `None` if no two share one.
 pub(crate) fn parameter_indexes(markers: &BindMarkers) -> Option<Vec<usize>> {
-    let mut by_name = SortedMap::new();
+    let mut by_name = BTreeMap::new();
     let mut indexes = Vec::new();
     let mut count = 0;
     for name in markers.names() {

@@ -1,7 +1,8 @@
 //! Batch validation and warnings.
 
+use std::collections::BTreeMap;
+
 use cql_lite::wire::BatchKind;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 
@@ -121,14 +122,14 @@ pub(super) fn check_size(
 /// Returns the plural suffix for "table" and the deduplicated list of qualified table names.
 fn format_table_names(tables: &[&Table]) -> (&'static str, String) {
     let mut names: Vec<String> = tables.iter().map(|table| table.qualified_name()).collect();
-    names.sort_indirect();
+    names.sort();
     names.dedup();
     (if names.len() == 1 { "" } else { "s" }, format!("[{}]", names.join(", ")))
 }
 
 /// The kind of condition that a batch places on each row.
 #[derive(Debug, Default)]
-pub(super) struct RowConditions(SortedMap<Option<Vec<u8>>, u8>);
+pub(super) struct RowConditions(BTreeMap<Option<Vec<u8>>, u8>);
 
 const EXISTS: u8 = 1;
 const NOT_EXISTS: u8 = 2;

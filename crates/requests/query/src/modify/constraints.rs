@@ -3,8 +3,9 @@
 //! They are checked while the mutations are built, so a violation rejects the whole request before
 //! anything is written.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::types::partition_key;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
@@ -23,7 +24,7 @@ const COLUMN_COST: usize = 30;
 /// The constraints of a table's key and of the columns that a statement assigns.
 #[derive(Debug)]
 pub(crate) struct WriteConstraints {
-    checks: SortedMap<ColumnId, ColumnCheck>,
+    checks: BTreeMap<ColumnId, ColumnCheck>,
     /// The constrained columns whose new value derives from the stored one.
     derived_columns: Vec<ColumnRef>,
 }
@@ -44,8 +45,8 @@ impl ModifyPlan {
     /// Sorts the operations of a new plan, and derives its constraints and whether it is simple.
     pub(crate) fn complete(mut self, compiler: &TermCompiler<'_>) -> Result<ModifyPlan> {
         self.term_size = compiler.size;
-        self.regulars.sort_indirect_by_key(|operation| operation.column.id);
-        self.statics.sort_indirect_by_key(|operation| operation.column.id);
+        self.regulars.sort_by_key(|operation| operation.column.id);
+        self.statics.sort_by_key(|operation| operation.column.id);
         if self.table.constraints.is_some() {
             self.constraints = Some(Box::new(WriteConstraints::new(&self, compiler.meter)?));
         }
@@ -62,10 +63,10 @@ impl WriteConstraints {
         let is_deletion = plan.kind == ModifyKind::Delete;
         let assignments: Vec<&Operation> =
             plan.regulars.iter().chain(&plan.statics).filter(|_| !is_deletion).collect();
-        let assigned: SortedSet<ColumnId> =
+        let assigned: BTreeSet<ColumnId> =
             assignments.iter().map(|operation| operation.column.id).collect();
 
-        let mut checks = SortedMap::new();
+        let mut checks = BTreeMap::new();
         for column in table.columns() {
             let constraints = table.column_constraints(column.id);
             if constraints.is_empty() {

@@ -3,7 +3,8 @@
 //! Every write of a shard advances its clock. A second write would be newer than the request's
 //! timestamp, and would survive a deletion in the same batch.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use helenus_replica::storage_error;
 use helenus_storage::model::counter::{SHARD_BYTES, Shard};
 use helenus_storage::model::{Cell, ColumnId, KeyspaceId, PartitionKey, RowBuilder, TableId};
@@ -20,13 +21,13 @@ type RowId = (KeyspaceId, TableId, PartitionKey, Option<Vec<u8>>);
 #[derive(Debug, Default)]
 struct RowDeltas {
     original_key: Option<Vec<u8>>,
-    columns: SortedMap<ColumnId, i64>,
+    columns: BTreeMap<ColumnId, i64>,
 }
 
 /// The net change of each counter that a request updates.
 #[derive(Debug, Default)]
 pub(super) struct CounterDeltas {
-    rows: SortedMap<RowId, RowDeltas>,
+    rows: BTreeMap<RowId, RowDeltas>,
     /// Approximate encoded size of the updates, before summing.
     pub(super) bytes: usize,
 }

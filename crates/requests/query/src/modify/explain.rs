@@ -1,10 +1,11 @@
 //! `EXPLAIN` of modifications and batches: describes what they write, and by which protocol.
 
+use std::collections::BTreeMap;
+
 use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
 use helenus_consensus::message::TRANSACTION_PARTITIONS_MAX;
 use helenus_consensus::transaction_commit_level;
 use helenus_coordinator::{Partition, ReadSelection, WriteOptions};
-use helenus_platform::collections::SortedMap;
 use helenus_replica::storage_error;
 use helenus_request::error::Result;
 use helenus_schema::Table;
@@ -21,7 +22,7 @@ use crate::restriction::{row_keys, slices};
 use crate::term::Environment;
 
 /// The partitions of a request, each with the first table that is written in it.
-type WrittenPartitions<'t> = SortedMap<(KeyspaceId, PartitionKey), &'t Table>;
+type WrittenPartitions<'t> = BTreeMap<(KeyspaceId, PartitionKey), &'t Table>;
 
 impl WriteRequest<'_> {
     /// Adds the rows that explain the request to `out`. `writer` receives only warnings.
@@ -132,7 +133,7 @@ impl WriteRequest<'_> {
     /// Lists the materialized views that the request may add rows to. Deletions write no pointers.
     fn push_views(&self, out: &mut Explanation) {
         let schema = self.request.services.metadata.schema();
-        let mut views = SortedMap::new();
+        let mut views = BTreeMap::new();
         for statement in self.statements {
             if matches!(statement.plan.kind, ModifyKind::Delete) {
                 continue;

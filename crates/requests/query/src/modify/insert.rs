@@ -1,10 +1,10 @@
 //! Validates and plans `INSERT`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::ast::{self, Identifier, Insert, InsertSource, JsonDefault};
 use cql_lite::types::{CqlType, cost};
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, CompactLayout, Table};
 
@@ -51,7 +51,7 @@ impl Assignments {
         if columns.len() != values.len() {
             return Err(Error::invalid("Unmatched column names/values"));
         }
-        let mut names = SortedSet::new();
+        let mut names = BTreeSet::new();
         for (name, value) in columns.iter().zip(values) {
             if !names.insert(name.as_str()) {
                 return Err(Error::invalid(format!(
@@ -86,7 +86,7 @@ impl Assignments {
             ast::Term::Marker(marker) => compiler.compile_marker(marker, &receiver),
             literal => compiler.compile(literal, &receiver)?,
         };
-        let mut columns = SortedSet::new();
+        let mut columns = BTreeSet::new();
         let mut type_components = 0;
         for column in table.visible_columns() {
             compiler.charge_node(&column.name, &column.ty)?;

@@ -4,9 +4,9 @@
 //! greater of two values against the later one. An [`Overlay`] removes what a later statement
 //! replaces, and moves all deletions one microsecond back, where they only cover stored data.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
 use helenus_request::error::Result;
@@ -29,7 +29,7 @@ pub(super) struct Overlay {
     deleted_ranges: Vec<PositionRange>,
     static_row: Option<RowOverlay>,
     /// The rows, by position.
-    rows: SortedMap<Vec<u8>, RowOverlay>,
+    rows: BTreeMap<Vec<u8>, RowOverlay>,
 }
 
 #[derive(Default)]
@@ -37,7 +37,7 @@ struct RowOverlay {
     original_key: Option<Vec<u8>>,
     liveness: Option<Liveness>,
     is_deleted: bool,
-    columns: SortedMap<ColumnId, ColumnOverlay>,
+    columns: BTreeMap<ColumnId, ColumnOverlay>,
 }
 
 #[derive(Default)]
@@ -45,7 +45,7 @@ struct ColumnOverlay {
     /// Whether the stored cells of a multi-cell column are deleted.
     is_deleted: bool,
     /// The cells and tombstones, by path.
-    cells: SortedMap<Option<Vec<u8>>, WrittenCell>,
+    cells: BTreeMap<Option<Vec<u8>>, WrittenCell>,
 }
 
 struct WrittenCell {
@@ -63,7 +63,7 @@ impl Overlay {
             is_partition_deleted: false,
             deleted_ranges: Vec::new(),
             static_row: None,
-            rows: SortedMap::new(),
+            rows: BTreeMap::new(),
         }
     }
 
@@ -78,7 +78,7 @@ impl Overlay {
         for range in update.range_tombstones() {
             let (start, end, _) = range.map_err(storage_error)?;
             let bounds = (Bound::Included(start), Bound::Excluded(end));
-            let covered = self.rows.range::<[u8]>(bounds);
+            let covered = self.rows.range::<[u8], _>(bounds);
             let positions: Vec<Vec<u8>> = covered.map(|(position, _)| position.clone()).collect();
             for position in positions {
                 self.rows.remove(&position);

@@ -2,11 +2,11 @@
 //! the write was applied. Its columns depend only on the statements.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use cql_lite::types::CqlType;
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
 use helenus_coordinator::SelectedRows;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::Meter;
 use helenus_request::error::Result;
 use helenus_schema::Table;
@@ -37,7 +37,7 @@ pub(super) fn tests_existence(plan: &ModifyPlan) -> bool {
 fn result_columns(table: &Table, plans: &[&ModifyPlan], is_batch: bool) -> Vec<ColumnRef> {
     let has_all = plans.iter().any(|plan| tests_existence(plan));
     let conditions = plans.iter().flat_map(|plan| plan.conditions.columns());
-    let tested: SortedSet<ColumnRef> = conditions.map(|condition| condition.column).collect();
+    let tested: BTreeSet<ColumnRef> = conditions.map(|condition| condition.column).collect();
     let mut columns = Vec::new();
     for (column, definition) in ColumnRef::all(table) {
         let is_wanted = has_all || is_batch && column.kind.is_key() || tested.contains(&column);

@@ -1,12 +1,12 @@
 //! The modifications of one branch of a transaction. They take effect in the order of the text.
 
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 use helenus_coordinator::{ReadSelection, SelectedRows};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
@@ -64,7 +64,7 @@ impl ModifyPlan {
             )));
         }
         // The results of one statement would be reconciled by their values.
-        let mut calculated = SortedSet::new();
+        let mut calculated = BTreeSet::new();
         for operation in self.regulars.iter().chain(&self.statics) {
             let column = &operation.column;
             if matches!(operation.action, Action::Arithmetic(..)) && !calculated.insert(column.id) {
@@ -94,7 +94,7 @@ pub(crate) struct WriteTime {
 pub(crate) struct WriteSequence {
     writes: Vec<BoundWrite>,
     /// The partitions that several of the statements write.
-    shared: SortedSet<(TableId, PartitionKey)>,
+    shared: BTreeSet<(TableId, PartitionKey)>,
 }
 
 struct BoundWrite {
@@ -105,7 +105,7 @@ struct BoundWrite {
 }
 
 /// The columns that statements assign in a partition, by row. The static row has no position.
-type AssignedColumns = SortedSet<(Option<Vec<u8>>, ColumnId)>;
+type AssignedColumns = BTreeSet<(Option<Vec<u8>>, ColumnId)>;
 
 /// The state that the statements share while their mutations are built.
 struct Builder<'a> {
@@ -171,8 +171,8 @@ impl WriteSequence {
         bindings: &Bindings<'_>,
         selection: &mut ReadSelection,
     ) -> Result<WriteSequence> {
-        let mut sequence = WriteSequence { writes: Vec::new(), shared: SortedSet::new() };
-        let mut written = SortedSet::new();
+        let mut sequence = WriteSequence { writes: Vec::new(), shared: BTreeSet::new() };
+        let mut written = BTreeSet::new();
         for WritePlan { plan, .. } in writes {
             let keyspace = request.keyspace_id(&plan.table)?;
             let keys = plan.select_written(keyspace, &request.environment(bindings), selection)?;
@@ -199,7 +199,7 @@ impl WriteSequence {
         let builder = Builder::new(request.services, bindings, time, request.meter);
         let mark = request.meter.allocated();
         let mut mutations = MutationSet::default();
-        let mut assigned = SortedMap::<_, AssignedColumns>::new();
+        let mut assigned = BTreeMap::<_, AssignedColumns>::new();
         for (write, plan) in self.writes.iter().zip(plans) {
             if plan.has_references {
                 continue;
@@ -249,7 +249,7 @@ impl WriteSequence {
         let builder = Builder::new(services, bindings, time, meter);
         let mut mutations = MutationSet::default();
         let mut reads = ReadSet::new(rows);
-        let mut overlays = SortedMap::new();
+        let mut overlays = BTreeMap::new();
         for write in &self.writes {
             let table = &*write.plan.table;
             for key in &write.keys {
@@ -303,7 +303,7 @@ fn add_assigned_columns(
         rows.push((Some(position), row));
     }
     for (position, row) in rows {
-        let mut ids = SortedSet::new();
+        let mut ids = BTreeSet::new();
         for entry in row.entries() {
             ids.insert(entry.map_err(storage_error)?.column());
         }

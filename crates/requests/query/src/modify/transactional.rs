@@ -4,6 +4,7 @@
 //! timestamp from the ballot. Any other write could land between a transaction's read and its
 //! commit.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseWriter, WriteType};
@@ -11,7 +12,6 @@ use helenus_consensus::{Paxos, TransactionAccess, TransactionRequest, transactio
 use helenus_coordinator::{
     Coordinator, ReadSelection, SelectedRows, Update, UpdateOutcome, UpdateParams, WriteOptions,
 };
-use helenus_platform::collections::SortedSet;
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
@@ -37,7 +37,7 @@ impl WriteRequest<'_> {
         self.statements.iter().any(|statement| statement.plan.table.is_transactional())
     }
 
-    fn transactional_tables(&self) -> SortedSet<TableId> {
+    fn transactional_tables(&self) -> BTreeSet<TableId> {
         let tables = self.statements.iter().map(|statement| &statement.plan.table);
         tables.filter(|table| table.is_transactional()).map(|table| table.id).collect()
     }
@@ -138,7 +138,7 @@ impl TransactionalBatch {
 
 struct BatchUpdate {
     statements: Modification,
-    transactional_tables: SortedSet<TableId>,
+    transactional_tables: BTreeSet<TableId>,
     /// The default timestamp of an ordinary batch, in microseconds.
     plain_timestamp: i64,
 }

@@ -4,12 +4,12 @@
 //! current values. Clients rely on Cassandra's choice of rows and columns.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 use cql_lite::wire::{BatchKind, EncodedColumns, ResponseWriter};
 use helenus_coordinator::{SelectedRows, Update, UpdateOutcome, WriteStart};
-use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_request::context::RequestContext;
 use helenus_request::dialect::Dialect;
@@ -281,7 +281,7 @@ impl Modification {
         meter: &Meter,
     ) -> Result<Vec<StoredRow<'r>>> {
         let mut key = None;
-        let mut condition_positions = SortedSet::new();
+        let mut condition_positions = BTreeSet::new();
         // All statements are on the same partition.
         for (plan, bindings, _) in &self.statements {
             let bindings = bindings.borrow();

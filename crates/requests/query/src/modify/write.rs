@@ -1,11 +1,12 @@
 //! Encodes a modification plan and its bound values as storage mutations.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::types::cost;
 use cql_lite::types::key::clustering::{original_key, row as row_position};
 use cql_lite::wire::BatchKind;
 use helenus_coordinator::{ReadSelection, TimestampGenerator};
 use helenus_platform::codec::Reader;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{MAX_TTL_SECONDS, Table};
@@ -87,7 +88,7 @@ const LINEAR_SEARCH_MAX: usize = 16;
 pub(crate) struct MutationSet {
     mutations: Vec<(KeyspaceId, PartitionKey, MutationBuilder)>,
     /// Indexes into `mutations`, populated once there are more than [`LINEAR_SEARCH_MAX`].
-    indexes: SortedMap<(KeyspaceId, PartitionKey), usize>,
+    indexes: BTreeMap<(KeyspaceId, PartitionKey), usize>,
     /// Size of the rows added so far. Slightly less than their encoded size.
     pub(super) bytes: usize,
     pub(super) repeated: RepeatedBytes,
@@ -383,7 +384,7 @@ impl ModifyPlan {
             }
             BoundTarget::Rows(rows) => {
                 let is_single_row = rows.len() == 1;
-                let mut written_positions = SortedSet::new();
+                let mut written_positions = BTreeSet::new();
                 for values in rows {
                     self.check_clustering(values, context)?;
                     let (position, original_key) = clustering_position(&self.table, values)?;

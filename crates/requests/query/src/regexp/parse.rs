@@ -1,6 +1,6 @@
 //! Parses the syntax of `java.util.regex`.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
 
 use super::class::{CaseFolding, CharClass, is_ascii_space, is_line_terminator, is_vertical_space};
 use super::property::{Property, TABLES_MAX, Tables, names_block};
@@ -99,7 +99,7 @@ struct Parser<'a> {
     classes: Vec<CharClass>,
     tables: Tables,
     group_count: usize,
-    group_names: SortedMap<&'a str, usize>,
+    group_names: BTreeMap<&'a str, usize>,
 }
 
 pub(super) fn parse(pattern: &str) -> Result<Syntax> {
@@ -111,7 +111,7 @@ pub(super) fn parse(pattern: &str) -> Result<Syntax> {
         classes: Vec::new(),
         tables: Tables::default(),
         group_count: 0,
-        group_names: SortedMap::new(),
+        group_names: BTreeMap::new(),
     };
     let root = parser.alternatives()?;
     if !parser.rest.is_empty() {

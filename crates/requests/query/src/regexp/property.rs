@@ -2,9 +2,9 @@
 //!
 //! Java's names are translated to the syntax of `regex-syntax`, which has the Unicode tables.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_platform::collections::SortedMap;
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 use unicode_normalization::char::is_combining_mark;
 
@@ -47,7 +47,7 @@ impl Property {
 
 /// The tables that a pattern uses, each of which is built once.
 #[derive(Default)]
-pub(super) struct Tables(SortedMap<String, Arc<ClassUnicode>>);
+pub(super) struct Tables(BTreeMap<String, Arc<ClassUnicode>>);
 
 impl Tables {
     pub(super) fn count(&self) -> usize {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use cql_lite::types::CqlType;
 use cql_lite::types::key::path;
 use cql_lite::types::names::maybe_quote;
-use helenus_platform::collections::IndirectSort;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{
@@ -185,7 +184,7 @@ impl Filter {
             table.indexes.iter().filter(|index| index.supports(&self.definition, operator));
         self.indexes = indexes.filter_map(|index| SearchIndex::new(table, index)).collect();
         // Cassandra prefers other classes to SAI, which matters if their analyzers differ.
-        self.indexes.sort_indirect_by_key(|index| index.definition.class == IndexClass::Sai);
+        self.indexes.sort_by_key(|index| index.definition.class == IndexClass::Sai);
     }
 
     /// Lets `IN` use an index that compares whole values. Cassandra never does, so only a ranked
@@ -199,7 +198,7 @@ impl Filter {
 
     /// Makes the index `name` the first choice. Returns `false` if it does not support this filter.
     pub(super) fn prefer_index(&mut self, name: &str) -> bool {
-        self.indexes.sort_indirect_by_key(|index| index.definition.name != name);
+        self.indexes.sort_by_key(|index| index.definition.name != name);
         self.index_name() == Some(name)
     }
 

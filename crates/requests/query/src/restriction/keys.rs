@@ -5,7 +5,6 @@ use std::cmp::Ordering;
 use cql_lite::types::order::sorted_groups;
 use cql_lite::types::partition_key;
 use helenus_platform::codec::Reader;
-use helenus_platform::collections::IndirectSort;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::murmur3;
@@ -115,7 +114,7 @@ fn combine_keys(
             for equal in sorted_groups(&column.ty, &unsorted, environment.meter)?.iter() {
                 let start = sorted.len();
                 sorted.extend(equal.iter().map(|index| std::mem::take(&mut values[*index])));
-                sorted[start..].sort_indirect();
+                sorted[start..].sort();
             }
             sorted.dedup();
             values = sorted;

@@ -5,7 +5,6 @@ use std::fmt::Display;
 use cql_lite::ast::{self, CompareOperator, Identifier, InValues, Predicate, RelationTarget};
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
-use helenus_platform::collections::IndirectSort;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, IndexTarget, Table};
 
@@ -477,8 +476,8 @@ fn compile_token(
     let argument_names: Vec<&str> = names.iter().map(Identifier::as_str).collect();
     if argument_names != key_names {
         let mut sorted = (argument_names.clone(), key_names.clone());
-        sorted.0.sort_indirect();
-        sorted.1.sort_indirect();
+        sorted.0.sort();
+        sorted.1.sort();
         if sorted.0 == sorted.1 {
             return Err(Error::invalid(format!(
                 "The token function arguments must be in the partition key order: {}",

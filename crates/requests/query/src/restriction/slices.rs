@@ -13,7 +13,6 @@ use cql_lite::types::CqlType;
 use cql_lite::types::cost;
 use cql_lite::types::key::encode_component;
 use cql_lite::types::serialization;
-use helenus_platform::collections::IndirectSort;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, IndexOperator, IndexTarget};
 use helenus_storage::model::position::{AFTER, BEFORE};
@@ -453,7 +452,7 @@ fn bound(prefix: &[u8], terminator: u8) -> Slice {
 /// Sorts ranges and merges those that overlap or are adjacent.
 fn coalesce(mut ranges: Vec<PositionRange>) -> Vec<PositionRange> {
     ranges.retain(|range| !range.is_empty());
-    ranges.sort_indirect_by(|a, b| a.start.cmp(&b.start).then_with(|| a.end.cmp(&b.end)));
+    ranges.sort_by(|a, b| a.start.cmp(&b.start).then_with(|| a.end.cmp(&b.end)));
     let mut out: Vec<PositionRange> = Vec::with_capacity(ranges.len());
     for range in ranges {
         match out.last_mut() {

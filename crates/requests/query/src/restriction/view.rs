@@ -1,9 +1,10 @@
 //! Evaluates the `WHERE` clause of a materialized view to the restrictions that the schema stores.
 
+use std::collections::BTreeSet;
+
 use cql_lite::ast::{
     self, BooleanExpression, CompareOperator, InValues, Predicate, RelationTarget,
 };
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, LikeKind, Table, ViewOperator, ViewRestriction};
 
@@ -34,7 +35,7 @@ pub(crate) fn view_restrictions(
     // An index must not decide whether the output of `DESCRIBE` is valid.
     let unindexed = Table { indexes: Default::default(), ..base.clone() };
     let mut builder = RestrictionsBuilder::new(&unindexed, None, true);
-    let mut restricted = SortedSet::new();
+    let mut restricted = BTreeSet::new();
     let mut tests = Vec::new();
     let mut not_null_tests = Vec::new();
     let mut disjunctions = Vec::new();

@@ -1,10 +1,10 @@
 //! CREATE, ALTER and DROP of roles and users, and ADD and DROP IDENTITY.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::ast::{self, AddIdentity, RoleOption};
 use helenus_auth::{Permission, Resource, Role, RoleChange, RoleOptions, password};
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, Result};
 
 use super::{Planner, RolePlan};
@@ -18,7 +18,7 @@ pub(super) struct SpecifiedOptions<'a> {
     login: Option<bool>,
     has_custom_options: bool,
     /// Empty for `ALL DATACENTERS`.
-    datacenters: Option<SortedSet<String>>,
+    datacenters: Option<BTreeSet<String>>,
     /// Present for any `ACCESS FROM` option; false for `ALL CIDRS`.
     restricts_cidrs: Option<bool>,
 }

@@ -2,7 +2,6 @@
 
 use helenus_auth::config::Authenticator;
 use helenus_auth::{Permission, Roles};
-use helenus_platform::collections::IndirectSort;
 use helenus_schema::system::values::{boolean, text, texts};
 
 use crate::virtual_table::VirtualRow;
@@ -48,7 +47,7 @@ pub fn rows(roles: &Roles, table: &str, authenticator: Authenticator) -> Vec<Vir
         "role_permissions" => grants()
             .map(|(role, (resource, permissions))| {
                 let mut names: Vec<&str> = permissions.iter().map(Permission::name).collect();
-                names.sort_indirect();
+                names.sort();
                 vec![text(&role.name), text(resource.name()), texts(names)]
             })
             .collect(),

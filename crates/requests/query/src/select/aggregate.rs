@@ -1,10 +1,11 @@
 //! Plans aggregates, `GROUP BY`, and the top rows by an order in which they are not stored.
 
+use std::collections::BTreeSet;
+
 use cql_lite::ast;
 use cql_lite::types::functions::aggregates::{Accumulator, AggregateFunction};
 use cql_lite::types::key::encode_component;
 use cql_lite::types::{CqlType, cost};
-use helenus_platform::collections::{IndirectSort, SortedSet};
 use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
@@ -109,7 +110,7 @@ pub(super) struct Aggregates {
     /// Whether a filter tests the partition key or static columns.
     pub(super) filters_partitions: bool,
     /// The columns of a group's first row that the result shows or `HAVING` tests.
-    pub(super) first_row_columns: SortedSet<ColumnId>,
+    pub(super) first_row_columns: BTreeSet<ColumnId>,
     /// Whether `GROUP BY` names an alias.
     groups_by_alias: bool,
 }
@@ -135,7 +136,7 @@ impl Aggregates {
         for output in outputs {
             collect_calls(output, &mut calls);
         }
-        calls.sort_indirect_by_key(|(index, _)| *index);
+        calls.sort_by_key(|(index, _)| *index);
         let mut calls: Vec<AggregateCall> = calls.into_iter().map(|(_, call)| call).collect();
         let table = compiler.table;
         let having = Having::compile(compiler.terms, table, statement, &mut calls)?;

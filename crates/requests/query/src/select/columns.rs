@@ -1,6 +1,6 @@
 //! Collects the columns that selectors read, and those whose timestamps or TTLs they need.
 
-use helenus_platform::collections::SortedSet;
+use std::collections::BTreeSet;
 
 use crate::restriction::ColumnRef;
 
@@ -15,7 +15,7 @@ pub(super) struct NeededColumns {
     pub(super) metadata_columns: Vec<ColumnRef>,
     /// The columns whose BM25 scores are selected.
     pub(super) scored_columns: Vec<ColumnRef>,
-    seen: SortedSet<ColumnRef>,
+    seen: BTreeSet<ColumnRef>,
     /// Whether the arguments of aggregates are left out.
     skips_aggregates: bool,
 }

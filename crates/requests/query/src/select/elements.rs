@@ -2,9 +2,10 @@
 //!
 //! The selectors still search the collections that are read, which may have more elements.
 
+use std::collections::BTreeSet;
+
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, cost};
-use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::Meter;
 use helenus_request::error::Result;
 use helenus_schema::Table;
@@ -75,7 +76,7 @@ pub(super) fn element_ranges(
 #[derive(Default)]
 struct ColumnUses {
     elements: Vec<ElementSelector>,
-    whole: SortedSet<ColumnRef>,
+    whole: BTreeSet<ColumnRef>,
     next_term: usize,
 }
 

@@ -1,5 +1,6 @@
 //! Executes one page of a planned `SELECT`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -8,7 +9,6 @@ use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, Turn, is_finished};
 use helenus_platform::codec::Reader;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::meter::Meter;
 use helenus_platform::stripe::{LocalArc, StripedArc};
 use helenus_request::context::RequestContext;
@@ -1068,7 +1068,7 @@ fn open_virtual_table(
 fn describe_read(plan: &SelectPlan, command: &ReadCommand) -> String {
     let name = plan.table.qualified_name();
     let restrictions = &plan.restrictions;
-    let indexes: SortedSet<&str> = (restrictions.filters.iter().filter_map(Filter::index_name))
+    let indexes: BTreeSet<&str> = (restrictions.filters.iter().filter_map(Filter::index_name))
         .chain(restrictions.ranking.iter().map(|ordering| ordering.index_name.as_str()))
         .collect();
     match &command.partitions {

@@ -1,5 +1,6 @@
 //! `EXPLAIN SELECT`: describes a bound read and its route.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::types::names::maybe_quote;
@@ -8,7 +9,6 @@ use helenus_cluster::placement::Placement;
 use helenus_consensus::remove_filter_for_paxos;
 use helenus_coordinator::Partition;
 use helenus_coordinator::read::ReadReplica;
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::Result;
 use helenus_schema::{Column, ColumnKind, TableSource, ViewMapping};
 use helenus_storage::index::Similarity;
@@ -219,7 +219,7 @@ impl SelectExplainer<'_> {
             let ranges = coordinator.read_planner().plan_scan(keyspace, consistency, command);
             let Some(ranges) = out.if_available(ranges)? else { return Ok(()) };
             let replicas = ranges.iter().flat_map(|range| range.replicas.iter());
-            let nodes: SortedSet<_> = replicas.map(|replica| replica.host_id).collect();
+            let nodes: BTreeSet<_> = replicas.map(|replica| replica.host_id).collect();
             let splits = count(ranges.len(), "split");
             let nodes =
                 if nodes.is_empty() { "this node".to_owned() } else { count(nodes.len(), "node") };

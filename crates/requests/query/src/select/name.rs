@@ -3,11 +3,11 @@
 //! Applications read columns by these names. They are not valid CQL: identifiers are unquoted and
 //! quotes inside strings are not escaped.
 
+use std::collections::BTreeSet;
 use std::fmt::{Display, Formatter, Result};
 
 use cql_lite::ast::{Identifier, LiteralKind, PathStep, Selector, Term, TypeKind, TypeName};
 use cql_lite::types::functions::arithmetic::NEGATE;
-use helenus_platform::collections::SortedSet;
 
 use super::selector::{SelectorCompiler, counts_rows};
 use crate::function::{cast_function, renamed_cast};
@@ -16,7 +16,7 @@ use crate::function::{cast_function, renamed_cast};
 pub(super) struct ColumnName<'a, T> {
     node: &'a T,
     keyspace: &'a str,
-    redundant_casts: &'a SortedSet<(u32, u32)>,
+    redundant_casts: &'a BTreeSet<(u32, u32)>,
 }
 
 impl SelectorCompiler<'_, '_> {

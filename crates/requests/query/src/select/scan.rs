@@ -8,7 +8,7 @@
 //!
 //! A scan starts with one split per replica set, and divides one only once it proves to be large.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,6 @@ use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
 use helenus_gossip::HostId;
 use helenus_internode::Encoded;
-use helenus_platform::collections::{IndirectSort, SortedSet};
 use helenus_platform::random::Random;
 use helenus_platform::runtime::BoxFuture;
 use helenus_request::context::RequestContext;
@@ -159,7 +158,7 @@ impl RangeScan {
             &template.command,
         )?;
         let replicas = ranges.iter().flat_map(|range| range.replicas.iter());
-        let nodes: SortedSet<_> = replicas.map(|node| node.host_id).collect();
+        let nodes: BTreeSet<_> = replicas.map(|node| node.host_id).collect();
         let steps_per_node = services.workers.compute().stats().workers;
         let grouping = template.query.aggregates.grouping;
         // A range with too few tokens for its slices is read completely.
@@ -356,7 +355,7 @@ impl RangeScan {
                     && replicas.iter().any(|replica| replica.is_near)
                     && node.as_ref().is_some_and(|replica| !replica.is_near)
             };
-            nodes.sort_indirect_by_key(|node| {
+            nodes.sort_by_key(|node| {
                 (stays_local && node.is_some(), has_failed(node), is_far(node), load(node))
             });
             let is_replica = nodes.contains(&None);
@@ -542,7 +541,7 @@ fn choose_slices(limit: ScanLimit, random: &dyn Random) -> Vec<usize> {
     }
     if let ScanLimit::Sample(fraction) = limit {
         slices.truncate(((fraction * SLICES as f64).round() as usize).max(1));
-        slices.sort_indirect();
+        slices.sort();
     }
     slices
 }

@@ -1,5 +1,6 @@
 //! Compiles the expressions of a selection clause into typed selectors.
 
+use std::collections::BTreeSet;
 use std::slice;
 
 use cql_lite::ast::{self, CellInfoKind, LiteralKind, PathStep};
@@ -8,7 +9,6 @@ use cql_lite::types::functions::aggregates::{AggregateFunction, Aggregation};
 use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::functions::{Argument, ArgumentKind};
 use cql_lite::types::text::infer_constant_type;
-use helenus_platform::collections::SortedSet;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
@@ -182,7 +182,7 @@ pub(super) struct SelectorCompiler<'c, 's> {
     allows_extensions: bool,
     /// The line and column of each redundant cast, whose operand already has the target type.
     /// Column names omit these casts.
-    pub(super) redundant_casts: SortedSet<(u32, u32)>,
+    pub(super) redundant_casts: BTreeSet<(u32, u32)>,
 }
 
 impl<'c, 's> SelectorCompiler<'c, 's> {
@@ -191,7 +191,7 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         table: &'c Table,
         allows_extensions: bool,
     ) -> Self {
-        let redundant_casts = SortedSet::new();
+        let redundant_casts = BTreeSet::new();
         SelectorCompiler {
             terms,
             table,

@@ -3,6 +3,7 @@
 //! All replicas then rank by the same weights, and so does the coordinator. A node that does not
 //! respond in time is left out: tokens are random, so the others are a sample of the table.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::ReadReplica;
 use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::pool::ClientId;
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
@@ -89,7 +89,7 @@ fn sources(services: &Services, keyspace: KeyspaceId) -> Result<Vec<(Option<Read
     if placement.is_local_only() {
         return Ok(vec![(None, 1.0)]);
     }
-    let mut tokens = SortedMap::new();
+    let mut tokens = BTreeMap::new();
     for range in placement.ranges() {
         let (start, end) = range.bounds();
         let token = |bound: PartitionBound| bound.first_token().map_or(i64::MAX, |token| token.0);

@@ -1,5 +1,6 @@
 //! Compiles terms, reporting type mismatches with Cassandra's errors.
 
+use std::collections::BTreeMap;
 use std::slice;
 
 use cql_lite::ast;
@@ -7,7 +8,6 @@ use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::text::{accepts_constant, encode_constant};
 use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::ColumnSpec;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::Meter;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
@@ -80,7 +80,7 @@ impl Receiver {
 pub(crate) struct Markers {
     specs: Vec<Option<ColumnSpec>>,
     /// The last marker for each partition key column, by the position of the column.
-    pub(crate) partition_key: SortedMap<usize, usize>,
+    pub(crate) partition_key: BTreeMap<usize, usize>,
 }
 
 impl Markers {

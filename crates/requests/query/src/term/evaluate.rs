@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 
 use cql_lite::types::normalize::try_normalize;
 use cql_lite::types::text::json::{Json, key_to_identifier, parse_json, try_from_json};
 use cql_lite::types::validate::validate;
 use cql_lite::types::{CqlType, cost, serialization};
 use cql_lite::wire::BoundValue;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_request::dialect::Dialect;
@@ -34,7 +34,7 @@ pub(crate) struct Environment<'a> {
     /// as `uuid()` yield a different one each time.
     pub(crate) partition_key: Option<&'a PartitionKey>,
     /// The lazily parsed `INSERT JSON` object, by column name.
-    json: OnceCell<SortedMap<String, Json>>,
+    json: OnceCell<BTreeMap<String, Json>>,
     /// Bounds the request.
     pub(crate) meter: &'a Meter,
 }
@@ -186,7 +186,7 @@ fn json_value(column: &JsonColumn, environment: &Environment<'_>) -> Result<Term
 fn json_object(
     source: &JsonSource,
     environment: &Environment<'_>,
-) -> Result<SortedMap<String, Json>> {
+) -> Result<BTreeMap<String, Json>> {
     let text = source.term.evaluate(environment)?;
     let Some(bytes) = text.bytes() else {
         return Err(Error::invalid("Got null for INSERT JSON values"));
@@ -203,7 +203,7 @@ fn json_object(
         Json::Null => return Err(Error::invalid("Got null for INSERT JSON values")),
         _ => return Err(decode_error(&text)),
     };
-    let mut values = SortedMap::new();
+    let mut values = BTreeMap::new();
     for (key, value) in entries {
         let name = key_to_identifier(&key);
         if !source.columns.contains(&name) {

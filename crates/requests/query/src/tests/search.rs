@@ -1,6 +1,7 @@
 //! Text and vector searches on one node, against an exhaustive model.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_storage::Options;
 
@@ -47,8 +48,8 @@ struct Row {
 
 #[derive(Default)]
 struct Model {
-    rows: SortedMap<(u64, u64), Row>,
-    statics: SortedMap<u64, u64>,
+    rows: BTreeMap<(u64, u64), Row>,
+    statics: BTreeMap<u64, u64>,
     writes: u64,
 }
 
@@ -177,7 +178,7 @@ fn searches_agree_with_a_model_through_partial_updates_and_flushes() {
                 ("BM25(body, 'Fox')".to_owned(), &relevance),
             ];
             for (order, rank) in orders {
-                let ranks: SortedMap<_, _> =
+                let ranks: BTreeMap<_, _> =
                     matching.iter().filter_map(|(key, row)| Some((*key, rank(row)?))).collect();
                 let mut best: Vec<u64> = ranks.values().copied().collect();
                 best.sort_unstable();

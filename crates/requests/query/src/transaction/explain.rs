@@ -1,12 +1,12 @@
 //! `EXPLAIN` of a transaction: describes what it reads, what it may write, and where.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_consensus::message::TRANSACTION_PARTITIONS_MAX;
 use helenus_consensus::transaction_commit_level;
 use helenus_coordinator::Partition;
-use helenus_platform::collections::SortedMap;
 use helenus_request::error::Result;
 use helenus_schema::Table;
 use helenus_storage::model::{PartitionKey, TableId};
@@ -20,7 +20,7 @@ use crate::names::table_name;
 use crate::request::Request;
 
 /// The partitions of a transaction, each with its table and whether a branch writes it.
-type Partitions<'t> = SortedMap<(TableId, &'t PartitionKey), (&'t Table, bool)>;
+type Partitions<'t> = BTreeMap<(TableId, &'t PartitionKey), (&'t Table, bool)>;
 
 /// Adds the rows that explain a transaction to `out`. `writer` receives only warnings.
 pub(crate) fn explain(

@@ -1,5 +1,6 @@
 //! Validates and plans a transaction. It rejects what Cassandra 6 does, with the same error codes.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
 
@@ -7,7 +8,6 @@ use cql_lite::ast::{self, InsertSource, Modification, Selection, TransactionCond
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::CqlType;
 use cql_lite::wire::ColumnSpec;
-use helenus_platform::collections::SortedMap;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Table, TableSource};
 
@@ -311,8 +311,8 @@ impl TransactionPlanner<'_, '_> {
 }
 
 /// Maps each variable to its name as written, which Cassandra uses in the names of result columns.
-fn variable_spellings(text: &str) -> SortedMap<String, &str> {
-    let mut spellings = SortedMap::new();
+fn variable_spellings(text: &str) -> BTreeMap<String, &str> {
+    let mut spellings = BTreeMap::new();
     let mut lexer = Lexer::new(text);
     let mut follows_let = false;
     while let Ok(token) = lexer.next_token()

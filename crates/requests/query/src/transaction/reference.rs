@@ -1,11 +1,11 @@
 //! References to the rows that `LET` statements have read.
 
 use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::ast::{self, PathStep};
 use cql_lite::types::{CqlType, cost};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
@@ -21,7 +21,7 @@ const EXISTING_ROW: &[u8] = &[1];
 /// The variables of a transaction that is being planned, and the references to them so far.
 #[derive(Debug, Default)]
 pub(crate) struct Variables {
-    by_name: SortedMap<String, Variable>,
+    by_name: BTreeMap<String, Variable>,
     /// The number of bind markers in the text. Those of the references follow them.
     marker_count: usize,
     pub(super) references: Vec<Reference>,
@@ -33,7 +33,7 @@ struct Variable {
     index: usize,
     table: Arc<Table>,
     /// The columns that its query selects.
-    columns: SortedSet<ColumnRef>,
+    columns: BTreeSet<ColumnRef>,
 }
 
 /// A compiled reference.

@@ -1,8 +1,8 @@
 //! Table, size and address formatting that matches nodetool.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
-use helenus_platform::collections::SortedSet;
 use serde::Serialize;
 
 pub(crate) type Out<'a> = &'a mut dyn Write;
@@ -113,8 +113,8 @@ pub(crate) fn address_formatter<'a>(
     nodes: impl Iterator<Item = (&'a str, impl Ord)>,
     print_port: bool,
 ) -> impl Fn(&str, u16) -> String {
-    let nodes: SortedSet<_> = nodes.collect();
-    let addresses: SortedSet<_> = nodes.iter().map(|node| node.0).collect();
+    let nodes: BTreeSet<_> = nodes.collect();
+    let addresses: BTreeSet<_> = nodes.iter().map(|node| node.0).collect();
     let with_ports = print_port || addresses.len() < nodes.len();
     move |address, port| if with_ports { format!("{address}:{port}") } else { address.to_owned() }
 }

@@ -1,5 +1,6 @@
 //! The backup and restore commands.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -14,7 +15,6 @@ use helenus_backup::{
 };
 use helenus_node::managed::ManagedServices;
 use helenus_platform::clock::{Clock, RealClock};
-use helenus_platform::collections::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -563,7 +563,7 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
     columns.add("Size", &|backup| format_size(backup.bytes));
     columns.write(out)?;
     backups.iter().try_for_each(|backup| write_absent_tables(out, backup))?;
-    let mut clusters = SortedMap::<&str, Vec<ListedBackup>>::new();
+    let mut clusters = BTreeMap::<&str, Vec<ListedBackup>>::new();
     for backup in &backups {
         let cluster = backup.name.rsplit('-').next().unwrap_or_default();
         clusters.entry(cluster).or_default().push(backup.clone());

@@ -1,12 +1,12 @@
 //! Commands that list client connections, and close and open the native protocol port.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use clap::Args;
 use helenus_node::managed::ManagedServices;
-use helenus_platform::collections::SortedMap;
 use helenus_transport::ClientState;
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use crate::error::Result;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientStatsReport {
     /// The number of connections of each role.
-    pub connections_by_user: SortedMap<String, u64>,
+    pub connections_by_user: BTreeMap<String, u64>,
     /// The connections, oldest first, if they were requested.
     pub connections: Vec<ClientConnection>,
 }
@@ -44,7 +44,7 @@ pub struct ClientConnection {
     /// The number of requests.
     pub requests: u64,
     /// The STARTUP options, such as `DRIVER_NAME`.
-    pub options: SortedMap<String, String>,
+    pub options: BTreeMap<String, String>,
 }
 
 impl From<ClientState> for ClientConnection {

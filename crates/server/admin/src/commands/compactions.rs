@@ -1,5 +1,6 @@
 //! Commands that flush and compact tables, and that inspect and control compactions.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +11,6 @@ use helenus_jobs::task::Task;
 use helenus_node::data_dir::maintenance::MaintenanceError;
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{ActiveCompaction, sstable_tasks, table_stats};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::Table;
 use helenus_storage::model::Token;
 use helenus_storage::options::StrategyOptions;
@@ -35,7 +35,7 @@ pub struct CompactionStatsReport {
     /// Combined write rate limit in bytes per second, or `None` if unlimited.
     pub compaction_throughput: Option<u64>,
     /// Estimated number of pending compactions, by `keyspace.table`.
-    pub pending_tasks: SortedMap<String, u64>,
+    pub pending_tasks: BTreeMap<String, u64>,
     /// Compactions completed since startup.
     pub compactions_completed: u64,
     /// Compactions that failed. They are retried.
@@ -341,7 +341,7 @@ impl Command for UpgradeSsTables {
         // The files are chosen once, because flushes keep adding others in the row format.
         let mut selected = Vec::new();
         for table in tables {
-            let files: SortedSet<String> = if self.include_all_sstables {
+            let files: BTreeSet<String> = if self.include_all_sstables {
                 let files = engine.statistics().table_files(table.id);
                 files.into_iter().map(|(name, _)| name).collect()
             } else {

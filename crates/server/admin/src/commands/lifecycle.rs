@@ -1,5 +1,6 @@
 //! The `ready`, `alive`, `canstop` and `drain` commands.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,6 @@ use clap::Args;
 use helenus_cluster::error::MembershipError;
 use helenus_gossip::HostId;
 use helenus_node::managed::ManagedServices;
-use helenus_platform::collections::SortedSet;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -89,7 +89,7 @@ impl Command for CanStop {
         // The failure detector lags by seconds, and takes a drained node for a live one.
         let mut ready = execute_on_members(node, &Ready, PEER_TIMEOUT).await;
         ready.retain(|member| member.error.is_none());
-        let ready = SortedSet::from_iter(ready.into_iter().map(|member| member.host_id));
+        let ready = BTreeSet::from_iter(ready.into_iter().map(|member| member.host_id));
         let is_available = |host: &HostId| {
             let conditions = liveness.conditions(host);
             let is_impaired = conditions.impairs_reads() || conditions.impairs_writes();

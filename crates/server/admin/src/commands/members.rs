@@ -1,5 +1,6 @@
 //! Commands that describe the members and the ring, `finalizeupgrade` and `recovermetadata`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +14,6 @@ use helenus_gossip::{EndpointView, HostId};
 use helenus_node::managed::ManagedServices;
 use helenus_node::membership::gossip_states::{application_states, schema_version_at};
 use helenus_node::reports::{GossipEndpoint, gossip_endpoints};
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_repair::RepairAge;
 use helenus_request::PARTITIONER;
 use helenus_schema::Keyspace;
@@ -107,9 +107,9 @@ pub struct ClusterDescription {
     pub partitioner: String,
     /// Addresses by schema version. Down nodes are listed under `UNREACHABLE`, and nodes with a
     /// schema unknown to this node under `metadata epoch N`.
-    pub schema_versions: SortedMap<String, Vec<String>>,
+    pub schema_versions: BTreeMap<String, Vec<String>>,
     /// Addresses by Helenus version.
-    pub database_versions: SortedMap<String, Vec<String>>,
+    pub database_versions: BTreeMap<String, Vec<String>>,
     pub members: Vec<DescribedMember>,
     /// The metadata epoch that this node has applied.
     pub metadata_epoch: u64,
@@ -122,7 +122,7 @@ pub struct ClusterDescription {
     /// The level of an upgrade that has begun and is not finalized.
     pub pending_feature_level: Option<u32>,
     /// Replication options by user keyspace.
-    pub keyspaces: SortedMap<String, SortedMap<String, String>>,
+    pub keyspaces: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 /// A member in a [`ClusterDescription`].
@@ -152,7 +152,7 @@ pub struct DescribedMember {
 /// Token ownership per member.
 struct Ownership {
     /// Percentages by host id, or `None` if keyspaces differ in replication.
-    shares: Option<SortedMap<HostId, f64>>,
+    shares: Option<BTreeMap<HostId, f64>>,
     is_effective: bool,
 }
 
@@ -215,7 +215,7 @@ impl Command for Status {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let mut members = status(node, self.keyspace.as_deref())?;
         let ages = node.repair_ages(None).into_iter();
-        let mut ages: SortedMap<_, _> = ages.map(|(host, age)| (host.to_string(), age)).collect();
+        let mut ages: BTreeMap<_, _> = ages.map(|(host, age)| (host.to_string(), age)).collect();
         for member in &mut members {
             member.unrepaired = ages.remove(&member.host_id);
         }
@@ -354,8 +354,8 @@ impl Command for DescribeCluster {
         let raft_status = membership.metadata.raft_status();
         let local_id = membership.metadata.host_id();
         let view = membership.gossip().map(|gossip| gossip.view());
-        let mut schema_versions: SortedMap<String, Vec<String>> = SortedMap::new();
-        let mut database_versions: SortedMap<String, Vec<String>> = SortedMap::new();
+        let mut schema_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let mut database_versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
         let mut members = Vec::new();
         let skews = clock_skews.all();
         for member in members_by_address(&state) {
@@ -440,7 +440,7 @@ impl Command for DescribeCluster {
         writeln!(out, "\tUnreachable: {}", count(&|member| !member.up))?;
         writeln!(out, "\nData Centers:")?;
         let members = cluster.members.iter();
-        let datacenters: SortedSet<&str> =
+        let datacenters: BTreeSet<&str> =
             members.map(|member| member.datacenter.as_str()).collect();
         for name in datacenters {
             let nodes = count(&|member| member.datacenter == name);
@@ -509,7 +509,7 @@ impl Command for GossipInfo {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let Some(gossip) = node.membership.gossip() else { return Ok(Reply::Done(Vec::new())) };
         let mut endpoints = gossip_endpoints(&gossip.reader(), &node.store.metadata.state());
-        endpoints.sort_indirect_by_key(|endpoint| endpoint.address.parse::<SocketAddr>().ok());
+        endpoints.sort_by_key(|endpoint| endpoint.address.parse::<SocketAddr>().ok());
         Ok(Reply::Done(endpoints))
     }
 
@@ -560,7 +560,7 @@ impl Command for FinalizeUpgrade {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let metadata = &node.membership.metadata;
         let responses = execute_on_members(node, &FindFutureTimestamps, PEER_TIMEOUT).await;
-        let mut future_tables = SortedMap::new();
+        let mut future_tables = BTreeMap::new();
         for host in metadata.state().members.hosts() {
             let response = responses.iter().find(|response| response.host_id == host.to_string());
             if let Some(output) = response.and_then(|response| response.result.as_ref()) {
@@ -632,7 +632,7 @@ impl Command for RecoverMetadata {
                 lagging.push(member.internode_address);
             }
         }
-        fenced.sort_indirect();
+        fenced.sort();
         Ok(Reply::Done(MetadataRecovery { epoch: outcome.state.epoch, fenced, lagging }))
     }
 
@@ -674,7 +674,7 @@ fn format_percent(percent: Option<f64>, digits: usize) -> String {
 fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::Result<()> {
     let pairs = nodes.iter().map(|node| (node.address.as_str(), node.host_id.as_str()));
     let format_address = address_formatter(pairs, print_port);
-    let datacenters: SortedSet<&str> = nodes.iter().map(|node| node.datacenter.as_str()).collect();
+    let datacenters: BTreeSet<&str> = nodes.iter().map(|node| node.datacenter.as_str()).collect();
     let is_effective = nodes.iter().any(|node| node.effective);
     let drained_legend =
         if nodes.iter().any(|node| node.status.ends_with('D')) { "/Drained" } else { "" };
@@ -708,7 +708,7 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
 fn write_ring(out: Out<'_>, tokens: Vec<RingToken>, print_port: bool) -> io::Result<()> {
     let pairs = tokens.iter().map(|entry| (entry.address.as_str(), entry.port));
     let format_address = address_formatter(pairs, print_port);
-    let datacenters: SortedSet<&str> =
+    let datacenters: BTreeSet<&str> =
         tokens.iter().map(|entry| entry.datacenter.as_str()).collect();
     let address = |entry: &RingToken| format_address(&entry.address, entry.port);
     let width = tokens.iter().map(|entry| address(entry).len()).max().unwrap_or(0);

@@ -1,6 +1,7 @@
 //! Hot and large partitions (`nodetool toppartitions`).
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,6 @@ use cql_lite::types::partition_key::split;
 use cql_lite::types::text::cast_text;
 use helenus_client::terminal::printable;
 use helenus_node::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_request::workload::{PartitionAccess, PartitionCounts};
 use helenus_schema::Table;
 use helenus_storage::model::PartitionLabel;
@@ -53,7 +53,7 @@ pub struct TopPartitionsReport {
 
 impl TopPartitionsReport {
     pub(super) fn merge(parts: &[NodePartitions], count: usize, unreachable: Vec<String>) -> Self {
-        let mut sizes = SortedMap::<_, u64>::new();
+        let mut sizes = BTreeMap::<_, u64>::new();
         for (name, bytes) in parts.iter().flat_map(|part| &part.large) {
             let size = sizes.entry(name.clone()).or_default();
             *size = (*size).max(*bytes);
@@ -300,7 +300,7 @@ fn access_counts(
     access: PartitionAccess,
     tables: &[Arc<Table>],
 ) -> AccessCounts {
-    let tables: SortedMap<_, _> = tables.iter().map(|table| ((access, table.id), table)).collect();
+    let tables: BTreeMap<_, _> = tables.iter().map(|table| ((access, table.id), table)).collect();
     let totals = counts.totals.iter().filter_map(|(id, total)| {
         tables.get(id).map(|table| (table.keyspace.clone(), table.name.clone(), *total))
     });
@@ -316,8 +316,8 @@ fn merge<'a>(
     parts: impl Iterator<Item = &'a AccessCounts>,
     count_per_table: usize,
 ) -> Vec<HotPartition> {
-    let mut totals = SortedMap::<_, f64>::new();
-    let mut counters = SortedMap::<_, (u64, u64)>::new();
+    let mut totals = BTreeMap::<_, f64>::new();
+    let mut counters = BTreeMap::<_, (u64, u64)>::new();
     for part in parts {
         for (keyspace, table, total) in &part.totals {
             *totals.entry((keyspace, table)).or_default() += *total as f64;
@@ -340,7 +340,7 @@ fn merge<'a>(
 
 /// Marks the partitions that stand out. In a table with few partitions, all have a large share.
 fn mark_hot(partitions: &mut [HotPartition], requests_to_all_tables: f64) {
-    let mut tables = SortedMap::<_, Vec<&mut HotPartition>>::new();
+    let mut tables = BTreeMap::<_, Vec<&mut HotPartition>>::new();
     for partition in partitions {
         let table = (partition.name.keyspace.clone(), partition.name.table.clone());
         tables.entry(table).or_default().push(partition);
@@ -366,8 +366,8 @@ fn top_per_table<T>(
     count: usize,
     describe: impl Fn(&T) -> (&PartitionName, u64),
 ) -> Vec<T> {
-    items.sort_indirect_by_key(|item| Reverse(describe(item).1));
-    let mut listed = SortedMap::<_, usize>::new();
+    items.sort_by_key(|item| Reverse(describe(item).1));
+    let mut listed = BTreeMap::<_, usize>::new();
     items.retain(|item| {
         let name = describe(item).0;
         let listed = listed.entry((name.keyspace.clone(), name.table.clone())).or_default();

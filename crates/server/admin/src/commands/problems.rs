@@ -1,6 +1,7 @@
 //! The problems that the console and `helenus status` list. docs/operate/monitor.md has their thresholds.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +15,6 @@ use helenus_cluster::voters::VoterPlacement;
 use helenus_jobs::task::{TaskState, TaskStatus};
 use helenus_node::config::Dialect;
 use helenus_node::managed::ManagedServices;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::runtime::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -138,7 +138,7 @@ impl Command for Problems {
             checks.bounded("errors", Box::pin(checks.errors())),
         ]);
         let mut problems: Vec<Problem> = all.await.concat();
-        problems.sort_indirect_by_key(|problem| !problem.is_critical);
+        problems.sort_by_key(|problem| !problem.is_critical);
         Ok(Reply::Done(problems))
     }
 }
@@ -189,7 +189,7 @@ impl Checks {
         let is_up = |member: &NodeStatus| member.status.starts_with('U');
         let mut problems = Vec::new();
         let mut initializers = Vec::new();
-        let mut dialects = SortedMap::<String, Vec<String>>::new();
+        let mut dialects = BTreeMap::<String, Vec<String>>::new();
         for member in &members {
             let name = node_name(&self.node, &member.address, member.port);
             let response = responses.iter().find(|response| response.host_id == member.host_id);
@@ -246,7 +246,7 @@ impl Checks {
 
     async fn hints(&self) -> Result<Vec<Problem>> {
         let members = self.on_members(ListPendingHints).await?;
-        let mut sizes = SortedMap::<String, u64>::new();
+        let mut sizes = BTreeMap::<String, u64>::new();
         for hints in members.into_iter().flat_map(|(_, hints)| hints) {
             let target = match hints.address.parse::<SocketAddr>() {
                 Ok(address) => node_name(&self.node, &address.ip().to_string(), address.port()),
@@ -268,7 +268,7 @@ impl Checks {
         let command = StatementStats::default();
         let (parts, unreachable) = gather_within(&self.node, &command, self.timeout).await;
         let mut report = StatementReport::merge(parts, unreachable);
-        report.statements.sort_indirect_by_key(|summary| Reverse(summary.tombstones));
+        report.statements.sort_by_key(|summary| Reverse(summary.tombstones));
         let mut problems = Vec::new();
         for summary in report.statements {
             let per_call = summary.tombstones / summary.calls.max(1);
@@ -336,8 +336,8 @@ impl Checks {
             tasks
                 .extend(listed.iter().filter(|task| !is_step(&task.kind)).map(|task| (name, task)));
         }
-        tasks.sort_indirect_by_key(|(_, task)| end_millis(task));
-        let mut failures = SortedMap::<String, (usize, String)>::new();
+        tasks.sort_by_key(|(_, task)| end_millis(task));
+        let mut failures = BTreeMap::<String, (usize, String)>::new();
         for &(name, task) in &tasks {
             if task.state != TaskState::Failed || end_millis(task) <= since_millis {
                 continue;
@@ -477,7 +477,7 @@ fn storage_problems(name: &str, storage: NodeInfo) -> Vec<Problem> {
     let files = storage.corrupt_sstables.iter();
     let mut tables: Vec<_> =
         files.map(|file| format!("{}.{}", file.keyspace, file.table)).collect();
-    tables.sort_indirect();
+    tables.sort();
     tables.dedup();
     if !tables.is_empty() {
         let title = format!("Node {name} has corrupt SSTables in {}", tables.join(", "));
@@ -490,7 +490,7 @@ fn storage_problems(name: &str, storage: NodeInfo) -> Vec<Problem> {
 
 /// Returns a problem for the hottest partition of each table. `partitions` is in descending order.
 fn hot_partition_problems(partitions: Vec<HotPartition>, kind: &str, period: &str) -> Vec<Problem> {
-    let mut tables = SortedMap::<String, (HotPartition, usize)>::new();
+    let mut tables = BTreeMap::<String, (HotPartition, usize)>::new();
     for partition in partitions.into_iter().filter(|partition| partition.is_hot) {
         let table = format!("{}.{}", partition.name.keyspace, partition.name.table);
         let (_, count) = tables.entry(table).or_insert((partition, 0));

@@ -1,12 +1,12 @@
 //! The `repair` command, and the repair ages that `status` and the console show.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
 use clap::Args;
 use helenus_gossip::HostId;
 use helenus_node::managed::ManagedServices;
-use helenus_platform::collections::SortedSet;
 use helenus_repair::{RepairAge, RepairScope, RepairSummary};
 use serde::{Deserialize, Serialize};
 
@@ -183,7 +183,7 @@ impl Repair {
 }
 
 /// Returns the members that the options select, or `None` if they select all.
-fn repair_hosts(node: &ManagedServices, options: &Repair) -> Result<Option<SortedSet<HostId>>> {
+fn repair_hosts(node: &ManagedServices, options: &Repair) -> Result<Option<BTreeSet<HostId>>> {
     let mut data_centers: Vec<&String> = options.data_centers.iter().collect();
     data_centers.extend(options.local_data_center.then_some(&node.config.data_center));
     if data_centers.is_empty() && options.hosts.is_empty() {
@@ -196,12 +196,12 @@ fn repair_hosts(node: &ManagedServices, options: &Repair) -> Result<Option<Sorte
         return Err(AdminError::UnknownDataCenter(String::clone(name)));
     }
     let named = options.hosts.iter().map(|name| Ok(node.membership.resolve_member(name)?));
-    let named = named.collect::<Result<SortedSet<HostId>>>()?;
+    let named = named.collect::<Result<BTreeSet<HostId>>>()?;
     let selected = state.members.active().filter(|member| {
         (data_centers.is_empty() || data_centers.contains(&&member.data_center))
             && (named.is_empty() || named.contains(&member.host_id))
     });
-    let hosts: SortedSet<HostId> = selected.map(|member| member.host_id).collect();
+    let hosts: BTreeSet<HostId> = selected.map(|member| member.host_id).collect();
     if !hosts.contains(&node.store.metadata.host_id()) {
         return Err(AdminError::RepairExcludesLocalNode);
     }

@@ -1,5 +1,6 @@
 //! Commands that reload the configuration, and change log levels, timeouts and the audit log.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,6 @@ use helenus_client::terminal::errln;
 use helenus_config::{ChangedKey, ReloadReport};
 use helenus_node::config::{Config, LogLevels};
 use helenus_node::managed::ManagedServices;
-use helenus_platform::collections::SortedMap;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -90,7 +90,7 @@ pub struct GetLoggingLevels;
 impl Command for GetLoggingLevels {
     const NAME: &str = "getlogginglevels";
     const ACCESS: Access = Access::Read;
-    type Output = SortedMap<String, String>;
+    type Output = BTreeMap<String, String>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let LogLevels { root, mut modules } = node.settings.current().log.level;

@@ -1,6 +1,7 @@
 //! Statement statistics and traces.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +11,12 @@ use cql_lite::types::text::parse_uuid;
 use helenus_client::terminal::{errln, printable};
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{StatementSummary, statement_summaries};
-use helenus_platform::collections::sorted_map::Entry;
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::runtime::Runtime;
 use helenus_query::owns_trace;
 use helenus_request::error::Error;
 use helenus_telemetry::SpanData;
 use serde::{Deserialize, Serialize};
+use std::collections::btree_map::Entry;
 
 use crate::access::{Access, RemoteClient};
 use crate::cli::args::NodeArgs;
@@ -44,7 +44,7 @@ pub struct StatementReport {
 
 impl StatementReport {
     pub(super) fn merge(parts: Vec<Vec<StatementSummary>>, unreachable: Vec<String>) -> Self {
-        let mut by_id = SortedMap::new();
+        let mut by_id = BTreeMap::new();
         for summary in parts.into_iter().flatten() {
             match by_id.entry(summary.id.clone()) {
                 Entry::Vacant(entry) => _ = entry.insert(summary),
@@ -53,7 +53,7 @@ impl StatementReport {
         }
         let without_bins = |summary| StatementSummary { latency_bins: Vec::new(), ..summary };
         let mut statements: Vec<_> = by_id.into_values().map(without_bins).collect();
-        statements.sort_indirect_by_key(|summary| Reverse(summary.total_micros));
+        statements.sort_by_key(|summary| Reverse(summary.total_micros));
         StatementReport {
             statements,
             heavy_tombstones_per_call: HEAVY_TOMBSTONES_PER_CALL,
@@ -89,7 +89,7 @@ pub struct TraceSpan {
     /// The reason the step failed.
     pub error: Option<String>,
     /// The OpenTelemetry attributes.
-    pub attributes: SortedMap<String, String>,
+    pub attributes: BTreeMap<String, String>,
     /// The events, in order.
     pub events: Vec<TraceSpanEvent>,
 }
@@ -166,7 +166,7 @@ impl Command for StatementStats {
             StatementOrder::Rows => statement.rows_read as f64 / statement.calls as f64,
             StatementOrder::Tombstones => statement.tombstones as f64 / statement.calls as f64,
         };
-        report.statements.sort_indirect_by(|a, b| weight(b).total_cmp(&weight(a)));
+        report.statements.sort_by(|a, b| weight(b).total_cmp(&weight(a)));
         report.statements.truncate(self.top);
         node.print(report, write_statementstats)
     }
@@ -243,7 +243,7 @@ impl Command for Trace {
         parse_trace_id(id)?;
         let (parts, unreachable) = gather(node, self, true).await?;
         let mut report = TraceReport { spans: parts.concat(), unreachable };
-        report.spans.sort_indirect_by_key(|span| span.start_micros);
+        report.spans.sort_by_key(|span| span.start_micros);
         match report.root() {
             Some(_) => Ok(Reply::Done(report)),
             None => Err(AdminError::Invalid(format!(

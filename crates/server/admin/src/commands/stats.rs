@@ -1,6 +1,7 @@
 //! Node and table statistics, named as in nodetool.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
@@ -11,7 +12,6 @@ use helenus_internode::RackTraffic;
 use helenus_node::data_dir::store::LocalStore;
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{ResourceUsage, pending_compactions};
-use helenus_platform::collections::{IndirectSort, SortedMap};
 use helenus_platform::histogram::DecayedSnapshot;
 use helenus_request::RELEASE_VERSION;
 use helenus_schema::Table;
@@ -172,7 +172,7 @@ pub struct ColumnSize {
 }
 
 fn largest_columns(table: &Table, sizes: &ColumnSizes) -> Vec<ColumnSize> {
-    let mut by_name = SortedMap::from([
+    let mut by_name = BTreeMap::from([
         ("(partition key)", sizes.key_bytes),
         ("(clustering key)", sizes.clustering_bytes),
         ("(write times and TTLs)", sizes.timestamp_bytes),
@@ -183,7 +183,7 @@ fn largest_columns(table: &Table, sizes: &ColumnSizes) -> Vec<ColumnSize> {
         *by_name.entry(name).or_default() += bytes;
     }
     let mut columns: Vec<_> = by_name.into_iter().filter(|(_, bytes)| *bytes > 0).collect();
-    columns.sort_indirect_by_key(|(_, bytes)| Reverse(*bytes));
+    columns.sort_by_key(|(_, bytes)| Reverse(*bytes));
     columns.truncate(LARGEST_COLUMNS);
     columns.into_iter().map(|(name, bytes)| ColumnSize { name: name.to_owned(), bytes }).collect()
 }
@@ -424,7 +424,7 @@ impl Command for TableStats {
         });
         if let Some(key) = self.sort {
             // Descending, as in nodetool.
-            tables.sort_indirect_by(|a, b| {
+            tables.sort_by(|a, b| {
                 key(b).total_cmp(&key(a)).then_with(|| full_name(b).cmp(&full_name(a)))
             });
             tables.truncate(self.top.map_or(usize::MAX, usize::from));
@@ -539,11 +539,11 @@ struct KeyspaceStats<'a> {
     write_count: u64,
     write_latency_ms: Option<f64>,
     pending_flushes: u64,
-    tables: SortedMap<&'a str, &'a TableStatsReport>,
+    tables: BTreeMap<&'a str, &'a TableStatsReport>,
 }
 
-fn group_by_keyspace(tables: &[TableStatsReport]) -> SortedMap<&str, KeyspaceStats<'_>> {
-    let mut keyspaces = SortedMap::<_, KeyspaceStats<'_>>::new();
+fn group_by_keyspace(tables: &[TableStatsReport]) -> BTreeMap<&str, KeyspaceStats<'_>> {
+    let mut keyspaces = BTreeMap::<_, KeyspaceStats<'_>>::new();
     for stats in tables {
         let keyspace = keyspaces.entry(stats.keyspace.as_str()).or_default();
         keyspace.read_count += stats.local_read_count;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use clap::Args;
 use helenus_jobs::task::{Task, TaskId, TaskState, TaskStatus};
 use helenus_node::managed::ManagedServices;
-use helenus_platform::collections::IndirectSort;
 use helenus_request::error::Error;
 use helenus_schema::Table;
 use serde::{Deserialize, Serialize};
@@ -119,7 +118,7 @@ impl Command for ListTasks {
             return writeln!(out, "There are no tasks");
         }
         // The running tasks come last, where a terminal shows them however many have finished.
-        tasks.sort_indirect_by_key(|task| !task.state.is_finished());
+        tasks.sort_by_key(|task| !task.state.is_finished());
         let mut columns = Columns::new(&tasks);
         columns.add("ID", &|task| task.id.to_string());
         columns.add("Kind", &|task| task.kind.clone());

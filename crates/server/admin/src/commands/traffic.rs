@@ -1,6 +1,7 @@
 //! Internode, thread pool and coordinator latency statistics: `netstats`, `tpstats` and
 //! `proxyhistograms`, and the streaming rate limit.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -10,7 +11,6 @@ use helenus_frontend::request_history::RequestSample;
 use helenus_internode::{Channel, ConnectionInfo, Direction, VerbStats};
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{PoolRow, pool_rows};
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_telemetry::OperationType;
 use helenus_topology::StreamingProgress;
 use serde::{Deserialize, Serialize};
@@ -94,9 +94,9 @@ pub struct PoolStats {
     /// Task counts per pool.
     pub pools: Vec<PoolRow>,
     /// Dropped internode messages by verb.
-    pub dropped: SortedMap<String, u64>,
+    pub dropped: BTreeMap<String, u64>,
     /// Outbound queue wait time by verb, in microseconds.
-    pub queue_wait: SortedMap<String, Percentiles>,
+    pub queue_wait: BTreeMap<String, Percentiles>,
 }
 
 /// Coordinator latencies in microseconds (`nodetool proxyhistograms`).
@@ -152,7 +152,7 @@ fn range_movements(
     let mut movements = Vec::new();
     for keyspace in state.user_keyspaces() {
         let placement = node.query.locator.placement(state, keyspace.id)?;
-        let mut targets: SortedMap<u16, (usize, SortedSet<u16>)> = SortedMap::new();
+        let mut targets: BTreeMap<u16, (usize, BTreeSet<u16>)> = BTreeMap::new();
         for range in placement.ranges() {
             let suspended = range.replicas.suspended.iter().copied();
             for pending in range.replicas.streaming_targets().chain(suspended) {
@@ -195,7 +195,7 @@ impl Command for NetStats {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let state = node.store.metadata.state();
         let mut connections = node.connections();
-        connections.sort_indirect_by_key(|connection| {
+        connections.sort_by_key(|connection| {
             let is_inbound = connection.direction == Direction::Inbound;
             (connection.address.to_string(), is_inbound, connection.channel.name())
         });

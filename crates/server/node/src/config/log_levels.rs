@@ -1,9 +1,9 @@
 //! The value of `log.level`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use helenus_config::format::{Custom, list_items};
-use helenus_platform::collections::SortedMap;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 const MODULES_MAX: usize = 256;
@@ -22,12 +22,12 @@ pub struct LogLevels {
     /// The level of the modules that are not listed.
     pub root: String,
     /// Levels by prefix of the module path. The longest prefix applies.
-    pub modules: SortedMap<String, String>,
+    pub modules: BTreeMap<String, String>,
 }
 
 impl Default for LogLevels {
     fn default() -> Self {
-        LogLevels { root: "info".to_owned(), modules: SortedMap::new() }
+        LogLevels { root: "info".to_owned(), modules: BTreeMap::new() }
     }
 }
 

@@ -1,11 +1,11 @@
 //! Parsing, validation and documentation of the composed configuration.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::wire::Consistency;
 use helenus_config::units::{GIB, MIB};
 use helenus_config::{Section, Settings};
-use helenus_platform::collections::SortedSet;
 use parking_lot::Mutex;
 
 use super::{Config, Seed};
@@ -57,7 +57,7 @@ fn options_and_environment_set_same_keys() {
 #[test]
 fn keys_are_unique() {
     let names: Vec<_> = settings(&Config::default()).map(|(name, _)| name).collect();
-    assert_eq!(names.iter().collect::<SortedSet<_>>().len(), names.len());
+    assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
 }
 
 #[test]

@@ -150,7 +150,7 @@ impl Applier for EngineApplier {
         if !Arc::ptr_eq(&old_state.roles, &new_state.roles) {
             self.cpu_shares.configure(new_state.epoch, &new_state.roles.service_levels().shares());
         }
-        for entry in new_state.schema.tables().changes_since(old_state.schema.tables()) {
+        for entry in new_state.schema.changed_tables(&old_state.schema) {
             if entry.new.is_none() {
                 self.latencies.remove(*entry.key);
             }

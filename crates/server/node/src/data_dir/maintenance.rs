@@ -1,13 +1,13 @@
 //! Storage maintenance: commit log sync, flush, compaction, index builds, verification and
 //! timestamp ceiling renewal.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedSet;
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, any_notified};
@@ -453,7 +453,7 @@ impl StorageMaintenance {
 
     /// Logs the corrupt SSTables that are not among `logged`, and returns all of them. The read or
     /// stream that detected the corruption only returns an error.
-    fn log_corruption(&self, logged: &SortedSet<PathBuf>) -> SortedSet<PathBuf> {
+    fn log_corruption(&self, logged: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
         let files = self.engine().integrity().corrupt_sstables();
         for file in files.iter().filter(|file| !logged.contains(&file.path)) {
             tracing::error!(table = %file.table_name, error = file.cause, "table has a corrupt SSTable");
@@ -462,7 +462,7 @@ impl StorageMaintenance {
     }
 
     async fn renew_timestamp_ceiling(&self) {
-        let mut corrupt_files = SortedSet::new();
+        let mut corrupt_files = BTreeSet::new();
         let mut is_failing = false;
         while !self.tasks.is_stopping() {
             // These two have no timers of their own, so that they do not wake an idle node.

@@ -3,11 +3,12 @@
 //! Ranges that this node does not share with another replica need no repair. That includes the
 //! ranges it no longer replicates, whose data is removed before it can regain them.
 
+use std::collections::BTreeMap;
+
 use helenus_cluster::placement::{PlacedRange, Placement, SharedPlacements};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
-use helenus_platform::collections::SortedMap;
 use helenus_schema::{Change, Keyspace, TableSource};
 use helenus_storage::model::{KeyspaceId, TokenRanges};
 use helenus_storage::{Engine, Result};
@@ -17,13 +18,13 @@ pub struct RepairTimesApplier {
     engine: Engine,
     local_id: HostId,
     /// The result of [`shared_ranges`] under the current placement.
-    shared_ranges: SortedMap<KeyspaceId, TokenRanges>,
+    shared_ranges: BTreeMap<KeyspaceId, TokenRanges>,
 }
 
 impl RepairTimesApplier {
     /// Creates an applier for the ranges of the node `local_id`.
     pub fn new(engine: Engine, local_id: HostId) -> RepairTimesApplier {
-        RepairTimesApplier { engine, local_id, shared_ranges: SortedMap::new() }
+        RepairTimesApplier { engine, local_id, shared_ranges: BTreeMap::new() }
     }
 
     /// Sets the times of all tables.

@@ -5,6 +5,7 @@
 //! "HMRN" | u16 LE format version (1) | encoded state | u32 LE CRC-32 of all preceding bytes
 //! ```
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +16,6 @@ use helenus_cluster::metadata::Metadata;
 use helenus_gossip::HostId;
 use helenus_internode::DurableProgress;
 use helenus_platform::checksum::crc32;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_platform::encoding;
 use helenus_platform::signal::Signal;
@@ -71,7 +71,7 @@ pub(crate) struct State {
     #[n(2)]
     earlier: Vec<DurableProgress>,
     #[n(3)]
-    peers: SortedMap<HostId, Vec<DurableProgress>>,
+    peers: BTreeMap<HostId, Vec<DurableProgress>>,
 }
 
 impl State {
@@ -251,7 +251,7 @@ impl RunHistory {
     }
 
     /// Returns the recorded progress of each peer's recent runs.
-    pub fn peers(&self) -> SortedMap<HostId, Vec<DurableProgress>> {
+    pub fn peers(&self) -> BTreeMap<HostId, Vec<DurableProgress>> {
         self.state.lock().peers.clone()
     }
 
@@ -259,7 +259,7 @@ impl RunHistory {
     pub fn set_progress(
         &self,
         local: DurableProgress,
-        peers: SortedMap<HostId, Vec<DurableProgress>>,
+        peers: BTreeMap<HostId, Vec<DurableProgress>>,
     ) {
         let mut state = self.state.lock();
         state.latest = local;

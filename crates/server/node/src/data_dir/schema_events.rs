@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
-use helenus_platform::collections::PersistentMap;
+use rpds::RedBlackTreeMapSync;
 
-use helenus_schema::Schema;
+use helenus_schema::{Schema, changed_entries};
 
 /// Returns the events between two schemas, in dependency order.
 pub(crate) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<SchemaChange> {
@@ -13,7 +13,7 @@ pub(crate) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<Sch
     if old_schema.schema_version == new_schema.schema_version {
         return events;
     }
-    let changes = new_schema.keyspaces().changes_since(old_schema.keyspaces());
+    let changes = new_schema.changed_keyspaces(old_schema);
     for entry in changes.iter().filter(|entry| entry.new.is_none()) {
         events.push(SchemaChange::keyspace(SchemaChangeKind::Dropped, entry.key));
     }
@@ -34,8 +34,8 @@ pub(crate) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<Sch
             }
             Some(_) => {}
         }
-        let no_tables = PersistentMap::new();
-        let no_types = PersistentMap::new();
+        let no_tables = RedBlackTreeMapSync::default();
+        let no_types = RedBlackTreeMapSync::default();
         let old_tables = old.map_or(&no_tables, |old| &old.tables);
         let old_types = old.map_or(&no_types, |old| &old.types);
         // Tables depend on types, so types are created first and dropped last.
@@ -58,13 +58,13 @@ pub(crate) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<Sch
 fn diff_objects<T: PartialEq>(
     target: SchemaTarget,
     keyspace: &str,
-    old_items: &PersistentMap<String, Arc<T>>,
-    new_items: &PersistentMap<String, Arc<T>>,
+    old_items: &RedBlackTreeMapSync<String, Arc<T>>,
+    new_items: &RedBlackTreeMapSync<String, Arc<T>>,
     is_same: impl Fn(&T, &T) -> bool,
 ) -> Vec<SchemaChange> {
     let event = |kind, name: &str| SchemaChange::object(kind, target, keyspace, name);
     let mut events = Vec::new();
-    let changes = new_items.changes_since(old_items);
+    let changes = changed_entries(old_items, new_items);
     for entry in &changes {
         let Some(old) = entry.old else { continue };
         if entry.new.is_none_or(|new| !is_same(old, new)) {

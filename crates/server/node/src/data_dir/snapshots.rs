@@ -14,6 +14,7 @@ mod automatic;
 pub(crate) mod deferred;
 mod error;
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +27,6 @@ use helenus_backup::second_cluster::describe_saved_rows;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::signal::wait_for;
@@ -147,7 +147,7 @@ fn describe(
     host_id: HostId,
     tables: &[Arc<Table>],
 ) -> Manifest {
-    let mut by_keyspace = SortedMap::<&str, Vec<Arc<Table>>>::new();
+    let mut by_keyspace = BTreeMap::<&str, Vec<Arc<Table>>>::new();
     let definitions = with_views(state, tables);
     for table in &definitions {
         by_keyspace.entry(&table.keyspace).or_default().push(table.clone());
@@ -270,7 +270,7 @@ impl Snapshots {
     fn write_manifest(&self, pending: PendingSnapshot, files: Vec<SnapshotFile>) -> Result<()> {
         let PendingSnapshot { mut manifest, mut node, dir, .. } = pending;
         node.record_incomplete_ranges(&self.engine);
-        let mut files_by_table: SortedMap<TableId, Vec<FileEntry>> = SortedMap::new();
+        let mut files_by_table: BTreeMap<TableId, Vec<FileEntry>> = BTreeMap::new();
         for file in files {
             let path = file.path.strip_prefix(&dir).unwrap_or(&file.path).display().to_string();
             let entry =

@@ -1,11 +1,11 @@
 //! Resolution of the node's advertised addresses and its seeds.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
 
@@ -136,7 +136,7 @@ impl Seeds {
         runtime: &Arc<dyn Runtime>,
     ) -> Seeds {
         let mut seeds = Seeds::default();
-        let mut names = SortedMap::new();
+        let mut names = BTreeMap::new();
         for seed in config.parsed_seeds() {
             let (host, port) = match seed {
                 Seed::Address(address) => {

@@ -3,6 +3,7 @@
 //! The highest timestamp wins conflicting writes, so a slow clock loses acknowledged writes and a
 //! fast one shadows later ones. docs/operate/maintenance.md gives the rules.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,7 +17,6 @@ use helenus_frontend::serving::clock::{VOTERS_MIN, origin};
 use helenus_gossip::HostId;
 use helenus_internode::{Internode, Ping, Target};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::runtime::Supervisor;
 use parking_lot::Mutex;
 
@@ -36,12 +36,12 @@ const CEILING_AGE_MAX_MICROS: i64 = 3600 * 1_000_000;
 
 /// The offsets of the peers' system clocks from the local one.
 #[derive(Debug, Default)]
-pub struct ClockSkews(Mutex<SortedMap<HostId, Skew>>);
+pub struct ClockSkews(Mutex<BTreeMap<HostId, Skew>>);
 
 impl ClockSkews {
     /// Returns the latest offset in microseconds of each peer that responded; positive if the peer
     /// is ahead.
-    pub fn all(&self) -> SortedMap<HostId, i64> {
+    pub fn all(&self) -> BTreeMap<HostId, i64> {
         self.0.lock().iter().map(|(host_id, skew)| (*host_id, skew.offset_micros)).collect()
     }
 }
@@ -87,7 +87,7 @@ pub(crate) async fn probe_addresses(
     internode: &Internode,
     clock: &dyn Clock,
     addresses: &[SocketAddr],
-) -> SortedMap<SocketAddr, i64> {
+) -> BTreeMap<SocketAddr, i64> {
     let mut probes = Vec::new();
     for address in addresses {
         probes.push(probe(internode, clock, Target { address: *address, host_id: None }));

@@ -1,6 +1,7 @@
 //! Seed discovery for a node with an empty data directory: decides whether to initialize a cluster
 //! or join one, and waits until a dead member may be replaced.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -17,7 +18,6 @@ use helenus_gossip::{ClusterId, HostId, SEEDS_MAX, ShadowReport};
 use helenus_internode::Target;
 use helenus_platform::Platform;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::SortedSet;
 
 use crate::config::Config;
 use crate::data_dir::open::{
@@ -279,7 +279,7 @@ impl Discovery<'_> {
             return Ok(action);
         }
         let mut lists = SeedLists::from([(local, reported_seeds(seeds))]);
-        let mut queried: SortedSet<SocketAddr> = seeds.addresses.iter().copied().collect();
+        let mut queried: BTreeSet<SocketAddr> = seeds.addresses.iter().copied().collect();
         queried.insert(local);
         loop {
             for response in &report.responses {

@@ -10,6 +10,7 @@
 //!         id of a named node that has left its cluster while it owned no ranges
 //! ```
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,7 +25,6 @@ use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, GossipView};
 use helenus_internode::{Internode, RejectReason, Rejection};
 use helenus_platform::Platform;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, LOST_AND_FOUND};
 
 use crate::config::Config;
@@ -110,7 +110,7 @@ pub(crate) fn fence_peers(internode: &Internode, state: &ClusterState, view: &Go
         Some((host, Rejection { reason: Some(reason), text: fence.describe(host), epoch }))
     });
     let lost = state.lost_members.iter().filter_map(|host| state.members.get(host));
-    let mut lost: SortedSet<SocketAddr> = lost.map(|member| member.internode_address).collect();
+    let mut lost: BTreeSet<SocketAddr> = lost.map(|member| member.internode_address).collect();
     lost.retain(|address| {
         let mut users =
             state.members.active().filter(|member| member.internode_address == *address);

@@ -9,6 +9,7 @@
 //! No node therefore writes a new format while a member could still return to the old level.
 //! docs/decisions/0026-all-at-once-upgrade.md covers the failures.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,6 @@ use helenus_cluster::members::Member;
 use helenus_cluster::state::ClusterState;
 use helenus_internode::{BASE_LEVEL, Internode, Target};
 use helenus_platform::Platform;
-use helenus_platform::collections::SortedSet;
 use parking_lot::Mutex;
 
 use crate::config::Config;
@@ -79,7 +79,7 @@ pub(crate) async fn await_upgrade(
     while local.stage != UpgradeStage::Complete && internode.admission().local_fence().is_none() {
         // Every address may have changed. The seeds then learn the new ones, and pass them on.
         let seeds = messaging.resolve_seeds(config).await;
-        let mut targets = SortedSet::from_iter(seeds.addresses);
+        let mut targets = BTreeSet::from_iter(seeds.addresses);
         for status in statuses.iter().chain([&local]) {
             targets.extend(status.members.iter().map(|member| member.internode_address));
         }
@@ -129,7 +129,7 @@ fn required_members(state: &ClusterState, internode: &Internode) -> Vec<Member> 
     members
 }
 
-async fn query(internode: &Internode, targets: SortedSet<SocketAddr>) -> Vec<UpgradeStatus> {
+async fn query(internode: &Internode, targets: BTreeSet<SocketAddr>) -> Vec<UpgradeStatus> {
     let deadline = internode.deadline(STATUS_TIMEOUT);
     let mut calls = Vec::new();
     for address in targets {

@@ -1,5 +1,6 @@
 //! Startup of the internode listener, gossip and message dispatch.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +16,6 @@ use helenus_internode::{
     RejectReason, Rejection, Target, VerbRegistry,
 };
 use helenus_platform::Platform;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
 use helenus_telemetry::Registry;
@@ -216,7 +216,7 @@ impl Messaging {
     /// Fails if at least `peers_min` peers, and at least one, could not be authenticated or refused
     /// to authenticate this node in their last handshake.
     pub(crate) fn check_authenticated(&self, peers_min: usize) -> Result<(), OpenError> {
-        let mut reasons = SortedMap::new();
+        let mut reasons = BTreeMap::new();
         for connection in self.internode.connections() {
             if let Some(rejection) = connection.rejection
                 && rejection.reason == Some(RejectReason::Unauthenticated)

@@ -11,7 +11,6 @@ use helenus_frontend::serving::clock::{GuardedClock, ReportedClock, VOTERS_MIN};
 use helenus_gossip::{ClusterId, Conflict, ShadowReport};
 use helenus_internode::Target;
 use helenus_platform::Platform;
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::net::Network;
 use helenus_telemetry::Registry;
 
@@ -168,7 +167,7 @@ fn gossip_contacts(
 ) -> Vec<SocketAddr> {
     seeds.extend(peer_addresses(metadata));
     seeds.retain(|address| *address != local.internode);
-    seeds.sort_indirect();
+    seeds.sort();
     seeds.dedup();
     seeds.truncate(helenus_gossip::SEEDS_MAX);
     seeds

@@ -1,11 +1,11 @@
 //! Topology and status events for drivers, derived from the cluster metadata and gossip.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
 use cql_lite::wire::{Event, StatusChangeKind, TopologyChangeKind};
 use helenus_gossip::{GossipView, HostId};
-use helenus_platform::collections::SortedMap;
 use helenus_request::internal_clients::InternalClients;
 use helenus_transport::AddressTranslator;
 
@@ -24,12 +24,12 @@ pub fn visible_members<'a>(
     local_id: &HostId,
     state: &'a ClusterState,
     view: &GossipView,
-) -> SortedMap<SocketAddr, &'a Arc<Member>> {
+) -> BTreeMap<SocketAddr, &'a Arc<Member>> {
     let rank = |member: &Member| {
         let node = view.get(member.host_id)?;
         Some((node.up && node.address == Some(member.internode_address), node.generation))
     };
-    let mut by_address: SortedMap<SocketAddr, &Arc<Member>> = SortedMap::new();
+    let mut by_address: BTreeMap<SocketAddr, &Arc<Member>> = BTreeMap::new();
     for member in state.members.all() {
         let owns_ranges = matches!(
             member.state,
@@ -79,7 +79,7 @@ struct NotifiedNode {
 #[derive(Debug, Default)]
 pub(crate) struct NotifiedState {
     /// By client address, which is how events identify a node.
-    nodes: Option<SortedMap<SocketAddr, NotifiedNode>>,
+    nodes: Option<BTreeMap<SocketAddr, NotifiedNode>>,
     members: Arc<Members>,
 }
 
@@ -93,7 +93,7 @@ impl NotifiedState {
         state: &ClusterState,
         view: &GossipView,
     ) -> Vec<Event> {
-        let mut current = SortedMap::new();
+        let mut current = BTreeMap::new();
         for (address, member) in visible_members(local, local_id, state, view) {
             let host_id = member.host_id;
             let is_serving =

@@ -1,6 +1,7 @@
 //! Recovery from corrupt SSTables: salvages their readable blocks and repairs the lost token ranges
 //! from the other replicas.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,6 @@ use helenus_cluster::placement::{Placement, ReplicaNode, ReplicationFactors};
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::collections::{IndirectSort, SortedMap, SortedSet};
 use helenus_platform::runtime::Supervisor;
 use helenus_repair::streaming::{Purpose, StreamService};
 use helenus_repair::{RepairError, RepairService};
@@ -236,7 +236,7 @@ impl CorruptionRecovery {
     }
 
     async fn run_salvage(self: Arc<Self>, tasks: Supervisor) {
-        let mut failed_at = SortedMap::<PathBuf, (Duration, SalvageMode)>::new();
+        let mut failed_at = BTreeMap::<PathBuf, (Duration, SalvageMode)>::new();
         while !tasks.is_stopping() {
             let files = self.store.engine.integrity().corrupt_sstables();
             failed_at.retain(|path, _| files.iter().any(|file| file.path == *path));
@@ -293,7 +293,7 @@ impl CorruptionRecovery {
 
     async fn run_repair(self: Arc<Self>, tasks: Supervisor) {
         let engine = &self.store.engine;
-        let mut running = SortedMap::<TableId, Task>::new();
+        let mut running = BTreeMap::<TableId, Task>::new();
         let mut backoff = REPAIR_BACKOFF;
         while !tasks.is_stopping() {
             let mut has_failed = false;
@@ -360,8 +360,8 @@ impl CorruptionRecovery {
         if engine.has_pending_cleanup(table)? {
             return Ok(Some("the cleanup of the lost ranges".to_owned()));
         }
-        let mut by_sources = SortedMap::<(Vec<HostId>, bool), Vec<(Token, Token)>>::new();
-        let mut down = SortedSet::new();
+        let mut by_sources = BTreeMap::<(Vec<HostId>, bool), Vec<(Token, Token)>>::new();
+        let mut down = BTreeSet::new();
         let mut has_unreplicated = false;
         for range in
             split(&self.store.metadata, placement, &engine.integrity().incomplete_ranges(table))
@@ -369,7 +369,7 @@ impl CorruptionRecovery {
             let peers = range.peers.iter().map(|node| node.host_id);
             let mut sources: Vec<HostId> =
                 peers.filter(|host| self.locator.is_member_up(host)).collect();
-            sources.sort_indirect();
+            sources.sort();
             let mut available = sources.clone();
             available.retain(|host| self.repair.is_available(host));
             if !available.is_empty() && !range.may_miss_write(&placement.factors, &available) {

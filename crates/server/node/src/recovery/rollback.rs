@@ -7,6 +7,7 @@
 //! 2. catches up with the metadata log, and rejects client statements meanwhile;
 //! 3. waits until the recovery of incomplete ranges has repaired every table.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,6 @@ use helenus_coordinator::hints::Hints;
 use helenus_frontend::serving::CATCHING_UP;
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, DurableProgress, Internode, Rpc, Target, Verb, VerbRegistry};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::any_notified;
 use helenus_replica::ReplicaError;
@@ -93,7 +93,7 @@ pub struct RollbackRecovery {
     /// The highest metadata epoch that a peer has seen this node reach.
     pub seen_epoch: AtomicU64,
     /// The members whose record this run has checked.
-    pub checked: Mutex<SortedSet<HostId>>,
+    pub checked: Mutex<BTreeSet<HostId>>,
     /// Whether a rollback is known that `withdraw` has not handled yet.
     pub must_withdraw: Mutex<bool>,
 }
@@ -121,9 +121,9 @@ impl RollbackRecovery {
 
     /// Returns the peers that have not responded yet. Stale metadata may lack some, or have their
     /// former addresses.
-    fn unchecked_peers(&self) -> SortedMap<HostId, SocketAddr> {
+    fn unchecked_peers(&self) -> BTreeMap<HostId, SocketAddr> {
         let state = self.store.metadata.state();
-        let mut peers = SortedMap::new();
+        let mut peers = BTreeMap::new();
         for member in state.members.active() {
             peers.insert(member.host_id, member.internode_address);
         }
@@ -272,7 +272,7 @@ impl RollbackRecovery {
         }
         let state = self.store.metadata.state();
         let tracker = self.internode.progress();
-        let mut peers = SortedMap::new();
+        let mut peers = BTreeMap::new();
         for member in state.members.active() {
             peers.insert(member.host_id, tracker.reported_by(&member.host_id));
         }

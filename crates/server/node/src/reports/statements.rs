@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 
 use cql_lite::types::text::{parse_uuid, print_uuid};
-use helenus_platform::collections::IndirectSort;
 use helenus_platform::histogram::BucketCounts;
 use helenus_request::workload::{StatementStats, StatementStatsTable};
 use helenus_schema::Schema;
@@ -100,6 +99,6 @@ pub fn statement_summaries(schema: &Schema, table: &StatementStatsTable) -> Vec<
     let all = table.all();
     let mut summaries: Vec<_> =
         all.iter().filter_map(|stats| StatementSummary::new(schema, stats)).collect();
-    summaries.sort_indirect_by_key(|summary| Reverse(summary.total_micros));
+    summaries.sort_by_key(|summary| Reverse(summary.total_micros));
     summaries
 }

@@ -160,7 +160,7 @@ fn file_kind(path: &Path) -> String {
 #[test]
 fn corruption_of_any_file_is_reported_or_harmless() {
     let random = SeededRandom::new(77);
-    let mut outcomes_by_kind = helenus_platform::collections::SortedMap::new();
+    let mut outcomes_by_kind = std::collections::BTreeMap::new();
     let mut failures = Vec::new();
     for stopped_cleanly in [true, false] {
         let directory = populate(stopped_cleanly);

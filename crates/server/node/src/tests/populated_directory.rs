@@ -1,12 +1,12 @@
 //! A test data directory that contains every kind of file a node creates.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use helenus_backup::RestoreOptions;
 use helenus_cluster::metadata::Metadata;
 use helenus_jobs::task::Task;
-use helenus_platform::collections::SortedMap;
 
 use super::*;
 
@@ -42,9 +42,9 @@ pub(super) fn overwrite(disk: &FaultyDisk, path: &Path, bytes: &[u8]) {
 pub(super) struct PopulatedDirectory {
     pub(super) fixture: Fixture,
     /// The formatted rows of each table, in order.
-    pub(super) rows: SortedMap<&'static str, Vec<String>>,
+    pub(super) rows: BTreeMap<&'static str, Vec<String>>,
     /// The rows at the time of the snapshot.
-    pub(super) snapshot_rows: SortedMap<&'static str, Vec<String>>,
+    pub(super) snapshot_rows: BTreeMap<&'static str, Vec<String>>,
 }
 
 /// The tables in the directory.

@@ -2,13 +2,13 @@
 //!
 //! The columns for phases and options that Helenus lacks are null.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_jobs::activity::{Activity, ActivityState};
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_query::virtual_table::VirtualRow;
 use helenus_repair::streaming::StreamService;
 use helenus_repair::{KeyspaceRepair, RepairScope, RepairService};
@@ -67,7 +67,7 @@ pub(super) fn repairs(
     metadata: &Metadata,
 ) -> Vec<VirtualRow> {
     let cluster = metadata.state();
-    let mut sessions: SortedMap<_, SortedSet<(i64, u64)>> = SortedMap::new();
+    let mut sessions: BTreeMap<_, BTreeSet<(i64, u64)>> = BTreeMap::new();
     for job in service.job_reports() {
         let repair = (job.details.repair_id, job.details.keyspace_id);
         sessions.entry(repair).or_default().insert((job.started_at_micros, job.id));
@@ -212,5 +212,5 @@ fn endpoints<'a>(cluster: &ClusterState, hosts: impl Iterator<Item = &'a HostId>
         Some(member) => endpoint(member.internode_address),
         None => host.to_string(),
     };
-    texts(hosts.map(name).collect::<SortedSet<String>>())
+    texts(hosts.map(name).collect::<BTreeSet<String>>())
 }

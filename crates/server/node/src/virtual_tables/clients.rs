@@ -1,6 +1,7 @@
 //! `system_views.clients` and `system.prepared_statements`.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use helenus_schema::system::values::{Cell, boolean, inet, int, map, text};
 use helenus_transport::ClientState;
 
@@ -9,7 +10,7 @@ use super::{NodeVirtualTables, number};
 impl NodeVirtualTables {
     pub(super) fn clients(&self) -> Vec<Vec<Cell>> {
         let row = |client: ClientState| {
-            let options: SortedMap<&str, &str> =
+            let options: BTreeMap<&str, &str> =
                 client.options.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
             let option = |name| options.get(name).copied().and_then(text);
             vec![

@@ -1,8 +1,8 @@
 //! `system_views.gossip_info`: one row per endpoint, with Cassandra's columns.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use helenus_platform::collections::SortedMap;
 use helenus_schema::Table;
 use helenus_schema::system::values::{Cell, inet, int, text};
 
@@ -15,7 +15,7 @@ impl NodeVirtualTables {
         let state = self.metadata.state();
         let row = |node: GossipEndpoint| {
             let address: SocketAddr = node.address.parse().ok()?;
-            let mut cells: SortedMap<String, Cell> = SortedMap::new();
+            let mut cells: BTreeMap<String, Cell> = BTreeMap::new();
             for entry in node.states {
                 let name = entry.name.to_lowercase();
                 cells.insert(format!("{name}_version"), saturating_int(entry.version));

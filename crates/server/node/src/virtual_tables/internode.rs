@@ -3,8 +3,9 @@
 //! Cassandra's connections carry messages in one direction. Here a response uses the connection of
 //! its request, so both tables add up the connections that either side has opened.
 
+use std::collections::BTreeMap;
+
 use helenus_internode::{ConnectionInfo, ConnectionState, Direction};
-use helenus_platform::collections::SortedMap;
 use helenus_query::virtual_table::VirtualRow;
 use helenus_schema::Table;
 use helenus_schema::system::values::{inet, int, text};
@@ -14,7 +15,7 @@ use super::{NodeVirtualTables, named_row, number};
 impl NodeVirtualTables {
     pub(super) fn internode(&self, table: &Table, direction: Direction) -> Vec<VirtualRow> {
         let Some(peers) = self.coordinator.peers() else { return Vec::new() };
-        let mut by_address: SortedMap<_, SortedMap<&str, u64>> = SortedMap::new();
+        let mut by_address: BTreeMap<_, BTreeMap<&str, u64>> = BTreeMap::new();
         for connection in peers.internode.connections() {
             let totals = by_address.entry(connection.address).or_default();
             for (column, count) in counts(&connection, direction) {

@@ -12,8 +12,9 @@
 //!           8 to 11 the fields of the rows, 12 + 4c to 15 + 4c those of column c
 //! ```
 
+use std::collections::BTreeMap;
+
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::SortedMap;
 
 use super::super::data_block::read_deletion;
 use super::column::put_kinds;
@@ -103,7 +104,7 @@ pub(crate) fn upgrade(content: Slice) -> Result<Slice, CodecError> {
 }
 
 /// The kind of the row in each shape, and of each column's cell.
-type ShapeKinds = (Vec<u8>, SortedMap<u32, Vec<u8>>);
+type ShapeKinds = (Vec<u8>, BTreeMap<u32, Vec<u8>>);
 
 fn read_shapes(reader: &mut Reader<'_>, entry_count: usize) -> Result<ShapeKinds, CodecError> {
     let invalid = CodecError { offset: 0, expected: "invalid row shape" };

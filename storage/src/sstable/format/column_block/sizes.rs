@@ -8,8 +8,9 @@
 //!
 //! The section is empty if every block was stored as rows.
 
+use std::collections::BTreeMap;
+
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::SortedMap;
 
 use crate::model::ColumnId;
 
@@ -27,7 +28,7 @@ pub struct ColumnSizes {
     /// Static rows, deletions and the structure of the blocks.
     pub other_bytes: u64,
     /// The cells of each regular column.
-    pub columns: SortedMap<ColumnId, u64>,
+    pub columns: BTreeMap<ColumnId, u64>,
     /// The rows in the blocks. Release 0.10 did not record it.
     pub rows: u64,
 }

@@ -9,10 +9,10 @@
 //!                       | a Zstandard dictionary alone, as release 0.10 wrote it
 //! ```
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::collections::SortedMap;
 use zstd::zstd_safe::{CParameter, DDict, DictAttachPref, ParamSwitch};
 
 use super::super::codec::{
@@ -144,7 +144,7 @@ pub(crate) struct TextCompressor {
     /// Whether any text has needed `dictionary`.
     is_dictionary_used: bool,
     /// Empty if the table has chosen a codec.
-    columns: SortedMap<ColumnId, ColumnCodec>,
+    columns: BTreeMap<ColumnId, ColumnCodec>,
     /// The encoded symbol tables, and their number.
     symbol_tables: Vec<u8>,
     symbol_table_count: u8,

@@ -1,5 +1,6 @@
 //! Invariant checks before, during and after the fault phase.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,6 @@ use bytes::Bytes;
 use cql_lite::wire::Consistency;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::ClusterId;
-use helenus_platform::collections::{SortedMap, SortedSet};
 
 use super::indexed_table::IndexedTable;
 use super::oracle::Guarantee;
@@ -37,10 +37,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct MetadataHistory {
     cluster_id: Option<ClusterId>,
-    by_epoch: SortedMap<u64, Bytes>,
+    by_epoch: BTreeMap<u64, Bytes>,
     newest: Option<Arc<ClusterState>>,
     /// Each node's state at the last comparison.
-    last_seen: SortedMap<usize, Arc<ClusterState>>,
+    last_seen: BTreeMap<usize, Arc<ClusterState>>,
 }
 
 impl Simulation {
@@ -378,7 +378,7 @@ impl Simulation {
     /// be empty at once.
     fn await_empty_queues(&self) -> Result<(), String> {
         let deadline = self.now() + QUEUE_DRAIN_TIMEOUT;
-        let mut drained = SortedSet::new();
+        let mut drained = BTreeSet::new();
         loop {
             let mut undrained = Vec::new();
             for machine in self.cluster.machines.iter().filter(|machine| machine.is_member()) {

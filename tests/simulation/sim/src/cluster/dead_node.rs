@@ -6,6 +6,7 @@
 //! The required ranges are derived from the ring alone, and not from the code that the jobs use to
 //! choose their replicas. A range that moves is exempt, because its movement may need the dead node.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
@@ -20,7 +21,6 @@ use helenus_consensus::Ballot;
 use helenus_consensus::message::Role;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_schema::Table;
 use helenus_storage::model::{KeyspaceId, MutationRef, TableId, Token, TokenRanges};
 use helenus_storage::sstable::murmur3_token;
@@ -129,9 +129,9 @@ struct OutageCheck<'a> {
     start_epoch: u64,
     start_micros: i64,
     /// The partitions of [`TABLE`] whose deletion was acknowledged, with their keyspaces.
-    deleted: SortedSet<(&'static str, u64)>,
+    deleted: BTreeSet<(&'static str, u64)>,
     /// The last attempt at each admin command, by its node and its text.
-    commands: SortedMap<(usize, String), Option<CommandOutcome>>,
+    commands: BTreeMap<(usize, String), Option<CommandOutcome>>,
 }
 
 impl Simulation {
@@ -152,8 +152,8 @@ impl Simulation {
             dead: self.host_id(node)?,
             start_epoch: self.newest_state()?.epoch,
             start_micros: self.cluster.clock.wall_micros(),
-            deleted: SortedSet::new(),
-            commands: SortedMap::new(),
+            deleted: BTreeSet::new(),
+            commands: BTreeMap::new(),
         };
         check.run().map_err(|error| format!("while node {node} is down, {error}"))?;
         self.count("outages for a whole run", 1);
@@ -319,7 +319,7 @@ impl OutageCheck<'_> {
         keyspace: KeyspaceId,
         placement: &Placement,
     ) -> Result<TokenRanges, String> {
-        let mut with_quorum = SortedMap::new();
+        let mut with_quorum = BTreeMap::new();
         for other in state.user_keyspaces() {
             let available = Availability::new(state, &other.name, self.dead)?;
             with_quorum.insert(other.id, available.with_quorum);
@@ -523,7 +523,7 @@ impl OutageCheck<'_> {
     }
 
     /// Describes what the nodes' tasks are waiting for.
-    fn waits(&self) -> SortedSet<String> {
+    fn waits(&self) -> BTreeSet<String> {
         let nodes = self.simulation.serving_nodes();
         let tasks = nodes.flat_map(|(_, node)| node.task_registry().list());
         let running = tasks.filter(|task| !task.state.is_finished());

@@ -4,10 +4,9 @@
 //! either checked or counted as exempt in [`HintCoverage`]. Repair has no exemptions; see
 //! `replicas.rs`.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
-
-use helenus_platform::collections::SortedMap;
 
 use super::Simulation;
 use super::oracle::{Timestamp, Write};
@@ -38,7 +37,7 @@ pub(crate) struct AcknowledgedWrite {
 }
 
 /// The minimum timestamp required, by node and key.
-type RequiredWrites = SortedMap<usize, SortedMap<u64, Timestamp>>;
+type RequiredWrites = BTreeMap<usize, BTreeMap<u64, Timestamp>>;
 
 impl Simulation {
     pub(super) fn await_hint_convergence(&self) -> Result<(), String> {

@@ -4,9 +4,9 @@
 //! no read repair, so stale replicas stay stale.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use cql_lite::wire::Rows;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use helenus_storage::sstable::murmur3_token;
 
@@ -55,7 +55,7 @@ type Clustering = Option<(u64, Reverse<u64>)>;
 /// A column's name, and the map key or zero.
 type CellName = (&'static str, u64);
 /// The live values of a row, including its keys and static cells.
-type Row = SortedMap<CellName, u64>;
+type Row = BTreeMap<CellName, u64>;
 type Predicate = Box<dyn Fn(&Row) -> bool + Send>;
 
 /// An idempotent write.
@@ -92,7 +92,7 @@ pub struct IndexedTable {
     /// Without indexes, `LIKE` is invalid. With them, `ORDER BY` and `IN` on the partition key are.
     has_indexes: bool,
     /// The value and expiration time of each cell.
-    cells: SortedMap<(PartitionKey, Clustering, CellName), (u64, i32)>,
+    cells: BTreeMap<(PartitionKey, Clustering, CellName), (u64, i32)>,
     timestamp: i64,
 }
 
@@ -115,7 +115,7 @@ impl IndexedTable {
             keyspace,
             name,
             has_indexes,
-            cells: SortedMap::new(),
+            cells: BTreeMap::new(),
             timestamp: 0,
         }
     }
@@ -246,11 +246,11 @@ impl IndexedTable {
     /// Returns the live rows of each partition. A partition with only static cells has one row,
     /// without clustering values.
     fn scan(&self, now: i32) -> Vec<(PartitionKey, Vec<Row>)> {
-        let mut partitions = SortedMap::<_, SortedMap<Clustering, Row>>::new();
+        let mut partitions = BTreeMap::<_, BTreeMap<Clustering, Row>>::new();
         for ((key, row, name), (value, _)) in self.cells.iter().filter(|(_, cell)| now < cell.1) {
             partitions.entry(*key).or_default().entry(*row).or_default().insert(*name, *value);
         }
-        let partition = |(key, mut rows): (PartitionKey, SortedMap<Clustering, Row>)| {
+        let partition = |(key, mut rows): (PartitionKey, BTreeMap<Clustering, Row>)| {
             let mut shared = rows.remove(&None).unwrap_or_default();
             shared.extend([(("p", 0), key.p), (("q", 0), key.q)]);
             let complete = |(clustering, mut row): (Clustering, Row)| {

@@ -4,10 +4,9 @@
 //! for linearizability", 2017). It uses only what clients observe. Its cost is exponential in the
 //! number of writes with an unknown outcome on one partition.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use cql_lite::wire::{Consistency, ErrorBody, Rows};
-use helenus_platform::collections::SortedMap;
 
 use super::transaction::{Outcome, Partition, Transaction};
 use crate::SimCluster;
@@ -39,7 +38,7 @@ impl Operation {
 /// The transactions that clients have invoked, by partition key.
 #[derive(Debug, Default)]
 pub struct History {
-    partitions: SortedMap<u64, Vec<Operation>>,
+    partitions: BTreeMap<u64, Vec<Operation>>,
     /// Orders invocations and completions. Simulated time may not advance between them.
     logical_time: u64,
 }

@@ -3,11 +3,11 @@
 //! A stream or repair that has ended must keep its status. After the faults, every table must be
 //! readable, and no stream or repair may be shown as running for ever.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::runtime::Runtime;
 
 use super::Simulation;
@@ -30,7 +30,7 @@ const OTHER_TABLES: [&str; 9] = [
 ];
 
 /// The status of a node's streams and repairs, by table and id.
-type Activities = SortedMap<(&'static str, Vec<u8>), String>;
+type Activities = BTreeMap<(&'static str, Vec<u8>), String>;
 
 fn has_ended(status: &str) -> bool {
     matches!(status, "success" | "failure" | "skipped")
@@ -97,8 +97,7 @@ impl Simulation {
         for node in self.members() {
             let description = format!("the virtual tables of node {node}");
             let read = || read_tables(self.workload_context(), node);
-            let shown: SortedSet<_> =
-                self.retry_until_ok(&description, read)?.into_keys().collect();
+            let shown: BTreeSet<_> = self.retry_until_ok(&description, read)?.into_keys().collect();
             self.retry_until_ok(&description, || {
                 let (reading, shown) = (read(), shown.clone());
                 async move {

@@ -1,5 +1,6 @@
 //! Causes incidents, handles them as an operator would, and waits until the cluster has recovered.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,7 +15,6 @@ use helenus_cluster::raft::Role as RaftRole;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_node::Node;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::random::Random;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
@@ -37,9 +37,9 @@ pub(super) type CommandOutcome = Arc<OnceLock<Result<Value, String>>>;
 #[derive(Default)]
 pub(super) struct Inventory {
     /// The machines that must be normal members once the current incident is over.
-    members: SortedSet<usize>,
+    members: BTreeSet<usize>,
     /// The machines whose node may stop because it is no longer a member.
-    pub(super) evicted: SortedSet<usize>,
+    pub(super) evicted: BTreeSet<usize>,
     /// Whether a replica is lost, or the replication factor is too low to lose one.
     pub(super) is_degraded: bool,
     /// The replacement by name whose former owner has yet to be fenced.
@@ -459,7 +459,7 @@ impl Simulation {
     /// Checks that exactly the expected machines are members, and that all of them agree.
     fn check_membership(&self) -> Result<(), String> {
         let newest = self.newest_state()?;
-        let mut expected = SortedSet::new();
+        let mut expected = BTreeSet::new();
         for number in &self.inventory.members {
             let node = self.cluster.machines[*number].node();
             let node = node.ok_or_else(|| format!("node {number} is not serving"))?;
@@ -475,7 +475,7 @@ impl Simulation {
             expected.insert((node.identity().host_id, MemberState::Normal));
         }
         let actual = newest.members.active().map(|member| (member.host_id, member.state));
-        match actual.collect::<SortedSet<_>>() {
+        match actual.collect::<BTreeSet<_>>() {
             actual if actual == expected => Ok(()),
             actual => Err(format!("the members are {actual:?} instead of {expected:?}")),
         }

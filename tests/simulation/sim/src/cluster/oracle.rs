@@ -6,9 +6,8 @@
 //! timed out or lost its connection is indeterminate: it may appear at any time until a newer one
 //! raises the floor.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-
-use helenus_platform::collections::{SortedMap, SortedSet};
 
 use super::Workload;
 use super::hints::AcknowledgedWrite;
@@ -42,7 +41,7 @@ pub(crate) struct Write {
 #[derive(Debug, Default)]
 struct KeyState {
     /// Every write that started and was not definitely rejected.
-    writes: SortedMap<Timestamp, Value>,
+    writes: BTreeMap<Timestamp, Value>,
     /// Newest timestamp guaranteed on a quorum, or zero.
     floor: Timestamp,
     /// Newest timestamp guaranteed on at least one replica.
@@ -90,23 +89,23 @@ struct CounterState {
 #[derive(Clone, Debug)]
 pub(crate) struct ReadStart {
     guarantee: Guarantee,
-    floors: SortedMap<u64, Timestamp>,
+    floors: BTreeMap<u64, Timestamp>,
     loss_count: u64,
 }
 
 /// The oracle of one simulation.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
-    keys: SortedMap<u64, KeyState>,
+    keys: BTreeMap<u64, KeyState>,
     /// Every timestamp issued.
-    timestamps: SortedSet<Timestamp>,
-    counters: SortedMap<u64, CounterState>,
+    timestamps: BTreeSet<Timestamp>,
+    counters: BTreeMap<u64, CounterState>,
     /// Logged batches with an unknown outcome. Each must end up fully applied or not at all.
     unknown_batches: Vec<Write>,
     /// Created tables, and whether a drop has started.
-    tables: SortedMap<String, bool>,
+    tables: BTreeMap<String, bool>,
     /// Columns that were added to tables.
-    columns: SortedSet<(String, String)>,
+    columns: BTreeSet<(String, String)>,
     /// Whether writes acknowledged below QUORUM may be lost because their replica is replaced.
     ignore_weak_acks: bool,
     /// Number of times that a replica's data was lost, or had been restored after a loss.
@@ -119,7 +118,7 @@ pub(crate) struct Oracle {
     pub(crate) changes: super::workload::changes::Changes,
     pub(crate) views: super::view_model::ViewModel,
     pub(crate) records: super::workload::records::Records,
-    pub(crate) progress: SortedMap<Workload, Progress>,
+    pub(crate) progress: BTreeMap<Workload, Progress>,
     /// Clients send nothing before this time, because the nodes would give it a wrong timestamp.
     pub(crate) clients_paused_until: Duration,
     pub(crate) acknowledged_writes: Vec<AcknowledgedWrite>,
@@ -557,7 +556,7 @@ mod tests {
         oracle.begin(&newer);
         oracle.mark_batch_unknown(batch);
         for (second, violations) in [(value("b"), 0), (value("c"), 0), (None, 1)] {
-            let rows = SortedMap::from([(1, value("a")), (2, second)]);
+            let rows = BTreeMap::from([(1, value("a")), (2, second)]);
             assert_eq!(oracle.partial_batches(|key| vec![rows[&key].clone()]).len(), violations);
         }
     }

@@ -3,7 +3,8 @@
 //! Each row is written once. A row whose write has an unknown outcome may appear at any time, even
 //! after a TRUNCATE, because its coordinator may have been paused until then.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use helenus_platform::random::Random;
 use helenus_schema::Schema;
 
@@ -37,13 +38,13 @@ pub(crate) struct PrivateTable {
     name: String,
     /// Non-key columns known to exist, in the order they were added.
     columns: Vec<String>,
-    rows: SortedMap<u64, Row>,
+    rows: BTreeMap<u64, Row>,
 }
 
 impl PrivateTable {
     /// Creates the state for a new table with columns `k` and `v`.
     pub(crate) fn new(name: String) -> Self {
-        PrivateTable { name, columns: vec!["v".to_owned()], rows: SortedMap::new() }
+        PrivateTable { name, columns: vec!["v".to_owned()], rows: BTreeMap::new() }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -119,7 +120,7 @@ impl PrivateTable {
     pub(crate) fn observe(
         &mut self,
         selected_key: Option<u64>,
-        rows: &SortedMap<u64, Cells>,
+        rows: &BTreeMap<u64, Cells>,
         is_monotonic: bool,
     ) -> Vec<String> {
         let (table, width) = (&self.name, self.columns.len());
@@ -172,7 +173,7 @@ mod tests {
         table
     }
 
-    fn rows(keys: &[u64]) -> SortedMap<u64, Cells> {
+    fn rows(keys: &[u64]) -> BTreeMap<u64, Cells> {
         keys.iter().map(|key| (*key, vec![Some("a".to_owned())])).collect()
     }
 
@@ -218,12 +219,12 @@ mod tests {
         let old = vec![cell("a"), None, None];
         let new = vec![cell("b"), None, cell("b")];
         assert_eq!(
-            table.observe(None, &SortedMap::from([(1, old.clone()), (4, new)]), true).len(),
+            table.observe(None, &BTreeMap::from([(1, old.clone()), (4, new)]), true).len(),
             0
         );
         let incomplete = vec![cell("b"), None, None];
         assert_eq!(
-            table.observe(None, &SortedMap::from([(1, old), (4, incomplete)]), true).len(),
+            table.observe(None, &BTreeMap::from([(1, old), (4, incomplete)]), true).len(),
             1
         );
     }

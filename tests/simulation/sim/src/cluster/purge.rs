@@ -2,11 +2,11 @@
 //!
 //! The harness never synchronizes replicas first. The nodes decide whether a tombstone may go.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use helenus_admin::Repair;
 use helenus_node::Node;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::Random;
 use helenus_storage::model::{Deletion, PartitionHeader, Token};
 use helenus_storage::{Budget, ScanOptions, SpanSink, TableSpan};
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The partitions of a table for which a node stores anything, including tombstones.
 #[derive(Default)]
-pub(super) struct StoredPartitions(pub(super) SortedSet<Vec<u8>>);
+pub(super) struct StoredPartitions(pub(super) BTreeSet<Vec<u8>>);
 
 impl StoredPartitions {
     pub(super) fn scan(node: &Node, keyspace: &str, table: &str) -> Option<StoredPartitions> {
@@ -61,7 +61,7 @@ impl Simulation {
         let scan = |(_, node): (usize, Node)| {
             Some((node.identity().host_id, StoredPartitions::scan(&node, "sim", "cold")?))
         };
-        let stored: SortedMap<_, _> = self.serving_nodes().filter_map(scan).collect();
+        let stored: BTreeMap<_, _> = self.serving_nodes().filter_map(scan).collect();
         let (ownership, oracle) = (self.current_ownership()?, locked(&self.oracle));
         let is_purged = |key: &u64| {
             let (partition, replicas) = (key / ROWS_PER_PARTITION, ownership.replicas(*key));

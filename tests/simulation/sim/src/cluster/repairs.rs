@@ -1,8 +1,8 @@
 //! The promise of a recorded repair: every replica holds what any replica held at its start.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::murmur3;
 use helenus_storage::model::Token;
 
@@ -22,7 +22,7 @@ pub(super) struct RepairCheck {
     period: Option<(u64, u64)>,
     /// For each key and version, the latest repair start of the replica when it was seen there. A
     /// repair with a later time started afterwards, whatever the clocks show.
-    writes: SortedMap<(u64, Timestamp), i64>,
+    writes: BTreeMap<(u64, Timestamp), i64>,
 }
 
 impl Simulation {

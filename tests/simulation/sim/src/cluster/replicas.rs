@@ -1,11 +1,11 @@
 //! Invariants on each replica's own data. The checks read the storage engines directly, at one
 //! instant, so they trigger no read repair and can run during faults.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
 use helenus_node::Node;
-use helenus_platform::collections::SortedMap;
 use helenus_storage::model::{Entry, PartitionBound, PartitionKey, RowRef, counter};
 use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, Sink};
 
@@ -25,8 +25,8 @@ const REPORTED_MAX: usize = 5;
 #[derive(Default)]
 pub(super) struct LocalData {
     pub(super) node: usize,
-    pub(super) rows: SortedMap<u64, (Timestamp, String)>,
-    counters: SortedMap<u64, i64>,
+    pub(super) rows: BTreeMap<u64, (Timestamp, String)>,
+    counters: BTreeMap<u64, i64>,
     /// Whether all of it would survive a power loss.
     pub(super) is_durable: bool,
     /// The partition being read.
@@ -100,7 +100,7 @@ impl Sink for LocalData {
 /// The data of the serving nodes, and the newest ownership that any node has applied.
 pub(super) struct Replicas {
     ownership: Ownership,
-    data: SortedMap<HostId, LocalData>,
+    data: BTreeMap<HostId, LocalData>,
 }
 
 impl Replicas {

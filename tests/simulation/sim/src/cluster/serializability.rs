@@ -5,10 +5,8 @@
 //! list gives the order of its writers, and every read names the version that it saw. The history
 //! is strictly serializable if these dependencies and the real-time order have no cycle.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::{self, Write as _};
-
-use helenus_platform::collections::{SortedMap, SortedSet};
 
 /// Identifies a transaction by its position in the [`History`]. It is also the appended element.
 pub(crate) type TransactionId = usize;
@@ -170,7 +168,7 @@ impl<K: Copy + Ord + fmt::Display> History<K> {
 
     /// Describes the anomalies. Lost and partial writes show only in keys that were read later.
     pub(crate) fn violations(&self) -> Vec<String> {
-        let mut orders: SortedMap<K, (TransactionId, &[TransactionId])> = SortedMap::new();
+        let mut orders: BTreeMap<K, (TransactionId, &[TransactionId])> = BTreeMap::new();
         for (id, key, list) in self.reads() {
             let longest = orders.entry(key).or_insert((id, list));
             if list.len() > longest.1.len() {
@@ -178,7 +176,7 @@ impl<K: Copy + Ord + fmt::Display> History<K> {
             }
         }
         let mut violations = Vec::new();
-        let mut reported_keys = SortedSet::new();
+        let mut reported_keys = BTreeSet::new();
         for (id, key, list) in self.reads() {
             if let Err(violation) = self.check_read(id, key, list, orders[&key])
                 && reported_keys.insert(key)
@@ -191,7 +189,7 @@ impl<K: Copy + Ord + fmt::Display> History<K> {
             violations.truncate(REPORTED_MAX);
             return violations;
         }
-        let orders: SortedMap<_, _> =
+        let orders: BTreeMap<_, _> =
             orders.into_iter().map(|(key, (_, list))| (key, list)).collect();
         let commit_times = self.commit_times();
         violations.extend(self.missing_appends(&commit_times).into_iter().take(REPORTED_MAX));
@@ -252,8 +250,8 @@ impl<K: Copy + Ord + fmt::Display> History<K> {
 
     /// Returns the transactions whose appends took effect, each with the time at which a client
     /// first knew that.
-    fn commit_times(&self) -> SortedMap<TransactionId, u64> {
-        let mut times = SortedMap::new();
+    fn commit_times(&self) -> BTreeMap<TransactionId, u64> {
+        let mut times = BTreeMap::new();
         for (id, transaction) in self.transactions.iter().enumerate() {
             if transaction.outcome == Outcome::Committed {
                 times.insert(id, transaction.completed);
@@ -271,8 +269,8 @@ impl<K: Copy + Ord + fmt::Display> History<K> {
 
     /// Describes the appends that are absent from the last read of their key, although it started
     /// after their transaction was known to have committed.
-    fn missing_appends(&self, commit_times: &SortedMap<TransactionId, u64>) -> Vec<String> {
-        let last_reads: SortedMap<_, _> =
+    fn missing_appends(&self, commit_times: &BTreeMap<TransactionId, u64>) -> Vec<String> {
+        let last_reads: BTreeMap<_, _> =
             self.reads().map(|(id, key, list)| (key, (id, list))).collect();
         let mut violations = Vec::new();
         for (id, commit_time) in commit_times {
@@ -294,8 +292,8 @@ impl<K: Copy + Ord + fmt::Display> History<K> {
 
     fn dependencies(
         &self,
-        orders: &SortedMap<K, &[TransactionId]>,
-        commit_times: &SortedMap<TransactionId, u64>,
+        orders: &BTreeMap<K, &[TransactionId]>,
+        commit_times: &BTreeMap<TransactionId, u64>,
     ) -> Graph<K> {
         let mut graph = Graph(vec![Vec::new(); self.transactions.len()]);
         for (key, order) in orders {
@@ -304,7 +302,7 @@ impl<K: Copy + Ord + fmt::Display> History<K> {
             }
         }
         // An append that no read returned follows the longest read, in an unknown position.
-        let mut unread_appends: SortedMap<K, Vec<TransactionId>> = SortedMap::new();
+        let mut unread_appends: BTreeMap<K, Vec<TransactionId>> = BTreeMap::new();
         for id in commit_times.keys() {
             for key in &self.transactions[*id].appends {
                 let Some(order) = orders.get(key).filter(|order| !order.contains(id)) else {
@@ -333,7 +331,7 @@ impl<K: Copy + Ord + fmt::Display> History<K> {
 
     /// Adds the transitive reduction of the real-time order.
     fn add_real_time_order(&self, graph: &mut Graph<K>) {
-        let mut events = SortedMap::new();
+        let mut events = BTreeMap::new();
         for (id, transaction) in self.transactions.iter().enumerate() {
             events.insert(transaction.invoked, id);
             if matches!(transaction.outcome, Outcome::Committed | Outcome::ConditionNotMet) {

@@ -8,9 +8,8 @@
 //! While a view awaits a refill, it promises only acknowledged writes. The rows that it must return
 //! then follow from the newest acknowledged versions, and those that it may return from the floors.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-
-use helenus_platform::collections::{SortedMap, SortedSet};
 
 use super::oracle::Timestamp;
 
@@ -25,9 +24,9 @@ pub(super) const CREATE_TABLE: &str = "CREATE TABLE sim.items \
 /// The primary key of a base row: `p` and `c`.
 pub(super) type RowId = (u64, u64);
 /// The values of `k` and `v` of the live rows that a read of the base table returned.
-pub(super) type BaseRows = SortedMap<RowId, (Option<u64>, Option<u64>)>;
+pub(super) type BaseRows = BTreeMap<RowId, (Option<u64>, Option<u64>)>;
 /// The values of `v` in a view, by its partition key and the base row.
-pub(super) type ViewRows = SortedMap<(u64, RowId), Option<u64>>;
+pub(super) type ViewRows = BTreeMap<(u64, RowId), Option<u64>>;
 
 /// The definition of a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,7 +144,7 @@ struct Version {
 
 #[derive(Debug)]
 struct Cell {
-    versions: SortedMap<Timestamp, Version>,
+    versions: BTreeMap<Timestamp, Version>,
     floor: Timestamp,
     /// The newest acknowledged version. It is at most `floor`.
     acknowledged: Timestamp,
@@ -164,29 +163,29 @@ pub(super) struct ReadStart {
 #[derive(Debug)]
 pub(crate) struct ViewModel {
     cells: Vec<Cell>,
-    acknowledged: SortedSet<Timestamp>,
+    acknowledged: BTreeSet<Timestamp>,
     /// While a truncation is in flight, the writes that were acknowledged before it.
-    truncating: Option<SortedSet<Timestamp>>,
+    truncating: Option<BTreeSet<Timestamp>>,
     /// Number of completed truncations. A request that overlaps one proves nothing.
     pub(super) truncations: u64,
     /// The names of the views that clients read, oldest first.
     pub(super) views: Vec<(String, Shape)>,
     /// Additions to [`Report::events`](super::Report::events).
-    pub(super) events: SortedMap<&'static str, u64>,
+    pub(super) events: BTreeMap<&'static str, u64>,
 }
 
 impl Default for ViewModel {
     fn default() -> Self {
         let unwritten = Version { value: None, expires_at: i32::MAX };
         let new_cell =
-            |_| Cell { versions: SortedMap::from([(0, unwritten)]), floor: 0, acknowledged: 0 };
+            |_| Cell { versions: BTreeMap::from([(0, unwritten)]), floor: 0, acknowledged: 0 };
         ViewModel {
             cells: all_rows().flat_map(|_| Column::ALL).map(new_cell).collect(),
-            acknowledged: SortedSet::new(),
+            acknowledged: BTreeSet::new(),
             truncating: None,
             truncations: 0,
             views: Vec::new(),
-            events: SortedMap::new(),
+            events: BTreeMap::new(),
         }
     }
 }

@@ -10,6 +10,7 @@ mod transactions;
 mod unique_keys;
 pub(super) mod views;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,7 +19,6 @@ use std::time::Duration;
 use cql_lite::types::serialization::list_elements;
 use cql_lite::wire::{Consistency, ErrorKind, Rows};
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::net::{SimHost, SimNetwork};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::{Runtime, SimRuntime};
@@ -164,7 +164,7 @@ pub(super) fn bigint(bytes: Option<&[u8]>) -> Option<u64> {
 }
 
 /// Collects values by key from rows of `p, c, v` or `k, v`.
-fn read_rows(rows: &Rows, values: &mut SortedMap<u64, Value>) {
+fn read_rows(rows: &Rows, values: &mut BTreeMap<u64, Value>) {
     for row in rows.iter() {
         let (key, value) = match row[..] {
             [p, c, v] => (bigint(p).zip(bigint(c)).map(|(p, c)| p * ROWS_PER_PARTITION + c), v),
@@ -519,8 +519,8 @@ impl ClientTask {
         &mut self,
         text: &str,
         consistency: Consistency,
-    ) -> Result<SortedMap<u64, Value>, QueryError> {
-        let (mut values, mut state) = (SortedMap::new(), None::<Vec<u8>>);
+    ) -> Result<BTreeMap<u64, Value>, QueryError> {
+        let (mut values, mut state) = (BTreeMap::new(), None::<Vec<u8>>);
         loop {
             let page = Some((PAGE_ROWS, state.as_deref()));
             let rows =
@@ -633,8 +633,8 @@ impl Inspector {
     pub(crate) async fn read_all_rows(
         &mut self,
         consistency: Consistency,
-    ) -> Result<SortedMap<u64, Value>, String> {
-        let mut values: SortedMap<u64, Value> = (0..KEYS).map(|key| (key, None)).collect();
+    ) -> Result<BTreeMap<u64, Value>, String> {
+        let mut values: BTreeMap<u64, Value> = (0..KEYS).map(|key| (key, None)).collect();
         for p in 0..PARTITIONS {
             let text = format!("SELECT p, c, v FROM sim.rows WHERE p = {p}");
             read_rows(&self.execute(&text, consistency).await?, &mut values);
@@ -649,8 +649,8 @@ impl Inspector {
     pub(crate) async fn read_counters(
         &mut self,
         consistency: Consistency,
-    ) -> Result<SortedMap<u64, i64>, String> {
-        let mut values = SortedMap::new();
+    ) -> Result<BTreeMap<u64, i64>, String> {
+        let mut values = BTreeMap::new();
         for counter in 0..COUNTERS {
             let text = format!("SELECT n FROM sim.counts WHERE k = {counter}");
             let rows = self.execute(&text, consistency).await?;

@@ -295,11 +295,11 @@ fn encode_frame(message: &[u8]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::future::poll_fn;
     use std::net::IpAddr;
 
     use helenus_platform::clock::ManualClock;
-    use helenus_platform::collections::SortedMap;
     use helenus_platform::net::{SimNetwork, write_all};
     use helenus_platform::runtime::SimRuntime;
 
@@ -375,7 +375,7 @@ mod tests {
     fn reorders_and_duplicates_without_loss() {
         let sent: Vec<u8> = (0..REQUESTS).collect();
         assert_eq!(arrival_order(false, Verb::Mutation), sent);
-        let mut deliveries: SortedMap<u8, u32> = SortedMap::new();
+        let mut deliveries: BTreeMap<u8, u32> = BTreeMap::new();
         let arrived = arrival_order(true, Verb::Mutation);
         arrived.iter().for_each(|number| *deliveries.entry(*number).or_default() += 1);
         assert!(!arrived.is_sorted() && deliveries.len() == sent.len());

@@ -6,8 +6,9 @@
 //!
 //! Only records that a node stores are deducted, and no more of them than the faults explain.
 
+use std::collections::BTreeSet;
+
 use helenus_node::Node;
-use helenus_platform::collections::SortedSet;
 use helenus_schema::cdc::{CdcRole, StreamColumn};
 use helenus_storage::model::counter::{self, SHARD_BYTES};
 use helenus_storage::model::{ColumnId, Entry, PartitionBound, PartitionKey, RowRef, TableId};
@@ -70,7 +71,7 @@ fn deduct_finished_streams(sample: &mut Sample, table: &str, hosts: &[Vec<u8>], 
 
 /// Counts the records beyond the first of each host.
 fn count_repetitions<T: Ord>(hosts: &[T]) -> u64 {
-    let distinct: SortedSet<&T> = hosts.iter().collect();
+    let distinct: BTreeSet<&T> = hosts.iter().collect();
     (hosts.len() - distinct.len()) as u64
 }
 

@@ -1,10 +1,10 @@
 //! Measures everything that the nodes and the repository store, and finds what keeps growing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::Disk;
 use helenus_replica::local_tables;
 
@@ -22,7 +22,7 @@ const FIXED_LIMITS: [(&str, u64); 2] = [(MANIFEST, 2 << 20), ("RUNS", 8 << 10)];
 const SPARES_MAX: usize = 2;
 
 /// The value of each quantity, summed over the nodes. An absent one is zero.
-pub(super) type Sample = SortedMap<String, u64>;
+pub(super) type Sample = BTreeMap<String, u64>;
 
 /// The samples of a run, with their rounds.
 #[derive(Default)]
@@ -55,7 +55,7 @@ impl History {
         growing
     }
 
-    fn names(&self) -> SortedSet<&String> {
+    fn names(&self) -> BTreeSet<&String> {
         self.0.iter().flat_map(|(_, sample)| sample.keys()).collect()
     }
 
@@ -78,7 +78,7 @@ pub(super) fn measure(
         let local = local_tables::ALL.iter().map(|table| (table.id, table.name.to_owned()));
         let shared = schema.tables().values();
         let shared = shared.map(|table| (table.id, format!("{}.{}", table.keyspace, table.name)));
-        let mut tables = SortedMap::new();
+        let mut tables = BTreeMap::new();
         for (id, name) in local.chain(shared) {
             let Some(stats) = node.engine().statistics().table_stats(id) else { continue };
             *sample.entry(format!("rows of {name}")).or_default() += stats.rows;

@@ -3,11 +3,11 @@
 //! Most keys are written once and then expire or are deleted, so whatever remains of them
 //! accumulates. Every table has the columns `id` and `v`, and `v` never decreases.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use cql_lite::wire::Consistency;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 
 use super::{NODES, Plan, ROUND};
@@ -41,7 +41,7 @@ pub(super) struct Workload<'a> {
     plan: &'a Plan,
     series: String,
     /// The rows of each table by id.
-    tables: SortedMap<String, SortedMap<i64, Row>>,
+    tables: BTreeMap<String, BTreeMap<i64, Row>>,
     last_id: i64,
     pub(super) rows_checked: usize,
 }
@@ -74,7 +74,7 @@ impl<'a> Workload<'a> {
         cluster.create_keyspace("b", plan.replication_factors[1]);
         let series = format!("{}.series", plan.series_keyspace);
         let ttl = plan.ttl_seconds;
-        let mut tables = SortedMap::new();
+        let mut tables = BTreeMap::new();
         let mut create = |table: &str, columns: &str, options: &str| {
             let grace = plan.grace_seconds[usize::from(table.starts_with('b'))];
             // The base table of a view must have a grace period.
@@ -91,7 +91,7 @@ impl<'a> Workload<'a> {
                 "CREATE TABLE {table} ({columns}) WITH gc_grace_seconds = {grace} \
                  AND compaction = {{'class': {compaction}}}{options}"
             ));
-            tables.insert(table.to_owned(), SortedMap::new());
+            tables.insert(table.to_owned(), BTreeMap::new());
         };
         let plain = "id bigint PRIMARY KEY, v bigint";
         let expiring = format!(" AND default_time_to_live = {ttl}");
@@ -240,7 +240,7 @@ impl<'a> Workload<'a> {
         round + self.plan.ttl_seconds.div_ceil(ROUND.as_secs() as u32)
     }
 
-    fn rows(&mut self, table: &str) -> &mut SortedMap<i64, Row> {
+    fn rows(&mut self, table: &str) -> &mut BTreeMap<i64, Row> {
         self.tables.entry(table.to_owned()).or_default()
     }
 
@@ -282,7 +282,7 @@ fn bigint(value: Option<&[u8]>) -> i64 {
     value.and_then(|bytes| bytes.try_into().ok()).map_or(-1, i64::from_be_bytes)
 }
 
-fn compare(actual: &SortedMap<i64, i64>, expected: &SortedMap<i64, Row>) -> Result<(), String> {
+fn compare(actual: &BTreeMap<i64, i64>, expected: &BTreeMap<i64, Row>) -> Result<(), String> {
     for (id, value) in actual {
         match expected.get(id) {
             Some(row) if row.values.contains(value) => {}

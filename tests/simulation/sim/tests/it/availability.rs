@@ -2,13 +2,13 @@
 //! every read and uncontended write through a healthy coordinator succeeds, because
 //! each range has two healthy replicas.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, QueryOptions};
 use helenus_node::config::Config;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::net::Latency;
 use helenus_platform::random::{Random, SeededRandom};
@@ -83,8 +83,8 @@ fn randomize_limits(random: &dyn Random, config: &mut Config) {
 struct Run {
     cluster: SimCluster,
     coordinators: Vec<usize>,
-    values: SortedMap<u64, u64>,
-    counters: SortedMap<u64, u64>,
+    values: BTreeMap<u64, u64>,
+    counters: BTreeMap<u64, u64>,
     transactions: u64,
     write_consistency: Consistency,
 }
@@ -101,7 +101,7 @@ impl Run {
         cluster.ddl("CREATE TABLE k.counters (a bigint PRIMARY KEY, v counter)");
         cluster.ddl("CREATE TABLE k.locks (a bigint PRIMARY KEY)");
         cluster.await_all_up();
-        let mut values = SortedMap::new();
+        let mut values = BTreeMap::new();
         for key in 0..KEYS {
             let cql = format!("INSERT INTO k.t (a, v) VALUES ({key}, 0)");
             cluster.execute(0, &cql, Consistency::All).unwrap();
@@ -116,7 +116,7 @@ impl Run {
             cluster,
             coordinators,
             values,
-            counters: SortedMap::new(),
+            counters: BTreeMap::new(),
             transactions: 0,
             write_consistency: Consistency::Quorum,
         }

@@ -2,12 +2,12 @@
 //! seeds.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_replica::failure;
 use helenus_sim::cluster::{
@@ -21,7 +21,7 @@ const SHORT_DURATION: Duration = Duration::from_secs(4);
 /// Number of history lines printed on failure.
 const HISTORY_LINES: usize = 40;
 
-fn run_seeds(seeds: Range<u64>, configure: impl Fn(Options) -> Options) -> SortedMap<String, u64> {
+fn run_seeds(seeds: Range<u64>, configure: impl Fn(Options) -> Options) -> BTreeMap<String, u64> {
     assert_passes(seeds.map(|seed| {
         let options = configure(Options::new(seed));
         let plan = options.plan();
@@ -33,8 +33,8 @@ fn run_seeds(seeds: Range<u64>, configure: impl Fn(Options) -> Options) -> Sorte
 /// the sum of their events.
 pub(crate) fn assert_passes(
     runs: impl Iterator<Item = (Options, Vec<Fault>)>,
-) -> SortedMap<String, u64> {
-    let mut events = SortedMap::new();
+) -> BTreeMap<String, u64> {
+    let mut events = BTreeMap::new();
     let lines = if env_number("SIM_SEED").is_some() { usize::MAX } else { HISTORY_LINES };
     let (mut failed, mut progress) = (Vec::new(), Progress::default());
     for (options, plan) in runs {

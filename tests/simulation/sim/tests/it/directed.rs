@@ -4,10 +4,10 @@
 //! A scenario holds the vulnerable window open for many requests, so detection does not depend
 //! on a particular schedule.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_sim::cluster::{
     Fault, FaultKind, GC_GRACE, Incident, IncidentKind, InjectedBug, Options, Report, Workload,
@@ -73,7 +73,7 @@ impl Scenario {
         Options { seed, network_topology_strategy: seed.is_multiple_of(2), ..self.options }
     }
 
-    fn assert_passes(&self) -> SortedMap<String, u64> {
+    fn assert_passes(&self) -> BTreeMap<String, u64> {
         assert_passes(self.seeds.clone().map(|seed| (self.options(seed), self.plan.clone())))
     }
 

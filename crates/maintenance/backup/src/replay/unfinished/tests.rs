@@ -108,7 +108,7 @@ fn result_does_not_depend_on_the_size_of_a_batch() {
 
     for parts_max in [4, 5, 9, PARTS_MAX] {
         let (unfinished, reads) = archive.search(200, parts_max).unwrap();
-        assert_eq!(unfinished.completed, SortedSet::from([partly_committed, read_repaired]));
+        assert_eq!(unfinished.completed, BTreeSet::from([partly_committed, read_repaired]));
         let omits = |partition: &[u8], timestamp: i64, micros: i64| {
             unfinished.omits(stamp(micros), &mutation(partition, timestamp)).unwrap()
         };

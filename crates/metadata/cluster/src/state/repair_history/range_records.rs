@@ -1,21 +1,21 @@
 //! A map from tokens and tables to values, in which tables with equal values share a record.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_storage::model::{TableId, Token};
 
 use crate::table_set::TableSet;
 
 /// The tables that have each value in one range. The sets are disjoint and not empty.
-type Records<V> = SortedMap<V, Arc<TableSet>>;
+type Records<V> = BTreeMap<V, Arc<TableSet>>;
 
 /// Maps tokens and tables to values. Token ranges are inclusive.
 #[derive(Clone, Debug)]
 pub(super) struct RangeRecords<V> {
     /// By first token. The first range starts at the lowest token, and adjacent ranges differ.
-    ranges: SortedMap<Token, Arc<Records<V>>>,
+    ranges: BTreeMap<Token, Arc<Records<V>>>,
     /// Lets all ranges share one copy of each set.
     sets: Vec<Weak<TableSet>>,
 }
@@ -50,7 +50,7 @@ impl<V: Copy + Ord> RangeRecords<V> {
             return Vec::new();
         }
         let mut groups = vec![tables.clone()];
-        let mut visited = SortedSet::new();
+        let mut visited = BTreeSet::new();
         let parts = tokens.iter().flat_map(|range| self.parts(*range));
         for set in parts.flat_map(|(.., records)| records.values()) {
             if visited.insert(Arc::as_ptr(set)) {
@@ -90,8 +90,8 @@ impl<V: Copy + Ord> RangeRecords<V> {
     }
 
     /// Returns each distinct set of tables with its ranges and values.
-    pub(super) fn by_tables(&self) -> SortedMap<&TableSet, Vec<(Token, Token, V)>> {
-        let mut ranges: SortedMap<&TableSet, Vec<_>> = SortedMap::new();
+    pub(super) fn by_tables(&self) -> BTreeMap<&TableSet, Vec<(Token, Token, V)>> {
+        let mut ranges: BTreeMap<&TableSet, Vec<_>> = BTreeMap::new();
         for (first, last, records) in self.parts((Token(i64::MIN), Token(i64::MAX))) {
             for (value, tables) in records.iter() {
                 ranges.entry(tables).or_default().push((first, last, *value));
@@ -162,7 +162,7 @@ mod tests {
         let ids = [1, 2, 64, 700].map(TableId);
         let random = SeededRandom::new(1);
         let mut map = RangeRecords::default();
-        let mut model: SortedMap<(TableId, Token), u64> = SortedMap::new();
+        let mut model: BTreeMap<(TableId, Token), u64> = BTreeMap::new();
         for round in 0..400 {
             let tables: TableSet = ids.into_iter().filter(|_| random.next_bool(0.6)).collect();
             let [first, last] = [(); 2].map(|()| tokens[random.below(6) as usize]);
@@ -208,7 +208,7 @@ mod tests {
             }
         }
         let sets = map.ranges.values().flat_map(|records| records.values()).map(Arc::as_ptr);
-        assert_eq!(sets.collect::<SortedSet<_>>().len(), 2);
+        assert_eq!(sets.collect::<BTreeSet<_>>().len(), 2);
         assert!(encoding::encode(&map.by_tables()).len() < 160_000);
     }
 }

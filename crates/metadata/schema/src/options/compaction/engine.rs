@@ -16,16 +16,16 @@
 //!             max_threshold           maximum files per compaction
 //! ```
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use helenus_platform::collections::SortedMap;
 use helenus_storage::CompactionOptions;
 use helenus_storage::options::{StrategyOptions, TimeWindowOptions, UnifiedOptions};
 
 use super::{LEVELED, SIZE_TIERED, TIME_WINDOW, unified};
 
 /// Converts a validated compaction map to engine options.
-pub(crate) fn engine_options(map: &SortedMap<String, String>) -> CompactionOptions {
+pub(crate) fn engine_options(map: &BTreeMap<String, String>) -> CompactionOptions {
     let default = CompactionOptions::default();
     let class = map.get("class").map_or("", String::as_str);
     let is_time_window = class.ends_with(TIME_WINDOW);
@@ -57,15 +57,15 @@ pub(crate) fn engine_options(map: &SortedMap<String, String>) -> CompactionOptio
     }
 }
 
-fn parse_number<T: FromStr>(map: &SortedMap<String, String>, name: &str) -> Option<T> {
+fn parse_number<T: FromStr>(map: &BTreeMap<String, String>, name: &str) -> Option<T> {
     map.get(name).and_then(|text| text.parse().ok())
 }
 
-pub(super) fn is_true(map: &SortedMap<String, String>, name: &str) -> bool {
+pub(super) fn is_true(map: &BTreeMap<String, String>, name: &str) -> bool {
     map.get(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-fn size_tiered_options(map: &SortedMap<String, String>) -> UnifiedOptions {
+fn size_tiered_options(map: &BTreeMap<String, String>) -> UnifiedOptions {
     let default = UnifiedOptions::default();
     let min_threshold: i32 = parse_number(map, "min_threshold").unwrap_or(4).max(2);
     // The lowest level's upper bound is the flush size times the fan factor.
@@ -81,7 +81,7 @@ fn size_tiered_options(map: &SortedMap<String, String>) -> UnifiedOptions {
     }
 }
 
-fn leveled_options(map: &SortedMap<String, String>) -> UnifiedOptions {
+fn leveled_options(map: &BTreeMap<String, String>) -> UnifiedOptions {
     let default = UnifiedOptions::default();
     let fanout: i32 = parse_number(map, "fanout_size").unwrap_or(10).max(2);
     let mebibytes: u64 = parse_number(map, "sstable_size_in_mb").unwrap_or(160);
@@ -96,7 +96,7 @@ fn leveled_options(map: &SortedMap<String, String>) -> UnifiedOptions {
     }
 }
 
-fn time_window_options(map: &SortedMap<String, String>) -> TimeWindowOptions {
+fn time_window_options(map: &BTreeMap<String, String>) -> TimeWindowOptions {
     let default = TimeWindowOptions::default();
     let text = |name: &str| map.get(name).map_or("", String::as_str);
     let unit_seconds = match text("compaction_window_unit") {

@@ -1,6 +1,7 @@
 //! Parsing and validation of `UnifiedCompactionStrategy` options, with Cassandra's messages.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use helenus_storage::options::{OverlapInclusion, UnifiedOptions};
 
 use super::parse_int;
@@ -11,7 +12,7 @@ const MEBIBYTE: u64 = 1 << 20;
 const DEFAULT_TARGET_BYTES: u64 = 1 << 30;
 
 /// Parses the strategy-specific options in `map`.
-pub(super) fn parse(map: &SortedMap<String, String>) -> Result<UnifiedOptions> {
+pub(super) fn parse(map: &BTreeMap<String, String>) -> Result<UnifiedOptions> {
     let default = UnifiedOptions::default();
     let text = |name: &str| map.get(name).map(String::as_str);
     let size = |name| text(name).map(|text| parse_sstable_size(name, text)).transpose();

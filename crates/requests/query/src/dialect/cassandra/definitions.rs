@@ -1,11 +1,12 @@
 //! The schema statements and options of Cassandra 5.0.
 
+use std::collections::BTreeSet;
+
 use cql_lite::ast::{
     self, ColumnDefinition, ColumnMask, Predicate, Property, PropertyValue, Relation,
     RelationTarget, Selection, Selector, TableAlteration, TableOption, TypeAlteration,
 };
 use helenus_cluster::ring::STRATEGY_PACKAGE;
-use helenus_platform::collections::SortedSet;
 use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_schema::TableOptions;
 
@@ -134,7 +135,7 @@ impl Checker<'_> {
             create;
         self.enter_table(table);
         // Planning looks at the columns only if the table is new.
-        let names: SortedSet<&str> = columns.iter().map(|column| column.name.as_str()).collect();
+        let names: BTreeSet<&str> = columns.iter().map(|column| column.name.as_str()).collect();
         let has_duplicate = names.len() < columns.len();
         self.invalid_if(has_duplicate && self.table.is_some(), "two columns of the same name");
         self.table_options(&properties_of(options), self.table.is_none())?;
@@ -288,7 +289,7 @@ impl Checker<'_> {
             return self.table_options(&properties_of(options), false);
         }
 
-        let mut restricted = SortedSet::new();
+        let mut restricted = BTreeSet::new();
         for relation in relations {
             let Relation::Predicate { target, predicate } = relation else { continue };
             let names = match target {
@@ -308,7 +309,7 @@ impl Checker<'_> {
                 );
             }
         }
-        let mut selected = SortedSet::new();
+        let mut selected = BTreeSet::new();
         if let Selection::List(list) = selection {
             for item in list {
                 if let Selector::Column(name) = &item.selector {

@@ -1,11 +1,12 @@
 //! The relations, terms, selectors, types and functions of Cassandra 5.0.
 
+use std::collections::BTreeMap;
+
 use cql_lite::ast::{
     self, CompareOperator, InValues, PathStep, Predicate, QualifiedName, Relation, RelationTarget,
     Selector, Term, TypeKind, TypeName,
 };
 use cql_lite::types::CqlType;
-use helenus_platform::collections::SortedMap;
 use helenus_request::error::{Error, Result};
 use helenus_schema::IndexOperator;
 
@@ -33,7 +34,7 @@ struct RelationCounts {
 
 impl Checker<'_> {
     pub(super) fn relations(&mut self, relations: &[Relation]) -> Result<()> {
-        let mut counts = SortedMap::<&str, RelationCounts>::new();
+        let mut counts = BTreeMap::<&str, RelationCounts>::new();
         for relation in relations {
             let (target, predicate) = match relation {
                 Relation::Predicate { target, predicate } => (target, predicate),

@@ -1,9 +1,9 @@
 //! The state of encryption on one node, and the search for files that predate it.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::Disk;
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +32,7 @@ pub struct EncryptionReport {
     /// The addresses of the members that do not have that key yet. It takes effect once all have.
     pub awaited_members: Vec<String>,
     /// The number of unencrypted files in each directory that has any.
-    pub unencrypted_files: SortedMap<String, u64>,
+    pub unencrypted_files: BTreeMap<String, u64>,
     /// The number of live SSTables that do not use the data key of new files.
     pub sstables_to_rewrite: usize,
 }
@@ -43,8 +43,8 @@ pub(super) fn count_unencrypted(
     disk: &dyn Disk,
     root: &Path,
     log_dir: &Path,
-) -> io::Result<SortedMap<String, u64>> {
-    let mut counts = SortedMap::new();
+) -> io::Result<BTreeMap<String, u64>> {
+    let mut counts = BTreeMap::new();
     for name in DATA_DIRS {
         let is_log = name == "engine/log";
         let mut dirs = vec![if is_log { log_dir.to_owned() } else { root.join(name) }];

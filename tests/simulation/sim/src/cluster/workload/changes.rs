@@ -4,9 +4,10 @@
 //! that was acknowledged at QUORUM or survives on any replica. Conditional inserts arrive in bursts,
 //! so that they form groups, and each must still be a change of its own.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::wire::Consistency;
 use futures_util::future::join_all;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::Random;
 use helenus_schema::cdc::SEGMENT_OFFSETS;
 
@@ -26,15 +27,15 @@ const OFFSETS_PER_READ: u64 = 200;
 /// The outcomes of all writes, and the consumer's state. Rows are identified by `c`.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    acknowledged: SortedSet<u64>,
-    rejected: SortedSet<u64>,
+    acknowledged: BTreeSet<u64>,
+    rejected: BTreeSet<u64>,
     /// The rows of conditional inserts.
-    conditional: SortedSet<u64>,
+    conditional: BTreeSet<u64>,
     /// The write timestamp of each row that was received as the only event of a change.
-    received_alone: SortedMap<u64, u64>,
-    offsets: SortedMap<[u8; 16], u64>,
+    received_alone: BTreeMap<u64, u64>,
+    offsets: BTreeMap<[u8; 16], u64>,
     /// The event ids under which each row was received.
-    received: SortedMap<u64, SortedSet<Vec<u8>>>,
+    received: BTreeMap<u64, BTreeSet<Vec<u8>>>,
     event_count: u64,
     resync_count: u64,
 }
@@ -162,7 +163,7 @@ impl ClientTask {
 
     /// Consumes the log, and fails if it lacks a change.
     async fn check_completeness(mut self, nodes: Vec<usize>) -> Result<(), String> {
-        let mut surviving = SortedSet::new();
+        let mut surviving = BTreeSet::new();
         for node in nodes {
             self.connect_to(node).await.map_err(|error| error.to_string())?;
             let params = QueryParams::new(Consistency::NodeLocal);
@@ -215,7 +216,7 @@ impl Simulation {
         self.count("change events", changes.event_count);
         self.count("resync events", changes.resync_count);
         // The members of a group have consecutive timestamps. Unlike metrics, those outlive a crash.
-        let timestamps: SortedSet<&u64> =
+        let timestamps: BTreeSet<&u64> =
             changes.conditional.iter().filter_map(|row| changes.received_alone.get(row)).collect();
         let grouped = timestamps.iter().filter(|timestamp| timestamps.contains(&(**timestamp + 1)));
         self.count("changes grouped", grouped.count() as u64);

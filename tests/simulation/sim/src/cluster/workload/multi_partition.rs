@@ -10,12 +10,12 @@ mod backups;
 mod bank;
 mod request;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, Rows};
 use helenus_node::Node;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 
@@ -58,9 +58,9 @@ pub(crate) struct MultiPartition {
     /// The number of appends to the partition in each slot.
     appends: [usize; HOT_PARTITIONS],
     /// The list of each key in use, according to the latest responses.
-    expected: SortedMap<Key, Vec<TransactionId>>,
+    expected: BTreeMap<Key, Vec<TransactionId>>,
     /// The keys that each transaction writes.
-    writes: SortedMap<TransactionId, Vec<Key>>,
+    writes: BTreeMap<TransactionId, Vec<Key>>,
     /// For [`crate::cluster::Report::events`].
     events: Vec<&'static str>,
 }

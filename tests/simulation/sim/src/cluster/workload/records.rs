@@ -9,10 +9,11 @@
 mod rate_limit;
 mod tombstone_gc;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use cql_lite::wire::Consistency;
 use helenus_admin::{Backup, BackupAction, RestoreOptions};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::random::Random;
 
 use super::{ClientTask, Inspector, bigint};
@@ -84,9 +85,9 @@ pub(crate) struct Records {
     /// Indexed by the row's `p`, which is also its `v`.
     rows: Vec<Record>,
     /// The rows of each insert that writes two, while it is in flight.
-    pairs_in_flight: SortedSet<[usize; 2]>,
+    pairs_in_flight: BTreeSet<[usize; 2]>,
     /// Additions to [`Report::events`](crate::cluster::Report::events).
-    events: SortedMap<&'static str, u64>,
+    events: BTreeMap<&'static str, u64>,
 }
 
 /// The rows of one table that a query selects.
@@ -108,7 +109,7 @@ impl Records {
         start: &[Record],
         table: usize,
         selection: Selection,
-        found: &SortedSet<usize>,
+        found: &BTreeSet<usize>,
     ) -> Result<(), String> {
         if let Some(p) = found.range(self.rows.len()..).next() {
             return Err(format!("row {p} was never written"));
@@ -462,7 +463,7 @@ impl ClientTask {
                 break;
             }
         }
-        let unique: SortedSet<usize> = found.iter().copied().collect();
+        let unique: BTreeSet<usize> = found.iter().copied().collect();
         let mut oracle = locked(&self.context.oracle);
         oracle.record_check();
         oracle.records.count("record queries checked");

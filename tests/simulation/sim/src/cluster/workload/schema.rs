@@ -1,10 +1,10 @@
 //! Schema workload: clients create, alter, truncate and drop private tables and verify their rows.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, Rows};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 
@@ -110,7 +110,7 @@ impl ClientTask {
             let (key, cells) = row.split_first()?;
             Some((bigint(*key)?, cells.iter().map(value).collect::<Cells>()))
         };
-        let values: SortedMap<u64, Cells> = rows.iter().filter_map(row).collect();
+        let values: BTreeMap<u64, Cells> = rows.iter().filter_map(row).collect();
         let Some(model) = &mut self.private_table else { return };
         let is_monotonic = self.context.is_monotonic(ownership_epoch);
         let violations = model.observe(selected_key, &values, is_monotonic);

@@ -1,5 +1,6 @@
 //! A random workload with crashes, a lost node and topology changes, restored to random moments.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,6 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, QueryOptions, Rows};
 use helenus_admin::{Decommission, SetWeight};
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::{Disk, FaultyDisk};
 use helenus_platform::net::Latency;
 use helenus_platform::random::Random;
@@ -56,7 +56,7 @@ struct Scenario {
     /// Whether the keyspace `single` exists.
     has_single: bool,
     operations: Arc<Mutex<Vec<Operation>>>,
-    idle_clients: Arc<Mutex<SortedMap<usize, Client>>>,
+    idle_clients: Arc<Mutex<BTreeMap<usize, Client>>>,
 }
 
 async fn query(client: &mut Client, cql: &str, consistency: Consistency) -> Option<Rows> {
@@ -346,7 +346,7 @@ fn find_violations(
     moment: i64,
 ) -> Vec<String> {
     let rows = select(cluster, &format!("SELECT id FROM {copy}.rows"));
-    let rows: SortedSet<i64> = rows.iter().map(|row| row[0]).collect();
+    let rows: BTreeSet<i64> = rows.iter().map(|row| row[0]).collect();
     let batches = select(cluster, &format!("SELECT id FROM {copy}.batches"));
     let links = select(cluster, &format!("SELECT chain, link, id, head FROM {copy}.chains"));
     let mut violations = Vec::new();

@@ -4,13 +4,13 @@
 //! Checks that there is a single history, that no acknowledged change is lost, and that all members
 //! converge.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_node::Node;
-use helenus_platform::collections::{SortedMap, SortedSet};
 use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::net::Latency;
@@ -28,8 +28,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Default)]
 struct History {
     /// The state at each epoch, which must be identical on all members.
-    states: SortedMap<u64, Bytes>,
-    acknowledged: SortedSet<String>,
+    states: BTreeMap<u64, Bytes>,
+    acknowledged: BTreeSet<String>,
     violations: Vec<String>,
 }
 
@@ -56,7 +56,7 @@ struct ChaosTest {
     /// The number of machines that have been started.
     members: usize,
     /// Nodes whose current process has an observer.
-    observed_nodes: SortedSet<usize>,
+    observed_nodes: BTreeSet<usize>,
     /// Probability per step that a connection is reset, which loses its messages in flight.
     reset_probability: f64,
     proposals: u64,
@@ -233,7 +233,7 @@ fn run(seed: u64, fault: Option<InjectedFault>, rounds: u64) -> Outcome {
         cluster: start_cluster(seed, members, MACHINES),
         history: Arc::default(),
         members,
-        observed_nodes: SortedSet::new(),
+        observed_nodes: BTreeSet::new(),
         reset_probability: 0.0,
         proposals: 0,
     };

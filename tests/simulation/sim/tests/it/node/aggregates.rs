@@ -1,5 +1,6 @@
 //! Aggregates over token ranges, against a brute-force model and under faults.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -7,7 +8,6 @@ use cql_lite::wire::{Consistency, ErrorBody, ErrorKind, QueryOptions, Rows};
 use helenus_admin::DisableHandoff;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::murmur3;
 use helenus_platform::net::Latency;
@@ -563,7 +563,7 @@ fn long_scan_outlasts_the_timeout_but_not_its_client() {
 #[test]
 fn quorum_reconciles_divergent_replicas() {
     let cluster = start(11, 3, 3, &[("cluster.max_hint_window", "0s")]);
-    let mut model = SortedMap::new();
+    let mut model = BTreeMap::new();
     // Each replica misses one round of overwrites and deletions.
     for down in cluster.nodes() {
         cluster.stop(down);

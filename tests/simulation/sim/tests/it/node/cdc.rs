@@ -176,7 +176,7 @@ fn log_follows_the_schema_and_cannot_be_changed() {
     run(&cluster, "TRUNCATE k.t");
     cluster.ddl("ALTER TABLE k.t WITH cdc = false");
     cluster.ddl("DROP TABLE k.cdc_consumers");
-    assert_eq!(cluster.node(0).metadata().schema().keyspace("k").unwrap().tables.len(), 1);
+    assert_eq!(cluster.node(0).metadata().schema().keyspace("k").unwrap().tables.size(), 1);
     cluster.ddl("ALTER TABLE k.t WITH cdc = true");
     run(&cluster, "INSERT INTO k.t (b) VALUES (4)");
     assert_eq!(events(&cluster, 0, "timestamp"), ["b=4 generation=0 operation=2"]);

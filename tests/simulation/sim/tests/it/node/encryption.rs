@@ -1,5 +1,6 @@
 //! Encryption at rest: what reaches the disks, turning it on, rotation, and wrong keys.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +15,6 @@ use helenus_admin::{
 use helenus_auth::config::AuditDataAccess;
 use helenus_node::config::Config;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::disk::{Disk, MemoryDisk, PowerLossOptions};
 use helenus_platform::encryption::NonceLog;
 use helenus_platform::net::Latency;
@@ -136,7 +136,7 @@ fn restart_with(cluster: &mut SimCluster, node: usize, keys: &[&str]) {
 }
 
 /// Returns the kinds of files that contain the marker, and the paths of any others.
-fn kinds_with_marker(cluster: &SimCluster, shared: &dyn Disk) -> SortedSet<String> {
+fn kinds_with_marker(cluster: &SimCluster, shared: &dyn Disk) -> BTreeSet<String> {
     let kinds = [
         "/snapshots/",
         "/quarantine/",
@@ -160,10 +160,10 @@ fn kinds_with_marker(cluster: &SimCluster, shared: &dyn Disk) -> SortedSet<Strin
 }
 
 /// Writes the marker through every path, and returns the kinds of files that ever contained it.
-fn run_workload(keys: &[&str]) -> SortedSet<String> {
+fn run_workload(keys: &[&str]) -> BTreeSet<String> {
     let shared = shared_disk();
     let cluster = start_running(archiving(new_cluster(1, 4, &shared, keys)), 3);
-    let mut found = SortedSet::new();
+    let mut found = BTreeSet::new();
     let mut search = || found.extend(kinds_with_marker(&cluster, &*shared));
     create_table(&cluster, 3);
     backup(&cluster, URL, BackupAction::Create).unwrap();
@@ -242,7 +242,7 @@ fn marker_is_in_every_kind_of_file_without_encryption() {
 
 #[test]
 fn marker_is_in_no_file_and_no_nonce_repeats_with_encryption() {
-    let nonces = NonceLog::record(|| assert_eq!(run_workload(&["a"]), SortedSet::new()));
+    let nonces = NonceLog::record(|| assert_eq!(run_workload(&["a"]), BTreeSet::new()));
     assert!(nonces.seals > 500 && nonces.repeats == 0, "{nonces:?}");
 }
 
@@ -273,7 +273,7 @@ fn rolling_restart_turns_encryption_on_and_rewrite_removes_the_plaintext() {
         let report = status(&cluster, node);
         assert_eq!((report.unencrypted_files, report.sstables_to_rewrite), ([].into(), 0));
     }
-    assert_eq!(kinds_with_marker(&cluster, &*shared), SortedSet::new());
+    assert_eq!(kinds_with_marker(&cluster, &*shared), BTreeSet::new());
     cluster.restart(0);
     cluster.await_all_up();
     assert_eq!(count(&cluster, 0), 431);
@@ -458,7 +458,7 @@ fn another_cluster_restores_backups_and_snapshots_only_with_the_master_key() {
         restore(&target, url).unwrap();
         restart_with(&mut target, 0, &["b"]);
         assert_eq!(count(&target, 0), 20);
-        assert_eq!(kinds_with_marker(&target, &*shared), SortedSet::new());
+        assert_eq!(kinds_with_marker(&target, &*shared), BTreeSet::new());
     }
 }
 
@@ -486,7 +486,7 @@ fn archive_restores_across_activation_and_rotation_with_only_the_newest_key() {
     insert(&source, 0, 20..30);
     source.run_for(Duration::from_secs(30));
     assert_eq!(files(&*shared, "/shared/backups/backups").len(), 1, "the window has no gap");
-    assert_eq!(kinds_with_marker(&source, &*shared), SortedSet::new());
+    assert_eq!(kinds_with_marker(&source, &*shared), BTreeSet::new());
     for retired in [wrapped_keys[0].clone(), hex(&wrapped_keys[0]).into_bytes()] {
         assert_eq!(files_containing(&*shared, "/shared", &retired), [""; 0]);
     }

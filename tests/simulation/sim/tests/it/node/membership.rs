@@ -1,5 +1,6 @@
 //! Cluster formation, joins, restarts and removal of nodes.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::time::Duration;
@@ -7,7 +8,6 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, Event, StatusChangeKind, TopologyChangeKind};
 use helenus_admin::{Ready, RemoveNode};
 use helenus_cluster::members::MemberState;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
@@ -231,7 +231,7 @@ fn cluster_of_the_highest_seed(seed: u64) -> SimCluster {
 fn cluster_count(cluster: &SimCluster) -> usize {
     cluster.await_serving(cluster.nodes());
     let ids = cluster.nodes().map(|node| cluster.node(node).identity().cluster_id);
-    ids.collect::<SortedSet<_>>().len()
+    ids.collect::<BTreeSet<_>>().len()
 }
 
 /// Starts two empty seeds while the third, which has the data, is paused.
@@ -374,7 +374,7 @@ fn peers_table_shows_schema_disagreement() {
     let schema_version_count = |cluster: &SimCluster| {
         let cql = "SELECT schema_version FROM system.peers_v2";
         let rows = cluster.execute(0, cql, Consistency::One).unwrap();
-        rows.iter().map(|row| row[0].unwrap().to_vec()).collect::<SortedSet<_>>().len()
+        rows.iter().map(|row| row[0].unwrap().to_vec()).collect::<BTreeSet<_>>().len()
     };
     cluster.crash(2);
     cluster.run_for(Duration::from_secs(10));

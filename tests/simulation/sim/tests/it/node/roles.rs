@@ -3,6 +3,7 @@
 mod requirement;
 mod service_levels;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +16,6 @@ use helenus_admin::{Backup, BackupAction, RestoreOptions};
 use helenus_auth::config::Authenticator;
 use helenus_client::{ClientError, ConnectOptions, Connection};
 use helenus_config::Secret;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
@@ -110,7 +110,7 @@ impl Session<'_> {
 #[test]
 fn role_statements_match_cassandra() {
     let cluster = start(secured(1, 1, "p"));
-    let mut sessions = SortedMap::new();
+    let mut sessions = BTreeMap::new();
     let mut differences = Vec::new();
     let mut lines = include_str!("roles.txt").lines().peekable();
     while let Some(line) = lines.next() {

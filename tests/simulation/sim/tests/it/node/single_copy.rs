@@ -1,11 +1,11 @@
 //! A single copy with a replication factor of 3 grows into a cluster under quorum requests.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_admin::AbortOperation;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::random::Random;
 use helenus_sim::SimCluster;
 
@@ -184,7 +184,7 @@ impl<'a> Workload<'a> {
         self.cluster.crash(0);
         // One node of two has every quorum write. Two of three have them together.
         let level = if nodes.len() == 1 { Consistency::One } else { Consistency::Quorum };
-        let mut stored = SortedSet::new();
+        let mut stored = BTreeSet::new();
         self.cluster.run_until("a scan succeeds without the first node", || {
             let Ok(rows) = self.cluster.execute(nodes[0], "SELECT a FROM k.t", level) else {
                 return false;

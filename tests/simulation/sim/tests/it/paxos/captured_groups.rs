@@ -1,12 +1,12 @@
 //! Each member of a group has the change events that it would have had alone.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::Consistency;
 use helenus_node::config::Config;
 use helenus_platform::clock::Clock;
-use helenus_platform::collections::SortedSet;
 use helenus_sim::SimCluster;
 
 use super::Message::Commit;
@@ -65,7 +65,7 @@ impl Script {
 
     /// Returns the events that a consumer keeps if it drops duplicates by their id.
     fn distinct_events(&self, table: &str) -> Vec<String> {
-        let mut ids = SortedSet::new();
+        let mut ids = BTreeSet::new();
         let mut events = self.log(table);
         events.retain(|event| ids.insert(event.id.clone()));
         events.into_iter().map(|event| event.partition + &event.content).collect()

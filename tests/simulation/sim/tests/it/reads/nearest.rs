@@ -1,9 +1,9 @@
 //! Vector search across nodes, compared with an exhaustive search of a model.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, One};
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use helenus_sim::SimCluster;
 use helenus_sim::cluster::indexed_table::result_rows;
@@ -16,7 +16,7 @@ const TAGS: u64 = 3;
 const ROUNDS: usize = 4;
 
 /// The tag and vector of each row that has a live vector.
-type Model = SortedMap<u64, (u64, [u64; 2])>;
+type Model = BTreeMap<u64, (u64, [u64; 2])>;
 
 fn write(cluster: &SimCluster, model: &mut Model, key: u64) {
     let random = &cluster.random;

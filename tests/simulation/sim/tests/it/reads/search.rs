@@ -1,10 +1,10 @@
 //! Filtered searches by `ANN OF` and `BM25`, compared with an exact model.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use cql_lite::wire::Consistency::{self, All, LocalQuorum, One, Quorum};
 use cql_lite::wire::QueryOptions;
-use helenus_platform::collections::SortedMap;
 use helenus_platform::random::Random;
 use helenus_sim::SimCluster;
 
@@ -100,7 +100,7 @@ impl Search {
 }
 
 struct Model {
-    rows: SortedMap<u64, Row>,
+    rows: BTreeMap<u64, Row>,
     shops: u64,
 }
 
@@ -115,7 +115,7 @@ impl Model {
             "CREATE CUSTOM INDEX ON k.items (v, shop, tag) USING 'vector_index' \
              WITH OPTIONS = {'similarity_function': 'euclidean'}",
         );
-        Model { rows: SortedMap::new(), shops }
+        Model { rows: BTreeMap::new(), shops }
     }
 
     /// Returns the statement that writes a whole row.

@@ -1,9 +1,10 @@
 //! Checks that the backups which were taken during the faults hold whole transactions.
 
+use std::collections::BTreeMap;
+
 use cql_lite::wire::Consistency;
 use helenus_admin::{Backup, BackupAction, RestoreOptions};
 use helenus_backup::ListedBackup;
-use helenus_platform::collections::SortedMap;
 
 use super::request::{Key, Row, TABLES};
 use crate::cluster::Simulation;
@@ -12,7 +13,7 @@ use crate::cluster::workload::records::BACKUP_URL;
 use crate::cluster::workload::{Inspector, bigint};
 use crate::workload::locked;
 
-type Lists = SortedMap<Key, Vec<TransactionId>>;
+type Lists = BTreeMap<Key, Vec<TransactionId>>;
 
 impl Simulation {
     /// Restores each complete backup. It must have every write of a transaction or none, and each of

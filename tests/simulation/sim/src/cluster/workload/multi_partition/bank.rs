@@ -3,7 +3,8 @@
 //! Every write also appends to the account's list, so the cycle check covers transfers too, and
 //! each balance can be checked against the transfers that led to it.
 
-use helenus_platform::collections::SortedMap;
+use std::collections::BTreeMap;
+
 use helenus_platform::random::Random;
 
 use super::request::{Change, Condition, Form, Key, Request, Row, TABLES};
@@ -26,7 +27,7 @@ pub(super) struct Bank {
     is_open: bool,
     transfers: u64,
     /// The amount that each transaction adds to each account.
-    amounts: SortedMap<(TransactionId, Key), i64>,
+    amounts: BTreeMap<(TransactionId, Key), i64>,
 }
 
 impl Bank {

@@ -1,7 +1,8 @@
 //! Tables of records whose `tombstone_gc` mode is not always `repair`.
 
+use std::collections::BTreeSet;
+
 use cql_lite::wire::Consistency;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::random::Random;
 
 use super::{KEYSPACES, Status, table_name, tables};
@@ -100,15 +101,15 @@ impl Simulation {
         Ok(())
     }
 
-    fn records_with_deletion(&self, table: usize, status: Status) -> SortedSet<usize> {
+    fn records_with_deletion(&self, table: usize, status: Status) -> BTreeSet<usize> {
         let oracle = locked(&self.oracle);
         let rows = &oracle.records.rows;
         (0..rows.len()).filter(|p| rows[*p].table == table && rows[*p].deletion == status).collect()
     }
 
     /// Returns the records of which any node stores data or a tombstone.
-    fn stored_records(&self, table: usize) -> Result<SortedSet<usize>, String> {
-        let mut records = SortedSet::new();
+    fn stored_records(&self, table: usize) -> Result<BTreeSet<usize>, String> {
+        let mut records = BTreeSet::new();
         for (number, node) in self.serving_nodes() {
             let stored = StoredPartitions::scan(&node, KEYSPACES[table], "records");
             let stored = stored.ok_or_else(|| format!("node {number} cannot read the records"))?;

@@ -1,5 +1,6 @@
 //! The harness's part in the view workload: frequent sweeps, and the checks of the healed cluster.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -7,7 +8,6 @@ use cql_lite::wire::Consistency;
 use helenus_admin::{SweepView, ViewName};
 use helenus_cluster::view_build::ScanKind;
 use helenus_node::Node;
-use helenus_platform::collections::SortedSet;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_storage::model::{PartitionBound, PartitionKey, RowRef};
@@ -64,7 +64,7 @@ impl Sink for StoredPointers {
 }
 
 /// Returns the view partition and the base row of each pointer that `node` stores.
-fn stored_pointers(node: &Node, name: &str) -> Result<SortedSet<(u64, RowId)>, String> {
+fn stored_pointers(node: &Node, name: &str) -> Result<BTreeSet<(u64, RowId)>, String> {
     let schema = node.metadata().schema();
     let view = schema.table("sim", name).ok_or("the view is unknown")?.id;
     let mapping = schema.view_mapping(view).ok_or("the view has no base table")?;
@@ -73,7 +73,7 @@ fn stored_pointers(node: &Node, name: &str) -> Result<SortedSet<(u64, RowId)>, S
     let mut stored = StoredPointers::default();
     let result = node.engine().read_blocking(&command, &mut Cursor::new(&command), &mut stored);
     drop(result.map_err(|error| error.to_string())?);
-    let mut pointers = SortedSet::new();
+    let mut pointers = BTreeSet::new();
     for (partition, position) in stored.keys {
         let base = mapping.base_key(&partition, &position).map_err(|error| format!("{error:?}"))?;
         let keys = bigint(Some(&partition[..])).zip(bigint(Some(&base.partition[..])));
