@@ -18,7 +18,7 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use helenus_client::terminal::read_password;
 use helenus_driver::cdc::Location;
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::{Backoff, Retry};
 use helenus_telemetry::{Counter, Registry};
 use helenus_tls::ClientTls;
 use parking_lot::Mutex;
@@ -253,8 +253,10 @@ impl Producer {
             self.failures.increment();
             let topic = self.topic();
             let error = error.to_string();
-            let delay =
-                retry_delay!(backoff, warn!(topic, error, "Kafka request failed, retrying"));
+            let Retry { delay, is_log_due } = backoff.record_failure();
+            if is_log_due {
+                tracing::warn!(retry_in = ?delay, topic, error, "Kafka request failed, retrying");
+            }
             self.cluster.connector.runtime.sleep(delay).await;
         }
     }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::{Backoff, Retry};
 use helenus_platform::runtime::BoxFuture;
 
 use super::checkpoint::{Checkpoint, Position};
@@ -223,8 +223,10 @@ impl ChangeLog {
                 Err(error) if is_transient(&error) => error,
                 result => return result,
             };
-            let delay =
-                retry_delay!(backoff, warn!(table = %self, %error, "CDC request failed, retrying"));
+            let Retry { delay, is_log_due } = backoff.record_failure();
+            if is_log_due {
+                tracing::warn!(retry_in = ?delay, table = %self, %error, "CDC request failed, retrying");
+            }
             self.source.sleep(delay).await?;
         }
     }

@@ -1,30 +1,25 @@
-//! Exponential backoff between the attempts of an operation, and the logging of their failures.
+//! Retries with exponential backoff.
 //!
-//! A loop that retries after an error gets its delay from [`retry_delay`]. Work with several steps is
-//! a job instead, whose runner also shows the error to operators.
+//! [`Backoff::retry_while`] repeats one operation. A loop that also waits for events, or keeps state
+//! between its attempts, takes only the delays from a [`Backoff`]. Work with several steps is a job
+//! instead, whose runner also shows the error to operators.
 
 use std::time::Duration;
 
 use crate::random::Random;
+use crate::runtime::Runtime;
 
 /// The total delay after which a lasting failure is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Records a failure in a [`Backoff`], and returns the delay before the next attempt.
-///
-/// The remaining arguments name a macro of `tracing` and its event, which gets the field `retry_in`.
-/// It is logged for the first failure, and then about once a minute.
-#[macro_export]
-macro_rules! retry_delay {
-    ($backoff:expr, $level:ident!($($event:tt)+)) => {{
-        let (delay, is_log_due) = $backoff.record_failure();
-        if is_log_due {
-            ::tracing::$level!(retry_in = ?delay, $($event)+);
-        }
-        delay
-    }};
+/// What follows a failed attempt.
+#[derive(Debug, Clone, Copy)]
+pub struct Retry {
+    /// The time until the next attempt.
+    pub delay: Duration,
+    /// Whether to log this failure. That is so for the first one, and then about once a minute.
+    pub is_log_due: bool,
 }
-pub use retry_delay;
 
 /// A delay that doubles with each consecutive failure, up to a maximum.
 ///
@@ -63,15 +58,59 @@ impl Backoff {
         delay.min(self.max)
     }
 
-    /// Returns [`Backoff::next_delay`], and whether [`retry_delay`] should log this failure.
-    pub fn record_failure(&mut self) -> (Duration, bool) {
+    /// Calls `attempt` until it succeeds, or `should_retry` returns `false` for its error.
+    ///
+    /// # Errors
+    ///
+    /// The error of the last attempt.
+    pub async fn retry_while<T, E, F: Future<Output = Result<T, E>>>(
+        mut self,
+        runtime: &dyn Runtime,
+        mut attempt: impl FnMut() -> F,
+        mut should_retry: impl FnMut(&E, Retry) -> bool,
+    ) -> Result<T, E> {
+        loop {
+            let error = match attempt().await {
+                Ok(output) => return Ok(output),
+                Err(error) => error,
+            };
+            let retry = self.record_failure();
+            if !should_retry(&error, retry) {
+                return Err(error);
+            }
+            runtime.sleep(retry.delay).await;
+        }
+    }
+
+    /// Calls `attempt` until it succeeds. `log` receives the errors that are [due](Retry::is_log_due),
+    /// with the time until the next attempt.
+    pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
+        self,
+        runtime: &dyn Runtime,
+        attempt: impl FnMut() -> F,
+        mut log: impl FnMut(&E, Duration),
+    ) -> T {
+        let always = |error: &E, retry: Retry| {
+            if retry.is_log_due {
+                log(error, retry.delay);
+            }
+            true
+        };
+        let Ok(output) = self.retry_while(runtime, attempt, always).await else {
+            unreachable!("every error is retried");
+        };
+        output
+    }
+
+    /// Like [`Backoff::next_delay`], and also decides whether to log the failure.
+    pub fn record_failure(&mut self) -> Retry {
         let delay = self.next_delay();
         let is_log_due = self.quiet_for.is_zero();
         if is_log_due {
             self.quiet_for = LOG_INTERVAL;
         }
         self.quiet_for = self.quiet_for.saturating_sub(delay);
-        (delay, is_log_due)
+        Retry { delay, is_log_due }
     }
 
     /// Returns 50 to 100% of [`Backoff::next_delay`], so that nodes do not retry in lockstep.
@@ -96,6 +135,7 @@ impl Backoff {
 mod tests {
     use super::*;
     use crate::random::SeededRandom;
+    use crate::runtime::TokioRuntime;
 
     #[test]
     fn delay_doubles_up_to_the_maximum_until_reset() {
@@ -112,12 +152,26 @@ mod tests {
     }
 
     #[test]
+    fn operation_is_repeated_until_its_error_is_permanent() {
+        let runtime = TokioRuntime::new(1).unwrap();
+        let backoff = || Backoff::up_to(Duration::from_millis(1));
+        let mut results = [Err(1), Err(2), Err(3), Err(4), Err(5), Ok("done")].into_iter();
+        let mut attempt = || std::future::ready(results.next().unwrap());
+        let limited = backoff().retry_while(&runtime, &mut attempt, |error, _| *error < 3);
+        assert_eq!(runtime.block_on(limited), Err(3));
+        let mut logged = Vec::new();
+        let unlimited = backoff().retry(&runtime, &mut attempt, |error, _| logged.push(*error));
+        assert_eq!(runtime.block_on(unlimited), "done");
+        assert_eq!(logged, [4]);
+    }
+
+    #[test]
     fn lasting_failure_is_logged_at_once_and_then_every_minute() {
         let mut backoff = Backoff::new(LOG_INTERVAL / 3, LOG_INTERVAL / 3);
         for is_log_due in [true, false, false, true, false] {
-            assert_eq!(backoff.record_failure().1, is_log_due);
+            assert_eq!(backoff.record_failure().is_log_due, is_log_due);
         }
         backoff.reset();
-        assert!(backoff.record_failure().1);
+        assert!(backoff.record_failure().is_log_due);
     }
 }

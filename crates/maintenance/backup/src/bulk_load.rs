@@ -12,7 +12,7 @@ use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_cluster::view_build::{BuildChange, BulkLoad};
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::{Signal, wait_for};
 use parking_lot::Mutex;
 
@@ -47,20 +47,14 @@ impl BulkLoads {
             let ended = local.filter(|load| !running.contains(&load.id));
             ended.map(|load| BuildChange::EndLoad(load.id).into()).collect()
         };
-        let mut backoff = BACKOFF;
         loop {
             let has_ended = || (!ends(&metadata.state()).is_empty()).then_some(());
             wait_for([metadata.signal(), &self.ended], has_ended).await;
-            match metadata.commit::<BackupError>(|state| Ok(ends(state))).await {
-                Ok(()) => backoff.reset(),
-                Err(error) => {
-                    let delay = retry_delay!(
-                        backoff,
-                        warn!(%error, "cannot record the end of a restore step, retrying")
-                    );
-                    context.tasks.runtime().sleep(delay).await;
-                }
-            }
+            let commit = || metadata.commit::<BackupError>(|state| Ok(ends(state)));
+            let log = |error: &BackupError, retry_in: Duration| {
+                tracing::warn!(?retry_in, %error, "cannot record the end of a restore step, retrying");
+            };
+            BACKOFF.retry(&**context.tasks.runtime(), commit, log).await;
         }
     }
 }

@@ -282,24 +282,23 @@ impl MemberStore {
         let ClusterContext { internode, clock, tasks, .. } = &self.cluster;
         let internode = internode.as_ref().ok_or("internode messaging is disabled")?;
         let retry_until = clock.monotonic() + RETRY_TIMEOUT;
-        let mut backoff = Backoff::up_to(BACKOFF_MAX);
-        while self.cluster.is_up(&member.host_id) {
+        let attempt = || async {
+            if !self.cluster.is_up(&member.host_id) {
+                return Ok(None);
+            }
             let deadline = internode.deadline(REQUEST_TIMEOUT);
-            let error =
-                match internode.call(&member.target(), request.clone(), deadline, None).await {
-                    Ok(response) => return Ok(response),
-                    Err(error) => error,
-                };
-            let is_permanent = match &error {
+            internode.call(&member.target(), request.clone(), deadline, None).await.map(Some)
+        };
+        let should_retry = |error: &RequestError, _| {
+            let is_permanent = match error {
                 RequestError::Failed(failure) => failure.code == FAILED,
                 other => matches!(other, RequestError::Unsupported { .. }),
             };
-            if is_permanent || clock.monotonic() > retry_until {
-                return Err(error.into());
-            }
-            tasks.runtime().sleep(backoff.next_delay()).await;
-        }
-        Err("the node is down".into())
+            !is_permanent && clock.monotonic() <= retry_until
+        };
+        let backoff = Backoff::up_to(BACKOFF_MAX);
+        let response = backoff.retry_while(&**tasks.runtime(), attempt, should_retry).await?;
+        Ok(response.ok_or("the node is down")?)
     }
 
     /// Returns the error for a result that is not the expected response.

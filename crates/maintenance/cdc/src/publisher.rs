@@ -14,6 +14,7 @@ use futures_util::future::try_join_all;
 use helenus_cluster::placement::{NodeIndex, Placement};
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::{LocalServices, WriteOptions};
+use helenus_platform::backoff::Retry;
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::signal::any_notified;
@@ -25,7 +26,7 @@ use helenus_storage::Flow;
 use helenus_storage::model::{LogPosition, MutationRef, TableId};
 
 use crate::encoder::{ChangeId, Encoder, LogSchema, Operation};
-use crate::error::Result;
+use crate::error::{CdcError, Result};
 use crate::message::Published;
 use crate::service::{BACKOFF, CdcService};
 use crate::stream::{Append, Stream};
@@ -272,19 +273,17 @@ impl Publisher<'_> {
         let service = &self.service;
         let retry_time = RETRY_TIME_MAX.min(Duration::from_secs(schema.ttl().into()) / 4);
         let deadline = service.local.clock.monotonic() + retry_time;
-        let mut backoff = BACKOFF;
-        for group in [mutations.rows, mutations.end_offset] {
-            while let Err(error) =
-                try_join_all(group.iter().map(|m| self.write_once(m, is_last))).await
-            {
-                let is_dropped = service.metadata.schema().table_by_id(schema.log.id).is_none();
-                let delay = backoff.next_delay();
-                if is_dropped || service.local.clock.monotonic() + delay >= deadline {
-                    return Err(error);
-                }
-                self.service.report_failure(self.queue, &error);
-                self.service.local.runtime.sleep(delay).await;
+        let should_retry = |error: &CdcError, retry: Retry| {
+            let is_dropped = service.metadata.schema().table_by_id(schema.log.id).is_none();
+            if is_dropped || service.local.clock.monotonic() + retry.delay >= deadline {
+                return false;
             }
+            service.report_failure(self.queue, error);
+            true
+        };
+        for group in [mutations.rows, mutations.end_offset] {
+            let write = || try_join_all(group.iter().map(|m| self.write_once(m, is_last)));
+            BACKOFF.retry_while(&*service.local.runtime, write, should_retry).await?;
         }
         Ok(())
     }

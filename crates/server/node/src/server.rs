@@ -2,6 +2,7 @@
 //! database is built without this module, and so without streaming, repair and topology operations.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use helenus_cluster::fence::Fence;
 use helenus_coordinator::hints::Hints;
 use helenus_frontend::serving::clock::GuardedClock;
 use helenus_gossip::HostId;
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::net::Network;
 use helenus_platform::open_files::is_descriptor_shortage;
 use helenus_platform::runtime::BoxFuture;
@@ -116,11 +117,12 @@ impl Node {
 
     /// Ends an all-at-once upgrade. Without a majority of the voters, that needs an operator.
     async fn await_legacy_level_raised(&self) {
-        let mut backoff = Backoff::default();
-        while let Err(error) = self.metadata().raise_legacy_level().await {
-            let delay = retry_delay!(backoff, warn!(%error, "cannot raise the feature level"));
-            self.platform().runtime.sleep(delay).await;
-        }
+        let raise = || self.metadata().raise_legacy_level();
+        Backoff::default()
+            .retry(&*self.platform().runtime, raise, |error, retry_in| {
+                tracing::warn!(?retry_in, %error, "cannot raise the feature level");
+            })
+            .await;
     }
 
     /// Completes with the reason once the node is fenced, or cannot follow the metadata log.
@@ -235,20 +237,17 @@ impl Node {
     /// Runs [`fencing::record_departure`]. A shortage of descriptors must not fence the node for good.
     async fn record_departure(&self) -> bool {
         let Platform { disk, runtime, .. } = self.platform();
-        let mut backoff = Backoff::default();
-        loop {
-            match fencing::record_departure(disk.as_ref(), self.config(), self.metadata()) {
-                Err(error) if is_descriptor_shortage(&error) => {
-                    let delay = retry_delay!(
-                        backoff,
-                        warn!(%error, "the decommissioned node waits for a file descriptor")
-                    );
-                    runtime.sleep(delay).await;
-                }
-                // Fencing tries again, and logs the error.
-                result => return result.unwrap_or(false),
+        let record = || ready(fencing::record_departure(&**disk, self.config(), self.metadata()));
+        let recorded = Backoff::default().retry_while(&**runtime, record, |error, retry| {
+            let is_waiting = is_descriptor_shortage(error);
+            if is_waiting && retry.is_log_due {
+                let retry_in = retry.delay;
+                tracing::warn!(?retry_in, %error, "the decommissioned node waits for a file descriptor");
             }
-        }
+            is_waiting
+        });
+        // Fencing tries again, and logs the error.
+        recorded.await.unwrap_or(false)
     }
 
     /// Returns the registry of all metrics. The first call registers the node-level ones.

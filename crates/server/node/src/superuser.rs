@@ -9,7 +9,7 @@ use helenus_cluster::change::Change;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_config::format::show_secret_path;
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::Supervisor;
 use helenus_query::Services;
@@ -49,8 +49,7 @@ pub(crate) fn create(services: &Arc<Services>, tasks: &Supervisor, password: Str
     tasks.spawn("first superuser", async move {
         let Ok(hash) = services.hash_pool.hash(&password).await else { return };
         let name = &services.auth.superuser_name;
-        let mut backoff = Backoff::default();
-        while !supervisor.is_stopping() {
+        let attempt = || async {
             let mut is_created = false;
             let plan = |state: &ClusterState| {
                 // Another node may have been first, and its password must stay.
@@ -58,16 +57,15 @@ pub(crate) fn create(services: &Arc<Services>, tasks: &Supervisor, password: Str
                 let changes = is_created.then(|| state.roles.plan_superuser(name, &hash));
                 Ok::<_, Error>(changes.into_iter().flatten().map(Change::Role).collect())
             };
-            let error = match services.metadata.change(plan).await {
-                Ok(_) if is_created => return record_creation(&services),
-                Ok(_) => return,
-                Err(error) => error,
-            };
-            let delay =
-                retry_delay!(backoff, warn!(%error, "cannot create the first superuser, retrying"));
-            if supervisor.sleep(delay).await.is_err() {
-                return;
-            }
+            services.metadata.change(plan).await?;
+            Ok::<_, Error>(is_created)
+        };
+        let created =
+            Backoff::default().retry(&**supervisor.runtime(), attempt, |error, retry_in| {
+                tracing::warn!(?retry_in, %error, "cannot create the first superuser, retrying");
+            });
+        if let Ok(true) = supervisor.unless_stopped(created).await {
+            record_creation(&services);
         }
     });
 }

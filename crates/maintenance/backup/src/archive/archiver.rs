@@ -17,7 +17,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
 use helenus_consensus::logged_state;
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::Disk;
 use helenus_platform::encoding;
@@ -463,13 +463,16 @@ impl Worker<'_> {
 
     /// Retries until the repository has the object.
     async fn upload(&self, key: &str, bytes: Bytes) {
-        let mut backoff = Backoff::up_to(RETRY_DELAY_MAX.min(self.context.config.archive_interval));
-        while let Err(error) = self.try_upload(key, bytes.clone()).await {
-            let delay =
-                retry_delay!(backoff, warn!(%error, "cannot archive the commit log, retrying"));
-            self.archiver.set_failing(true);
-            self.context.tasks.runtime().sleep(delay).await;
-        }
+        let attempt = || async {
+            self.try_upload(key, bytes.clone())
+                .await
+                .inspect_err(|_| self.archiver.set_failing(true))
+        };
+        Backoff::up_to(RETRY_DELAY_MAX.min(self.context.config.archive_interval))
+            .retry(&**self.context.tasks.runtime(), attempt, |error, retry_in| {
+                tracing::warn!(?retry_in, %error, "cannot archive the commit log, retrying");
+            })
+            .await;
         self.archiver.bytes.add(bytes.len() as u64);
     }
 

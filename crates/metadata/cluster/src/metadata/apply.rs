@@ -1,10 +1,11 @@
 //! The applier worker: applies committed entries in order and publishes the resulting states. It
 //! may block on disk I/O for a long time, for example for the flush before a TRUNCATE.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::{Backoff, Retry};
 use helenus_platform::runtime::{Supervisor, block_on};
 use helenus_platform::signal::wait_for;
 use helenus_request::error::Error as ClientError;
@@ -108,24 +109,23 @@ impl ApplyWorker {
         is_temporary: impl Fn() -> bool,
         attempt: impl Fn() -> Result<()>,
     ) -> Result<()> {
-        let mut backoff = Backoff::default();
-        loop {
-            let result = attempt();
-            let is_waiting = result.is_err() && is_temporary();
+        let should_retry = |error: &MetadataError, Retry { delay, is_log_due }| {
+            let is_waiting = is_temporary();
             self.inner.apply_disk_full.store(is_waiting, Ordering::Relaxed);
-            let Err(error) = &result else { return result };
-            if !is_waiting {
-                return result;
+            if is_waiting && is_log_due {
+                tracing::warn!(
+                    retry_in = ?delay,
+                    %error,
+                    "a schema change is waiting for disk space or descriptors"
+                );
             }
-            let delay = retry_delay!(
-                backoff,
-                warn!(%error, "a schema change is waiting for disk space or descriptors")
-            );
-            if self.tasks.sleep(delay).await.is_err() {
-                // The next start applies the change.
-                return result;
-            }
-        }
+            // After a stop, the next start applies the change.
+            is_waiting && !self.tasks.is_stopping()
+        };
+        let runtime = &**self.tasks.runtime();
+        Backoff::default().retry_while(runtime, || ready(attempt()), should_retry).await?;
+        self.inner.apply_disk_full.store(false, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn apply_entry(&self, entry: &Entry) -> Result<()> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, pending, select};
 use helenus_gossip::HostId;
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::{Backoff, Retry};
 
 use super::propose::{AckStatus, COMMIT_TIMEOUT, Proposer};
 use super::shared::{Inner, MetadataContext, Result};
@@ -82,8 +82,10 @@ pub(super) async fn run(inner: Arc<Inner>) {
             Ok(if unchanged { changes.clone() } else { Vec::new() })
         };
         if let Err(error) = proposer.commit(COMMIT_TIMEOUT, plan).await {
-            let delay =
-                retry_delay!(backoff, warn!(%error, "membership maintenance failed, retrying"));
+            let Retry { delay, is_log_due } = backoff.record_failure();
+            if is_log_due {
+                tracing::warn!(retry_in = ?delay, %error, "membership maintenance failed, retrying");
+            }
             context.runtime.sleep(delay).await;
         }
     }

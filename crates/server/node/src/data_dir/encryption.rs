@@ -18,7 +18,7 @@ use helenus_cluster::encryption::{KeyStep, members_without, plan};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{KeyError, KeyId, Keyring, active_key};
 use helenus_platform::runtime::Supervisor;
@@ -156,20 +156,19 @@ impl EncryptionService {
 
     async fn take_steps(self: Arc<Self>) {
         let metadata = &self.store.metadata;
-        let mut backoff = Backoff::default();
-        loop {
+        let changes = |state: &ClusterState| {
+            let changes = plan(state, metadata.host_id(), self.disk.keyring());
+            changes.map_err(|error| Error::server(error.to_string()))
+        };
+        let step = || async {
             metadata.signal().wait_until(|| self.is_step_due()).await;
-            let changes = |state: &ClusterState| {
-                let changes = plan(state, metadata.host_id(), self.disk.keyring());
-                changes.map_err(|error| Error::server(error.to_string()))
-            };
-            let Err(error) = metadata.commit(changes).await else {
-                backoff.reset();
-                continue;
-            };
-            let delay =
-                retry_delay!(backoff, info!(%error, "cannot record the master key yet, retrying"));
-            self.tasks.runtime().sleep(delay).await;
+            metadata.commit(changes).await
+        };
+        let log = |error: &Error, retry_in: Duration| {
+            tracing::info!(?retry_in, %error, "cannot record the master key yet, retrying");
+        };
+        loop {
+            Backoff::default().retry(&**self.tasks.runtime(), step, log).await;
         }
     }
 

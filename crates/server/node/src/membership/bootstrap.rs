@@ -6,7 +6,7 @@ use std::time::Duration;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::voters::VoterPlacement;
 use helenus_gossip::HostId;
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
 use helenus_topology::RangeMovementDriver;
 
@@ -54,7 +54,14 @@ impl Membership {
         let metadata = &self.metadata;
         let runtime = self.tasks.runtime();
         tracing::info!("JOINING: starting bootstrap");
-        let mut backoff = Backoff::default();
+        let claim_ranges = || async {
+            if self.local_state() != Some(MemberState::Registered) {
+                return Ok(());
+            }
+            // Writes wait for a joining node, so all coordinators must see it as up first.
+            self.await_peers().await;
+            range_movements.start_join().await.map(drop)
+        };
         loop {
             let epoch = metadata.signal().version();
             let state = self.local_state();
@@ -62,15 +69,11 @@ impl Membership {
                 return;
             }
             if state == Some(MemberState::Registered) {
-                // Writes wait for a joining node, so all coordinators must see it as up first.
-                self.await_peers().await;
-                if let Err(error) = range_movements.start_join().await {
-                    let delay = retry_delay!(
-                        backoff,
-                        info!(%error, "JOINING: cannot claim ranges yet, retrying")
-                    );
-                    runtime.sleep(delay).await;
-                }
+                Backoff::default()
+                    .retry(&**runtime, claim_ranges, |error, retry_in| {
+                        tracing::info!(?retry_in, %error, "JOINING: cannot claim ranges yet, retrying");
+                    })
+                    .await;
                 continue;
             }
             let changed = metadata.signal().changed_since(epoch);

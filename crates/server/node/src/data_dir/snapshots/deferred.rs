@@ -23,7 +23,7 @@ use helenus_backup::Removal;
 use helenus_backup::manifest::{Manifest, NodeEntry};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
-use helenus_platform::backoff::{Backoff, retry_delay};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::Supervisor;
@@ -313,20 +313,22 @@ impl Snapshots {
         let snapshots = self.clone();
         let runtime = tasks.runtime().clone();
         let retry = Box::pin(async move {
-            let mut backoff = BACKOFF;
-            while snapshots.continues_retrying() {
-                let Err(error) = snapshots.take_deferred().await else { continue };
-                let delay = retry_delay!(
-                    backoff,
-                    error!(
-                        %error,
-                        "cannot take the automatic snapshot of a committed TRUNCATE or DROP, \
-                         retrying; its data is kept, and a truncated table is unavailable on this \
-                         node, until the cause is fixed or `helenus clearsnapshot` gives it up"
-                    )
+            let take_all = || async {
+                while snapshots.continues_retrying() {
+                    snapshots.take_deferred().await.map_err(|error| error.to_string())?;
+                }
+                Ok(())
+            };
+            let log = |error: &String, retry_in: Duration| {
+                tracing::error!(
+                    ?retry_in,
+                    %error,
+                    "cannot take the automatic snapshot of a committed TRUNCATE or DROP, retrying; \
+                     its data is kept, and a truncated table is unavailable on this node, until \
+                     the cause is fixed or `helenus clearsnapshot` gives it up"
                 );
-                runtime.sleep(delay).await;
-            }
+            };
+            BACKOFF.retry(&*runtime, take_all, log).await;
         });
         tasks.spawn_worker("helenus-snapshot", tasks.cancel_on_stop(retry));
     }
