@@ -1,12 +1,9 @@
 //! Sends spans to an OpenTelemetry collector as binary OTLP over HTTP.
 //!
-//! A request encodes each span as it ends and appends it to a bounded queue, which a task polls.
-//! Queueing the spans themselves costs twice as much: their many small allocations outlive the CPU
-//! cache, and slow down the allocator for every request. A failed export is not retried: its spans
-//! are dropped and counted.
+//! A request appends each span to a bounded queue as it ends, and a task polls that queue. A failed
+//! export is not retried: its spans are dropped and counted.
 
-mod decode;
-mod encode;
+mod message;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -14,14 +11,17 @@ use std::time::Duration;
 
 use helenus_node::Node;
 use helenus_telemetry::{AttributeValue, LogRateLimiter, SpanData, Tracer};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
+use opentelemetry_proto::tonic::trace::v1::Span;
 use parking_lot::Mutex;
+use prost::Message;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 
 const EXPORT_INTERVAL: Duration = Duration::from_millis(200);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for the last export at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Encoded spans that wait for the next HTTP request. Collectors accept at least 4 MiB.
+/// The encoded size of the spans that wait for the next HTTP request. Collectors accept at least 4 MiB.
 const QUEUE_BYTES_MAX: usize = 3 << 20;
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const HEADERS_VARIABLE: &str = "OTEL_EXPORTER_OTLP_HEADERS";
@@ -37,20 +37,22 @@ pub(super) struct OtlpExporter {
     log_limiter: LogRateLimiter,
 }
 
-/// The encoded `spans` field of a `ScopeSpans` message.
 #[derive(Default)]
 struct SpanQueue {
-    count: u64,
-    bytes: Vec<u8>,
+    spans: Vec<Span>,
+    encoded_bytes: usize,
 }
 
 impl SpanQueue {
     /// Returns `false` if the queue is full.
-    fn push(&mut self, span: &SpanData) -> bool {
-        let has_room = self.bytes.len() < QUEUE_BYTES_MAX;
+    fn push(queue: &Mutex<SpanQueue>, span: SpanData) -> bool {
+        let span = message::span(span);
+        let encoded_bytes = span.encoded_len();
+        let mut queue = queue.lock();
+        let has_room = queue.encoded_bytes < QUEUE_BYTES_MAX;
         if has_room {
-            self.count += 1;
-            encode::put_span(&mut self.bytes, span);
+            queue.encoded_bytes += encoded_bytes;
+            queue.spans.push(span);
         }
         has_room
     }
@@ -141,7 +143,7 @@ impl OtlpExporter {
             log_limiter: LogRateLimiter::default(),
         });
         let queue = exporter.queue.clone();
-        exporter.tracer.enable_export(move |span| queue.lock().push(&span));
+        exporter.tracer.enable_export(move |span| SpanQueue::push(&queue, span));
         let task = exporter.clone();
         let run = async move {
             loop {
@@ -159,11 +161,12 @@ impl OtlpExporter {
     }
 
     async fn export_queued(&self) {
-        let SpanQueue { count, bytes } = std::mem::take(&mut *self.queue.lock());
+        let SpanQueue { spans, .. } = std::mem::take(&mut *self.queue.lock());
+        let count = spans.len() as u64;
         if count == 0 {
             return;
         }
-        let dropped = self.send(&bytes).await.unwrap_or_else(|error| {
+        let dropped = self.send(spans).await.unwrap_or_else(|error| {
             if let Some(suppressed) = self.log_limiter.admit(self.platform.clock.monotonic()) {
                 let error = &*error as &dyn Error;
                 let causes = std::iter::successors(Some(error), |&error| error.source());
@@ -175,9 +178,9 @@ impl OtlpExporter {
         self.tracer.record_export(count.saturating_sub(dropped), dropped.min(count));
     }
 
-    /// Sends encoded spans and returns the number that the collector rejected.
-    async fn send(&self, spans: &[u8]) -> Result<u64, Box<dyn Error + Send + Sync>> {
-        let body = encode::request(&self.resource, spans);
+    /// Sends spans and returns the number that the collector rejected.
+    async fn send(&self, spans: Vec<Span>) -> Result<u64, Box<dyn Error + Send + Sync>> {
+        let body = message::request(&self.resource, spans).encode_to_vec();
         let request = self.client.post(self.url.clone()).body(body);
         let mut response = request.send().await?.error_for_status()?;
         let mut body = Vec::new();
@@ -190,7 +193,10 @@ impl OtlpExporter {
         {
             body.extend(chunk);
         }
-        Ok(decode::rejected_spans(&body).ok_or("the response is not OTLP")?)
+        let response =
+            ExportTraceServiceResponse::decode(&*body).map_err(|_| "the response is not OTLP")?;
+        let rejected = response.partial_success.map_or(0, |outcome| outcome.rejected_spans);
+        Ok(rejected.try_into().unwrap_or(0))
     }
 }
 
