@@ -4,13 +4,11 @@
     clippy::print_stderr,
     reason = "commands write their output to stdout and stderr"
 )]
-#![recursion_limit = "256"]
 
 mod aliases;
 mod allocator;
 mod bench;
 mod cassandra_settings;
-mod cdc;
 mod cert;
 mod cluster_formation;
 mod demo;
@@ -97,8 +95,8 @@ enum Command {
     #[command(after_help = helenus_migrate::HELP)]
     Migrate(Box<helenus_migrate::MigrateOptions>),
     /// Read a table's changes, publish them to Kafka, and manage their consumers
-    #[command(subcommand, after_help = cdc::HELP)]
-    Cdc(Box<cdc::CdcCommand>),
+    #[command(subcommand, after_help = helenus_bridge::HELP)]
+    Cdc(Box<helenus_bridge::CdcCommand>),
     /// Create a certificate authority, and node and client certificates for TLS
     #[command(subcommand, after_help = cert::HELP)]
     Cert(cert::CertCommand),
@@ -192,8 +190,8 @@ fn main() -> ExitCode {
         Command::Migrate(options) => report(helenus_migrate::run(&options)),
         Command::Cdc(command) => {
             let directives = std::env::var("RUST_LOG");
-            logging::init(directives.as_deref().unwrap_or(cdc::LOG_FILTER));
-            report(cdc::run(&command, helenus_admin::console::serve_metrics))
+            logging::init(directives.as_deref().unwrap_or(helenus_bridge::LOG_FILTER));
+            report(helenus_bridge::run(&command, helenus_admin::console::serve_metrics))
         }
         Command::Cert(command) => report(cert::run(command)),
         Command::Man { command } => report(manual::page(Cli::command(), command.as_deref())),

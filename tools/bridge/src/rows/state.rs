@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::key::RowKey;
 use super::layout::Slice;
-use crate::cdc::{BridgeError, Result};
+use crate::{BridgeError, Result};
 
 /// The number of keys that are read together. Each key may add a read of its static row, and the
 /// total must not exceed the requests that the connection pool allows in flight.

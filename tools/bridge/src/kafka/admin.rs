@@ -10,7 +10,7 @@ use super::cluster::{Cluster, Metadata};
 use super::connection::{BROKER_TIMEOUT_MILLIS, Connection};
 use super::error::KafkaError;
 use super::requests::{DescribeConfigs, IncrementalAlterConfigs, Setting};
-use crate::cdc::Mode;
+use crate::Mode;
 
 const TOMBSTONE_RETENTION: &str = "delete.retention.ms";
 /// A consumer that pauses for longer misses deletions. Kafka's default is one day.

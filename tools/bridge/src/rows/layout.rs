@@ -14,10 +14,10 @@ use helenus_driver::schema::{Column, ColumnKind};
 use helenus_driver::{Error, ErrorKind, Uuid};
 
 use super::key::{RowKey, hash};
-use crate::cdc::Client;
-use crate::cdc::envelope::{format_object, to_json};
-use crate::cdc::error::EventError;
-use crate::cdc::skip::Undeliverable;
+use crate::Client;
+use crate::envelope::{format_object, to_json};
+use crate::error::EventError;
+use crate::skip::Undeliverable;
 
 type Result<T, E = Error> = std::result::Result<T, E>;
 

@@ -24,11 +24,11 @@ use helenus_driver::cdc::{Change, ChangeStream, Event, Operation, Start};
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_telemetry::Gauge;
 
-use crate::cdc::kafka::{KafkaError, Producer};
-use crate::cdc::pipeline::{Acknowledged, supervise};
-use crate::cdc::skip::{SkipArgs, Undeliverable};
-use crate::cdc::source::PageRequest;
-use crate::cdc::{BridgeError, Client, Result};
+use crate::kafka::{KafkaError, Producer};
+use crate::pipeline::{Acknowledged, supervise};
+use crate::skip::{SkipArgs, Undeliverable};
+use crate::source::PageRequest;
+use crate::{BridgeError, Client, Result};
 use key::RowKey;
 use layout::{Layout, Row};
 use reader::{Purpose, RowReader};

@@ -10,15 +10,15 @@ use rskafka::protocol::record::{Record, RecordHeader};
 
 use super::error::KafkaError;
 use super::leader::{Leader, Sequence};
-use crate::cdc::error::EventError;
-use crate::cdc::skip::{SkipArgs, Undeliverable};
+use crate::error::EventError;
+use crate::skip::{SkipArgs, Undeliverable};
 
 /// Half of the broker's default `message.max.bytes`, which limits a record batch.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 
 /// A record that Kafka has not acknowledged.
 #[derive(Clone)]
-pub(in crate::cdc) struct PendingRecord {
+pub(crate) struct PendingRecord {
     pub(super) key: Option<String>,
     value: Option<String>,
     header: Option<(String, Vec<u8>)>,
@@ -27,7 +27,7 @@ pub(in crate::cdc) struct PendingRecord {
 
 impl PendingRecord {
     /// A record without a key goes to every partition. One without a value is a tombstone.
-    pub(in crate::cdc) fn new(
+    pub(crate) fn new(
         key: Option<String>,
         value: Option<String>,
         location: Option<Location>,
@@ -35,7 +35,7 @@ impl PendingRecord {
         Self { key, value, header: None, location }
     }
 
-    pub(in crate::cdc) fn with_header(self, name: String, value: Vec<u8>) -> Self {
+    pub(crate) fn with_header(self, name: String, value: Vec<u8>) -> Self {
         Self { header: Some((name, value)), ..self }
     }
 

@@ -3,6 +3,7 @@
 //! The commands are clients of the cluster, built on the driver's change stream. docs/build/cdc.md is the
 //! guide.
 // Computing the size of the nested futures, down to those of the Kafka client, exceeds the default.
+#![recursion_limit = "256"]
 
 mod envelope;
 mod error;
@@ -27,7 +28,7 @@ use helenus_telemetry::{Labels, Registry};
 use parking_lot::Mutex;
 
 use envelope::Envelope;
-pub(crate) use error::BridgeError;
+use error::BridgeError;
 use kafka::{KafkaArgs, Producer};
 use pipeline::{Acknowledged, Pipeline, Sink};
 use rows::{RowOptions, VerificationArgs, Verifier};
@@ -35,7 +36,7 @@ use skip::SkipArgs;
 use source::Nodes;
 
 /// The text that follows the options in `--help`.
-pub(crate) const HELP: &str = "The table needs WITH cdc = true. Delivery is at least once; see \
+pub const HELP: &str = "The table needs WITH cdc = true. Delivery is at least once; see \
     docs/build/cdc.md for the guarantees and the JSON format.\n\nExamples:\n  \
     helenus cdc tail shop.orders\n  \
     helenus cdc kafka shop.orders --host db1,db2,db3 --brokers kafka1:9092 --snapshot\n  \
@@ -44,7 +45,7 @@ pub(crate) const HELP: &str = "The table needs WITH cdc = true. Delivery is at l
     helenus cdc reset shop.orders --consumer kafka";
 
 /// The default log filter. The producer reports the errors that rskafka would log.
-pub(crate) const LOG_FILTER: &str = "info,rskafka=off";
+pub const LOG_FILTER: &str = "info,rskafka=off";
 
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -52,7 +53,7 @@ type Result<T, E = BridgeError> = std::result::Result<T, E>;
 
 /// The subcommands of `helenus cdc`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum CdcCommand {
+pub enum CdcCommand {
     /// Print a table's changes as JSON lines, until interrupted
     Tail(TailArgs),
     /// Publish a table's changes to a Kafka topic, until interrupted
@@ -65,7 +66,7 @@ pub(crate) enum CdcCommand {
 
 /// Options for `helenus cdc tail`.
 #[derive(Debug, Args)]
-pub(crate) struct TailArgs {
+pub struct TailArgs {
     /// Store offsets under this name, and resume from them
     #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
@@ -83,7 +84,7 @@ pub(crate) struct TailArgs {
 
 /// Options for `helenus cdc kafka`.
 #[derive(Debug, Args)]
-pub(crate) struct BridgeArgs {
+pub struct BridgeArgs {
     /// What a record holds
     #[arg(long, default_value = "changes")]
     mode: Mode,
@@ -115,7 +116,7 @@ pub(crate) struct BridgeArgs {
 
 /// Options for `helenus cdc consumers`.
 #[derive(Debug, Args)]
-pub(crate) struct ConsumersArgs {
+pub struct ConsumersArgs {
     /// Print one JSON object per consumer, with its offset in every stream
     #[arg(long)]
     json: bool,
@@ -125,7 +126,7 @@ pub(crate) struct ConsumersArgs {
 
 /// Options for `helenus cdc reset`.
 #[derive(Debug, Args)]
-pub(crate) struct ResetArgs {
+pub struct ResetArgs {
     /// Name of the consumer
     #[arg(long, value_name = "NAME")]
     consumer: String,
@@ -182,14 +183,17 @@ impl std::str::FromStr for TableName {
 }
 
 /// Starts an HTTP server for `/metrics`. The binary has one for the console already.
-pub(crate) type MetricsServer = fn(Box<dyn Listener>, Arc<Registry>, &Arc<dyn Runtime>);
+pub type MetricsServer = fn(Box<dyn Listener>, Arc<Registry>, &Arc<dyn Runtime>);
 
 /// Runs a `helenus cdc` command.
 ///
 /// # Errors
 ///
 /// Fails if no node is reachable at the start, or on an error that a retry cannot fix.
-pub(crate) fn run(command: &CdcCommand, serve_metrics: MetricsServer) -> Result<()> {
+pub fn run(
+    command: &CdcCommand,
+    serve_metrics: MetricsServer,
+) -> Result<(), impl std::error::Error + use<>> {
     let runtime = TokioRuntime::new(1).map_err(BridgeError::Threads)?;
     let runtime = Arc::new(runtime);
     let table = match command {

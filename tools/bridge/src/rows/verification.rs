@@ -13,7 +13,7 @@ use helenus_telemetry::{Counter, Gauge, Labels, Registry};
 use super::RowBridge;
 use super::reader::Purpose;
 use super::state::{Cursor, VerificationPass, VerificationPhase};
-use crate::cdc::{BridgeError, Result};
+use crate::{BridgeError, Result};
 
 /// Limits the pause after a step that was slow because it waited for Kafka or for a replica.
 const PAUSE_MAX: Duration = Duration::from_secs(120);

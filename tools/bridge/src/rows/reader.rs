@@ -10,7 +10,7 @@ use helenus_driver::cdc::{ChangeLog, Source};
 use helenus_driver::{Error, ErrorKind, Result};
 use helenus_platform::clock::{Clock, RealClock};
 
-use crate::cdc::source::{Nodes, PageRequest};
+use crate::source::{Nodes, PageRequest};
 
 /// The time from an unconfirmed read to the next attempt at `ALL`.
 const CONFIRM_DELAY_MIN: Duration = Duration::from_secs(1);

@@ -11,8 +11,8 @@ use super::key::{RowKey, hash};
 use super::layout::Row;
 use super::reader::Purpose;
 use super::state::{State, Update};
-use crate::cdc::kafka::PendingRecord;
-use crate::cdc::{BridgeError, Result};
+use crate::kafka::PendingRecord;
+use crate::{BridgeError, Result};
 
 /// A row is read this long after its expiry, because the clocks of nodes differ slightly.
 pub(super) const EXPIRY_MARGIN_SECONDS: i64 = 1;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use rskafka::client::error::{ProtocolError, RequestError};
 
-use crate::cdc::error::EventError;
-use crate::cdc::skip::Undeliverable;
+use crate::error::EventError;
+use crate::skip::Undeliverable;
 
 /// A failed attempt to publish.
 #[derive(Debug, thiserror::Error)]
