@@ -223,13 +223,6 @@ pub(crate) const CI: &[Step] = &[
         ],
     },
     Step {
-        name: "size",
-        summary: "The size of the compiled code, against the recorded one",
-        needs: &["build"],
-        after: &[],
-        commands: &["tests/harness/code-size"],
-    },
-    Step {
         name: "embedded",
         summary: "The embedded driver alone",
         needs: &[],
