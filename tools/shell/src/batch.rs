@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use helenus_client::terminal::errln;
-use helenus_config::text::{BYTE_ORDER_MARK, EncodingError, decode};
+use helenus_config::text::{BYTE_ORDER_MARK, EncodingError, decode, strip_byte_order_mark};
 
 use super::backslash::{self, Expansion};
 use super::command::{self, Command};
@@ -116,17 +116,21 @@ pub(super) fn run_script(session: &mut Session, mut script: ScriptInput) -> Outc
     }
 }
 
+fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
+    str::from_utf8(bytes).map(Cow::Borrowed).map_err(|_| EncodingError)
+}
+
 /// Appends the next line to the incomplete statement in `text`.
 fn append_line(script: &mut ScriptInput, text: &mut String) -> io::Result<()> {
     let bytes = read_line(&mut script.reader, STATEMENT_BYTES_MAX)?;
     script.lines += usize::from(!bytes.is_empty());
     // In concatenated files, a byte order mark can precede any statement. Within one, it is data.
-    let line = if text.is_empty() {
-        decode(&bytes)
-    } else {
-        std::str::from_utf8(&bytes).map_err(|_| EncodingError::Invalid)
+    let line = match script.lines {
+        1 => decode(&bytes),
+        _ if text.is_empty() => utf8(strip_byte_order_mark(&bytes)),
+        _ => utf8(&bytes),
     };
-    text.push_str(line.map_err(io::Error::other)?);
+    text.push_str(&line.map_err(io::Error::other)?);
     if text.len() > STATEMENT_BYTES_MAX {
         return Err(io::Error::other("statement is too long"));
     }

@@ -1,52 +1,33 @@
 //! The encoding of text files that users supply: scripts, CSV, configuration and passwords.
 
+use std::borrow::Cow;
+
 /// The UTF-8 byte order mark, which Windows tools write at the start of a file.
 pub const BYTE_ORDER_MARK: &str = "\u{feff}";
 
-/// A file is not UTF-8 text.
+/// A file is not text in an encoding that can be known.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum EncodingError {
-    /// The file is UTF-16 or UTF-32.
-    #[error(
-        "the text is {0}, but must be UTF-8; convert it with `iconv -f {0} -t UTF-8`, or save it \
-         as UTF-8"
-    )]
-    Wide(&'static str),
-    /// The file has bytes that are invalid in UTF-8.
-    #[error("the text is not valid UTF-8; convert it with `iconv`, or save it as UTF-8")]
-    Invalid,
-}
+#[error("the text is not valid UTF-8; convert it with `iconv`, or save it as UTF-8")]
+pub struct EncodingError;
 
 /// Returns `bytes` without a leading [`BYTE_ORDER_MARK`].
 pub fn strip_byte_order_mark(bytes: &[u8]) -> &[u8] {
     bytes.strip_prefix(BYTE_ORDER_MARK.as_bytes()).unwrap_or(bytes)
 }
 
-/// Checks the first bytes of a file for an encoding with more than one byte per ASCII character.
+/// Returns the text of a file in the encoding of its byte order mark, or else in UTF-8.
 ///
 /// # Errors
 ///
-/// [`EncodingError::Wide`] if `start` has the byte order mark of UTF-16 or UTF-32, or two ASCII
-/// characters in UTF-16.
-pub fn reject_wide_encoding(start: &[u8]) -> Result<(), EncodingError> {
-    let encoding = match start {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => "UTF-32",
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "UTF-16",
-        [1..=0x7f, 0, 1..=0x7f, 0, ..] => "UTF-16LE",
-        [0, 1..=0x7f, 0, 1..=0x7f, ..] => "UTF-16BE",
-        _ => return Ok(()),
-    };
-    Err(EncodingError::Wide(encoding))
+/// Fails if `bytes` is invalid in that encoding, or has a NUL, as text in any wider encoding does.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    if has_errors || text.contains('\0') { Err(EncodingError) } else { Ok(text) }
 }
 
-/// Returns the text of a file, or of its first lines, without a byte order mark.
-///
-/// # Errors
-///
-/// Fails unless `bytes` is UTF-8.
-pub fn decode(bytes: &[u8]) -> Result<&str, EncodingError> {
-    reject_wide_encoding(bytes)?;
-    std::str::from_utf8(strip_byte_order_mark(bytes)).map_err(|_| EncodingError::Invalid)
+/// Like [`decode`], for a format whose readers skip whatever is not ASCII, and report binary data.
+pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
+    encoding_rs::UTF_8.decode(bytes).0
 }
 
 #[cfg(test)]
@@ -54,11 +35,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_utf8_is_decoded() {
-        assert_eq!(decode("\u{feff}é\u{feff}".as_bytes()), Ok("é\u{feff}"));
-        assert_eq!(decode(b"\xff\xfea\0"), Err(EncodingError::Wide("UTF-16")));
-        assert_eq!(decode(b"a\0b\0"), Err(EncodingError::Wide("UTF-16LE")));
-        assert_eq!(decode(b"\0a\0b"), Err(EncodingError::Wide("UTF-16BE")));
-        assert_eq!(decode(b"caf\xe9"), Err(EncodingError::Invalid));
+    fn byte_order_mark_decides_the_encoding() {
+        assert_eq!(decode("\u{feff}é\u{feff}".as_bytes()).unwrap(), "é\u{feff}");
+        assert_eq!(decode(b"\xff\xfe\xe9\0").unwrap(), "é");
+        for bytes in [&b"a\0b\0"[..], b"\0a\0b", b"caf\xe9", b"\xff\xfe\0\0a\0\0\0"] {
+            assert_eq!(decode(bytes), Err(EncodingError));
+        }
     }
 }

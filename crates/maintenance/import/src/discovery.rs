@@ -17,6 +17,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use helenus_backup::describe_invalid_json;
+use helenus_config::text;
 use helenus_platform::disk::{Disk, Entry, LOST_AND_FOUND};
 use helenus_platform::open_files::is_descriptor_shortage;
 use serde::Deserialize;
@@ -226,7 +227,9 @@ impl<'a> Search<'a> {
         let path = dir.join(SCHEMA_FILE_NAME);
         let schema =
             files::read_optional(self.disk, &path).map_err(ImportError::io("read", &path))?;
-        let schema = schema.map(|bytes| (path, String::from_utf8_lossy(&bytes).into_owned()));
+        let decode = |bytes: Vec<u8>| text::decode(&bytes).map(String::from);
+        let schema = schema.map(decode).transpose().map_err(std::io::Error::other);
+        let schema = schema.map_err(ImportError::io("read", &path))?.map(|text| (path, text));
         if !sstables.is_empty() || (schema.is_some() && name.is_some()) {
             let table_id = table_id(dir);
             let path = dir.to_owned();

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helenus_config::text::decode_lossy;
 use helenus_platform::disk::Disk;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
@@ -64,13 +65,10 @@ impl PemFile {
     }
 
     fn decode(path: &Path, content: io::Result<Vec<u8>>) -> Result<PemFile, TlsError> {
-        let normalize = |bytes: Vec<u8>| {
-            helenus_config::text::reject_wide_encoding(&bytes).map_err(io::Error::other)?;
-            // A byte order mark would hide the first section.
-            Ok(helenus_config::text::strip_byte_order_mark(&bytes).to_vec())
-        };
+        // A byte order mark would hide the first section.
+        let normalize = |bytes: Vec<u8>| decode_lossy(&bytes).into_owned().into_bytes();
         let path = path.to_owned();
-        match content.and_then(normalize) {
+        match content.map(normalize) {
             Ok(bytes) => Ok(PemFile { path, bytes }),
             // A relative path is resolved against the working directory, which may be unexpected.
             Err(error) => Err(TlsError::File {

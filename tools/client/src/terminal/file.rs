@@ -24,7 +24,7 @@ pub enum ReadTextError {
     Encoding(#[from] EncodingError),
 }
 
-/// Reads a regular UTF-8 file of at most 1 MiB, without its byte order mark.
+/// Reads a regular text file of at most 1 MiB, without its byte order mark.
 pub fn read_text(path: &Path) -> Result<String, ReadTextError> {
     // A pipe has no length, so it would seem empty, and opening it can block.
     if !path.metadata()?.is_file() {
@@ -42,5 +42,5 @@ pub fn read_text_from(disk: &dyn Disk, path: &Path) -> Result<String, ReadTextEr
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
     file.read_exact_at(0, &mut bytes)?;
-    Ok(decode(&bytes)?.to_owned())
+    Ok(decode(&bytes)?.into_owned())
 }

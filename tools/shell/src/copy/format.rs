@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use encoding_rs::Encoding;
-use helenus_config::text::{EncodingError, reject_wide_encoding};
+use helenus_config::text::EncodingError;
 
 use super::error::{CopyUsageError, InputError};
 
@@ -120,11 +120,14 @@ pub(super) fn check_content(
             return Err(InputError::Binary(name));
         }
     }
-    match reject_wide_encoding(start) {
-        Err(EncodingError::Wide(name @ ("UTF-16LE" | "UTF-16BE"))) if encoding.is_none() => {
-            Err(InputError::Unmarked(name))
+    match start {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(InputError::Encoding(EncodingError)),
+        [1..=0x7f, 0, 1..=0x7f, 0, ..] if encoding.is_none() => {
+            Err(InputError::Unmarked("UTF-16LE"))
         }
-        Err(error @ EncodingError::Wide("UTF-32")) => Err(InputError::Encoding(error)),
+        [0, 1..=0x7f, 0, 1..=0x7f, ..] if encoding.is_none() => {
+            Err(InputError::Unmarked("UTF-16BE"))
+        }
         _ => Ok(()),
     }
 }
