@@ -21,10 +21,10 @@ const TIME_TESTS: &str = "host=$(rustc --print host-tuple | tr a-z- A-Z_); expor
 pub(crate) const CI: &[Step] = &[
     Step {
         name: "format",
-        summary: "Formatting, and the lints of Python",
+        summary: "Formatting",
         needs: &[],
         after: &[],
-        commands: &["cargo fmt --all --check", "tests/harness/lint-python"],
+        commands: &["cargo fmt --all --check"],
     },
     Step {
         name: "dependencies",
@@ -48,6 +48,13 @@ pub(crate) const CI: &[Step] = &[
             // The Python suites would otherwise wait for this, each in one of the job slots.
             "tests/harness/environment",
         ],
+    },
+    Step {
+        name: "lint",
+        summary: "The linters of Python, shell, Go and JavaScript, and Python's type checker",
+        needs: &["packages"],
+        after: &[],
+        commands: &["tests/lint/run"],
     },
     Step {
         name: "binaries",
