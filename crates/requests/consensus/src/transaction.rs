@@ -17,45 +17,39 @@
 //! A conditional update is a transaction with one partition, which leaves steps 1, 3 and 5. It
 //! differs in how it learns the outcome of an interrupted proposal, and keeps Cassandra's errors.
 
+mod entry;
 #[cfg(feature = "fault-injection")]
 mod faults;
+mod participant;
+mod two_phase;
 
-use std::borrow::Borrow;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use cql_lite::wire::{Consistency, ErrorKind, WriteType};
-use futures_util::future::{Either, join_all};
+use cql_lite::wire::Consistency;
+use futures_util::future::join_all;
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::{
-    LockKey, Partition, PartitionGuard, PartitionRead, PartitionRows, ReadSelection, SelectedRows,
-    Update, UpdateOutcome, UpdateParams, WriteGuard, WriteStart, indeterminate_error,
+    LockKey, Partition, PartitionGuard, PartitionRows, ReadSelection, SelectedRows, Update,
+    UpdateOutcome, WriteGuard, WriteStart,
 };
-#[cfg(feature = "fault-injection")]
-use helenus_platform::fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
-use helenus_platform::runtime::BoxFuture;
-use helenus_replica::WriteSpace;
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_storage::model::{ColumnSet, LogPosition};
-use helenus_storage::replica::ReplicaCommand;
+use helenus_storage::model::LogPosition;
 use parking_lot::Mutex;
 
+pub use self::entry::{TransactionAccess, TransactionRequest, transaction_commit_level};
+use self::participant::Participant;
+use self::two_phase::decision_role;
 use crate::Paxos;
-use crate::any_update::AnyUpdate;
 use crate::checks::{Writes, check_tables, find_conflict, records};
 use crate::electorate::RoundError;
-use crate::group::Reply;
-use crate::leases::Lease;
-use crate::message::{Proposal, Role, TRANSACTION_PARTITIONS_MAX};
+use crate::message::{Proposal, TRANSACTION_PARTITIONS_MAX};
 use crate::proposer::{
     Attempt, CONCURRENT_ROUNDS_MAX, Interruption, Prepared, Proposer, TransactionKind,
 };
-use crate::recovery::Lock;
-use crate::sole_replica::SoleReplicaUpdate;
 
 /// A lease covers the wait for the other partitions' leases, and five rounds.
 const LEASE_ROUNDS: u32 = 24;
@@ -64,77 +58,9 @@ const CONDITIONAL_LEASE_ROUNDS: u32 = 8;
 /// The partitions share one page for their first reads, but each gets at least this much.
 const FIRST_PAGE_BYTES_MIN: usize = 4 << 10;
 
-/// The kind of statement that a transaction executes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TransactionAccess {
-    /// A transaction whose update never returns a mutation. All its tables must be enabled.
-    ReadOnly,
-    /// Any other `BEGIN TRANSACTION`. All its tables must be enabled.
-    ReadWrite,
-    /// An ordinary write of several partitions, at least one of them in a transactional table.
-    Batch,
-    /// A conditional update of one partition of any table, at this serial level. Only
-    /// [`Paxos::cas`] starts one.
-    Conditional(Consistency),
-}
-
-impl TransactionAccess {
-    #[inline]
-    pub(super) fn is_conditional(self) -> bool {
-        matches!(self, TransactionAccess::Conditional(_))
-    }
-
-    #[inline]
-    pub(super) fn serial_consistency(self) -> Consistency {
-        match self {
-            TransactionAccess::Conditional(consistency) => consistency,
-            _ => Consistency::Serial,
-        }
-    }
-
-    /// Returns whether all tables of the statement must have transactions enabled.
-    #[inline]
-    pub(super) fn needs_enabled_tables(self) -> bool {
-        matches!(self, TransactionAccess::ReadOnly | TransactionAccess::ReadWrite)
-    }
-}
-
-/// The input of [`Paxos::transact`].
-pub struct TransactionRequest<U> {
-    /// Derives the mutations from the rows. It may see rows that then fail validation.
-    pub update: U,
-    /// The reads. It must name every partition that `update` may write.
-    pub selection: ReadSelection,
-    /// `consistency` applies to the commits, after [`transaction_commit_level`].
-    pub params: UpdateParams,
-    /// The kind of statement.
-    pub access: TransactionAccess,
-}
-
-/// Returns the level at which the writes to a transactional table are committed: QUORUM, unless
-/// `requested` is higher.
-pub fn transaction_commit_level(requested: Consistency) -> Consistency {
-    match requested {
-        Consistency::All | Consistency::EachQuorum => requested,
-        _ => Consistency::Quorum,
-    }
-}
-
-/// One partition of a transaction.
-struct Participant {
-    proposer: Proposer,
-    /// At least one. The first is part of the prepare.
-    reads: Vec<PartitionRead>,
-    /// Whether the update depends on the rows. If not, they only show what would shadow it.
-    keeps_rows: bool,
-    /// The turn among coordinators. It is returned before the next local transaction requests it.
-    lease: Option<Lease>,
-    /// The turn among this node's requests. Like the lease, it does not affect safety.
-    turn: Option<PartitionGuard>,
-}
-
 /// The interruptions of one step, each with the index of its participant.
 type Interruptions = Vec<(usize, Interruption)>;
+
 type Step<T> = std::result::Result<T, Interruptions>;
 
 /// The result of an update that has been chosen, or has nothing to write.
@@ -193,97 +119,6 @@ pub(super) struct Transaction {
     guard: Option<WriteGuard>,
 }
 
-impl Paxos {
-    /// Reads and writes any partitions as one strictly serializable transaction, at SERIAL.
-    ///
-    /// # Errors
-    ///
-    /// Returns InvalidRequest, before anything is locked, for more than
-    /// [`TRANSACTION_PARTITIONS_MAX`] partitions, for mutations that together exceed
-    /// `Coordinator::write_bytes_max`, for rows that together exceed the memory of a request, for
-    /// writes to keyspaces with different replication, and for a table whose transactions are not
-    /// enabled.
-    /// After a write timeout, a write failure or `CAS_WRITE_UNKNOWN`, the whole transaction may still
-    /// take effect. After any other error, nothing was written.
-    pub async fn transact<U: Update>(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        request: TransactionRequest<U>,
-    ) -> Result<UpdateOutcome<U>> {
-        Ok(AnyUpdate::downcast(self.transact_any(context, AnyUpdate::erase(request)).await?))
-    }
-
-    /// Boxed, so that the rounds are compiled once, and in this crate.
-    fn transact_any<'a>(
-        self: &'a Arc<Self>,
-        context: &'a RequestContext,
-        request: TransactionRequest<AnyUpdate>,
-    ) -> BoxFuture<'a, Result<UpdateOutcome<AnyUpdate>>> {
-        Box::pin(async move {
-            let access = request.access;
-            let started_at = self.clock.monotonic();
-            let result = if self.should_group(context, &request) {
-                Box::pin(self.transact_in_group(context, request)).await
-            } else {
-                self.transact_alone(context, request).await
-            };
-
-            let metrics = &self.metrics.transactions;
-            let is_read_only = access == TransactionAccess::ReadOnly;
-            let latency = if is_read_only { &metrics.read_latency } else { &metrics.write_latency };
-            latency.record(self.clock.monotonic().saturating_sub(started_at));
-            let Failure { error, may_be_applied } = match result {
-                Ok(outcome) => return Ok(outcome),
-                Err(failure) => failure,
-            };
-            if may_be_applied {
-                metrics.unknown_outcomes.increment();
-            } else if !matches!(*error.kind, ErrorKind::Invalid) {
-                metrics.failures.increment();
-            }
-            Err(error)
-        })
-    }
-
-    async fn transact_in_group(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        request: TransactionRequest<AnyUpdate>,
-    ) -> TransactionResult<UpdateOutcome<AnyUpdate>> {
-        let first = request.selection.first().ok_or_else(no_partition)?;
-        let kind = TransactionKind::Write;
-        let proposer = Proposer::new(self, context, first, Consistency::Serial, kind);
-        match self.run_in_group(&proposer, request).await {
-            Reply::Completed(update, completion) => Ok(completion.into_outcome(update)?),
-            Reply::Failed(failure) => Err(failure),
-            Reply::RunAlone(request, _) => self.transact_alone(&proposer.context, request).await,
-        }
-    }
-
-    async fn transact_alone(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        mut request: TransactionRequest<AnyUpdate>,
-    ) -> TransactionResult<UpdateOutcome<AnyUpdate>> {
-        let mut transaction = Transaction::start(self, context, &mut request).await?;
-        let members = &transaction.members;
-        if members.iter().all(|member| self.is_only_voter(member.partition())) {
-            let partitions = members.iter().map(|member| member.partition().clone()).collect();
-            let proposer = transaction.first();
-            let context = &proposer.context;
-            let update = Box::new(SoleReplicaUpdate::new(self, context, request, partitions));
-            match Box::pin(update.complete(self, context, Some(proposer), &mut ())).await? {
-                Either::Left(outcome) => {
-                    return Ok(UpdateOutcome { write: Ok(outcome.write?), ..outcome });
-                }
-                Either::Right(unwritten) => request = unwritten,
-            }
-        }
-        let completion = Box::pin(transaction.run(&mut request)).await?;
-        Ok(completion.into_outcome(request.update)?)
-    }
-}
-
 /// Runs the futures of one step, and returns their results if all succeed.
 async fn run_step<T>(rounds: Vec<impl Future<Output = Attempt<T>>>) -> Step<Vec<T>> {
     let mut results = Vec::with_capacity(rounds.len());
@@ -312,106 +147,6 @@ pub(super) fn no_partition() -> Error {
 
 fn history_too_short() -> Interruptions {
     failed(Error::server("later transactions have replaced the Paxos state"))
-}
-
-impl Borrow<Partition> for Participant {
-    fn borrow(&self) -> &Partition {
-        self.partition()
-    }
-}
-
-impl Participant {
-    #[inline]
-    fn new(proposer: Proposer, reads: Vec<PartitionRead>, keeps_rows: bool) -> Participant {
-        Participant { proposer, reads, keeps_rows, lease: None, turn: None }
-    }
-
-    #[inline]
-    fn partition(&self) -> &Partition {
-        &self.proposer.partition
-    }
-
-    /// Returns the lease, and lets this node's next request start.
-    #[inline]
-    fn end_turn(&mut self) {
-        self.lease = None;
-        self.turn = None;
-    }
-
-    /// Prepares `ballot`, or probes without one, and runs the reads. `meter` is shared by those of
-    /// all partitions. Returns no rows if the attempt cannot evaluate the update, because the
-    /// ballot is too low or one of the `undecided` proposals may have been chosen.
-    async fn read(
-        &self,
-        ballot: Option<Ballot>,
-        undecided: &[Ballot],
-        page_bytes_max: usize,
-        meter: &Mutex<Meter>,
-    ) -> Attempt<(Prepared, SelectedRows)> {
-        let proposer = &self.proposer;
-        debug_assert!(
-            self.reads.iter().all(|read| read.partition == proposer.partition),
-            "a promise validates only the reads of its own partition"
-        );
-        let mut command = ReplicaCommand::new(self.reads[0].command.clone());
-        command.bytes_max = page_bytes_max;
-        // Read repair needs the values of all columns.
-        command.read.columns = ColumnSet::All;
-        let mut prepared = proposer.prepare_with(ballot, Some(command)).await?;
-        prepared.is_conclusive &= self.reads.len() == 1;
-        let mut rows = SelectedRows::default();
-        let may_be_chosen = |origin: &Ballot| prepared.history.contains(*origin) != Some(false);
-        if undecided.iter().any(may_be_chosen) || self.lacks_timestamps(&prepared) {
-            return Ok((prepared, rows));
-        }
-        let earliest = ballot.map_or(i64::MAX, |ballot| ballot.0 - proposer.extra_timestamps);
-        for (index, read) in self.reads.iter().enumerate() {
-            let collector = read.collector(earliest, self.keeps_rows);
-            let mut result = if index == 0 {
-                proposer.read_rows(&read.command, &mut prepared, collector).await?
-            } else {
-                proposer.check_time_to_read()?;
-                Box::pin(proposer.read_quorum(read.command.clone(), collector)).await?
-            };
-            result.move_memory_to(&meter.lock())?;
-            rows.merge(result, read.query);
-        }
-        Ok((prepared, rows))
-    }
-
-    /// Returns whether an earlier value may have one of the timestamps of a group. The promise
-    /// covers only the last one.
-    #[inline]
-    fn lacks_timestamps(&self, prepared: &Prepared) -> bool {
-        let extra = self.proposer.extra_timestamps;
-        extra > 0
-            && prepared.ballot.is_some_and(|ballot| ballot.0 - extra <= prepared.timestamp_max)
-    }
-
-    /// Removes and returns the candidate that another coordinator has got chosen, if there is one.
-    /// Otherwise keeps those that could still be chosen, until the next proposal supersedes them.
-    #[cold]
-    fn take_chosen<O>(
-        &self,
-        candidates: &mut Candidates<O>,
-        prepared: &Prepared,
-    ) -> Step<Option<(Proposal, Completion<O>)>> {
-        let outcome = |proposal: &Proposal| prepared.history.contains(proposal.origin);
-        let chosen = candidates.iter().position(|(proposal, _)| outcome(proposal) == Some(true));
-        if let Some(index) = chosen {
-            let proposer = &self.proposer;
-            proposer
-                .context
-                .trace_event(|| "Another coordinator completed the proposal".to_owned());
-            proposer.release(prepared);
-            return Ok(Some(candidates.swap_remove(index)));
-        }
-        if candidates.iter().any(|(proposal, _)| outcome(proposal).is_none()) {
-            return Err(history_too_short());
-        }
-        candidates.retain(|(proposal, _)| proposal.origin > prepared.decided);
-        Ok(None)
-    }
 }
 
 impl Transaction {
@@ -834,28 +569,6 @@ impl Transaction {
         Ok((self.choose_primary(state, &writes)?, writes, output))
     }
 
-    /// Returns the participant that gets the decision, or `None` if nothing is written.
-    fn choose_primary(&self, state: &ClusterState, writes: &Writes) -> Result<Option<usize>> {
-        let written = (0..writes.len()).filter(|index| !writes[*index].is_empty());
-        if written.clone().count() <= 1 {
-            return Ok(written.min());
-        }
-        // Other tables can be dropped without committing their decisions first.
-        for index in written {
-            let table = state.transaction_state(self.members[index].partition().table);
-            if table
-                .zip(self.guard.as_ref())
-                .is_some_and(|(table, guard)| guard.may_decide_in(table))
-            {
-                return Ok(Some(index));
-            }
-        }
-        // Drivers retry this error on the next node.
-        let message = "a table of the batch is being dropped or has just had its \
-                       transactional_mode turned off, and nothing was written: retry";
-        Err(Error::new(ErrorKind::Bootstrapping, message))
-    }
-
     /// Returns a participant with data that would shadow its write, and that data's timestamp.
     /// Unless the ballot is preempted, only plain writes can be newer.
     async fn find_shadowed(
@@ -885,185 +598,6 @@ impl Transaction {
         find_conflict(rows, writes, timestamp)
     }
 
-    /// Ends an attempt that writes nothing. Its reads are valid if no partition has been preempted.
-    async fn validate(&self, promises: &[Prepared]) -> Step<()> {
-        if let [only] = promises {
-            let result = self.first().conclude(only, only.is_conclusive).await;
-            return result.map_err(|interruption| vec![(0, interruption)]);
-        }
-        let mut rounds = Vec::with_capacity(promises.len());
-        for (member, promise) in self.members.iter().zip(promises) {
-            rounds.push(member.proposer.conclude(promise, false));
-        }
-        run_step(rounds).await?;
-        Ok(())
-    }
-
-    /// Runs step 2: locks the secondaries of `decision`, and validates the other reads.
-    async fn lock(
-        &mut self,
-        promises: &[Prepared],
-        writes: &Writes,
-        decision: &Proposal,
-        primary: usize,
-    ) -> Step<()> {
-        debug_assert!(!decision.mutation.is_empty(), "the primary is a written partition");
-        debug_assert_ne!(self.access, TransactionAccess::ReadOnly, "a read locks nothing");
-        debug_assert!(
-            promises
-                .iter()
-                .all(|promise| promise.ballot.is_none_or(|ballot| ballot == decision.origin)),
-            "all partitions have promised the same ballot"
-        );
-        let Proposal { origin, write_epoch, .. } = *decision;
-        // There is a next attempt only if these locks are dead.
-        for member in &mut self.members {
-            member.proposer.record_resolved_lock(origin);
-        }
-        let primary_partition = self.members[primary].partition();
-        let mut rounds = Vec::with_capacity(promises.len());
-        for (index, (member, promise)) in self.members.iter().zip(promises).enumerate() {
-            rounds.push(async move {
-                if index == primary {
-                    return Ok(());
-                }
-                if writes[index].is_empty() {
-                    return member.proposer.conclude(promise, false).await;
-                }
-                let lock = Proposal {
-                    origin,
-                    write_epoch,
-                    history: promise.history.clone(),
-                    mutation: writes[index].clone(),
-                    role: Role::Lock { primary: primary_partition.clone() },
-                };
-                member.proposer.propose(&promise.electorate, origin, lock).await
-            });
-        }
-        run_step(rounds).await?;
-        Ok(())
-    }
-
-    /// Finds out whether a decision whose proposal was interrupted takes effect. If it does, the
-    /// transaction is committed on return.
-    async fn settle(
-        &mut self,
-        decision: &Proposal,
-        primary: usize,
-        params: UpdateParams,
-        interruption: Interruption,
-    ) -> Step<LogPosition> {
-        debug_assert!(self.may_be_applied, "an error here must leave the outcome open");
-        let proposer = &mut self.members[primary].proposer;
-        if !matches!(interruption, Interruption::Restart) {
-            proposer.recover(interruption).await.map_err(failed)?;
-        }
-        let ballot = decision.origin;
-        let lock =
-            Lock { ballot, primary: proposer.partition.clone(), epoch: decision.write_epoch };
-        match proposer.resolve(&lock).await.map_err(failed)? {
-            Some(false) => {
-                self.may_be_applied = false;
-                Err(vec![(primary, Interruption::Restart)])
-            }
-            Some(true) if params.consistency == Consistency::Quorum => {
-                proposer.paxos.wait_for_response_time(ballot.0, params.client_timestamp).await;
-                Ok(LogPosition::START)
-            }
-            Some(true) => {
-                // It has been recovered at QUORUM, and must reach the requested level.
-                let mut mutations = vec![&decision.mutation];
-                if let Role::Decision { secondaries } = &decision.role {
-                    mutations.extend(secondaries);
-                }
-                self.commit_all(decision, &mutations, params.consistency).await.map_err(failed)
-            }
-            None => Err(history_too_short()),
-        }
-    }
-
-    async fn commit_all(
-        &self,
-        decision: &Proposal,
-        mutations: &[&Bytes],
-        consistency: Consistency,
-    ) -> Result<LogPosition> {
-        let ballot = decision.origin;
-        let mut newest = LogPosition::START;
-        for chunk in mutations.chunks(CONCURRENT_ROUNDS_MAX) {
-            let mut commits = Vec::with_capacity(chunk.len());
-            for mutation in chunk {
-                commits.push(self.first().commit(
-                    WriteSpace::Free,
-                    ballot,
-                    decision,
-                    mutation,
-                    consistency,
-                ));
-            }
-            for position in join_all(commits).await {
-                newest = newest.max(position?);
-            }
-        }
-        Ok(newest)
-    }
-
-    /// Runs steps 4 and 5, and returns the commit log position that the response must wait for.
-    /// The primary comes last: once it is committed, a successor may replace the only record of
-    /// the outcome.
-    async fn commit(
-        &mut self,
-        decision: &Proposal,
-        primary: usize,
-        params: UpdateParams,
-    ) -> Result<LogPosition> {
-        let consistency = params.consistency;
-        if self.access.is_conditional() {
-            debug_assert_eq!(
-                decision.role,
-                Role::Single,
-                "a conditional update has no secondaries"
-            );
-        } else {
-            debug_assert!(self.may_be_applied, "a transaction commits only after its decision");
-            debug_assert_eq!(
-                consistency,
-                transaction_commit_level(consistency),
-                "a transaction commits on at least a quorum"
-            );
-        }
-        #[cfg(feature = "fault-injection")]
-        if InjectedFault::PrimaryCommittedFirst.is_active() && !self.access.is_conditional() {
-            Box::pin(self.commit_all(decision, &[&decision.mutation], consistency)).await?;
-        }
-        if let Role::Decision { secondaries } = &decision.role {
-            let secondaries: Vec<&Bytes> = secondaries.iter().collect();
-            let position = Box::pin(self.commit_all(decision, &secondaries, consistency)).await?;
-            self.paxos().replica.wait_until_durable(position).await?;
-        }
-        for (index, member) in self.members.iter_mut().enumerate() {
-            if index != primary {
-                member.end_turn();
-            }
-        }
-        let Proposal { origin, mutation, .. } = decision;
-        let member = &mut self.members[primary];
-        let commit =
-            member.proposer.commit(WriteSpace::Free, *origin, decision, mutation, consistency);
-        // The next prepare follows the commit on every connection.
-        member.end_turn();
-        let paxos = &member.proposer.paxos;
-        let position = commit.await.map_err(|error| match *error.kind {
-            ErrorKind::WriteTimeout { .. } | ErrorKind::WriteFailure { .. } => error,
-            _ => {
-                let counts = paxos.coordinator.initial_response_counts(&[mutation], consistency);
-                indeterminate_error(&error.message, WriteType::Simple, counts)
-            }
-        })?;
-        paxos.wait_for_response_time(origin.0, params.client_timestamp).await;
-        Ok(position)
-    }
-
     /// Prepares the next attempt, or returns the error that ends the transaction.
     async fn recover(&mut self, interruptions: Interruptions) -> Result<()> {
         let mut proposers: Vec<_> =
@@ -1075,18 +609,6 @@ impl Transaction {
         }
         Ok(())
     }
-}
-
-/// Returns the role of the primary's value. Without secondaries, it is an ordinary one.
-#[inline]
-fn decision_role(writes: &Writes, primary: usize) -> Role {
-    let mut secondaries = Vec::new();
-    for (index, mutation) in writes.iter().enumerate() {
-        if index != primary && !mutation.is_empty() {
-            secondaries.push(mutation.clone());
-        }
-    }
-    if secondaries.is_empty() { Role::Single } else { Role::Decision { secondaries } }
 }
 
 /// Checks that the table was neither truncated nor changed its mode between the start of an
