@@ -1,16 +1,18 @@
 //! Coordinates a restore into a running cluster. The nodes verify the source, the coordinator creates
 //! the schema, and each node then [loads](load) its ranges from every node of the source.
 
+mod absences;
 mod authentication;
 pub(crate) mod load;
+mod moment;
+mod provenance;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cql_lite::types::text::hex;
 use helenus_auth::{Resource, RoleChange};
-use helenus_cluster::change::{Change, TableCopy};
+use helenus_cluster::change::Change;
 use helenus_cluster::future_timestamps;
 use helenus_cluster::members::{BACKUP_LEVEL, Member};
 use helenus_cluster::state::ClusterState;
@@ -21,28 +23,23 @@ use helenus_schema::{Schema, Table};
 use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::timeline::format_time;
+use self::moment::restore_to_moment;
 use crate::choice::{self, Choice};
-use crate::config::BackupUrl;
-use crate::context::{check_cancelled, micros, participants};
+use crate::context::{check_cancelled, participants};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
-use crate::manifest::absent::{AbsentTable, is_selected, list_names};
-use crate::member_source;
 use crate::message::{
     BackupStep, CorruptCopy, LoadStep, Resumption, SourceId, StepOutput, VerifyStep,
 };
-use crate::purge_check::{self, MergedCopy, PurgeCheck};
+use crate::purge_check::{self, PurgeCheck};
 use crate::repository::SSTABLES;
 use crate::restore_access::Origin;
-use crate::restore_members;
 use crate::restore_plan::{RestoreOptions, RestorePlan};
-use crate::restore_point;
 use crate::restore_roles::BackedUpRoles;
 use crate::snapshot::is_unchanged;
 use crate::source::{RestoreSource, is_snapshot};
-use crate::space;
 use crate::steps::{self, StepRunner};
+use crate::{member_source, restore_members, space};
 
 /// Number of loads attempted while the ring changes.
 const ATTEMPTS_MAX: usize = 3;
@@ -103,86 +100,6 @@ pub(crate) async fn coordinate(
     };
     summary.warnings.extend(notes);
     Ok(summary)
-}
-
-async fn restore_to_moment(
-    runner: &Arc<StepRunner>,
-    options: &RestoreOptions,
-    at_micros: i64,
-    task: &Task,
-) -> Result<RestoreSummary> {
-    let context = &runner.context;
-    let [url] = options.urls.as_slice() else {
-        return Err(BackupError::Rejected("--at needs exactly one repository".to_owned()));
-    };
-    let mut awaited = (context.write_timeout)();
-    archive_recent_writes(runner, url, at_micros, awaited, task).await?;
-    let mut excluded = Vec::new();
-    let mut warnings = Vec::new();
-    loop {
-        task.set_activity("reading the repository");
-        let source = match restore_point::open(context, url, options, at_micros, &excluded, task)
-            .await
-        {
-            Ok(source) => source,
-            // Writes could take longer at some time since the backup than they can now.
-            Err(BackupError::NotYetArchived { write_timeout, .. }) if write_timeout > awaited => {
-                awaited = write_timeout;
-                archive_recent_writes(runner, url, at_micros, awaited, task).await?;
-                continue;
-            }
-            Err(error) if warnings.is_empty() => return Err(error),
-            Err(error) => {
-                let backup = options.backup.as_deref().unwrap_or("NAME");
-                return Err(BackupError::Rejected(format!(
-                    "{}\n{error}. Put back intact copies, pass an earlier --at, or pass:\n  \
-                     --backup {backup} (without the archive)",
-                    warnings.join("\n")
-                )));
-            }
-        };
-        match restore_source(runner, &source, options, task).await {
-            // Other replicas may cover the time of the lost chunks.
-            Err(BackupError::LostChunks(lost)) => {
-                for (key, error) in lost {
-                    excluded.push(key);
-                    warnings.push(error);
-                }
-            }
-            Err(error) => return Err(error),
-            Ok(mut summary) => {
-                summary.restored_to = Some(format_time(at_micros));
-                let skipped = warnings.iter().map(|error| format!("{error}; skipped it"));
-                summary.warnings.extend(skipped);
-                return Ok(summary);
-            }
-        }
-    }
-}
-
-/// Has the members archive their logs now, if this cluster's window may not reach `at_micros` yet.
-/// The window trails the archive by `write_timeout`.
-async fn archive_recent_writes(
-    runner: &Arc<StepRunner>,
-    url: &str,
-    at_micros: i64,
-    write_timeout: Duration,
-    task: &Task,
-) -> Result<()> {
-    let context = &runner.context;
-    let config = &context.config;
-    if !config.is_archiving() || BackupUrl::parse(url) != BackupUrl::parse(&config.url) {
-        return Ok(());
-    }
-    let now = context.clock.wall_micros();
-    let delay = micros(2 * config.archive_interval + write_timeout);
-    if (now.saturating_sub(delay)..=now).contains(&at_micros) {
-        let step = BackupStep::Archive(at_micros + micros(write_timeout) + 1);
-        let members = participants(&context.metadata.state());
-        // The window shows whether enough of them succeeded.
-        steps::run(runner, &members, |_| step.clone(), None, task).await?;
-    }
-    Ok(())
 }
 
 /// Returns the changes that restore the permissions on the tables that `changes` recreate.
@@ -315,88 +232,6 @@ impl Restore<'_> {
         Ok(RestoreSummary { name, created_at, restored_to: None, tables, roles, bytes, warnings })
     }
 
-    /// Iterates over the selected tables that the source does not have in full.
-    fn absent_tables(&self) -> impl Iterator<Item = &AbsentTable> {
-        let only = self.options.only.as_deref();
-        self.source.manifest.absent.iter().filter(move |t| is_selected(only, &t.keyspace, &t.table))
-    }
-
-    /// Fails if the source has all selected tables only in part, unless the operator accepts that.
-    fn check_any_complete(&self) -> Result<()> {
-        let only = self.options.only.as_deref();
-        let mut tables = self.schema.tables().values();
-        if tables.any(|table| is_selected(only, &table.keyspace, &table.name)) {
-            return Ok(());
-        }
-        let Some(table) = self.absent_tables().find(|table| table.is_partly_saved) else {
-            return Ok(());
-        };
-        Err(BackupError::Rejected(format!(
-            "backup {} is incomplete: {}. Nothing was changed. Restore another backup, or accept \
-             missing rows with --partial",
-            self.source.manifest.name,
-            table.gap.as_deref().unwrap_or_default()
-        )))
-    }
-
-    /// Returns warnings about what the source lacks.
-    ///
-    /// # Errors
-    ///
-    /// Fails if it should have had a table that is not among the `restored` ones, unless the operator
-    /// accepts that.
-    fn describe_absences(&self, restored: &[String]) -> Result<Vec<String>> {
-        let manifest = &self.source.manifest;
-        let mut warnings = Vec::new();
-        let mut skipped = Vec::new();
-        let mut missing = Vec::new();
-        for table in self.absent_tables() {
-            match &table.gap {
-                Some(_) if !self.options.partial => missing.push(table.qualified_name()),
-                Some(gap) if table.is_partly_saved => {
-                    warnings
-                        .push(format!("{gap}. Rows may be missing, and deleted rows may return"));
-                }
-                _ => skipped.push(table.qualified_name()),
-            }
-        }
-        if !missing.is_empty() {
-            let mut remedy = "Restore those with --only from an older backup".to_owned();
-            if self.absent_tables().any(|table| table.is_partly_saved) {
-                remedy += ", or add --partial to get the rows that this one has";
-            }
-            let restored =
-                if restored.is_empty() { "no table".into() } else { list_names(restored) };
-            let name = manifest.name.clone();
-            let missing = list_names(&missing);
-            return Err(BackupError::PartialRestore { name, restored, missing, remedy });
-        }
-        if !skipped.is_empty() {
-            let names = list_names(&skipped);
-            warnings.push(format!("did not restore {names}, which the backup does not contain"));
-        }
-        if self.source.log.is_none() {
-            for defect in &manifest.defects {
-                warnings.push(format!("the backup is incomplete: {defect}"));
-            }
-        }
-        Ok(warnings)
-    }
-
-    /// Says how to complete a restore that has failed while it was loading.
-    fn remedy(&self) -> String {
-        let mut flags = String::new();
-        if self.id.resumption.is_none() {
-            flags += if self.options.replace { " --replace" } else { " --force" };
-        }
-        // The latest backup may by then be one of the incomplete tables, and a relative time would
-        // select a later moment.
-        if let Some(name) = &self.id.name {
-            flags += &format!(" {}", choice::flags(name, self.options.at_micros));
-        }
-        format!("repeat the command with{flags}")
-    }
-
     /// Returns what `members` keep for a repetition, unless the source or the cluster cannot resume.
     fn plan_resumption(
         &self,
@@ -433,94 +268,6 @@ impl Restore<'_> {
         let step = |_| BackupStep::FinishRestore(resumption.key);
         // A node that misses this forgets the restore after a day.
         drop(steps::run(self.runner, &members, step, None, self.task).await);
-    }
-
-    fn is_import(&self) -> bool {
-        self.source.id.members.is_some() && self.source.manifest.removal.is_none()
-    }
-
-    fn origin(&self) -> Origin {
-        let cluster_id = hex(&self.runner.context.metadata.cluster_id().0);
-        // The snapshot of an import is written by this cluster, but its ids are made up.
-        if self.source.manifest.cluster_id == cluster_id && !self.is_import() {
-            Origin::ThisCluster
-        } else {
-            Origin::Elsewhere
-        }
-    }
-
-    fn copy_of(&self, table: &Table) -> TableCopy {
-        TableCopy { origin: table.uuid, taken_at_micros: self.source.taken_at_micros }
-    }
-
-    /// Returns the changes that add this restore to the provenance of its tables.
-    fn loaded_copies(&self, plan: &RestorePlan) -> Vec<Change> {
-        let load = |(source, target): (&Arc<Table>, &Arc<Table>)| Change::LoadCopy {
-            table: target.id,
-            copy: self.copy_of(source),
-        };
-        plan.sources.iter().zip(&plan.targets).map(load).collect()
-    }
-
-    fn plan_purge_checks(&self, state: &ClusterState, plan: &RestorePlan) -> Vec<PurgeCheck> {
-        let mut checks = Vec::new();
-        #[cfg(feature = "fault-injection")]
-        if helenus_platform::fault_injection::InjectedFault::MergeOverPurgedTombstones.is_active() {
-            return checks;
-        }
-        if self.options.replace || self.options.allow_resurrection {
-            return checks;
-        }
-        for (table, target) in plan.sources.iter().zip(&plan.targets) {
-            if state.schema.table_by_id(target.id).is_some() {
-                let is_complete = !self.options.partial;
-                let source = MergedCopy { table, copy: self.copy_of(table), is_complete };
-                checks.push(PurgeCheck::new(state, &source, target, !self.is_import()));
-            }
-        }
-        checks
-    }
-
-    /// Returns the checks that `members` must pass.
-    fn purge_checks_for_nodes(
-        &self,
-        state: &ClusterState,
-        members: &[Arc<Member>],
-    ) -> Option<Vec<PurgeCheck>> {
-        if self.purge_checks.is_empty() {
-            return None;
-        }
-        let mut checks = self.purge_checks.clone();
-        if members.len() < participants(state).len() {
-            for check in &mut checks {
-                check.cover_absent_members(state);
-            }
-        }
-        Some(checks)
-    }
-
-    /// Describes what a finished load did to the tables that existed in `state`, if any.
-    fn merge_warning(&self, state: &ClusterState, plan: &RestorePlan) -> Option<String> {
-        let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
-        let names: Vec<_> = existing.map(|t| t.qualified_name()).collect();
-        if names.is_empty() || self.options.replace {
-            return None;
-        }
-        let names = names.join(", ");
-        if self.options.allow_resurrection {
-            return Some(format!(
-                "merged into the existing data of {names}. Newer writes remain, but deleted rows \
-                 have returned if their tombstones had been purged"
-            ));
-        }
-        // The commands that read from members explain the merge in their own terms.
-        (self.options.force && self.source.id.members.is_none()).then(|| {
-            format!(
-                "--force merged the backup into the existing data of {names}. Newer writes and \
-                 deletes remain. To get exactly the backup, restore again with --replace, or under \
-                 another name with --only and --as"
-            )
-        })
     }
 
     /// Waits briefly for the views of `tables`, and returns a warning for each that is not built.
