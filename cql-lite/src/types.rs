@@ -14,6 +14,7 @@
 //! [`CqlType::canonical`] converts any type to this form.
 
 pub mod calendar;
+pub mod codec;
 pub mod cost;
 pub mod decimal;
 mod display;

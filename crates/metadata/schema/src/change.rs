@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
+use cql_lite::types::codec::{TEXT_BYTES_MAX, fit_size_limit};
 use helenus_platform::encoding;
 use helenus_storage::model::{KeyspaceId, TableId};
 use minicbor::{Decode, Encode};
 
 use super::keyspace::{KeyspaceKind, KeyspaceOptions};
 use super::table::Table;
-use super::type_codec::{TEXT_BYTES_MAX, fit_size_limit};
 
 /// A keyspace definition, excluding its tables and types.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
+use cql_lite::types::codec::{TEXT_BYTES_MAX, put_type, put_udt, read_type, read_udt};
 use cql_lite::types::{CqlType, UdtType};
 use helenus_platform::codec::{CodecError, Reader};
 use helenus_platform::encoding::{self as encoding, EncodeResult};
@@ -15,7 +16,6 @@ use minicbor::{Decoder, Encoder};
 
 use super::mask::ColumnMask;
 use super::table::Table;
-use super::type_codec::{TEXT_BYTES_MAX, put_type, put_udt, read_type, read_udt};
 
 /// Maximum size of a table extension's value.
 const EXTENSION_BYTES_MAX: usize = 1 << 20;

@@ -2,31 +2,18 @@
 //! implementation and differ in their metadata and in the queries that they accept.
 
 mod analyzer;
-mod batch;
-mod disjunction;
-mod filter;
 #[cfg(test)]
 mod filter_tests;
-mod folding;
 mod metadata;
-mod terms;
-mod text;
-mod words;
+mod reader;
+mod support;
 
 use std::collections::BTreeMap;
 
 use helenus_storage::model::ColumnId;
 use minicbor::{Decode, Encode};
 
-pub use batch::clustering_values;
-pub use disjunction::StaticMatches;
-pub(crate) use filter::matches_wildcards;
-pub use filter::{
-    BoundFilter, Condition, IndexOperator, LikeKind, PATTERN_TOKENS_MAX, Predicate, decode_filter,
-};
-pub use terms::ColumnReader;
-pub use text::{QUERY_WORDS_MAX, TextQuery, TextScorer};
-pub use words::WordAnalyzer;
+pub use support::IndexOperator;
 
 /// A secondary index on one column.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

@@ -28,7 +28,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod totals;
-pub mod type_codec;
 mod view;
 mod view_filter;
 #[cfg(test)]
@@ -53,11 +52,7 @@ pub use constraint::{
 };
 pub use difference::{ChangedEntry, changed_entries};
 pub use error::SchemaError;
-pub use index::{
-    BoundFilter, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget, LikeKind,
-    PATTERN_TOKENS_MAX, Predicate, QUERY_WORDS_MAX, StaticMatches, TextQuery, TextScorer,
-    WordAnalyzer, clustering_values, decode_filter,
-};
+pub use index::{Index, IndexClass, IndexOperator, IndexTarget};
 pub use keyspace::{Keyspace, KeyspaceKind, KeyspaceOptions};
 pub use mask::ColumnMask;
 pub use options::{

@@ -23,6 +23,7 @@ use cql_lite::types::key::{KeyReader, decode_component, encode_component, needs_
 use cql_lite::types::names::maybe_quote;
 use cql_lite::types::order::{try_compare, try_equal};
 use cql_lite::types::{CqlType, cost, partition_key, serialization};
+use helenus_filter::matches_wildcards;
 use helenus_platform::encoding;
 use helenus_platform::meter::Meter;
 use helenus_request::error::{Error, Result};
@@ -34,7 +35,6 @@ use rpds::RedBlackTreeMapSync;
 use smallvec::SmallVec;
 
 use crate::difference::changed_entries;
-use crate::index::matches_wildcards;
 use crate::{Column, Schema, SchemaError, Table, ViewFilter};
 
 /// The cost of testing a restriction and of deriving a key, apart from their values, in nanoseconds.
@@ -117,7 +117,7 @@ pub enum ViewOperator {
     /// `IS NULL`, without operands. Only outside the view's key.
     #[n(11)]
     IsNull,
-    /// `LIKE` with a pattern of [`LikeKind::Wildcards`](crate::LikeKind::Wildcards). Since feature
+    /// `LIKE` with a pattern of [`LikeKind::Wildcards`](helenus_filter::LikeKind::Wildcards). Since feature
     /// level 4, like the following operators.
     #[n(12)]
     Wildcards,

@@ -9,12 +9,10 @@ use std::sync::Arc;
 use cql_lite::ast::BooleanExpression;
 use cql_lite::types::CqlType;
 use cql_lite::types::key::path;
+use helenus_filter::{BoundFilter, Condition, LikeKind, Predicate};
 use helenus_storage::model::ColumnId;
 
-use crate::{
-    BoundFilter, Column, ColumnKind, ColumnReader, Condition, IndexTarget, LikeKind, Predicate,
-    Table, ViewOperator, ViewRestriction,
-};
+use crate::{Column, ColumnKind, IndexTarget, Table, ViewOperator, ViewRestriction};
 
 /// The test that a base row must pass when it is read through a view.
 #[derive(Debug)]
@@ -44,7 +42,7 @@ impl ViewFilter {
                 ViewOperator::Entry => IndexTarget::Entries,
                 _ => IndexTarget::Simple,
             };
-            let reader = Arc::new(ColumnReader::new(base, column, target));
+            let reader = Arc::new(base.column_reader(column, target));
             columns.push(id);
             tests_partitions |=
                 matches!(column.kind, ColumnKind::Static | ColumnKind::PartitionKey);

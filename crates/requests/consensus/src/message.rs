@@ -372,7 +372,7 @@ fn read_command(bytes: &[u8], partition: &Partition) -> Result<Option<ReplicaCom
     if bytes.is_empty() {
         return Ok(None);
     }
-    let mut command = ReplicaCommand::decode(bytes, helenus_schema::decode_filter)?;
+    let mut command = ReplicaCommand::decode(bytes, helenus_filter::decode_filter)?;
     command.bytes_max = command.bytes_max.min(PAGE_BYTES_MAX);
     let has_key =
         matches!(&command.read.partitions, Partitions::Single(key) if *key == partition.key);

@@ -8,9 +8,9 @@ use cql_lite::ast::{NativeType, TypeKind, TypeName};
 use cql_lite::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
 use cql_lite::wire::class_name;
 
+use cql_lite::types::codec::own_component_count;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Schema;
-use helenus_schema::type_codec::own_component_count;
 
 const VECTOR_DIMENSIONS_MAX: i32 = 8192;
 

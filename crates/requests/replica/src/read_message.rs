@@ -126,7 +126,7 @@ impl ReadRequest {
             _ => return Err(reader.error("read kind").into()),
         };
         let client = ClientId(reader.u64_le()?);
-        let mut command = ReplicaCommand::decode(reader.rest(), helenus_schema::decode_filter)?;
+        let mut command = ReplicaCommand::decode(reader.rest(), helenus_filter::decode_filter)?;
         command.bytes_max = command.bytes_max.min(PAGE_BYTES_MAX);
         Ok(ReadRequest { placement_epoch, is_initial, kind, client, command })
     }

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cql_lite::types::codec::{read_count, read_text, read_type, read_udt};
 use helenus_auth::{PermissionSet, Resource, RoleChange, RoleId, RoleOptions};
 use helenus_platform::codec::{CodecError, Reader};
 use helenus_platform::encoding;
 use helenus_schema::cdc::CdcRole;
-use helenus_schema::type_codec::{read_count, read_text, read_type, read_udt};
 use helenus_schema::{
     Caching, Change, Column, ColumnKind, ColumnMask, DroppedColumn, Index, IndexClass, IndexTarget,
     KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, ReadRepair, RowsCached, Table, TableOptions,

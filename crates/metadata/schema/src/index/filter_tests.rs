@@ -6,6 +6,7 @@ use std::sync::Arc;
 use cql_lite::ast::BooleanExpression::{self, And, Leaf, Or};
 use cql_lite::types::CqlType;
 use cql_lite::types::key::{clustering, path};
+use helenus_filter::*;
 use helenus_storage::index::{IndexId, IndexedRow};
 use helenus_storage::model::Token;
 use helenus_storage::model::{Cell, ColumnId, RowBuilder, RowRef};
@@ -148,9 +149,8 @@ fn filter_round_trips_and_corruption_does_not_panic() {
     assert_eq!(filter.lookups().last().unwrap().last.as_deref(), Some(&b"b"[..]));
     assert_round_trip(&filter);
 
-    let mut reader = (*equal("text", true, 0).reader).clone();
-    reader.analyzer.words = WordAnalyzer::named("standard");
-    let reader = Arc::new(reader);
+    let analyzer = Analyzer { words: WordAnalyzer::named("standard"), ..Analyzer::default() };
+    let reader = Arc::new(index("text", &[]).reader(&table()).unwrap().with_analyzer(analyzer));
     let query = |text: &str| Arc::new(TextQuery::parse(&reader, text.as_bytes(), false).unwrap());
     let condition = Condition::Text(query("x \"y of z\""));
     let mut filter = BoundFilter::new(Predicate::analyze(&reader, Some(IndexId(7)), condition));
@@ -288,17 +288,4 @@ fn disjunction_round_trips_with_bounded_depth_and_has_no_lookup() {
         expression = Or(vec![expression]);
     }
     assert!(decode_filter(&encode(&filter_of(&[expression]))).is_err());
-}
-
-#[test]
-fn decoded_predicates_share_the_reader_of_their_column() {
-    let leaves = ["number", "shared", "text", "number"].map(|name| Leaf(equal(name, false, 1)));
-    let filter = filter_of(&[&leaves[..], &[Or(leaves.to_vec())]].concat());
-    let decoded = BoundFilter::from_row_filter(&filter).unwrap();
-    assert_eq!(decoded, filter);
-    for a in decoded.all_predicates() {
-        for b in decoded.all_predicates() {
-            assert_eq!(Arc::ptr_eq(&a.reader, &b.reader), a.reader == b.reader);
-        }
-    }
 }

@@ -7,11 +7,11 @@ use std::task::Poll;
 
 use cql_lite::types::key::needs_original_key;
 use cql_lite::wire::{Consistency, ErrorKind};
+use helenus_filter::StaticMatches;
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
-use helenus_schema::StaticMatches;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{
     ColumnSet, Entry, PartitionKey, RowBuilder, RowKeyRef, RowRef, Slice,

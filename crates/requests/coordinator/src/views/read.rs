@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::ScanKind;
+use helenus_filter::BoundFilter;
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::runtime::block_in_place;
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_schema::BoundFilter;
 use helenus_storage::model::{
     KeyspaceId, LARGE_ROW_BYTES, PartitionKey, RowRef, Slice, TableId, Token, TokenRanges,
 };

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use cql_lite::wire::Consistency;
+use helenus_filter::BoundFilter;
 use helenus_request::context::RequestContext;
 use helenus_request::error::Result;
-use helenus_schema::{BoundFilter, ReadRepair, ViewFilter, ViewMapping};
+use helenus_schema::{ReadRepair, ViewFilter, ViewMapping};
 use helenus_storage::model::KeyspaceId;
 use helenus_storage::{Budget, ReadCommand, ReadStatus, Sink};
 use helenus_telemetry::{Counter, Registry};

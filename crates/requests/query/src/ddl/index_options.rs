@@ -3,9 +3,10 @@
 use cql_lite::types::CqlType;
 use cql_lite::wire::class_name;
 
+use helenus_filter::WordAnalyzer;
 use helenus_request::error::{Error, Result};
 use helenus_schema::print::map_literal;
-use helenus_schema::{Column, ColumnKind, Index, IndexClass, IndexTarget, Table, WordAnalyzer};
+use helenus_schema::{Column, ColumnKind, Index, IndexClass, IndexTarget, Table};
 
 const TEXT_OPTIONS: [&str; 3] = ["ascii", "case_sensitive", "normalize"];
 const VECTOR_OPTIONS: [&str; 4] =

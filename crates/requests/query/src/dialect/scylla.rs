@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use cql_lite::ast::BindMarkers;
 use cql_lite::wire::ColumnSpec;
+use helenus_filter::LikeKind;
 use helenus_request::error::{Error, Result};
-use helenus_schema::LikeKind;
 
 use crate::restriction::{ClusteringRestriction, ClusteringRestrictionKind, InTerms, TupleTerm};
 use crate::term::{Environment, Term, TermValue};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use cql_lite::types::CqlType;
 use cql_lite::types::key::path;
 use cql_lite::types::names::maybe_quote;
+use helenus_filter::{
+    BoundFilter, ColumnReader, Condition, LikeKind, PATTERN_TOKENS_MAX, Predicate,
+};
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{
-    BoundFilter, Column, ColumnKind, ColumnReader, Condition, IndexClass, IndexOperator,
-    IndexTarget, LikeKind, PATTERN_TOKENS_MAX, Predicate, Table,
-};
+use helenus_schema::{Column, ColumnKind, IndexClass, IndexOperator, IndexTarget, Table};
 use helenus_storage::read::RowFilter;
 
 use super::slices::{ClusteringRestriction, matching_tuples};
@@ -171,7 +171,7 @@ impl Filter {
             FilterPredicate::Entry(..) | FilterPredicate::UnequalEntry(..) => IndexTarget::Entries,
             _ => IndexTarget::Simple,
         };
-        let reader = Arc::new(ColumnReader::new(table, &definition, target));
+        let reader = Arc::new(table.column_reader(&definition, target));
         let mut filter = Filter { column, definition, reader, indexes: Vec::new(), predicate };
         if let Some(operator) = filter.predicate.operator() {
             filter.find_indexes(table, operator);

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use cql_lite::ast::{QualifiedName, Select};
 
+use helenus_filter::ColumnReader;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Column, ColumnReader, Index, IndexClass, IndexOperator, Table};
+use helenus_schema::{Column, Index, IndexClass, IndexOperator, Table};
 use helenus_storage::index::IndexId;
 
 use super::Restrictions;

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use cql_lite::types::names::maybe_quote;
+use helenus_filter::{ColumnReader, QUERY_WORDS_MAX, TextQuery};
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Column, ColumnReader, QUERY_WORDS_MAX, Table, TextQuery};
+use helenus_schema::{Column, Table};
 
 use super::SearchIndex;
 use crate::names::table_name;

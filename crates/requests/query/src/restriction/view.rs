@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use cql_lite::ast::{
     self, BooleanExpression, CompareOperator, InValues, Predicate, RelationTarget,
 };
+use helenus_filter::LikeKind;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Column, ColumnKind, LikeKind, Table, ViewOperator, ViewRestriction};
+use helenus_schema::{Column, ColumnKind, Table, ViewOperator, ViewRestriction};
 
 use super::filter::parse_pattern;
 use super::relation::element_receiver;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 use cql_lite::types::functions::aggregates::Accumulator;
+use helenus_filter::{BoundFilter, StaticMatches};
 use helenus_platform::codec::Put;
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{BoundFilter, StaticMatches};
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{Entry, LARGE_ROW_BYTES, PartitionKey, RowBuilder, RowRef, Slice};
 use helenus_storage::read::{BatchOptions, RowBatch};

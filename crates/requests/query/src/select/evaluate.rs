@@ -6,11 +6,11 @@ use std::cmp::Ordering;
 use cql_lite::types::functions::aggregates::Accumulator;
 use cql_lite::types::order::{sorted_groups, try_compare, try_equal};
 use cql_lite::types::{CqlType, cost, serialization};
+use helenus_filter::TextScorer;
 use helenus_platform::codec::Put;
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
 use helenus_request::error::{Error, Result};
-use helenus_schema::TextScorer;
 use helenus_storage::index::IndexId;
 
 use super::selector::Selector;

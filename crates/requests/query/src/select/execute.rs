@@ -8,6 +8,7 @@ use std::time::Duration;
 use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, Turn, is_finished};
+use helenus_filter::BoundFilter;
 use helenus_platform::codec::Reader;
 use helenus_platform::meter::Meter;
 use helenus_platform::stripe::{LocalArc, StripedArc};
@@ -16,7 +17,7 @@ use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
 use helenus_request::guardrails::GuardrailConfig;
 use helenus_request::workload::{PartitionAccess, RowCounts};
-use helenus_schema::{BoundFilter, TableSource};
+use helenus_schema::TableSource;
 use helenus_storage::model::{
     KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionKey, PositionRange, Slice,
     Token,

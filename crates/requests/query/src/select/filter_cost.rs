@@ -1,9 +1,9 @@
 //! Where and at what pace a filter is evaluated. Its comparisons are charged as they are made.
 
+use helenus_filter::BoundFilter;
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
 use helenus_request::error::Error;
-use helenus_schema::BoundFilter;
 
 /// A longer filter is not worth sending with each page, and evaluating on each replica.
 const REPLICA_COMPARISONS_MAX: usize = 256;

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use cql_lite::ast::{self, BooleanExpression};
 use cql_lite::types::{CqlType, cost};
+use helenus_filter::Condition;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{Condition, Table};
+use helenus_schema::Table;
 
 use super::aggregate::AggregateCall;
 use super::evaluate::{BoundTerms, Evaluator};

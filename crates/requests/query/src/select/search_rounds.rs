@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use helenus_coordinator::read::{Read, is_finished};
-use helenus_schema::BoundFilter;
+use helenus_filter::BoundFilter;
 use helenus_storage::read::RowFilter;
 use helenus_storage::{ReadStatus, RowSelection};
 

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
+use helenus_filter::{BoundFilter, StaticMatches};
 use helenus_platform::meter::Meter;
 use helenus_request::error::Result;
-use helenus_schema::{BoundFilter, StaticMatches};
 use helenus_storage::RowSelection;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::PartitionKey;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_coordinator::read::{Read, ReadParams, ResumePoint, Turn, is_finished};
+use helenus_filter::{BoundFilter, decode_filter};
 use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_platform::codec::Reader;
 use helenus_platform::encoding;
@@ -19,7 +20,6 @@ use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::dialect::Dialect;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{BoundFilter, decode_filter};
 use helenus_storage::model::{KeyspaceId, LogPosition};
 use helenus_storage::read::RowFilter;
 use helenus_storage::replica::ReplicaCommand;

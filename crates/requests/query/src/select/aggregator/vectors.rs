@@ -3,9 +3,10 @@
 use std::borrow::Cow;
 
 use cql_lite::types::{CqlType, cost, partition_key};
+use helenus_filter::clustering_values;
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{ColumnKind, Table, clustering_values};
+use helenus_schema::{ColumnKind, Table};
 use helenus_storage::model::ColumnVector;
 use helenus_storage::read::RowBatch;
 

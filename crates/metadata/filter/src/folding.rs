@@ -8,7 +8,7 @@ use unicode_normalization::{UnicodeNormalization, is_nfc};
 
 /// The differences between words that a text index ignores. The value is part of its encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Folding {
+pub enum Folding {
     /// Letter case, by Unicode's full mapping, which leaves the dot of `İ` as a mark.
     Version1 = 0,
     /// Letter case, and accents in the languages whose Lucene analyzers fold them.
@@ -18,10 +18,10 @@ pub(super) enum Folding {
 }
 
 impl Folding {
-    pub(super) const ALL: [Folding; 3] = [Folding::Version1, Folding::Accents, Folding::Ascii];
+    pub(crate) const ALL: [Folding; 3] = [Folding::Version1, Folding::Accents, Folding::Ascii];
 
     /// Returns a word in lower case and normalization form C, with plain apostrophes.
-    pub(super) fn lowercase(self, word: &str) -> String {
+    pub(crate) fn lowercase(self, word: &str) -> String {
         if word.is_ascii() {
             return word.to_ascii_lowercase();
         }
@@ -33,7 +33,7 @@ impl Folding {
     }
 
     /// Folds a word to ASCII if that was asked for.
-    pub(super) fn transliterate(self, word: &str) -> Cow<'_, str> {
+    pub(crate) fn transliterate(self, word: &str) -> Cow<'_, str> {
         if self != Folding::Ascii || word.is_ascii() {
             return word.into();
         }
@@ -43,7 +43,7 @@ impl Folding {
 
     /// Returns whether to remove the accents of `language`. The German and Russian stemmers fold
     /// umlauts and `ё` themselves.
-    pub(super) fn removes_accents(self, language: Algorithm) -> bool {
+    pub(crate) fn removes_accents(self, language: Algorithm) -> bool {
         use Algorithm::{French, Italian, Portuguese, Spanish};
         self != Folding::Version1 && matches!(language, French | Italian | Portuguese | Spanish)
     }
@@ -59,7 +59,7 @@ fn lowercase_letter(letter: char) -> char {
 }
 
 /// Removes the accents of Latin letters. As in Lucene, the Spanish `ñ` is a letter of its own.
-pub(super) fn without_accents(word: &str, language: Algorithm) -> Cow<'_, str> {
+pub(crate) fn without_accents(word: &str, language: Algorithm) -> Cow<'_, str> {
     if word.is_ascii() {
         return word.into();
     }
@@ -81,7 +81,7 @@ pub(super) fn without_accents(word: &str, language: Algorithm) -> Cow<'_, str> {
 ///
 /// Accents are removed before stemming, since a stemmer may cut the two spellings of a word in
 /// different places. It would then no longer join inflections such as `informação` and `informações`.
-pub(super) fn with_accented_ending(word: &str, language: Algorithm) -> Cow<'_, str> {
+pub(crate) fn with_accented_ending(word: &str, language: Algorithm) -> Cow<'_, str> {
     #[rustfmt::skip]
     let endings: &[(&str, &str)] = match language {
         Algorithm::French => &[
@@ -108,7 +108,7 @@ pub(super) fn with_accented_ending(word: &str, language: Algorithm) -> Cow<'_, s
 }
 
 /// Replaces each character that has an [ASCII equivalent](ascii_equivalent).
-pub(super) fn to_ascii(text: &str) -> String {
+pub(crate) fn to_ascii(text: &str) -> String {
     let mut folded = String::with_capacity(text.len());
     for character in text.chars() {
         match ascii_equivalent(character) {

@@ -17,9 +17,11 @@ use helenus_storage::Result;
 use helenus_storage::model::{ColumnVector, ValueOrder};
 use helenus_storage::read::ColumnValues;
 
-use super::IndexTarget;
-use super::filter::{Condition, Predicate, limit_error};
-use super::terms::{ColumnLocation, malformed};
+use crate::condition::Condition;
+use crate::metering::limit_error;
+use crate::predicate::Predicate;
+use crate::reader::ColumnPart;
+use crate::reader::{ColumnLocation, malformed};
 
 /// Returns the order in which values of `ty` that have `len` bytes compare, if it is a simple one.
 fn value_order(ty: &CqlType, len: usize) -> Option<ValueOrder> {
@@ -120,14 +122,14 @@ impl Condition {
 impl Predicate {
     fn tests_stored_value(&self) -> bool {
         let reader = &*self.reader;
-        reader.target == IndexTarget::Simple
+        reader.part == ColumnPart::Whole
             && reader.analyzer.is_identity()
             && !reader.ty.is_multi_cell()
             && !reader.ty.is_counter()
     }
 
     /// See [`RowFilter::excludes`](helenus_storage::read::RowFilter::excludes).
-    pub(super) fn excludes(&self, columns: &dyn ColumnValues) -> Result<bool> {
+    pub(crate) fn excludes(&self, columns: &dyn ColumnValues) -> Result<bool> {
         let (ColumnLocation::Regular(column), true) =
             (&self.reader.location, self.tests_stored_value())
         else {
@@ -140,7 +142,7 @@ impl Predicate {
     }
 
     /// See [`RowFilter::select`](helenus_storage::read::RowFilter::select).
-    pub(super) fn select(&self, columns: &dyn ColumnValues, rows: &mut Vec<u32>) -> Result<bool> {
+    pub(crate) fn select(&self, columns: &dyn ColumnValues, rows: &mut Vec<u32>) -> Result<bool> {
         if !self.tests_stored_value() {
             return Ok(false);
         }
@@ -237,7 +239,7 @@ impl Predicate {
 }
 
 /// Like [`Predicate::excludes`].
-pub(super) fn excludes(
+pub(crate) fn excludes(
     expression: &BooleanExpression<Predicate>,
     columns: &dyn ColumnValues,
 ) -> Result<bool> {
@@ -247,7 +249,7 @@ pub(super) fn excludes(
 }
 
 /// Like [`Predicate::select`].
-pub(super) fn select(
+pub(crate) fn select(
     expression: &BooleanExpression<Predicate>,
     columns: &dyn ColumnValues,
     rows: &mut Vec<u32>,

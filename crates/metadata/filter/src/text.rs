@@ -9,14 +9,14 @@
 
 use std::sync::Arc;
 
+use cql_lite::types::codec::read_count;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::meter::{LimitExceeded, Meter};
 use helenus_storage::index::{IndexId, TextRanking, TextStatistics};
 use helenus_storage::read::IndexLookup;
 
-use super::terms::ColumnReader;
-use super::words::WordAnalyzer;
-use crate::type_codec::read_count;
+use crate::reader::ColumnReader;
+use crate::words::WordAnalyzer;
 
 /// Maximum words in a text query, as in Lucene.
 pub const QUERY_WORDS_MAX: usize = 1024;
@@ -108,7 +108,7 @@ impl TextQuery {
     }
 
     /// Returns lookups that find at least the matching rows, unless the query has no terms.
-    pub(super) fn lookups(&self, index: IndexId) -> Vec<IndexLookup> {
+    pub(crate) fn lookups(&self, index: IndexId) -> Vec<IndexLookup> {
         if self.requires_all || self.phrases.len() == 1 {
             let lookup = |term: &Vec<u8>| IndexLookup::any_of(index, vec![term.clone()]);
             return self.terms.iter().filter_map(lookup).collect();
@@ -156,7 +156,7 @@ impl TextQuery {
     }
 
     /// Returns whether `text` has any or all of the phrases. No text matches a query without terms.
-    pub(super) fn matches(
+    pub(crate) fn matches(
         &self,
         analyzer: WordAnalyzer,
         text: &[u8],
@@ -167,7 +167,7 @@ impl TextQuery {
         Ok(count > 0 && (!self.requires_all || count == self.phrases.len()))
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(self.requires_all.into());
         out.put_varint(self.phrases.len() as u64);
         for phrase in &self.phrases {
@@ -178,7 +178,7 @@ impl TextQuery {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<TextQuery, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<TextQuery, CodecError> {
         let requires_all = reader.u8()? != 0;
         let mut phrases = Vec::new();
         let mut words = 0;
@@ -213,9 +213,9 @@ impl Occurrences {
 /// Computes the BM25 scores of a column's texts for one query.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TextScorer {
-    pub(super) reader: Arc<ColumnReader>,
+    pub(crate) reader: Arc<ColumnReader>,
     query: Arc<TextQuery>,
-    pub(super) ranking: Arc<TextRanking>,
+    pub(crate) ranking: Arc<TextRanking>,
 }
 
 impl TextScorer {
@@ -266,7 +266,7 @@ impl TextScorer {
         Ok(score)
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         self.reader.encode(out);
         self.query.encode(out);
         out.put_u32_le(self.ranking.average_length.to_bits());
@@ -275,7 +275,7 @@ impl TextScorer {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<TextScorer, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<TextScorer, CodecError> {
         let column = ColumnReader::decode(reader)?;
         let mut scorer = TextScorer::new(column.into(), TextQuery::decode(reader)?.into());
         let TextRanking { phrases, average_length } = Arc::make_mut(&mut scorer.ranking);

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use frostem::{Algorithm, Stemmer};
 use unicode_segmentation::UnicodeSegmentation;
 
-use super::folding::{Folding, with_accented_ending, without_accents};
+use crate::folding::{Folding, with_accented_ending, without_accents};
 
 /// Part of the id of every text index. Increment it when the terms of a text change, which a new
 /// version of `frostem` may do, so that existing index files are rebuilt.
@@ -16,12 +16,12 @@ const STEMMED_BYTES_MAX: usize = 64;
 /// How a text index analyzes texts and queries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WordAnalyzer {
-    pub(super) kind: Kind,
-    pub(super) folding: Folding,
+    pub(crate) kind: Kind,
+    pub(crate) folding: Folding,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// The words of Unicode's annex 29, in lower case. Astra calls this `standard`.
     Words,
     /// Like `Words`, without English stop words.
@@ -50,37 +50,42 @@ const ANALYZERS: [(&str, Kind); 11] = [
 ];
 
 impl WordAnalyzer {
+    /// Returns this analyzer with another folding of its words.
+    pub fn with_folding(self, folding: Folding) -> WordAnalyzer {
+        WordAnalyzer { folding, ..self }
+    }
+
     /// Returns the names that an index may choose from.
     pub fn names() -> impl Iterator<Item = &'static str> {
         ANALYZERS.into_iter().skip(1).map(|(name, _)| name)
     }
 
     /// Looks up the first version of an analyzer by its name, in any case.
-    pub(super) fn named(name: &str) -> Option<WordAnalyzer> {
+    pub fn named(name: &str) -> Option<WordAnalyzer> {
         let mut named = ANALYZERS.into_iter().skip(1);
         let (_, kind) = named.find(|(other, _)| other.eq_ignore_ascii_case(name))?;
         Some(WordAnalyzer { kind, folding: Folding::Version1 })
     }
 
     /// Returns the analyzer that has the same name in Astra.
-    pub(super) fn for_astra(self) -> WordAnalyzer {
+    pub fn for_astra(self) -> WordAnalyzer {
         if self.kind == Kind::Standard { WordAnalyzer { kind: Kind::Words, ..self } } else { self }
     }
 
     /// Returns a byte that has the folding in its high half, which is zero below feature level 5.
-    pub(super) fn tag(self) -> u8 {
+    pub(crate) fn tag(self) -> u8 {
         let kind = ANALYZERS.iter().position(|(_, kind)| *kind == self.kind).unwrap_or(0) as u8;
         (self.folding as u8) << 4 | kind
     }
 
-    pub(super) fn from_tag(tag: u8) -> Option<WordAnalyzer> {
+    pub(crate) fn from_tag(tag: u8) -> Option<WordAnalyzer> {
         let (_, kind) = *ANALYZERS.get(usize::from(tag & 0xf))?;
         let folding = *Folding::ALL.get(usize::from(tag >> 4))?;
         Some(WordAnalyzer { kind, folding })
     }
 
     /// Returns what determines the terms, apart from the analyzer's name.
-    pub(super) fn version() -> [u8; 3] {
+    pub(crate) fn version() -> [u8; 3] {
         let (major, minor, _) = unicode_segmentation::UNICODE_VERSION;
         [VERSION, major as u8, minor as u8]
     }
@@ -91,7 +96,7 @@ impl WordAnalyzer {
     /// A caller that looks for certain terms saves the stemming of most others with `may_begin`: a
     /// term need not be right if that rejects its first byte.
     #[inline]
-    pub(super) fn any_word(
+    pub(crate) fn any_word(
         self,
         text: &str,
         may_begin: impl Fn(u8) -> bool,

@@ -13,6 +13,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::thread::LocalKey;
 
+use cql_lite::types::codec::{put_type, read_count, read_type};
 use cql_lite::types::key::clustering::{ClusteringReader, KeyColumn};
 use cql_lite::types::key::{encode_component, path};
 use cql_lite::types::{CqlType, cost, partition_key, serialization};
@@ -25,12 +26,9 @@ use helenus_storage::model::{CellKind, ColumnId, Entry, counter};
 use helenus_storage::{Error, Result};
 use md5::{Digest, Md5};
 
-use super::analyzer::Analyzer;
-use super::filter::limit_error;
-use super::words::WordAnalyzer;
-use super::{Index, IndexClass, IndexTarget};
-use crate::type_codec::{put_type, read_count, read_type};
-use crate::{Column, ColumnKind, Table};
+use crate::analyzer::Analyzer;
+use crate::metering::limit_error;
+use crate::words::WordAnalyzer;
 
 /// Part of every [`IndexId`]. Increment it when a value's terms change, which includes a new
 /// version of `deunicode`, so that existing index files are rebuilt.
@@ -63,61 +61,73 @@ fn with_buffer<T>(
     result
 }
 
-pub(super) fn malformed(error: impl std::fmt::Display) -> Error {
+pub(crate) fn malformed(error: impl std::fmt::Display) -> Error {
     Error::invalid(format!("malformed value in an indexed or filtered column: {error}"))
 }
 
 /// Where a column's value is stored.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum ColumnLocation {
+pub enum ColumnLocation {
+    /// In the partition key.
     PartitionKey {
+        /// The position of the column's component.
         index: usize,
+        /// The number of components.
         count: usize,
     },
     /// The types and descending flags of the clustering columns up to and including this one.
     Clustering(Vec<(CqlType, bool)>),
+    /// In the static row.
     Static(ColumnId),
+    /// In each row.
     Regular(ColumnId),
+}
+
+/// The values of a column that are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ColumnPart {
+    /// Its one value.
+    Whole,
+    /// The elements of a list or set, or the values of a map.
+    Values,
+    /// The keys of a map.
+    Keys,
+    /// The entries of a map.
+    Entries,
 }
 
 /// Reads one part of a column from stored rows, without access to the schema.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ColumnReader {
-    pub(super) location: ColumnLocation,
-    pub(super) ty: CqlType,
-    /// Never [`IndexTarget::Full`], which reads the same as [`IndexTarget::Simple`].
-    pub(super) target: IndexTarget,
-    pub(super) analyzer: Analyzer,
+    pub(crate) location: ColumnLocation,
+    pub(crate) ty: CqlType,
+    pub(crate) part: ColumnPart,
+    pub(crate) analyzer: Analyzer,
 }
 
-/// The targets of a reader. Each one's index is its encoded tag.
-const TARGETS: [IndexTarget; 4] =
-    [IndexTarget::Simple, IndexTarget::Values, IndexTarget::Keys, IndexTarget::Entries];
+/// The parts of a column. Each one's index is its encoded tag.
+const PARTS: [ColumnPart; 4] =
+    [ColumnPart::Whole, ColumnPart::Values, ColumnPart::Keys, ColumnPart::Entries];
 
 impl ColumnReader {
-    /// Creates a reader for the `target` of `column`, without text analysis.
-    pub fn new(table: &Table, column: &Column, target: IndexTarget) -> ColumnReader {
-        let location = match column.kind {
-            ColumnKind::PartitionKey => ColumnLocation::PartitionKey {
-                index: column.position,
-                count: table.partition_key.len(),
-            },
-            ColumnKind::Clustering => {
-                let prefix = table.clustering.iter().take(column.position + 1);
-                ColumnLocation::Clustering(prefix.map(|c| (c.ty.clone(), c.descending)).collect())
-            }
-            ColumnKind::Static => ColumnLocation::Static(column.id),
-            ColumnKind::Regular => ColumnLocation::Regular(column.id),
-        };
-        let target = if target == IndexTarget::Full { IndexTarget::Simple } else { target };
-        ColumnReader { location, ty: column.ty.clone(), target, analyzer: Analyzer::default() }
+    /// Creates a reader for a `part` of a column of type `ty`, without text analysis.
+    pub fn new(location: ColumnLocation, ty: CqlType, part: ColumnPart) -> ColumnReader {
+        ColumnReader { location, ty, part, analyzer: Analyzer::default() }
+    }
+
+    /// Applies `analyzer` to the values, if they are text.
+    pub fn with_analyzer(mut self, analyzer: Analyzer) -> ColumnReader {
+        if self.has_raw_terms() && *self.value_type() != CqlType::Blob {
+            self.analyzer = analyzer;
+        }
+        self
     }
 
     /// Returns the type of the values that are read. For map entries, that of the map's values.
     pub fn value_type(&self) -> &CqlType {
-        match (self.target, self.ty.unfrozen()) {
-            (IndexTarget::Simple, ty) => ty,
-            (IndexTarget::Keys, CqlType::Map(ty, _))
+        match (self.part, self.ty.unfrozen()) {
+            (ColumnPart::Whole, ty) => ty,
+            (ColumnPart::Keys, CqlType::Map(ty, _))
             | (_, CqlType::Map(_, ty) | CqlType::List(ty) | CqlType::Set(ty)) => ty.unfrozen(),
             (_, ty) => ty,
         }
@@ -130,7 +140,7 @@ impl ColumnReader {
 
     /// Returns the cost of finding the column in `row`, in nanoseconds.
     #[inline]
-    pub(super) fn search_cost(&self, row: IndexedRow<'_>) -> usize {
+    pub(crate) fn search_cost(&self, row: IndexedRow<'_>) -> usize {
         match &self.location {
             ColumnLocation::PartitionKey { count, .. } => 20 * count,
             ColumnLocation::Clustering(columns) => {
@@ -145,7 +155,7 @@ impl ColumnReader {
 
     /// Returns the cost of decoding and analyzing one value, in nanoseconds.
     #[inline]
-    pub(super) fn value_cost(&self, cell_path: &[u8], value: &[u8]) -> usize {
+    pub(crate) fn value_cost(&self, cell_path: &[u8], value: &[u8]) -> usize {
         let analysis = match self.analyzer.words {
             _ if self.analyzer.is_identity() => 0,
             None => ANALYSIS_COST * value.len(),
@@ -231,8 +241,8 @@ impl ColumnReader {
                 }
                 return self.any_part(cell.value, &mut visit);
             };
-            let is_accepted = match (self.target, &self.ty) {
-                (IndexTarget::Keys, _) | (_, CqlType::Set(_)) => {
+            let is_accepted = match (self.part, &self.ty) {
+                (ColumnPart::Keys, _) | (_, CqlType::Set(_)) => {
                     with_buffer(&VALUE_BUFFER, |element| {
                         path::decode_element(self.value_type(), cell_path, None, element)
                             .map(|()| visit(cell_path, element))
@@ -249,10 +259,10 @@ impl ColumnReader {
     }
 
     /// Returns whether the column has no value in `row`. An empty frozen collection is a value.
-    pub(super) fn is_null(&self, row: IndexedRow<'_>) -> Result<bool> {
+    pub(crate) fn is_null(&self, row: IndexedRow<'_>) -> Result<bool> {
         let (ColumnLocation::Static(id) | ColumnLocation::Regular(id)) = self.location else {
             // A row of a compact table can lack its last clustering columns.
-            return Ok(self.target == IndexTarget::Simple && !self.any_value(row, |_, _| true)?);
+            return Ok(self.part == ColumnPart::Whole && !self.any_value(row, |_, _| true)?);
         };
         let Some(row) = row.row else { return Ok(true) };
         for entry in row.entries() {
@@ -265,9 +275,9 @@ impl ColumnReader {
 
     /// Visits a single-cell value, or the targeted elements of a frozen collection.
     fn any_part(&self, value: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> bool) -> Result<bool> {
-        let (elements, first, step) = match (self.target, self.ty.unfrozen()) {
-            (IndexTarget::Simple, _) => return Ok(visit(&[], value)),
-            (IndexTarget::Entries, CqlType::Map(key_type, _)) => {
+        let (elements, first, step) = match (self.part, self.ty.unfrozen()) {
+            (ColumnPart::Whole, _) => return Ok(visit(&[], value)),
+            (ColumnPart::Entries, CqlType::Map(key_type, _)) => {
                 for (key, value) in serialization::map_entries(value).map_err(malformed)? {
                     if visit(&path::element(key_type, key).map_err(malformed)?, value) {
                         return Ok(true);
@@ -275,7 +285,7 @@ impl ColumnReader {
                 }
                 return Ok(false);
             }
-            (IndexTarget::Keys, _) => (serialization::map_elements(value), 0, 2),
+            (ColumnPart::Keys, _) => (serialization::map_elements(value), 0, 2),
             (_, CqlType::Map(..)) => (serialization::map_elements(value), 1, 2),
             _ => (serialization::list_elements(value), 0, 1),
         };
@@ -288,33 +298,33 @@ impl ColumnReader {
     }
 
     /// Returns whether analyzed values are used as terms without further encoding.
-    pub(super) fn has_raw_terms(&self) -> bool {
-        self.target != IndexTarget::Entries
+    pub(crate) fn has_raw_terms(&self) -> bool {
+        self.part != ColumnPart::Entries
             && matches!(self.value_type(), CqlType::Ascii | CqlType::Text | CqlType::Blob)
     }
 
     /// Appends the term of an analyzed value.
-    pub(super) fn put_term(&self, cell_path: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
+    pub(crate) fn put_term(&self, cell_path: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
         if self.has_raw_terms() {
             out.put_bytes(value);
             return Ok(());
         }
-        if self.target == IndexTarget::Entries {
+        if self.part == ColumnPart::Entries {
             out.put_bytes(cell_path);
         }
         encode_component(self.value_type(), Some(value), false, out).map_err(malformed)
     }
 
-    /// Appends the location (a [`ColumnKind`] and its fields), type, target and analyzer.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    /// Appends the location (a tag and its fields), type, part and analyzer.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match &self.location {
             ColumnLocation::PartitionKey { index, count } => {
-                out.put_u8(ColumnKind::PartitionKey as u8);
+                out.put_u8(0);
                 out.put_varint(*index as u64);
                 out.put_varint(*count as u64);
             }
             ColumnLocation::Clustering(columns) => {
-                out.put_u8(ColumnKind::Clustering as u8);
+                out.put_u8(1);
                 out.put_varint(columns.len() as u64);
                 for (ty, descending) in columns {
                     put_type(out, ty);
@@ -322,20 +332,20 @@ impl ColumnReader {
                 }
             }
             ColumnLocation::Static(id) => {
-                out.put_u8(ColumnKind::Static as u8);
+                out.put_u8(2);
                 out.put_varint(u64::from(id.0));
             }
             ColumnLocation::Regular(id) => {
-                out.put_u8(ColumnKind::Regular as u8);
+                out.put_u8(3);
                 out.put_varint(u64::from(id.0));
             }
         }
         put_type(out, &self.ty);
-        out.put_u8(TARGETS.iter().position(|target| *target == self.target).unwrap_or(0) as u8);
+        out.put_u8(PARTS.iter().position(|part| *part == self.part).unwrap_or(0) as u8);
         self.analyzer.encode(out);
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<ColumnReader, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<ColumnReader, CodecError> {
         let number = |reader: &mut Reader<'_>| {
             u32::try_from(reader.varint()?).map_err(|_| reader.error("a column number"))
         };
@@ -354,8 +364,9 @@ impl ColumnReader {
             _ => return Err(reader.error("a column kind")),
         };
         let ty = read_type(reader)?;
-        let target = *TARGETS.get(usize::from(reader.u8()?)).ok_or(reader.error("a target"))?;
-        Ok(ColumnReader { location, ty, target, analyzer: Analyzer::decode(reader)? })
+        let part =
+            *PARTS.get(usize::from(reader.u8()?)).ok_or(reader.error("a part of a column"))?;
+        Ok(ColumnReader { location, ty, part, analyzer: Analyzer::decode(reader)? })
     }
 }
 
@@ -412,65 +423,39 @@ impl TermExtractor for VectorExtractor {
     }
 }
 
-impl Index {
-    /// Returns a boolean option. As in Java, anything but `true` is false.
-    pub(super) fn flag(&self, name: &str) -> Option<bool> {
-        self.options.get(name).map(|value| value.eq_ignore_ascii_case("true"))
-    }
-
-    /// Returns the reader of the indexed values, or `None` if `table` lacks the column.
-    pub fn reader(&self, table: &Table) -> Option<ColumnReader> {
-        let mut reader = ColumnReader::new(table, table.column_by_id(self.column)?, self.target);
-        if reader.has_raw_terms() && *reader.value_type() != CqlType::Blob {
-            reader.analyzer = Analyzer::of(self);
-        }
-        Some(reader)
-    }
-
-    /// Returns the similarity function if this is a vector index.
-    pub fn similarity(&self, table: &Table) -> Option<Similarity> {
-        if self.class != IndexClass::Sai || !table.column_by_id(self.column)?.ty.is_vector() {
-            return None;
-        }
-        Some(match self.options.get("similarity_function") {
-            Some(name) if name.eq_ignore_ascii_case("dot_product") => Similarity::DotProduct,
-            Some(name) if name.eq_ignore_ascii_case("euclidean") => Similarity::Euclidean,
-            _ => Similarity::Cosine,
-        })
-    }
-
-    /// Returns the storage engine's definition of this index.
+impl ColumnReader {
+    /// Returns the storage engine's definition of an index of these values, which is a vector index if
+    /// it has a `similarity`.
     ///
     /// Returns `None` for a vector index on a static or key column, whose queries scan the table.
-    pub fn engine_options(&self, table: &Table) -> Option<IndexOptions> {
-        let reader = self.reader(table)?;
+    pub fn into_index(self, similarity: Option<Similarity>) -> Option<IndexOptions> {
         let mut identity = vec![TERM_FORMAT];
-        reader.encode(&mut identity);
-        let is_text = reader.analyzer.words.is_some();
+        self.encode(&mut identity);
+        let is_text = self.analyzer.words.is_some();
         if is_text {
             identity.extend(WordAnalyzer::version());
         }
-        if is_text || !reader.analyzer.is_identity() && !reader.analyzer.is_tokenizing() {
+        if is_text || !self.analyzer.is_identity() && !self.analyzer.is_tokenizing() {
             for (major, minor, _) in [char::UNICODE_VERSION, unicode_normalization::UNICODE_VERSION]
             {
                 identity.extend([major, minor]);
             }
         }
         let (kind, extractor): (_, Arc<dyn TermExtractor>) =
-            match (self.similarity(table), &reader.location, reader.ty.unfrozen()) {
+            match (similarity, &self.location, self.ty.unfrozen()) {
                 (Some(similarity), ColumnLocation::Regular(_), &CqlType::Vector(_, dimension)) => {
                     identity.push(match similarity {
                         Similarity::Cosine => 0,
                         Similarity::DotProduct => 1,
                         Similarity::Euclidean => 2,
                     });
-                    let extractor = VectorExtractor { reader, dimension };
+                    let extractor = VectorExtractor { reader: self, dimension };
                     (IndexKind::Vectors { dimension, similarity }, Arc::new(extractor))
                 }
                 (Some(_), ..) => return None,
-                _ if is_text => (IndexKind::Text, Arc::new(reader)),
-                _ if reader.is_partition_level() => (IndexKind::Partitions, Arc::new(reader)),
-                _ => (IndexKind::Rows, Arc::new(reader)),
+                _ if is_text => (IndexKind::Text, Arc::new(self)),
+                _ if self.is_partition_level() => (IndexKind::Partitions, Arc::new(self)),
+                _ => (IndexKind::Rows, Arc::new(self)),
             };
         let id = IndexId(u64::from_be_bytes(*Md5::digest(identity).first_chunk()?));
         Some(IndexOptions { id, kind, extractor })

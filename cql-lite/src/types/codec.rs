@@ -20,12 +20,12 @@
 
 use std::sync::Arc;
 
-use cql_lite::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
-use cql_lite::wire::class_name;
+use crate::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
+use crate::wire::class_name;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 /// Maximum length of a name or option value.
-pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
+pub const TEXT_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of UDT fields or tuple components.
 const FIELDS_MAX: u64 = 32_768;
 
@@ -70,7 +70,7 @@ type DecodeResult<T> = Result<T, CodecError>;
 
 /// Returns whether `types` have at most `COMPONENT_TYPES_MAX` component types in total. Stops
 /// counting at the limit, since a table may have thousands of maximum-size columns.
-pub(super) fn fit_size_limit<'a>(types: impl Iterator<Item = &'a CqlType>) -> bool {
+pub fn fit_size_limit<'a>(types: impl Iterator<Item = &'a CqlType>) -> bool {
     let mut remaining = COMPONENT_TYPES_MAX;
     types.into_iter().all(|ty| fits_budget(ty, &mut remaining))
 }
@@ -112,7 +112,8 @@ pub fn read_count(reader: &mut Reader<'_>) -> DecodeResult<usize> {
     }
 }
 
-pub(super) fn put_type(out: &mut Vec<u8>, ty: &CqlType) {
+/// Appends a type, which [`read_type`] reads.
+pub fn put_type(out: &mut Vec<u8>, ty: &CqlType) {
     match ty {
         CqlType::List(inner) => put_wrapped(out, LIST, inner),
         CqlType::Set(inner) => put_wrapped(out, SET, inner),
@@ -156,7 +157,8 @@ fn put_wrapped(out: &mut Vec<u8>, tag: u8, inner: &CqlType) {
     put_type(out, inner);
 }
 
-pub(super) fn put_udt(out: &mut Vec<u8>, udt: &UdtType) {
+/// Appends a user-defined type without its tag, which [`read_udt`] reads.
+pub fn put_udt(out: &mut Vec<u8>, udt: &UdtType) {
     put_text(out, &udt.keyspace);
     put_text(out, &udt.name);
     out.put_varint(udt.fields.len() as u64);

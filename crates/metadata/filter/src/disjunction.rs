@@ -2,20 +2,21 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use cql_lite::ast::BooleanExpression::{self, And, Leaf, Or};
+use cql_lite::types::codec::read_count;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::meter::Meter;
 use helenus_storage::Result;
 use helenus_storage::index::IndexedRow;
 
-use super::filter::{DecodedColumns, Predicate};
-use crate::type_codec::read_count;
+use crate::codec::DecodedColumns;
+use crate::predicate::Predicate;
 
 /// Maximum depth of a decoded expression. The parser's limit keeps a valid one below 40.
 const DEPTH_MAX: usize = 64;
 
 /// The kinds of column that a disjunction reads, apart from the partition key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(crate) enum Scope {
     /// At most the static row.
     Partition,
     /// Only the clustered row.
@@ -28,17 +29,17 @@ pub(super) enum Scope {
 ///
 /// It holds the result of each static predicate that shares an `OR` with a predicate on rows.
 #[derive(Debug, Default)]
-pub struct StaticMatches(pub(super) Vec<bool>);
+pub struct StaticMatches(pub(crate) Vec<bool>);
 
 /// One conjunct of a filter that has alternatives. It never yields an index lookup.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Disjunction {
-    pub(super) expression: BooleanExpression<Predicate>,
-    pub(super) scope: Scope,
+pub(crate) struct Disjunction {
+    pub(crate) expression: BooleanExpression<Predicate>,
+    pub(crate) scope: Scope,
 }
 
 impl Disjunction {
-    pub(super) fn new(expression: BooleanExpression<Predicate>) -> Disjunction {
+    pub(crate) fn new(expression: BooleanExpression<Predicate>) -> Disjunction {
         let scope = if expression.leaves().all(Predicate::is_partition_level) {
             Scope::Partition
         } else if expression.leaves().any(Predicate::is_static) {
@@ -52,7 +53,7 @@ impl Disjunction {
 
 /// Tests `row`, and takes the result of each static predicate from `static_matches`. It evaluates
 /// every operand, to stay in step with them.
-pub(super) fn matches_with_static(
+pub(crate) fn matches_with_static(
     expression: &BooleanExpression<Predicate>,
     row: IndexedRow<'_>,
     static_matches: &mut std::slice::Iter<'_, bool>,
@@ -77,7 +78,7 @@ pub(super) fn matches_with_static(
 
 /// Returns an expression that holds on some replica if `expression` holds for the reconciled row,
 /// or `None` if replicas must not test it at all.
-pub(super) fn relax(
+pub(crate) fn relax(
     expression: &BooleanExpression<Predicate>,
 ) -> Option<BooleanExpression<Predicate>> {
     match expression {
@@ -90,7 +91,7 @@ pub(super) fn relax(
     }
 }
 
-pub(super) fn encode(expression: &BooleanExpression<Predicate>, out: &mut Vec<u8>) {
+pub(crate) fn encode(expression: &BooleanExpression<Predicate>, out: &mut Vec<u8>) {
     match expression {
         Leaf(predicate) => {
             out.put_u8(0);
@@ -107,7 +108,7 @@ pub(super) fn encode(expression: &BooleanExpression<Predicate>, out: &mut Vec<u8
 }
 
 /// Decodes a count and that many expressions, which lie inside `depth` others.
-pub(super) fn decode_list<'a>(
+pub(crate) fn decode_list<'a>(
     reader: &mut Reader<'a>,
     columns: &mut DecodedColumns<'a>,
     depth: usize,
