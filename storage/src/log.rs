@@ -21,6 +21,7 @@ use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
+use helenus_platform::invariant;
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
@@ -146,7 +147,7 @@ impl CommitLog {
         let recovered = recovery::recover(&store, options)?;
         store.remove_unencrypted_spares()?;
         let position = recovered.active.data_start();
-        debug_assert!(position > recovered.end, "log positions are never reused");
+        invariant!(position > recovered.end, "log positions are never reused");
         let tail = Tail::new(recovered.active, options.buffer_bytes_max);
         let register = |retained| ReplaySegment::register(retained, options, &sealed_segments);
         let segments = recovered.retained.into_iter().map(register).collect();
@@ -343,10 +344,7 @@ impl CommitLog {
         // Remove newest first, so that the only missing predecessors are those passed to
         // `persist_gaps`.
         for sealed in segments.iter().rev() {
-            debug_assert!(
-                sealed.end <= self.durable().0,
-                "a segment is recycled only once durable"
-            );
+            invariant!(sealed.end <= self.durable().0, "a segment is recycled only once durable");
             self.store.retire(&sealed.path, sealed.base, sealed.is_corrupt)?;
             self.sealed_segments.remove(sealed.base);
         }
@@ -395,7 +393,7 @@ impl CommitLog {
     }
 
     fn publish_written(&self, position: u64) {
-        debug_assert!(position >= self.written().0, "the written watermark never moves back");
+        invariant!(position >= self.written().0, "the written watermark never moves back");
         self.written.store(position, Ordering::SeqCst);
         if !self.durability.acknowledges_after_sync() {
             self.watermark_signal.notify_all();
@@ -403,7 +401,7 @@ impl CommitLog {
     }
 
     fn publish_durable(&self, position: u64) {
-        debug_assert!(position >= self.durable().0, "syncs complete in write order");
+        invariant!(position >= self.durable().0, "syncs complete in write order");
         self.durable.store(position, Ordering::SeqCst);
         self.watermark_signal.notify_all();
     }

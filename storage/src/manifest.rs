@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::active_key;
+use helenus_platform::invariant;
 use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -157,17 +158,12 @@ impl Manifest {
     fn commit_locked(&self, writer: &mut ManifestWriter, edits: &[Edit]) -> Result<()> {
         writer.check_not_failed()?;
         self.finish_rollover(writer)?;
-        debug_assert!(
-            !writer.is_rollover_pending,
-            "CURRENT durably names the file that gets edits"
-        );
+        invariant!(!writer.is_rollover_pending, "CURRENT durably names the file that gets edits");
         let mut state = ManifestState::clone(&self.state());
         for edit in edits {
             state.apply(edit).map_err(Error::invalid)?;
         }
-        if cfg!(debug_assertions) {
-            state.check_successor_of(&self.state(), edits);
-        }
+        state.check_successor_of(&self.state(), edits);
         writer.has_plaintext |= edits.iter().any(Edit::has_plaintext);
         match writer.file.append(&self.directory, edits) {
             Ok(()) => {}
@@ -205,10 +201,7 @@ impl Manifest {
         writer: &mut ManifestWriter,
         state: &ManifestState,
     ) -> Result<(), AppendError> {
-        debug_assert!(
-            !writer.is_rollover_pending,
-            "the previous file is durably active until then"
-        );
+        invariant!(!writer.is_rollover_pending, "the previous file is durably active until then");
         if cfg!(debug_assertions) {
             state.check_snapshot();
         }

@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use helenus_platform::invariant;
+
 use super::format::{
     GROUP_HEADER_BYTES, GroupHeader, RecordPrefix, encrypt_group, group_prefix_bytes, salt_record,
 };
@@ -45,8 +47,8 @@ impl RecordGroup {
     /// Fills in the headers and encrypts the records. `durable` is the current durable watermark.
     /// Call it only once.
     pub(crate) fn finish(&mut self, durable: u64) {
-        debug_assert!(durable <= self.start, "a group cannot vouch for its own durability");
-        debug_assert!(self.end() <= self.segment.limit(), "a group lies within its segment");
+        invariant!(durable <= self.start, "a group cannot vouch for its own durability");
+        invariant!(self.end() <= self.segment.limit(), "a group lies within its segment");
         let records_end = self.seal_offset.unwrap_or(self.bytes.len());
         if let Some(length) = records_end.checked_sub(GROUP_HEADER_BYTES) {
             let header = GroupHeader {
@@ -383,8 +385,8 @@ impl Tail {
     }
 
     fn seal(&mut self, sealed_segments: &SealedSegments) {
-        debug_assert!(!matches!(self.state, LogState::Closed), "nothing follows the last seal");
-        debug_assert!(self.open_group.seal_offset.is_none(), "a segment is sealed once");
+        invariant!(!matches!(self.state, LogState::Closed), "nothing follows the last seal");
+        invariant!(self.open_group.seal_offset.is_none(), "a segment is sealed once");
         debug_assert!(
             self.dirty
                 .values()

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_platform::encryption::active_key;
+use helenus_platform::invariant;
 use parking_lot::MutexGuard;
 
 use super::options::{Durability, SEGMENT_BYTES_MIN};
@@ -302,7 +303,7 @@ impl CommitLog {
     /// Recovery accepts the log with or without each of these changes, so none needs a sync.
     fn free_unused_space(&self, end: u64) -> Result<()> {
         let (last, unused) = self.tail.lock().take_last_segments();
-        debug_assert_eq!(end, self.durable().0, "only a durably sealed segment is shortened");
+        invariant!(end == self.durable().0, "only a durably sealed segment is shortened");
         let result = last.file.set_len(end - last.base());
         result.map_err(|error| Error::io("shortening a commit log segment", &last.path, error))?;
         if let Some(path) = unused.map(|segment| segment.path.clone()) {
@@ -322,7 +323,7 @@ impl CommitLog {
         let mut bytes = 0;
         let mut records = 0;
         for group in closed_groups.iter_mut().chain(&mut open_group) {
-            debug_assert!(group.start >= worker.written, "groups are written in log order");
+            invariant!(group.start >= worker.written, "groups are written in log order");
             group.finish(durable);
             let length = group.bytes.len();
             let end = group.end();

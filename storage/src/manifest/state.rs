@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync;
 
+use helenus_platform::invariant;
+
 use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites, PendingCleanup, TableEdit};
 use super::intervals::IntervalSet;
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token, TokenRanges};
@@ -199,29 +201,28 @@ impl ManifestState {
 
     /// Checks what must hold once a commit of `edits` has turned `previous` into this state.
     pub(super) fn check_successor_of(&self, previous: &ManifestState, edits: &[Edit]) {
-        debug_assert!(self.reserved_id_limit >= previous.reserved_id_limit, "ids are never reused");
-        debug_assert!(self.log_durable >= previous.log_durable, "a durable log stays durable");
+        invariant!(self.reserved_id_limit >= previous.reserved_id_limit, "ids are never reused");
+        invariant!(self.log_durable >= previous.log_durable, "a durable log stays durable");
         debug_assert!(self.trusted_time >= previous.trusted_time, "trusted time never goes back");
         for edit in edits {
             let &Edit::Table(table, ref edit) = edit else { continue };
             match *edit {
                 TableEdit::FlushedInterval(start, end) => {
-                    debug_assert!(
+                    invariant!(
                         start >= end || self.covers(table, start, end),
                         "replay skips flushed records"
                     );
                 }
                 TableEdit::Truncate { position, .. } => {
-                    debug_assert!(
+                    invariant!(
                         position == LogPosition::START
                             || self.covers(table, LogPosition::START, position),
                         "replay skips truncated records"
                     );
                 }
                 TableEdit::Create { .. } | TableEdit::Drop(_) => {
-                    debug_assert_ne!(
-                        self.tables.contains_key(&table),
-                        self.dropped.contains_key(&table),
+                    invariant!(
+                        self.tables.contains_key(&table) != self.dropped.contains_key(&table),
                         "a table is either live or dropped"
                     );
                 }

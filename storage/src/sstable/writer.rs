@@ -12,6 +12,7 @@ use std::sync::Arc;
 use helenus_platform::checksum::crc32_salted;
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::FileCipher;
+use helenus_platform::invariant;
 
 use super::cache::BlockCache;
 use super::collector::StatsCollector;
@@ -355,7 +356,7 @@ impl SsTableWriter {
     fn set_separator(&mut self) {
         self.block_separator.clear();
         self.block_separator.extend_from_slice(separator(&self.composite, &self.next_composite));
-        debug_assert!(
+        invariant!(
             self.composite < self.block_separator && self.block_separator <= self.next_composite,
             "a separator lies between its block and the previous one"
         );
@@ -558,7 +559,7 @@ impl SsTableWriter {
         }
         let mut content = Vec::new();
         for (first_token, keys, page) in self.filter.take_segments().into_pages() {
-            debug_assert!(
+            invariant!(
                 self.summary.pages.last().is_none_or(|last| last.first_token <= first_token),
                 "filter pages are searched by token"
             );

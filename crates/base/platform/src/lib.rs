@@ -26,6 +26,7 @@ pub mod fault_injection;
 pub mod fork_join;
 pub mod held_responses;
 pub mod histogram;
+pub mod invariant;
 pub mod io_budget;
 pub mod memory;
 pub mod memory_limit;

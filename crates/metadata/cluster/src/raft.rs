@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_gossip::HostId;
+use helenus_platform::invariant;
 use helenus_platform::random::Random;
 
 pub use config::Config;
@@ -335,6 +336,9 @@ impl Raft {
 
     /// Handles a message. Send the returned response only after persisting all state.
     pub fn receive(&mut self, from: HostId, message: Message, now: Duration) -> Option<Message> {
+        if !message.is_plausible() {
+            return None;
+        }
         let (old_state, old_commit_index) = (self.hard_state, self.commit_index);
         let response = match message {
             Message::RequestVote { pre_vote, term, last_log_index, last_log_term } => {
@@ -374,18 +378,18 @@ impl Raft {
                 None
             }
         };
-        debug_assert!(self.term() >= old_state.term, "the term never decreases");
-        debug_assert!(
+        invariant!(self.term() >= old_state.term, "the term never decreases");
+        invariant!(
             self.term() > old_state.term
                 || old_state.voted_for.is_none()
                 || self.hard_state.voted_for == old_state.voted_for,
             "a member votes at most once per term"
         );
-        debug_assert!(
+        invariant!(
             self.hard_state == old_state || self.hard_state_dirty,
             "a new term or vote is persisted before the response"
         );
-        debug_assert!(self.commit_index >= old_commit_index, "the commit index never decreases");
+        invariant!(self.commit_index >= old_commit_index, "the commit index never decreases");
         response
     }
 
@@ -426,9 +430,7 @@ impl Raft {
 
     /// Takes the state that must be durable before messages are sent.
     pub fn take_unpersisted(&mut self) -> Unpersisted {
-        if cfg!(debug_assertions) {
-            self.check_invariants();
-        }
+        self.check_invariants();
         Unpersisted {
             snapshot: self.unpersisted_snapshot.take(),
             hard_state: std::mem::take(&mut self.hard_state_dirty).then_some(self.hard_state),
@@ -448,10 +450,9 @@ impl Raft {
 
     /// Takes the outgoing messages.
     pub fn take_messages(&mut self) -> Vec<(HostId, Message)> {
-        debug_assert!(!self.hard_state_dirty, "the term and vote are durable before sending");
-        debug_assert_eq!(
-            self.persisted_index,
-            self.log.last_index(),
+        invariant!(!self.hard_state_dirty, "the term and vote are durable before sending");
+        invariant!(
+            self.persisted_index == self.log.last_index(),
             "the log is durable before sending"
         );
         std::mem::take(&mut self.outbox)
@@ -478,7 +479,7 @@ impl Raft {
 
     /// Becomes a follower, adopting `term` if it is newer.
     fn become_follower(&mut self, term: u64, leader: Option<HostId>, now: Duration) {
-        debug_assert!(term >= self.hard_state.term, "a member never follows an earlier term");
+        invariant!(term >= self.hard_state.term, "a member never follows an earlier term");
         if term > self.hard_state.term {
             self.hard_state = HardState { term, voted_for: None };
             self.hard_state_dirty = true;
@@ -500,9 +501,9 @@ impl Raft {
 
     fn check_invariants(&self) {
         let (base_index, last_index) = (self.log.base_index(), self.log.last_index());
-        debug_assert!(base_index <= self.snapshot_index(), "a snapshot covers compacted entries");
-        debug_assert!(self.snapshot_index() <= self.commit_index, "a snapshot is committed");
-        debug_assert!(self.commit_index <= last_index, "committed entries are never removed");
+        invariant!(base_index <= self.snapshot_index(), "a snapshot covers compacted entries");
+        invariant!(self.snapshot_index() <= self.commit_index, "a snapshot is committed");
+        invariant!(self.commit_index <= last_index, "committed entries are never removed");
         debug_assert!(
             (base_index..=last_index).contains(&self.persisted_index),
             "the durable index is within the log"
@@ -529,7 +530,7 @@ impl Raft {
             self.role == Role::Leader || self.peers.is_empty(),
             "replication progress does not outlive the leadership"
         );
-        debug_assert!(
+        invariant!(
             !matches!(self.role, Role::Candidate | Role::Leader)
                 || self.hard_state.voted_for == Some(self.id),
             "a candidate or leader has used its own vote"

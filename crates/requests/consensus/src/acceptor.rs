@@ -10,6 +10,7 @@ use helenus_gossip::HostId;
 use helenus_internode::{Caller, Encoded, Failure, Responder, Served, VerbRegistry};
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
+use helenus_platform::invariant;
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::{Outdated, ReplicaError, check_placement, failure, request_context};
 use helenus_request::context::RequestContext;
@@ -111,6 +112,10 @@ impl Paxos {
             let vote = Vote::Rejected(ballot.max(floor));
             Ok((Response { is_incomplete, vote }, LogPosition::START))
         };
+        let check_vote = |ballot: Ballot| {
+            invariant!(ballot >= highest, "no vote breaks a promise");
+            invariant!(ballot > repaired, "no vote is cast in a purged round");
+        };
         let (ballot, command) = match phase {
             Phase::Probe(command) => (None, command),
             Phase::Prepare(ballot, _) if *ballot <= floor.max(highest) => {
@@ -130,6 +135,7 @@ impl Paxos {
                 ));
             }
             Phase::Prepare(ballot, command) => {
+                check_vote(*ballot);
                 let write = || store.promise(partition, *ballot, scope, *space);
                 position = self.write_vote(context, 0, write).await?;
                 (Some(*ballot), command)
@@ -140,14 +146,13 @@ impl Paxos {
                     // The next ballot of a repair would be just as old, unless it is told the time.
                     return reject_below(highest.max(Ballot(now)));
                 }
+                check_vote(*ballot);
                 let write = || store.accept(partition, *ballot, proposal, scope, *space, now);
                 position = self.write_vote(context, proposal.mutation_bytes(), write).await?;
                 (Some(*ballot), &None)
             }
         };
         drop(lock);
-        debug_assert!(ballot.is_none_or(|ballot| ballot >= highest), "no vote breaks a promise");
-        debug_assert!(ballot.is_none_or(|ballot| ballot > repaired), "no vote in a purged round");
         let (page, page_position) = self.read_page(context, command.as_ref()).await?;
         // Check again: a Paxos repair that has since raised the floor or changed the ring may have
         // missed this vote.

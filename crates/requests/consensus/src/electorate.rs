@@ -22,6 +22,7 @@ use helenus_coordinator::{Partition, response_counts};
 use helenus_internode::{Call, Encoded, Failure, RequestError};
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
+use helenus_platform::invariant;
 use helenus_platform::stripe::LocalArc;
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::paxos_table::Ballot;
@@ -432,7 +433,7 @@ impl Electorate {
                 Ok(_) | Err(_) => {}
             }
             if self.is_decisive(&agreed, &incomplete) {
-                debug_assert!(agreed.len() >= self.block_for.total(), "a round needs a quorum");
+                invariant!(agreed.len() >= self.block_for.total(), "a round needs a quorum");
                 // The wait for a silent voter must not count. It is a multiple of the average, so
                 // each wait would lengthen the next.
                 if !matches!(request.phase, Phase::Probe(_)) {

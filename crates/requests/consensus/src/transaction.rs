@@ -32,6 +32,7 @@ use helenus_coordinator::{
     LockKey, Partition, PartitionGuard, PartitionRows, ReadSelection, SelectedRows, Update,
     UpdateOutcome, WriteGuard, WriteStart,
 };
+use helenus_platform::invariant;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
@@ -429,10 +430,7 @@ impl Transaction {
         request: &mut TransactionRequest<U>,
         candidates: &mut Candidates<U::Output>,
     ) -> Step<Completion<U::Output>> {
-        debug_assert!(
-            !self.may_be_applied,
-            "a transaction runs again only if its decision is dead"
-        );
+        invariant!(!self.may_be_applied, "a transaction runs again only if its decision is dead");
         #[cfg(feature = "fault-injection")]
         let neglected = Box::pin(self.neglect_read_set(request)).await?;
         let params = request.params;

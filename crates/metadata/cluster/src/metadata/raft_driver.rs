@@ -10,6 +10,7 @@ use std::time::Duration;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::{self, Receiver, Sender};
+use helenus_platform::invariant;
 use helenus_platform::runtime::Supervisor;
 
 use super::propose::Proposer;
@@ -409,7 +410,7 @@ impl RaftDriver {
     }
 
     fn dispatch_committed(&mut self) {
-        debug_assert!(
+        invariant!(
             self.last_dispatched <= self.raft.commit_index(),
             "only committed entries are applied"
         );
@@ -418,11 +419,7 @@ impl RaftDriver {
                 debug_assert!(false, "a committed entry stays in the log until it is dispatched");
                 return;
             };
-            debug_assert_eq!(
-                entry.index,
-                self.last_dispatched + 1,
-                "entries are applied in log order"
-            );
+            invariant!(entry.index == self.last_dispatched + 1, "entries are applied in log order");
             self.inner.enqueue_apply(ApplyTask::Entry(entry.clone()));
             self.last_dispatched += 1;
         }

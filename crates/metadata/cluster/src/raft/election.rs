@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_gossip::HostId;
+use helenus_platform::invariant;
 
 use super::{Entry, Message, Progress, Raft, Role};
 
@@ -46,7 +47,7 @@ impl Raft {
         match self.role {
             Role::PreCandidate => self.campaign(false, now),
             Role::Candidate => {
-                debug_assert!(
+                invariant!(
                     self.votes_granted.len() >= self.config().majority(),
                     "a leader is elected by a majority"
                 );
@@ -135,7 +136,7 @@ impl Raft {
                 from == self.id || matches!(self.role, Role::Follower | Role::PreCandidate),
                 "a candidate or leader has no vote left for another member"
             );
-            debug_assert!(
+            invariant!(
                 candidate_last_entry.0 >= self.log.last_term(),
                 "a vote never goes to a log that ends in an earlier term"
             );

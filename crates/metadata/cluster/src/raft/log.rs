@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use helenus_platform::encoding;
+use helenus_platform::invariant;
 use minicbor::{Decode, Encode};
 
 use super::Config;
@@ -112,7 +113,7 @@ impl Log {
 
     /// Appends an entry, whose index must be `last_index() + 1`.
     pub fn push(&mut self, entry: Entry) {
-        debug_assert_eq!(entry.index, self.last_index() + 1);
+        invariant!(entry.index == self.last_index() + 1, "the log has no gap");
         if let Some(config) = &entry.config {
             self.config = config.clone();
         }
@@ -128,7 +129,7 @@ impl Log {
 
     /// Removes all entries from `index` on.
     pub(super) fn truncate(&mut self, index: u64) {
-        debug_assert!(index > self.base_index, "entries in a snapshot are never overwritten");
+        invariant!(index > self.base_index, "entries in a snapshot are never overwritten");
         let retained_count = index.saturating_sub(self.base_index + 1);
         self.entries.truncate(usize::try_from(retained_count).unwrap_or(usize::MAX));
         self.config = self.config_at(u64::MAX).clone();

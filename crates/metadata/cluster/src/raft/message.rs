@@ -143,3 +143,24 @@ fn at_most<const MAX: u64>(
     }
     Ok(value)
 }
+
+impl Message {
+    /// Returns whether a correct member could have sent this. The receiver counts on from its terms and
+    /// indexes, which must not wrap around.
+    pub(super) fn is_plausible(&self) -> bool {
+        const NUMBER_MAX: u64 = i64::MAX.cast_unsigned();
+        match self {
+            Message::AppendEntries { term, prev_log_index, entries, .. } => {
+                let indexes = entries.iter().map(|entry| entry.index);
+                indexes.chain([*term, *prev_log_index]).all(|number| number <= NUMBER_MAX)
+            }
+            Message::InstallSnapshot { term, chunk } => {
+                *term <= NUMBER_MAX && chunk.index <= NUMBER_MAX && chunk.term <= *term
+            }
+            Message::RequestVote { term, .. }
+            | Message::RequestVoteResponse { term, .. }
+            | Message::AppendEntriesResponse { term, .. }
+            | Message::InstallSnapshotResponse { term, .. } => *term <= NUMBER_MAX,
+        }
+    }
+}

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_gossip::HostId;
+use helenus_platform::invariant;
 
 use super::{Log, Message, Raft, Snapshot, SnapshotChunk};
 
@@ -59,7 +60,7 @@ impl Raft {
     pub fn compact(&mut self, snapshot: Snapshot, now: Duration) {
         let previous_index = self.snapshot_index();
         debug_assert!(previous_index < snapshot.index && snapshot.index <= self.commit_index);
-        debug_assert!(snapshot.index <= self.persisted_index, "only durable entries are compacted");
+        invariant!(snapshot.index <= self.persisted_index, "only durable entries are compacted");
         debug_assert_eq!(
             self.log.term_at(snapshot.index),
             Some(snapshot.term),

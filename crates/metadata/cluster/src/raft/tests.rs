@@ -3,7 +3,7 @@
 
 use helenus_gossip::HostId;
 use helenus_platform::encoding;
-use helenus_platform::random::SeededRandom;
+use helenus_platform::random::{Random, SeededRandom};
 
 use super::*;
 
@@ -417,4 +417,81 @@ fn messages_round_trip_and_decoder_survives_corruption() {
     for oversized in [heartbeat(u64::MAX, 1), heartbeat(1, u64::MAX)] {
         assert!(encoding::decode::<Message>(&encoding::encode(&oversized)).is_err());
     }
+}
+
+/// Returns a message whose numbers are near those of `raft`, and sometimes the largest possible.
+fn arbitrary_message(random: &SeededRandom, raft: &Raft) -> Message {
+    let near = |own: u64| match random.below(100) {
+        0 => u64::MAX,
+        1..10 => random.below(own + 1),
+        _ => (own + random.below(4)).saturating_sub(2),
+    };
+    let (term, index) = (near(raft.term() + 1), near(raft.log().last_index() + 1));
+    let log_term = near(raft.log().last_term() + 1);
+    let flag = || random.next_bool(0.6);
+    let any_config = || {
+        let voters: &[u8] = [&[1, 2, 3][..], &[1, 2], &[2, 3], &[1]][random.below(4) as usize];
+        Arc::new(config(voters, &[4]))
+    };
+    let entry = |offset| Entry {
+        index: index.wrapping_add(offset),
+        term: if flag() { term } else { log_term },
+        wall_micros: 0,
+        config: random.next_bool(0.1).then(any_config),
+        payload: Bytes::new(),
+    };
+    match random.below(8) {
+        0 => Message::RequestVote {
+            pre_vote: flag(),
+            term,
+            last_log_index: index,
+            last_log_term: log_term,
+        },
+        1..3 => Message::RequestVoteResponse { pre_vote: flag(), term, granted: flag() },
+        3..5 => Message::AppendEntries {
+            term,
+            prev_log_index: index,
+            prev_log_term: log_term,
+            leader_commit: near(index.min(1 << 20)),
+            entries: (1..=random.below(3)).map(entry).collect(),
+        },
+        5 => Message::AppendEntriesResponse { term, success: flag(), index },
+        6 => Message::InstallSnapshotResponse { term, index, offset: near(1) },
+        _ => {
+            let (config, data) = (any_config(), Bytes::from("s"));
+            let chunk = SnapshotChunk {
+                index,
+                term: log_term,
+                config,
+                total_bytes: near(2),
+                offset: 0,
+                data,
+            };
+            Message::InstallSnapshot { term, chunk }
+        }
+    }
+}
+
+#[test]
+fn no_message_of_a_peer_breaks_an_invariant() {
+    let (mut leaderships, mut commits, mut snapshots) = (0, 0, 0);
+    for seed in 0..300 {
+        let random = SeededRandom::new(seed);
+        let mut raft = member(1, config(&[1, 2, 3], &[4]));
+        let mut now = Duration::ZERO;
+        for _ in 0..300 {
+            if random.next_bool(0.2) {
+                now = now.max(raft.next_tick().unwrap_or(now));
+                raft.tick(now);
+            } else {
+                let message = arbitrary_message(&random, &raft);
+                raft.receive(id(2 + random.below(4) as u8), message, now);
+            }
+            snapshots += u32::from(persist(&mut raft, now).snapshot.is_some());
+            raft.take_messages();
+            leaderships += u32::from(raft.role() == Role::Leader);
+        }
+        commits += raft.commit_index();
+    }
+    assert!(leaderships > 100 && commits > 100 && snapshots > 100);
 }

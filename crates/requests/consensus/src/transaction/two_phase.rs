@@ -7,6 +7,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_coordinator::{UpdateParams, indeterminate_error};
 #[cfg(feature = "fault-injection")]
 use helenus_platform::fault_injection::InjectedFault;
+use helenus_platform::invariant;
 use helenus_replica::WriteSpace;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::LogPosition;
@@ -185,7 +186,7 @@ impl Transaction {
                 "a conditional update has no secondaries"
             );
         } else {
-            debug_assert!(self.may_be_applied, "a transaction commits only after its decision");
+            invariant!(self.may_be_applied, "a transaction commits only after its decision");
             debug_assert_eq!(
                 consistency,
                 transaction_commit_level(consistency),
