@@ -17,7 +17,7 @@ use scylla::value::{CqlValue, Row};
 use serde_json::Value;
 
 use crate::admin::{helenus, helenus_ok, sstables};
-use crate::cluster::{run, session};
+use crate::cluster::{run, session, start_members};
 use crate::copy::Fixture;
 
 pub(crate) struct Cluster {
@@ -32,24 +32,10 @@ impl Cluster {
     }
 
     pub(crate) fn start_with(size: usize, settings: &[&str]) -> Cluster {
-        let addresses: Vec<_> = (0..size).map(|_| free_address()).collect();
-        let seeds = seeds_setting(&addresses[..1]);
-        let settings = [settings, &[seeds.as_str()]].concat();
-        let mut cluster = Cluster { nodes: Vec::new(), dirs: Vec::new() };
-        for address in addresses {
-            let dir = TempDir::new();
-            cluster.nodes.push(Node::spawn_member(dir.path(), address, &settings));
-            cluster.dirs.push(dir);
-        }
-        cluster.nodes.iter_mut().for_each(Node::wait_until_ready);
-        let deadline = Instant::now() + Duration::from_secs(60);
-        for dir in &cluster.dirs {
-            while helenus_ok(dir.path(), &["status"]).matches("\nUN").count() < size {
-                assert!(Instant::now() < deadline, "the cluster did not form");
-                std::thread::sleep(Duration::from_millis(50));
-            }
-        }
-        cluster
+        let (nodes, dirs) = start_members(size, |_, dir, address, seeds| {
+            Node::spawn_member(dir, address, &[settings, &[seeds]].concat())
+        });
+        Cluster { nodes, dirs }
     }
 
     pub(crate) fn json(&self, arguments: &[&str]) -> Value {

@@ -1,6 +1,7 @@
 //! Multi-process cluster tests on the loopback address.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use helenus_launcher::{Node, TempDir, free_address, internode_address, seeds_setting};
@@ -9,6 +10,7 @@ use scylla::client::session_builder::SessionBuilder;
 use scylla::policies::host_filter::AllowListHostFilter;
 
 use crate::admin::helenus_ok;
+use crate::undrop::wait_until;
 
 pub(crate) const NODES: usize = 3;
 
@@ -63,6 +65,25 @@ impl TestCluster {
         nodes.iter_mut().for_each(Node::wait_until_ready);
         nodes
     }
+}
+
+/// Starts `size` nodes, each with `spawn(index, directory, address, seeds setting)`, and waits until each
+/// sees all of them as normal.
+pub(crate) fn start_members(
+    size: usize,
+    spawn: impl Fn(usize, &Path, SocketAddr, &str) -> Node,
+) -> (Vec<Node>, Vec<TempDir>) {
+    let addresses: Vec<_> = (0..size).map(|_| free_address()).collect();
+    let seeds = seeds_setting(&addresses[..1]);
+    let dirs: Vec<_> = (0..size).map(|_| TempDir::new()).collect();
+    let mut nodes: Vec<_> =
+        (0..size).map(|index| spawn(index, dirs[index].path(), addresses[index], &seeds)).collect();
+    nodes.iter_mut().for_each(Node::wait_until_ready);
+    for dir in &dirs {
+        let status = || helenus_ok(dir.path(), &["status"]);
+        wait_until("the cluster", || status().matches("\nUN").count() == size);
+    }
+    (nodes, dirs)
 }
 
 /// Returns a driver session that connects only to `node`.

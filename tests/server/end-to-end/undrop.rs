@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use cql_lite::wire::{ProtocolVersion, Response};
 use helenus_client::raw::RawClient;
-use helenus_launcher::{Node, TempDir, free_address, seeds_setting};
+use helenus_launcher::{Node, TempDir};
 
 use crate::admin::{helenus, helenus_ok};
+use crate::cluster::start_members;
 use crate::data_directory::contents;
 
 const KEYSPACE: &str =
@@ -42,17 +43,8 @@ impl Cluster {
         size: usize,
         spawn: impl Fn(usize, &Path, std::net::SocketAddr, &str) -> Node,
     ) -> Cluster {
-        let addresses: Vec<_> = (0..size).map(|_| free_address()).collect();
-        let seeds = seeds_setting(&addresses[..1]);
-        let dirs: Vec<_> = (0..size).map(|_| TempDir::new()).collect();
-        let mut nodes: Vec<_> =
-            (0..size).map(|i| spawn(i, dirs[i].path(), addresses[i], &seeds)).collect();
-        nodes.iter_mut().for_each(Node::wait_until_ready);
-        for dir in &dirs {
-            let status = || helenus_ok(dir.path(), &["status"]);
-            wait_until("the cluster", || status().matches("\nUN").count() == size);
-        }
-        let mut client = RawClient::open(addresses[0], ProtocolVersion::V5, false);
+        let (nodes, dirs) = start_members(size, spawn);
+        let mut client = RawClient::open(nodes[0].address, ProtocolVersion::V5, false);
         client.run(KEYSPACE);
         Cluster { client, nodes, dirs }
     }
