@@ -395,6 +395,25 @@ fn guarantees_name_existing_tests() {
     assert_no_problems(&problems);
 }
 
+/// The driver's guide, comments and messages cannot link to a page, so they give its path.
+#[test]
+fn paths_of_pages_exist() {
+    let mut files = read_files("rs");
+    files.extend(read_files("md").into_iter().filter(|(name, _)| name.starts_with("driver/")));
+    let is_in_path = |c: char| c.is_ascii_alphanumeric() || "/-_.".contains(c);
+    let mut problems = Vec::new();
+    for (name, text) in files {
+        let is_guide = name.ends_with("guide.md");
+        for word in text.split(|c| !is_in_path(c)).map(|word| word.trim_end_matches('.')) {
+            let is_page = word.ends_with(".md") && (is_guide || word.starts_with("docs/"));
+            if is_page && !root().join(word).exists() {
+                problems.push(format!("{name}: {word} does not exist"));
+            }
+        }
+    }
+    assert_no_problems(&problems);
+}
+
 #[test]
 fn direct_dependencies_are_documented() {
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();

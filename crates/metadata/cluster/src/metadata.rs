@@ -1,5 +1,5 @@
 //! Node-local cluster metadata service: holds the replicated state and commits changes to it
-//! (design decision D6).
+//! (principle D6 in docs/decisions/0001-design-principles.md).
 //!
 //! A change planned against a state can be committed only as the entry directly after that state. A
 //! single-node cluster commits by syncing its log; with more members, the same log is replicated by

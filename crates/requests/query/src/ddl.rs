@@ -2,7 +2,7 @@
 //! schema changes.
 //!
 //! The caller proposes the changes to the metadata log. If another entry commits first, it plans
-//! again against the newer schema (decision D6).
+//! again against the newer schema.
 
 mod annotation;
 mod compact;
