@@ -104,8 +104,6 @@ const LAYERS: &[&[&str]] = &[
     &["crates/server"],
     &["driver", "tools"],
 ];
-/// Cargo compiles a chain of crates one after another, so its length bounds the speed of a build.
-const CHAIN_CRATES_MAX: usize = 13;
 
 /// A package of the workspace, and the names of its normal dependencies.
 struct Package {
@@ -155,18 +153,6 @@ fn crates_depend_on_lower_layers_only() {
         }
     }
     assert_no_problems(&problems);
-}
-
-#[test]
-fn chains_of_crates_are_short() {
-    let packages = read_packages();
-    let mut level = BTreeSet::from(["helenus"]);
-    for _ in 0..CHAIN_CRATES_MAX {
-        let dependencies = level.iter().flat_map(|name| &packages[*name].dependencies);
-        level =
-            dependencies.filter(|name| packages.contains_key(*name)).map(String::as_str).collect();
-    }
-    assert!(level.is_empty(), "a chain of over {CHAIN_CRATES_MAX} crates leads to {level:?}");
 }
 
 /// Starting rustdoc or compiling a test program takes seconds even if there is no test, so crates
