@@ -24,7 +24,7 @@ pub struct ReplicaCommand {
     /// page omits count too, so it may end before it holds any row.
     pub work_max: u64,
     /// If set, the page is only the [digest of a scan](crate::Cursor::digest) in 8 bytes, big-endian, or
-    /// empty if `work_max` did not suffice. Since feature level 4.
+    /// empty if `work_max` did not suffice.
     pub digest_until: Option<DigestEnd>,
 }
 

@@ -81,8 +81,7 @@ pub(crate) enum StepOutput {
         /// The key and the error of each chunk of the archive that is missing or corrupt.
         #[cbor(n(1), default)]
         lost_chunks: Vec<(String, String)>,
-        /// The size of the mutations up to the moment in those that are intact, by table id. From
-        /// feature level 3.
+        /// The size of the mutations up to the moment in those that are intact, by table id.
         #[n(2)]
         archived_bytes: Option<BTreeMap<u32, u64>>,
     },
@@ -125,7 +124,7 @@ pub(crate) enum BackupStep {
         url: String,
         #[n(1)]
         epoch: u64,
-        /// The tables to leave out. From feature level 3.
+        /// The tables to leave out.
         #[n(2)]
         absent: Option<TableSet>,
         /// The snapshot to upload, instead of a new one. From feature level 5.
@@ -139,7 +138,6 @@ pub(crate) enum BackupStep {
     /// Archives the commit log up to this time, in microseconds since the Unix epoch.
     #[n(4)]
     Archive(#[n(0)] i64),
-    /// From feature level 3.
     #[n(5)]
     Measure(#[n(0)] MeasureStep),
     /// Begins a log tail, and takes a snapshot. This and the following steps are from feature level 5.
@@ -305,7 +303,7 @@ pub(crate) struct VerifyStep {
     /// Whether missing and corrupt files are returned instead of failing the step.
     #[n(5)]
     pub(crate) tolerates_corruption: bool,
-    /// The tombstones that the tables of a merge must still have. From feature level 3.
+    /// The tombstones that the tables of a merge must still have.
     #[n(6)]
     pub(crate) purge_checks: Option<Vec<PurgeCheck>>,
 }

@@ -108,7 +108,7 @@ pub enum RoleChange {
         #[n(0)]
         last: RoleId,
     },
-    /// Creates or replaces a service level. It needs feature level 3, as do the next two.
+    /// Creates or replaces a service level.
     #[n(6)]
     PutServiceLevel {
         /// The complete definition.

@@ -129,7 +129,7 @@ pub enum Change {
         #[n(1)]
         ballot: i64,
     },
-    /// Like [`Change::PaxosRepaired`], for some ranges of the keyspace. Needs feature level 3.
+    /// Like [`Change::PaxosRepaired`], for some ranges of the keyspace.
     #[n(24)]
     PaxosRangesRepaired {
         /// The keyspace.
@@ -204,7 +204,7 @@ pub enum Change {
     /// Replaces the wrapped data keys. The new list includes every earlier key.
     #[n(61)]
     DataKeys(#[n(0)] DataKeys),
-    /// Records a member's [authenticator](crate::authentication). Needs feature level 4.
+    /// Records a member's [authenticator](crate::authentication).
     #[n(62)]
     MemberAuthenticator {
         /// The member.
@@ -214,7 +214,7 @@ pub enum Change {
         #[n(1)]
         authenticator: Authenticator,
     },
-    /// Sets the authenticator that the cluster requires. Needs feature level 4.
+    /// Sets the authenticator that the cluster requires.
     #[n(63)]
     RequiredAuthenticator(#[n(0)] Authenticator),
     /// Sets the [fence](crate::views) of materialized views to this entry's epoch.
@@ -244,7 +244,7 @@ pub enum Change {
         #[n(1)]
         copy: TableCopy,
     },
-    /// Starts a new cluster in [single-copy mode](crate::single_copy). Needs feature level 3.
+    /// Starts a new cluster in [single-copy mode](crate::single_copy).
     #[n(91)]
     SingleCopy,
 }

@@ -180,7 +180,7 @@ fn read_index(reader: &mut Reader<'_>) -> Result<Option<IndexId>, CodecError> {
     }
 }
 
-/// The tag of a ranking that has [`Ranking::tokens`]. Since feature level 4.
+/// The tag of a ranking that has [`Ranking::tokens`].
 const RANKING_WITH_TOKENS: u8 = 2;
 
 /// Appends the tag of a ranking, and its token ranges if it has any.

@@ -25,7 +25,7 @@ pub enum Condition {
     Entry(Vec<u8>, Vec<u8>),
     /// Matches this pattern, which is given without its wildcards.
     Like(LikeKind, Vec<u8>),
-    /// Equals none of these values. Since feature level 3, like the following conditions.
+    /// Equals none of these values.
     NotIn(Vec<Vec<u8>>),
     /// Is the map entry with this cell path, and has another value.
     UnequalEntry(Vec<u8>, Vec<u8>),
@@ -35,7 +35,7 @@ pub enum Condition {
     IsNull,
     /// There is a value, even an empty one.
     IsNotNull,
-    /// Is a text that matches this query, given the analyzer of its index. Since feature level 4.
+    /// Is a text that matches this query, given the analyzer of its index.
     Text(Arc<TextQuery>),
 }
 

@@ -14,7 +14,7 @@ pub enum LikeKind {
     /// `'%text%'`
     Contains = 3,
     /// Anywhere. The pattern keeps them: `_` is any character, `%` is any text, and `\` escapes the
-    /// next character. Since feature level 4.
+    /// next character.
     Wildcards = 4,
 }
 

@@ -36,11 +36,11 @@ pub struct KeyspaceOptions {
     /// Stored for compatibility. Helenus always writes to the commit log.
     #[n(1)]
     pub durable_writes: bool,
-    /// The keyspace's comment and security label, if it has either. Requires feature level 3.
+    /// The keyspace's comment and security label, if it has either.
     #[n(2)]
     pub annotations: Option<Annotations>,
     /// The texts of the keyspace's types by type name, if there are any. They are not part of the
-    /// types, which every table that uses them embeds. Requires feature level 3.
+    /// types, which every table that uses them embeds.
     #[n(3)]
     pub type_annotations: Option<BTreeMap<String, Annotations>>,
 }

@@ -99,10 +99,10 @@ pub enum TombstoneGc {
     /// Tombstones are purged after `gc_grace_seconds`, as in Cassandra.
     #[n(1)]
     Timeout,
-    /// Tombstones are purged without a grace period or a repair. From feature level 3.
+    /// Tombstones are purged without a grace period or a repair.
     #[n(2)]
     Immediate,
-    /// Tombstones are never purged. From feature level 3.
+    /// Tombstones are never purged.
     #[n(3)]
     Disabled,
 }
@@ -264,7 +264,7 @@ pub struct TableOptions {
     /// The transactional mode, unless it is off.
     #[cbor(n(24), decode_with = "encoding::strict")]
     pub transactional_mode: Option<TransactionalMode>,
-    /// The limits on the requests for one partition, if there are any. From feature level 3.
+    /// The limits on the requests for one partition, if there are any.
     #[n(25)]
     pub per_partition_rate_limit: Option<PartitionRateLimit>,
     /// Set if writes may be dated over three days ahead, and never false. From feature level 5.

@@ -89,17 +89,16 @@ pub struct Table {
     /// Whether the table is stored or virtual.
     #[n(14)]
     pub source: TableSource,
-    /// The definition, if this is a materialized view. Requires feature level 3.
+    /// The definition, if this is a materialized view.
     #[cbor(n(15), decode_with = "encoding::strict")]
     pub view: Option<View>,
-    /// The layout, if the table is `WITH COMPACT STORAGE`. Requires feature level 3.
+    /// The layout, if the table is `WITH COMPACT STORAGE`.
     #[cbor(n(16), decode_with = "encoding::strict")]
     pub compact: Option<CompactLayout>,
-    /// The constraints of existing columns, if there are any. Requires feature level 3.
+    /// The constraints of existing columns, if there are any.
     #[cbor(n(17), decode_with = "encoding::strict")]
     pub constraints: Option<BTreeMap<ColumnId, Vec<ColumnConstraint>>>,
-    /// The table's security label and the texts of its columns, if there are any. Requires feature
-    /// level 3.
+    /// The table's security label and the texts of its columns, if there are any.
     #[n(18)]
     pub annotations: Option<Annotations>,
 }

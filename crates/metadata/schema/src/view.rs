@@ -117,8 +117,7 @@ pub enum ViewOperator {
     /// `IS NULL`, without operands. Only outside the view's key.
     #[n(11)]
     IsNull,
-    /// `LIKE` with a pattern of [`LikeKind::Wildcards`](helenus_filter::LikeKind::Wildcards). Since feature
-    /// level 4, like the following operators.
+    /// `LIKE` with a pattern of [`LikeKind::Wildcards`](helenus_filter::LikeKind::Wildcards).
     #[n(12)]
     Wildcards,
     /// Replaces the two preceding conditions by their disjunction. It has no columns.

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Version 4 is a read repair. It inserts a varint count and that many 16-byte host ids before the
-//! mutation. Version 5, from feature level 3, is like version 3, for a write that may use the
+//! mutation. Version 5 is like version 3, for a write that may use the
 //! replica's disk reserve.
 //!
 //! The response is empty and is sent once the mutation is as durable as the replica's commit log

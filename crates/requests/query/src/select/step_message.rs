@@ -43,7 +43,6 @@ pub struct AggregateRequest<'a> {
     /// A replica command, encoded as in a read.
     #[cbor(n(13), with = "minicbor::bytes")]
     pub(super) command: &'a [u8],
-    /// Since feature level 4.
     #[n(14)]
     pub(super) digest_rows: Option<u64>,
 }
@@ -64,7 +63,6 @@ pub struct AggregateResponse<'a> {
     /// Only the statement's plan can decode the states of the groups.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub(super) groups: &'a [u8],
-    /// Since feature level 4.
     #[n(3)]
     pub(super) is_confirmed: Option<bool>,
 }

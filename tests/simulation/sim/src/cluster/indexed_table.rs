@@ -85,7 +85,7 @@ pub struct Query {
 /// The expected contents of a table.
 #[derive(Debug)]
 pub struct IndexedTable {
-    /// Whether queries also use `OR` and `IS [NOT] NULL`, which need feature level 3.
+    /// Whether queries also use `OR` and `IS [NOT] NULL`.
     pub uses_extended_filters: bool,
     keyspace: &'static str,
     name: String,
