@@ -279,7 +279,10 @@ fn text_that_fits_two_delimiters_is_refused() {
 #[test]
 fn exported_row_that_resembles_a_header_stays_a_row() {
     let fixture = Fixture::new("(k text PRIMARY KEY, n int, v text)");
-    for values in ["'k', 'v'", "'K', null", "'v', 'k'", "'k', 'a'", "'a', 'v'"] {
+    let names = ["'k', 'v'", "'K', null", "'v', 'k'", "'k', 'a'", "'a', 'v'", "'k ', 'v'"];
+    // The lines of these values would be records after another delimiter, or another escape.
+    let lines = ["'a', 'x\nk|v\n1|2\n3|4'", "'a', 'x\n1;2;3\n4;5;6\n7;8;9'", "'a\"\nk,v\n', 'b'"];
+    for values in names.into_iter().chain(lines) {
         for columns in ["", "(k, v)"] {
             fixture.run(&format!("TRUNCATE k.t; INSERT INTO k.t (k, v) VALUES ({values})"));
             let rows = fixture.run("SELECT * FROM k.t");
@@ -289,6 +292,9 @@ fn exported_row_that_resembles_a_header_stays_a_row() {
             assert_eq!(fixture.run("SELECT * FROM k.t"), rows, "{values} {columns}");
         }
     }
+    fixture.run("TRUNCATE k.t; INSERT INTO k.t (k) VALUES ('k'); COPY k.t (k) TO 't.csv'");
+    fixture.run("TRUNCATE k.t; COPY k.t (k) FROM 't.csv'");
+    assert_eq!(fixture.run("SELECT k FROM k.t"), "{\"k\": \"k\"}\n");
 }
 
 #[test]
@@ -300,6 +306,10 @@ fn first_line_with_some_names_is_a_row_only_if_a_value_shows_it() {
         fixture.write("t.csv", content);
         fixture.expect(&format!("COPY k.t {columns} FROM 't.csv'"), false, "HEADER = true");
     }
+    fixture.write("t.csv", "value,k\nb,a\n");
+    fixture.expect("COPY k.t (k, v) FROM 't.csv'", false, "HEADER = true");
+    fixture.write("t.csv", "Title\nk,v\na,b\n");
+    fixture.expect("COPY k.t (k, v) FROM 't.csv' WITH SKIPROWS = 1", false, "remove SKIPROWS");
     assert_eq!(fixture.run("SELECT * FROM k.t"), "");
     fixture.write("t.csv", "k,1,v\n");
     fixture.run("COPY k.t FROM 't.csv'");

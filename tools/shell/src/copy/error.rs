@@ -242,6 +242,11 @@ pub enum InputError {
          columns after the table's name, or HEADER = false if the line is a row"
     )]
     PartialHeader,
+    #[error(
+        "the first line after SKIPROWS has names of columns. If it is the header, remove SKIPROWS or \
+         skip that line too. If it is a row, specify HEADER = false"
+    )]
+    HeaderAfterSkip,
     #[error("an error file has only the rows that failed; remove SKIPROWS")]
     SkippedErrors,
     #[error("every line can be split in two ways; specify DELIMITER = ',' or '{}'", .0.escape_ascii())]

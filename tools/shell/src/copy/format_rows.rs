@@ -124,12 +124,14 @@ impl RowFormatter {
     }
 }
 
-/// Returns the position of the first of the folded `names` in a row that an import might take for a
+/// Returns the position of one of the folded `names` in a row that an import might take for a
 /// header, because it has only text. Quotes around that field mark the line as a row.
 fn find_name(columns: &[ColumnSpec], names: &[String], row: &[Option<&[u8]>]) -> Option<usize> {
     if columns.iter().zip(row).any(|(column, value)| value.is_some() && !is_text(&column.ty)) {
         return None;
     }
     let is_name = |value: &[u8]| names.contains(&fold(&String::from_utf8_lossy(value)));
-    row.iter().position(|value| value.is_some_and(is_name))
+    let positions = (0..row.len()).filter(|index| row[*index].is_some_and(is_name));
+    // A space would be another reason for the quotes.
+    positions.min_by_key(|index| row[*index].is_some_and(|value| value.contains(&b' ')))
 }

@@ -24,6 +24,12 @@ pub(super) enum RowError {
     )]
     Backslash,
     #[error(
+        "a backslash precedes a character that needs no escape, or is missing before a quote. \
+         Specify FORMAT = 'RFC4180' if it is an ordinary character, or FORMAT = 'TEXT' for the \
+         text format of PostgreSQL and MySQL"
+    )]
+    InvalidEscape,
+    #[error(
         "\\N may stand for null; specify NULL = '\\N', or FORMAT = 'RFC4180' to keep it as text"
     )]
     NullMarker,

@@ -3,6 +3,8 @@
 //! Unless the options choose, the records show how the file escapes its quotes: each rules out the
 //! escapings in which it is invalid.
 
+use helenus_client::terminal::errln;
+
 use super::fields::{Fields, Meaning};
 use super::files::InputFile;
 use super::header::{Layout, find_layout};
@@ -97,6 +99,11 @@ impl<'a> CsvSource<'a> {
             && !self.layout.is_foreign;
         if self.is_assumed {
             self.candidates = vec![Escaping::Escaped];
+            errln!(
+                "{}: a pair of backslashes is read as one, as in cqlsh; for other CSV, specify \
+                 FORMAT = 'RFC4180' or its SOURCE",
+                self.input.name
+            );
         }
         Ok(())
     }
@@ -110,7 +117,7 @@ impl<'a> CsvSource<'a> {
                 return Err(RowError::UnclosedQuote(lines as u64));
             }
             Some(Flaw::TextAfterQuote) => return Err(RowError::TextAfterQuote),
-            Some(Flaw::ControlEscape | Flaw::StrayEscape) => return Err(RowError::Backslash),
+            Some(Flaw::ControlEscape | Flaw::StrayEscape) => return Err(RowError::InvalidEscape),
             None if self.is_ambiguous => return Err(RowError::Backslash),
             None => {}
         }

@@ -42,6 +42,7 @@ struct Line {
     end: usize,
     texts: Vec<String>,
     is_quoted: Vec<bool>,
+    is_flawed: bool,
 }
 
 impl Line {
@@ -85,9 +86,11 @@ pub(super) fn find_layout(
         noted = copy;
         options = &noted;
     }
+    let width = fields.positional.len();
     let mut samples: Vec<Sample> = delimiters(input, options)
-        .map(|delimiter| Sample::read(input, options, delimiter))
+        .map(|delimiter| Sample::read(input, options, delimiter, width))
         .collect();
+    drop_samples_that_split_values(&mut samples, width);
     // `SKIPROWS` counts from the first line, or from the one after it with `HEADER = true`.
     let candidates = match (options.header, options.skip_rows) {
         (Some(false), _) | (None, 1..) => 0,
@@ -108,7 +111,6 @@ pub(super) fn find_layout(
     }
     let (fit, number, index) = best;
     if fit == Fit::None || (fit == Fit::Some && index > 0 && fields.is_listed) {
-        let width = fields.positional.len();
         let number =
             (0..samples.len()).rev().max_by_key(|number| samples[*number].count_width(width));
         let sample = samples.swap_remove(number.unwrap_or(0));
@@ -122,6 +124,26 @@ pub(super) fn find_layout(
         return Err(input.error(InputError::LateHeader(index + 1)));
     }
     sample.with_header_at(index, input, options, fields)
+}
+
+/// Removes the readings that take the lines of a quoted value for records. A quote opens a value only
+/// after the right delimiter, so the other readings do not notice it.
+fn drop_samples_that_split_values(samples: &mut Vec<Sample>, width: usize) {
+    let mut records = Vec::new();
+    for sample in samples.iter() {
+        let first_width = sample.lines.first().map_or(width, |first| first.texts.len());
+        let is_whole = |line: &&Line| {
+            let found = line.texts.len();
+            !line.is_flawed && found > 1 && (found == width || found == first_width)
+        };
+        records.extend(sample.lines.iter().filter(is_whole).map(|line| line.start + 1..line.end));
+    }
+    let is_sound = |sample: &Sample| {
+        !sample.lines.iter().any(|line| records.iter().any(|record| record.contains(&line.start)))
+    };
+    if samples.iter().any(is_sound) {
+        samples.retain(is_sound);
+    }
 }
 
 /// Returns the delimiters that the file may have, the likeliest first.
@@ -180,15 +202,14 @@ fn has_typed_value(line: &Line, options: &CopyOptions, fields: &Fields) -> bool 
         && line.texts.iter().zip(&fields.positional).any(is_value)
 }
 
-/// Returns whether `line` has the width of a row, and the name of a column in its place.
+/// Returns whether `line` has the width of a row, and the name of a column.
 fn is_partly_header(line: &Line, fields: &Fields) -> bool {
-    let is_name = |(text, meaning): (&String, &Meaning)| fields.resolve(text) == Some(*meaning);
     line.texts.len() == fields.positional.len()
-        && line.texts.iter().zip(&fields.positional).any(is_name)
+        && line.texts.iter().any(|text| fields.resolve(text).is_some())
 }
 
 impl Sample {
-    fn read(input: &Input<'_>, options: &CopyOptions, delimiter: u8) -> Sample {
+    fn read(input: &Input<'_>, options: &CopyOptions, delimiter: u8, width: usize) -> Sample {
         let characters = [delimiter, options.quote, options.escape(), input.line_end];
         let mut splitter = Splitter::new(characters, &options.syntax.style.null);
         let escaping = Escaping::chosen_by(options).unwrap_or(Escaping::Standard);
@@ -197,8 +218,14 @@ impl Sample {
         let mut start = input.preamble_length(0);
         while lines.len() < SAMPLE_RECORDS && start < bytes.len() {
             splitter.read(escaping, &bytes[start..], true);
-            if splitter.flaw.is_some() && options.format == Format::Detected {
+            let is_flawed = splitter.flaw.is_some();
+            let has_escape = splitter.has_escape(&bytes[start..][..splitter.length]);
+            let is_doubtful = is_flawed || has_escape && splitter.fields.len() != width;
+            if is_doubtful && options.format == Format::Detected {
                 splitter.read(Escaping::Escaped, &bytes[start..], true);
+                if !is_flawed && (splitter.flaw.is_some() || splitter.fields.len() != width) {
+                    splitter.read(escaping, &bytes[start..], true);
+                }
             }
             if splitter.flaw == Some(Flaw::UnclosedQuote) {
                 break;
@@ -206,7 +233,13 @@ impl Sample {
             let texts = splitter.texts().map(|text| String::from_utf8_lossy(text).into_owned());
             let end = start + splitter.length;
             let is_quoted = splitter.fields.iter().map(|field| field.is_quoted).collect();
-            lines.push(Line { start, end, texts: texts.collect(), is_quoted });
+            lines.push(Line {
+                start,
+                end,
+                texts: texts.collect(),
+                is_quoted,
+                is_flawed: splitter.flaw.is_some(),
+            });
             start = end + input.preamble_length(end);
         }
         let is_default = delimiter == options.default_delimiter(Path::new(&input.name));
@@ -249,15 +282,47 @@ impl Sample {
     /// explains. That is how an export marks a row that resembles a header.
     fn is_marked_as_row(&self, index: usize, fields: &Fields) -> bool {
         let line = &self.lines[index];
-        let neighbor = self.lines.get(index + 1).filter(|_| line.texts.len() == 1);
+        let has_space = |text: &String| text.trim().contains(char::is_whitespace);
+        let bare = line.texts.iter().zip(&line.is_quoted).filter(|(_, is_quoted)| !**is_quoted);
+        let bare: Vec<_> = bare.map(|(text, _)| text).filter(|text| !text.is_empty()).collect();
+        // Some writers quote every field that has a space.
+        let may_quote_spaces = !bare.is_empty() && !bare.into_iter().any(has_space);
         let is_mark = |((text, is_quoted), meaning): ((&String, &bool), &Meaning)| {
             *is_quoted
                 && matches!(meaning, Meaning::Field(index) if is_text(&fields.all[*index].ty))
-                && !text.contains(char::is_whitespace)
+                && !(may_quote_spaces && has_space(text))
                 && fields.resolve(text).is_some()
         };
-        !neighbor.unwrap_or(line).is_all_quoted()
+        let quotes_everything = match line.texts.len() {
+            1 => self.lines.get(index + 1).is_some_and(Line::is_all_quoted),
+            _ => line.is_all_quoted(),
+        };
+        !quotes_everything
             && line.texts.iter().zip(&line.is_quoted).zip(&fields.positional).any(is_mark)
+    }
+
+    /// Fails if the first line to import may be a header, although none has been found.
+    fn check_first_row(
+        &self,
+        input: &Input<'_>,
+        options: &CopyOptions,
+        fields: &Fields,
+    ) -> Result<(), ShellError> {
+        let index = usize::try_from(options.skip_rows).unwrap_or(usize::MAX);
+        let Some(line) = self.lines.get(index) else { return Ok(()) };
+        if !is_partly_header(line, fields) || has_typed_value(line, options, fields) {
+            return Ok(());
+        }
+        if self.is_marked_as_row(index, fields) {
+            errln!(
+                "{}: the quotes in its first line mark a row; if it is a header, specify HEADER = true",
+                input.name
+            );
+            return Ok(());
+        }
+        let cause =
+            if index == 0 { InputError::PartialHeader } else { InputError::HeaderAfterSkip };
+        Err(input.error(cause))
     }
 
     /// Returns whether no line before the one at `index` looks like a row.
@@ -286,11 +351,8 @@ impl Sample {
         {
             return Err(input.error(InputError::UnendedHeader));
         }
-        if (options.header, options.skip_rows, has_announcement) == (None, 0, false)
-            && self.lines.first().is_some_and(|line| is_partly_header(line, fields))
-            && !self.is_row(0, options, fields)
-        {
-            return Err(input.error(InputError::PartialHeader));
+        if options.header.is_none() && !has_announcement {
+            self.check_first_row(input, options, fields)?;
         }
         let mut columns: Vec<_> = fields.positional.iter().copied().map(Some).collect();
         let ends_with_delimiter = |line: &Line| {
