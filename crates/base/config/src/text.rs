@@ -7,7 +7,10 @@ pub const BYTE_ORDER_MARK: &str = "\u{feff}";
 
 /// A file is not text in an encoding that can be known.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the text is not valid UTF-8; convert it with `iconv`, or save it as UTF-8")]
+#[error(
+    "the text is not valid UTF-8, nor UTF-16 with a byte order mark; convert it with `iconv`, or save \
+     it as UTF-8"
+)]
 pub struct EncodingError;
 
 /// Returns `bytes` without a leading [`BYTE_ORDER_MARK`].

@@ -243,8 +243,8 @@ impl Node {
             tracing::warn!(
                 cluster_level,
                 supported_level = config.supported_level,
-                "the upgrade is not finalized, so new features are off and a rollback is possible; \
-                 run `helenus finalizeupgrade` once every node is upgraded"
+                "the upgrade is not finalized, so new features are off and the previous minor \
+                 release can still run; run `helenus finalizeupgrade` once every node is upgraded"
             );
         }
         self.clock_monitor().start(tasks);

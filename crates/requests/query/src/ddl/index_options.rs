@@ -183,7 +183,7 @@ fn check_vector_options(index: &Index, term_type: &CqlType) -> Result<()> {
     if !term_type.is_vector() && VECTOR_OPTIONS.iter().any(|name| option(index, name).is_some()) {
         return Err(Error::invalid(format!("CQL type {term_type} cannot have vector options")));
     }
-    // The graph parameters are fixed, as in Cassandra's default configuration.
+    // Cassandra's default configuration rejects the parameters of its graphs too.
     for (name, subject) in [
         ("maximum_node_connections", "Maximum node connections"),
         ("construction_beam_width", "Construction beam width"),

@@ -33,7 +33,7 @@ pub struct MemoryUsage {
     pub filter_bytes: u64,
     /// Cached partition and row indexes.
     pub index_bytes: u64,
-    /// Cached rows, secondary indexes and vector graphs.
+    /// Cached rows and secondary indexes.
     pub data_bytes: u64,
 }
 
