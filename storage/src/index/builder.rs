@@ -211,7 +211,7 @@ impl IndexBuilder {
         let options = WriterOptions {
             block_bytes: BLOCK_BYTES,
             bloom_fp_chance: 1.0,
-            has_filter_pages: false,
+            is_data_file: false,
             // Blocks of keys hardly compress, and each match reads one.
             compress_ratio_min: 1.5,
             ..WriterOptions::new(base.header().table)

@@ -75,7 +75,7 @@ impl Spill {
                 let options = WriterOptions {
                     compression: Compression::None,
                     bloom_fp_chance: 1.0,
-                    has_filter_pages: false,
+                    is_data_file: false,
                     ..WriterOptions::new(self.base.header().table)
                 };
                 slot.insert(SsTableWriter::create(&self.disk, &self.dir, self.base.id(), options)?)

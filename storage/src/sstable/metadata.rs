@@ -294,8 +294,8 @@ impl SsTable {
             && PinnedMetadata::default().try_probe(self, &access, key.token) != Probe::Absent
     }
 
-    /// Returns whether the file has the format of
-    /// [`WriterOptions::has_filter_pages`](super::WriterOptions::has_filter_pages).
+    /// Returns whether the file stores its filter in pages. Index files and the files of release 0.9.0
+    /// do not.
     pub fn has_filter_pages(&self) -> bool {
         self.metadata.summary.role == BlockRole::Summary
     }

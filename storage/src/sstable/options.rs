@@ -38,9 +38,9 @@ pub struct WriterOptions {
     pub row_bytes_max: usize,
     /// Bloom filter false-positive rate; 1 or more disables the filter.
     pub bloom_fp_chance: f64,
-    /// Whether the filter is stored in pages that can be read one at a time. An index file has no
-    /// filter, and its format requires the sections `filter` and `index` instead.
-    pub has_filter_pages: bool,
+    /// Whether the file may store its filter in pages, large values apart from their rows, and a filter
+    /// of the partitions with a deletion or a static row. The format of index files has none of these.
+    pub is_data_file: bool,
     /// Id of the host that first wrote the data.
     pub origin: [u8; 16],
     /// Intervals of that host's commit log that the SSTable covers.
@@ -74,7 +74,7 @@ impl WriterOptions {
             has_small_blocks: false,
             row_bytes_max: ROW_BYTES_MAX,
             bloom_fp_chance: BLOOM_FP_CHANCE,
-            has_filter_pages: true,
+            is_data_file: true,
             origin: [0; 16],
             log_intervals: Vec::new(),
             shards: 0,

@@ -186,7 +186,7 @@ impl SsTableWriter {
             output,
             summary: Summary::default(),
             filter: FilterBuilder::new(options.bloom_fp_chance),
-            header_filter: Some(FilterBuilder::new(HEADER_FP_CHANCE)),
+            header_filter: options.is_data_file.then(|| FilterBuilder::new(HEADER_FP_CHANCE)),
             header_count: 0,
             collector: StatsCollector::default(),
             rows_before: 0,
@@ -513,7 +513,7 @@ impl SsTableWriter {
 
     /// See [`SplitWriter::append`].
     fn append_split_block(&mut self) -> Result<Option<(u64, u32)>> {
-        if !std::mem::take(&mut self.has_large_row) {
+        if !std::mem::take(&mut self.has_large_row) || !self.options.is_data_file {
             return Ok(None);
         }
         let splitter = match &mut self.splitter {
@@ -554,7 +554,7 @@ impl SsTableWriter {
     /// blocks that it locates must be contiguous.
     fn append_filter_pages(&mut self) -> Result<()> {
         debug_assert_eq!(self.leaf.count(), 0, "the data blocks of an index block are contiguous");
-        if !self.options.has_filter_pages {
+        if !self.options.is_data_file {
             return Ok(());
         }
         let mut content = Vec::new();
@@ -642,7 +642,7 @@ impl SsTableWriter {
             "the index and the statistics count the same rows"
         );
         let summary = std::mem::take(&mut self.summary);
-        if self.options.has_filter_pages {
+        if self.options.is_data_file {
             sections.push(self.append_section(SUMMARY, &|out| summary.encode(out))?);
         } else {
             sections.push(self.append_section(FILTER, &|out| filter.encode(out))?);

@@ -116,7 +116,7 @@ fn small_sstable(is_columnar: bool) -> (Arc<dyn Disk>, PathBuf) {
     partitions.extend((0..6).map(|n| numbered_rows(key(n, b"narrow"), 1, 20)));
     let mut options = options();
     options.block_bytes = 300;
-    options.has_filter_pages = is_columnar;
+    options.is_data_file = is_columnar;
     if is_columnar {
         options.layout = BlockLayout::Columns;
     }

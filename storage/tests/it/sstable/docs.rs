@@ -81,7 +81,7 @@ fn writer_output_matches_dump() {
     let disk = memory_disk();
     let mut options = options();
     options.compression = Compression::None;
-    options.has_filter_pages = false;
+    options.is_data_file = false;
     options.origin = [0xaa; 16];
     options.log_intervals = vec![(LogPosition(0), LogPosition(4096))];
     let table = write(&disk, 0x11, options, &example(), &BlockCache::new(0));

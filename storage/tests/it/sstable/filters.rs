@@ -24,15 +24,14 @@ fn cold_disk() -> (FaultyDisk, Arc<dyn Disk>) {
 /// Writes `keys` partitions with even tokens. The filter takes about 3 bytes for each.
 fn write_keys(
     disk: &Arc<dyn Disk>,
-    has_filter_pages: bool,
+    is_data_file: bool,
     keys: u64,
     cache: &BlockCache,
 ) -> Arc<SsTable> {
     let partitions: Vec<_> =
         (0..keys as i64).map(|n| numbered_rows(key(2 * n, b"key"), 1, 150)).collect();
     let compression = Compression::None;
-    let options =
-        WriterOptions { has_filter_pages, bloom_fp_chance: 0.0001, compression, ..options() };
+    let options = WriterOptions { is_data_file, bloom_fp_chance: 0.0001, compression, ..options() };
     write(disk, cache.block_count() as u8, options, &partitions, cache)
 }
 

@@ -52,7 +52,7 @@ fn check(seed: u64) {
     options.block_bytes = [64, 500, 4096, 16 << 10][generator.below(4) as usize];
     options.compression = Compression::ALL[generator.below(5) as usize];
     options.bloom_fp_chance = [0.01, 1.0][generator.below(2) as usize];
-    options.has_filter_pages = seed.is_multiple_of(2);
+    options.is_data_file = seed.is_multiple_of(2);
     options.layout =
         [BlockLayout::Rows, BlockLayout::Adaptive, BlockLayout::Columns][seed as usize % 3];
     let disk = memory_disk();
