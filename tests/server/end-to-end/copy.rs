@@ -42,6 +42,14 @@ impl Fixture {
         out
     }
 
+    /// Runs statements that must succeed, and may only say how they read an ambiguous export.
+    pub(crate) fn reimport(&self, script: &str) {
+        let (is_success, _, errors) = self.shell(&[], format!("{script};").as_bytes());
+        let notices = ["a pair of backslashes is read as one", "its first line mark a row"];
+        let is_notice = |line: &str| notices.iter().any(|notice| line.contains(notice));
+        assert!(is_success && errors.lines().all(is_notice), "{script:.200}: {errors:.1000}");
+    }
+
     /// Runs a statement that must have the given outcome, and print `message` as an error or warning.
     pub(crate) fn expect(&self, statement: &str, succeeds: bool, message: &str) {
         let (is_success, _, errors) = self.shell(&["-e", statement], b"");

@@ -287,13 +287,14 @@ fn exported_row_that_resembles_a_header_stays_a_row() {
             fixture.run(&format!("TRUNCATE k.t; INSERT INTO k.t (k, v) VALUES ({values})"));
             let rows = fixture.run("SELECT * FROM k.t");
             let (to, from) = ("TO 't.csv'", "FROM 't.csv'");
-            fixture
-                .run(&format!("COPY k.t {columns} {to}; TRUNCATE k.t; COPY k.t {columns} {from}"));
+            fixture.reimport(&format!(
+                "COPY k.t {columns} {to}; TRUNCATE k.t; COPY k.t {columns} {from}"
+            ));
             assert_eq!(fixture.run("SELECT * FROM k.t"), rows, "{values} {columns}");
         }
     }
     fixture.run("TRUNCATE k.t; INSERT INTO k.t (k) VALUES ('k'); COPY k.t (k) TO 't.csv'");
-    fixture.run("TRUNCATE k.t; COPY k.t (k) FROM 't.csv'");
+    fixture.expect("TRUNCATE k.t; COPY k.t (k) FROM 't.csv'", true, "HEADER = true");
     assert_eq!(fixture.run("SELECT k FROM k.t"), "{\"k\": \"k\"}\n");
 }
 

@@ -216,7 +216,7 @@ fn assert_round_trips(seed: u64) {
     let parquet = cfg!(feature = "parquet").then_some(("columns.parquet", ""));
     for (file, options) in CASES.into_iter().chain(parquet) {
         let with = if options.is_empty() { String::new() } else { format!("WITH {options}") };
-        fixture.run(&format!(
+        fixture.reimport(&format!(
             "DROP TABLE k.copied; CREATE TABLE k.copied {definition}; \
              COPY k.original TO '{file}' {with}; COPY k.copied FROM '{file}' {with}"
         ));
